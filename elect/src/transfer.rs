@@ -19,7 +19,8 @@ use crate::{
 /// The leader stops its work as at a shutdown, resigns, and joins the queue again, so two never lead at once. If the
 /// target is unknown, ambiguous or dead, or a candidate before it does not yield, the leader is left alone.
 ///
-/// The exit code is 1 if the transfer is refused, and 75 if it has not completed in time.
+/// The exit code is 0 once the new leader has answered; for one of another library, its record must do. It is 1 if the
+/// transfer is refused or the target dies meanwhile, and 75 if it has not completed in time.
 #[derive(Debug, Args)]
 pub(crate) struct Transfer {
     /// The election

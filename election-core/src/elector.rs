@@ -228,6 +228,10 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// changes nothing. An election has one transfer at a time, during which priorities are suspended. `timeout` must
     /// allow for the leader's work to stop.
     ///
+    /// The returned leader has been seen alive, also if it led already: its campaign has returned, and its process has
+    /// answered while its leadership was valid. One that does not [yield](CandidateStatus::yields) cannot answer. It is
+    /// returned with a warning in the log, and may have been dead for up to its TTL.
+    ///
     /// ```
     /// # use std::time::Duration;
     /// # async fn drain(coordinator: &dyn election_core::Coordinator) -> election_core::Result<()> {
@@ -241,8 +245,8 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     ///
     /// - [`Refused`](crate::Kind::Refused) if `to` is unknown or ambiguous, or leaves the queue and is not back within a
     ///   third of the TTL; if a candidate that is needed does not [yield](CandidateStatus::yields); if preemption would
-    ///   undo the transfer; or if another one is under way. The leader goes on, unless `to` has left after it began to
-    ///   step down.
+    ///   undo the transfer; or if another one is under way. The leader goes on, unless it has begun to step down: the
+    ///   transfer also fails if the successor then dies, hangs or resigns before it has answered.
     /// - [`Timeout`](crate::Kind::Timeout) after `timeout`. A leader that has not begun to step down goes on. One that has
     ///   begun resigns, and priorities then apply again.
     /// - Those of [`campaign`](Elector::campaign), whose rights a transfer needs.

@@ -32,10 +32,12 @@ async fn a_transfer_leaves_no_key_and_no_watch() -> Result<()> {
     let operator = connect(&etcd, "ttl=300s&timeout=15s").await?;
     let leadership = win(&worker, "billing", "w-1").await?;
     let _next = transfer(&*operator, leadership, &*worker).await?;
-    records(&etcd, "/election/.mailboxes/", 1).await?;
+    // The ping is on the operator's lease, and its answer on the worker's.
+    records(&etcd, "/election/.mailboxes/", 2).await?;
     operator.close().await?;
-    records(&etcd, "/election/", 1).await?;
+    records(&etcd, "/election/", 2).await?;
     worker.close().await?;
+    records(&etcd, "/election/", 0).await?;
     watches(&etcd, 0.0).await
 }
 

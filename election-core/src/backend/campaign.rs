@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use super::candidacy::{Candidacy, acquire};
 use super::grant::Grant;
 use super::shared::Shared;
-use super::yielding::Party;
+use super::yielding::{Party, answer_pings};
 use super::{Backend, CandidateRecord, Joined, Retry};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
@@ -82,7 +82,9 @@ pub(super) async fn campaign<B: Backend>(
         // If the caller is gone, this drops the leadership, which resigns it.
         drop(caller.0.send(won));
     }));
-    outcome.await.unwrap_or_else(|_| Err(task_stopped()))?.collect()
+    let leadership = outcome.await.unwrap_or_else(|_| Err(task_stopped()))?.collect()?;
+    answer_pings(shared, &leadership);
+    Ok(leadership)
 }
 
 struct Campaign<B: Backend> {

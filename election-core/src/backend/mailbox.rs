@@ -1,6 +1,7 @@
 //! [`Mailbox`]: where a backend puts the requests to yield that arrive for a candidacy.
 
-use std::sync::Arc;
+use std::fmt::Debug;
+use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
@@ -17,13 +18,29 @@ pub struct Mailbox(Arc<Inner>);
 struct Inner {
     request: Mutex<Option<String>>,
     delivered: Notify,
+    responder: OnceLock<Box<dyn Responder>>,
+}
+
+/// Answers requests as they arrive, so that no task has to wait for them.
+pub(super) trait Responder: Debug + Send + Sync {
+    /// Returns whether it has taken the request. It must not block: the backend may hold a lock.
+    fn respond(&self, request: &str) -> bool;
 }
 
 impl Mailbox {
     /// Hands over a request that [`Backend::send`](super::Backend::send) was given. It replaces one that has not been read.
     pub fn deliver(&self, request: impl Into<String>) {
-        *self.0.request.lock() = Some(request.into());
+        let request: String = request.into();
+        if self.0.responder.get().is_some_and(|responder| responder.respond(&request)) {
+            return;
+        }
+        *self.0.request.lock() = Some(request);
         self.0.delivered.notify_waiters();
+    }
+
+    /// Offers all later requests to `responder` first. Only the first call has an effect.
+    pub(super) fn set_responder(&self, responder: Box<dyn Responder>) {
+        self.0.responder.get_or_init(|| responder);
     }
 
     /// Takes the next request. Cancel safe.

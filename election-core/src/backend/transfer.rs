@@ -1,13 +1,15 @@
 //! The requester's part of a transfer. The candidates' part is in `yielding.rs`.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::Backend;
+use super::candidacy::leader_record;
 use super::shared::Shared;
 use super::yielding::{Request, place_of, send};
+use super::{Backend, CandidateRecord};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
@@ -75,15 +77,13 @@ async fn attempt<B: Backend>(
         return Err(refused("the election has no leader: check its name, and that its candidates run"));
     };
     let place = find_target(&queue, to)?;
-    if place == 0 {
-        progress.obstacle = format!("{:?} leads already, but has not been seen to renew", leader.id);
-        let is_alive = shared.confirm_leader(election).await?;
-        let dead = || refused(format!("candidate {:?} has died: name one that runs", queue[0].id));
-        return is_alive.then_some(Some(leader)).ok_or_else(dead);
-    }
     // A successor that can ask for itself shows that it is alive.
     let is_asked = to.is_some() || queue[place].yields();
-    check_yielding(&queue, place, is_asked)?;
+    if place > 0 {
+        check_yielding(&queue, place, is_asked)?;
+    } else if !queue[0].yields() {
+        return confirm_foreign(shared, election, &queue[0], &mut progress.obstacle).await.map(Some);
+    }
     let goal = if is_asked { Goal::Target(&queue[place]) } else { Goal::AnyBut(&queue[0]) };
     let requester = Candidate::new("transfer")?.with_value(goal.key().to_owned())?;
     let Some(lock) = lock.try_campaign(requester).await? else {
@@ -91,14 +91,112 @@ async fn attempt<B: Backend>(
             "another transfer is under way: wait for it, or for a TTL if its process was killed",
         ));
     };
-    progress.obstacle = goal.obstacle(&queue);
-    match goal.pursue(shared, election, progress.lock.insert(lock), &mut progress.obstacle).await {
+    let lock = &*progress.lock.insert(lock);
+    let obstacle = &mut progress.obstacle;
+    if place == 0 {
+        return confirm(shared, election, lock, &queue[0], obstacle).await.map(Some);
+    }
+    *obstacle = goal.obstacle(&queue);
+    match goal.pursue(shared, election, lock, obstacle).await {
+        Ok(elected) if elected.yields() => {
+            confirm(shared, election, lock, &elected, obstacle).await.map(Some)
+        }
+        Ok(elected) => confirm_foreign(shared, election, &elected, obstacle).await.map(Some),
         Err(gone) if gone.kind() == Kind::Refused => {
-            progress.obstacle = gone.reason();
+            *obstacle = gone.reason();
             if rejoins(shared, election, &queue[place], &leader).await { Ok(None) } else { Err(gone) }
         }
-        outcome => outcome.map(Some),
+        Err(error) => Err(error),
     }
+}
+
+/// Pings `elected` until it answers as the leader. Fails if its record goes first.
+async fn confirm<B: Backend>(
+    shared: &Arc<Shared<B>>,
+    election: &ElectionName,
+    lock: &Leadership,
+    elected: &CandidateStatus,
+    obstacle: &mut String,
+) -> Result<Leader> {
+    let silent = format!(
+        "{:?} is first in the queue, but has not answered as the leader: it is dead, hangs, or lacks a right that \
+         its log names",
+        elected.id
+    );
+    obstacle.clone_from(&silent);
+    let (key, mailbox) = leader_record::<B>(lock).map(|record| (record.key(), record.mailbox().clone()))?;
+    let ping = async {
+        let mut backoff = polling();
+        loop {
+            if let Err(loss) = lock.check() {
+                return Err(Error::from(loss));
+            }
+            let pause = backoff.next_delay();
+            let answered = async {
+                send(shared, election, elected, Request::Ping(&key)).await?;
+                let answer = timeout(pause, mailbox.next()).await;
+                if answer.is_ok_and(|answer| Request::parse(&answer) == Some(Request::Pong)) {
+                    return Ok(elected.as_leader());
+                }
+                still_first(elected, &shared.list(election).await?).map(|_| None)
+            };
+            match answered.await {
+                Ok(Some(leader)) => return Ok(leader),
+                Ok(None) => obstacle.clone_from(&silent),
+                Err(error) if error.is_retryable() => {
+                    *obstacle = error.reason();
+                    sleep(pause).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        leader = ping => leader,
+        never = expire_dead_leaders(shared, election) => match never {},
+    }
+}
+
+/// On PostgreSQL and Kubernetes a dead leader stays listed until a process has timed it, and no candidate may be waiting.
+async fn expire_dead_leaders<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> Infallible {
+    loop {
+        sleep(shared.backend.options().ttl / 10).await;
+        // The listing shows the outcome, and an outage.
+        let _ = shared.confirm_leader(election).await;
+    }
+}
+
+/// Confirms a leader that takes no requests, as far as the service can.
+async fn confirm_foreign<B: Backend>(
+    shared: &Arc<Shared<B>>,
+    election: &ElectionName,
+    elected: &CandidateStatus,
+    obstacle: &mut String,
+) -> Result<Leader> {
+    *obstacle = format!("{:?} is first in the queue, but has not been seen to renew", elected.id);
+    shared.confirm_leader(election).await?;
+    let leader = still_first(elected, &shared.list(election).await?)?;
+    tracing::warn!(
+        %election, id = %leader.id,
+        "the leader takes no part in transfers, so only its record was seen: check that it runs"
+    );
+    Ok(leader)
+}
+
+/// Returns `elected` as the leader, or fails if the queue has another or none.
+fn still_first(elected: &CandidateStatus, queue: &[CandidateStatus]) -> Result<Leader> {
+    let leader = queue.first().and_then(CandidateStatus::as_leader);
+    leader.filter(|leader| Some(leader.token) == elected.token).ok_or_else(|| target_gone(elected, queue))
+}
+
+fn target_gone(target: &CandidateStatus, queue: &[CandidateStatus]) -> Error {
+    let first = queue.first().map_or_else(|| "no candidate".to_owned(), |first| format!("{:?}", first.id));
+    refused(format!(
+        "candidate {:?} was not seen to lead, because it has died, hung, left, or resigned at once: see its log; \
+         {first} is first in the queue now",
+        target.id
+    ))
 }
 
 /// Returns whether `target` has a new candidacy within a third of the TTL, while `leader` still leads. A candidate that
@@ -199,7 +297,7 @@ impl<'a> Goal<'a> {
         election: &ElectionName,
         lock: &Leadership,
         obstacle: &mut String,
-    ) -> Result<Leader> {
+    ) -> Result<CandidateStatus> {
         let mut backoff = polling();
         let (receiver, request) = match self {
             Self::Target(target) => (target, Request::Advance),
@@ -226,19 +324,16 @@ impl<'a> Goal<'a> {
         }
     }
 
-    /// Returns the new leader, or `None` if there is none yet. Fails if the target is gone.
-    fn reached(self, queue: &[CandidateStatus]) -> Result<Option<Leader>> {
-        let leader = queue.first().and_then(CandidateStatus::as_leader);
+    /// Returns the new leader's record, or `None` if there is none yet. Fails if the target is gone.
+    fn reached(self, queue: &[CandidateStatus]) -> Result<Option<CandidateStatus>> {
+        let leader = queue.first().filter(|first| first.token.is_some()).cloned();
         match self {
-            Self::AnyBut(old) => Ok(leader.filter(|leader| Some(leader.token) != old.token)),
+            Self::AnyBut(old) => Ok(leader.filter(|leader| leader.token != old.token)),
             Self::Target(target) => match place_of(queue, self.key()) {
                 Some(place) => Ok(leader.filter(|_| place == 0)),
                 // On Kubernetes, a candidate is not listed between being named and leading.
                 None if leader.is_none() => Ok(None),
-                None => Err(refused(format!(
-                    "candidate {:?} is no longer queued, because it has died, left, or led and resigned; {:?} leads",
-                    target.id, queue[0].id
-                ))),
+                None => Err(target_gone(target, queue)),
             },
         }
     }

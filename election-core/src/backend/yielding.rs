@@ -5,23 +5,28 @@
 //! from the application's task: one that is dead, cut off or hangs moves no other.
 //!
 //! A transfer lasts while its requester leads the hidden election [`transfer_lock`], with the target's key as its value.
+//! It has succeeded when the new leader answers a [ping](Request::Ping), since the record of a dead one can be first too.
 
 use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::candidacy::leader_record;
+use super::mailbox::Responder;
 use super::shared::Shared;
 use super::{Backend, CandidateRecord, Mailbox};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::elector::CandidateStatus;
 use crate::error::{Error, Operation, Result};
+use crate::leadership::{Leadership, LeadershipHandle};
 use crate::log_throttle::log_due;
 use crate::step_down::StepDown;
 
@@ -36,16 +41,22 @@ pub(super) enum Request<'a> {
     Advance,
     /// To the owner of a shard, or the leader of a job: a candidate waits for its turn.
     Rebalance,
+    /// To the leader: answer the holder of the transfer's lock, which has this key.
+    Ping(&'a str),
+    /// The answer: the application has collected the leadership, which is valid.
+    Pong,
 }
 
 impl<'a> Request<'a> {
-    fn parse(text: &'a str) -> Option<Self> {
+    pub(super) fn parse(text: &'a str) -> Option<Self> {
         let mut words = text.split(' ');
         match (words.next()?, words.next().unwrap_or_default()) {
             ("requeue", key) => Some(Self::Requeue(key)),
             ("step-down", key) => Some(Self::StepDown(key)),
             ("advance", _) => Some(Self::Advance),
             ("rebalance", _) => Some(Self::Rebalance),
+            ("ping", key) => Some(Self::Ping(key)),
+            ("pong", _) => Some(Self::Pong),
             _ => None,
         }
     }
@@ -59,6 +70,8 @@ impl fmt::Display for Request<'_> {
             Self::StepDown(key) => write!(f, "step-down {key}"),
             Self::Advance => f.write_str("advance"),
             Self::Rebalance => f.write_str("rebalance"),
+            Self::Ping(key) => write!(f, "ping {key}"),
+            Self::Pong => f.write_str("pong"),
         }
     }
 }
@@ -76,6 +89,15 @@ pub(super) async fn send<B: Backend>(
     request: Request<'_>,
 ) -> Result<()> {
     let Some(key) = to.key.clone() else { return Ok(()) };
+    send_to_key(shared, election, key, request).await
+}
+
+async fn send_to_key<B: Backend>(
+    shared: &Arc<Shared<B>>,
+    election: &ElectionName,
+    key: String,
+    request: Request<'_>,
+) -> Result<()> {
     let sender = shared.clone();
     let name = election.clone();
     let request = request.to_string();
@@ -279,6 +301,47 @@ impl<B: Backend> Party<B> {
             // Priorities need no right to the lock.
             Err(error) => error.is_retryable(),
         }
+    }
+}
+
+/// Lets a leadership that the application has collected answer pings, whether or not it listens for requests to step down.
+pub(super) fn answer_pings<B: Backend>(shared: &Arc<Shared<B>>, leadership: &Leadership) {
+    if let Ok(record) = leader_record::<B>(leadership) {
+        record.mailbox().set_responder(Box::new(PingResponder {
+            shared: Arc::downgrade(shared),
+            runtime: shared.runtime.clone(),
+            leadership: leadership.handle(),
+        }));
+    }
+}
+
+struct PingResponder<B: Backend> {
+    /// Weak, because the backend keeps the mailbox.
+    shared: Weak<Shared<B>>,
+    runtime: Handle,
+    leadership: LeadershipHandle,
+}
+
+impl<B: Backend> Responder for PingResponder<B> {
+    fn respond(&self, request: &str) -> bool {
+        let Some(Request::Ping(key)) = Request::parse(request) else { return false };
+        let key = key.to_owned();
+        let shared = self.shared.clone();
+        let leadership = self.leadership.clone();
+        self.runtime.spawn(async move {
+            let Some(shared) = shared.upgrade().filter(|_| leadership.still_valid().is_ok()) else { return };
+            let lock = transfer_lock(leadership.election());
+            if let Err(error) = send_to_key(&shared, &lock, key, Request::Pong).await {
+                warn(&error);
+            }
+        });
+        true
+    }
+}
+
+impl<B: Backend> fmt::Debug for PingResponder<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PingResponder").finish_non_exhaustive()
     }
 }
 
