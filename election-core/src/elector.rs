@@ -247,6 +247,7 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     ///   third of the TTL; if a candidate that is needed does not [yield](CandidateStatus::yields); if preemption would
     ///   undo the transfer; or if another one is under way. The leader goes on, unless it has begun to step down: the
     ///   transfer also fails if the successor then dies, hangs or resigns before it has answered.
+    /// - [`Refused`](crate::Kind::Refused) for a [shard group](crate::shards) and its shards, which its members balance.
     /// - [`Timeout`](crate::Kind::Timeout) after `timeout`. A leader that has not begun to step down goes on. One that has
     ///   begun resigns, and priorities then apply again.
     /// - Those of [`campaign`](Elector::campaign), whose rights a transfer needs.

@@ -66,5 +66,6 @@ mod summary;
 mod tests;
 mod worker;
 
+pub(crate) use group::existing_group;
 pub use group::{MAX_SHARDS, ShardGroup, group_of};
 pub use summary::{MemberState, MemberSummary, Summary};

@@ -207,7 +207,7 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
     async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader> {
         let election = Self::name(name)?;
         let lock = self.elector_of(transfer_lock(&election));
-        let transferred = transfer(&self.0, &election, &lock, to, timeout).await;
+        let transferred = transfer(self, &election, &lock, to, timeout).await;
         transferred.map_err(|error| error.within(B::BACKEND, Operation::Transfer, name))
     }
 

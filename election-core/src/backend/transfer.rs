@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use super::candidacy::leader_record;
 use super::shared::Shared;
 use super::yielding::{Request, place_of, send};
-use super::{Backend, CandidateRecord};
+use super::{Backend, CandidateRecord, GenericCoordinator};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
@@ -17,10 +17,11 @@ use crate::elector::{CandidateStatus, Elector};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::leader::Leader;
 use crate::leadership::Leadership;
+use crate::shards::{existing_group, group_of};
 
 /// Implements [`Coordinator::transfer`](crate::Coordinator::transfer). `lock` is the elector of the transfer's lock.
 pub(super) async fn transfer<B: Backend>(
-    shared: &Arc<Shared<B>>,
+    coordinator: &GenericCoordinator<B>,
     election: &ElectionName,
     lock: &dyn Elector,
     to: Option<&str>,
@@ -33,7 +34,7 @@ pub(super) async fn transfer<B: Backend>(
     };
     let attempts = async {
         loop {
-            if let Some(leader) = attempt(shared, election, lock, to, &mut progress).await? {
+            if let Some(leader) = attempt(coordinator, election, lock, to, &mut progress).await? {
                 return Ok(leader);
             }
             // The lock names a candidacy that is gone.
@@ -66,13 +67,23 @@ struct Progress {
 
 /// Transfers without a time limit. Returns `None` if the target has joined the queue anew, and must be chosen again.
 async fn attempt<B: Backend>(
-    shared: &Arc<Shared<B>>,
+    coordinator: &GenericCoordinator<B>,
     election: &ElectionName,
     lock: &dyn Elector,
     to: Option<&str>,
     progress: &mut Progress,
 ) -> Result<Option<Leader>> {
+    let shared = &coordinator.0;
     let queue = shared.list(election).await?;
+    // An election with candidates may have the name of a group.
+    if (queue.is_empty() || group_of(election.as_str()).is_some())
+        && let Some(group) = existing_group(coordinator, election.as_str()).await
+    {
+        return Err(refused(format!(
+            "{group:?} is a shard group, whose members balance its shards: to move a member's shards, stop it or \
+             make it unfit; `elect status {group}` shows the members"
+        )));
+    }
     let Some(leader) = queue.first().and_then(CandidateStatus::as_leader) else {
         return Err(refused("the election has no leader: check its name, and that its candidates run"));
     };

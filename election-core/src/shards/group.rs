@@ -227,6 +227,15 @@ impl ShardGroup {
     }
 }
 
+/// Returns the existing group that has this name, or an election of this name. `None` also if its checkpoint cannot be read.
+pub(crate) async fn existing_group<'a>(coordinator: &dyn Coordinator, name: &'a str) -> Option<&'a str> {
+    let group = group_of(name).unwrap_or(name);
+    let members = format!("{group}{SUFFIX}");
+    let shards = decode_shards(&coordinator.checkpoint(&members).await.ok()?.value)?;
+    let shard = name.strip_prefix(members.as_str()).and_then(|rest| parse_shard(rest.strip_prefix('.')?));
+    shard.is_none_or(|shard| shard < shards).then_some(group)
+}
+
 fn decode_shards(checkpoint: &[u8]) -> Option<u32> {
     str::from_utf8(checkpoint).ok()?.strip_prefix("shards=")?.parse().ok()
 }
