@@ -21,6 +21,9 @@ pub(crate) struct Candidacy {
     #[arg(long, value_name = "N", default_value_t = 0)]
     priority: u64,
     /// Asks a leader of lower priority to step down, once this candidate has been next for this long [default: never]
+    ///
+    /// If its work fails, it stops a healthy leader after each restart; a longer delay only makes that rarer. Let
+    /// --health-cmd fail while the work would, or use --priority alone.
     #[arg(long, value_name = "DURATION", value_parser = duration, requires = "priority")]
     preempt_after: Option<Duration>,
     /// A shell command that exits with 0 while this machine is fit to lead

@@ -235,6 +235,9 @@ impl Candidate {
 
     /// Lets this candidate ask a leader with a lower [priority](Self::with_priority) to
     /// [step down](crate::StepDown::Preempted), once it has been next in the queue for `after`, and has waited for a TTL. By default a leader stays.
+    ///
+    /// If its work fails, it stops a healthy leader each time that it has waited again; a longer `after` only makes that
+    /// rarer. Keep it [unfit](Self::with_health) while its work would fail, or use a priority alone.
     #[must_use]
     pub fn with_preemption(mut self, after: Duration) -> Self {
         self.preferences_mut().preempt_after = Some(after);
