@@ -11,7 +11,7 @@ use tokio::time::{Duration, Instant, sleep};
 use crate::{
     cron::{RARELY, cron},
     serve::Server,
-    shards::join,
+    shards::{join, join_failing},
     support::{PATIENCE, Site, finish},
 };
 
@@ -108,6 +108,23 @@ async fn the_page_is_live_escapes_values_fits_a_phone_and_names_no_leader_when_c
         link.heal().await?;
         assert_eq!(browser.shows(&["Live", "Leading since", "early."]).await?, id);
     }
+    browser.process.end_input();
+    browser.process.ended(PATIENCE).await
+}
+
+#[tokio::test]
+#[ignore = "needs chromium: cargo xtask test page"]
+async fn failing_shards_raise_the_alarm() -> Result<()> {
+    let site = Site::any().await?;
+    let group = site.election("invoices");
+    let _member = join_failing(&site.url(), &group).await?;
+    let server = Server::start(&site, &[&group]).await?;
+    let mut browser = Browser::open(&site, &server.address).await?;
+    browser.shows(&[&format!("Failing work in 2 shards of {group}"), "2 shards failing", "3–4"]).await?;
+    assert_eq!(
+        browser.evaluate("document.querySelector('article').classList.contains('elected')").await?,
+        false
+    );
     browser.process.end_input();
     browser.process.ended(PATIENCE).await
 }

@@ -45,7 +45,7 @@ impl Server {
     }
 
     /// Waits until `path` answers with this status and a body that contains `text`, and returns the body.
-    async fn answers(&self, path: &str, status: u16, text: &str) -> Result<String> {
+    pub(crate) async fn answers(&self, path: &str, status: u16, text: &str) -> Result<String> {
         let answer = until(format!("{status} with {text:?} from {path}"), PATIENCE, || async {
             let response = self.get(path).await?;
             let (got, body) = (response.status(), response.text().await?);

@@ -1,4 +1,4 @@
-//! Shard groups in `elect status` and `elect serve`.
+//! Shard groups in `elect status`, `elect observe` and `elect serve`.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::{
     serve::{Events, Server},
-    support::{Ended, PATIENCE, Site, finish, on_backends},
+    support::{Ended, PATIENCE, Running, Site, finish, on_backends},
 };
 
 /// A member of a group of 16 shards, until the result is dropped.
@@ -20,19 +20,29 @@ pub(crate) async fn join(
     id: &str,
     limit: u32,
 ) -> Result<JoinSet<election::Result<()>>> {
-    join_on(election::connect(url).await?, group, id, limit)
+    join_on(election::connect(url).await?, group, id, &[], limit)
+}
+
+/// The same without a limit, and with work that always fails on the shards 3 and 4.
+pub(crate) async fn join_failing(url: &str, group: &str) -> Result<JoinSet<election::Result<()>>> {
+    join_on(election::connect(url).await?, group, "broken", &[3, 4], 16)
 }
 
 fn join_on(
     coordinator: Arc<dyn Coordinator>,
     group: &str,
     id: &str,
+    failing: &'static [u32],
     limit: u32,
 ) -> Result<JoinSet<election::Result<()>>> {
     let group = coordinator.shard_group(group, 16)?;
     let (group, candidate) =
         (group.with_limit(limit).with_settling_time(Duration::ZERO), Candidate::new(id)?);
-    let work = |_, leadership: LeadershipHandle| async move { Err::<(), _>(leadership.lost().await) };
+    let work = move |shard: u32, leadership: LeadershipHandle| async move {
+        anyhow::ensure!(!failing.contains(&shard), "a poisoned shard");
+        leadership.lost().await;
+        anyhow::Ok(())
+    };
     Ok(JoinSet::from_iter([async move { group.lead_until(pending::<()>(), candidate, work).await }]))
 }
 
@@ -61,7 +71,7 @@ async fn status_shows_a_group_as_one_entry(site: Site) -> Result<()> {
         leaderships.push(coordinator.elector(name)?.campaign(Candidate::new("plain")?).await?);
     }
     // The first member shares their session. If a stall has cost it, the error says so, and the test is repeated.
-    let _first = join_on(coordinator, &group, "first", 10)?;
+    let _first = join_on(coordinator, &group, "first", &[], 10)?;
     let named = status(&site, &[&group], "10/16  10").await?;
     leaderships[0].check()?;
     let table = rows(&site, &named);
@@ -80,7 +90,8 @@ async fn status_shows_a_group_as_one_entry(site: Site) -> Result<()> {
     let full = status(&site, &["--json", &group], r#""vacant":[]"#).await?;
     leaderships[0].check()?;
     let report: Value = serde_json::from_str(&full.stdout)?;
-    let first = json!({ "id": id, "state": "settled", "quota": 10, "shards": Vec::from_iter(0..10) });
+    let first =
+        json!({ "id": id, "state": "settled", "quota": 10, "shards": Vec::from_iter(0..10), "failing": [] });
     let shares = json!({ "shards": 16, "members": [first, report["group"]["members"][1]], "vacant": [] });
     assert_eq!((full.code, report), (Some(0), json!({ "election": group, "group": shares })));
 
@@ -102,6 +113,42 @@ async fn the_shards_of_a_dead_group_are_vacant(site: Site) -> Result<()> {
         dead.code == Some(1) && rows(&site, &dead) == [[&group, "vacant", "-", "16/16", "-", "0-15"]],
         "{dead:?}"
     );
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_group_with_failing_shards_is_not_healthy() -> Result<()> {
+    let site = Site::any().await?;
+    let group = site.election("billing");
+    let _member = join_failing(&site.lasting_url(), &group).await?;
+    let server = Server::start(&site, &[&group]).await?;
+    let is_failing = |report: &Value| {
+        report["group"]["members"][0]["failing"] == json!([3, 4]) && report["group"]["vacant"] == json!([])
+    };
+    assert_eq!(Events::of(&server).await?.next(is_failing).await?["healthy"], false);
+
+    let named = status(&site, &["--json", &group], r#""failing":[3,4]}],"vacant":[]"#).await?;
+    assert_eq!(named.code, Some(1));
+    let named = status(&site, &[&group], "16/16  16").await?;
+    let table = rows(&site, &named);
+    assert_eq!(table[1..], [[group.as_str(), "failing", table[0][2], "2/16", "-", "3-4"]], "{named:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_running_group_is_not_called_vacant() -> Result<()> {
+    let site = Site::any().await?;
+    let group = site.election("billing");
+    let _member = join(&site.url(), &group, "first", 16).await?;
+    let server = Server::start(&site, &[&group]).await?;
+    let report = Events::of(&server).await?.next(|report| report["healthy"] == true).await?;
+    assert_eq!(report["state"], "group");
+    server.answers("/leader", 503, r#""state":"group""#).await?;
+    server.answers("/readyz", 200, "ready").await?;
+    server.answers("/metrics", 200, &format!("elect_candidates{{election=\"{group}\"}} 1\n")).await?;
+    let observer = Running::start(&site.elect(&["observe", &group]))?;
+    observer.prints("a shard group").await?;
+    assert!(!observer.stdout().contains("no leader"), "{}", observer.stdout());
     Ok(())
 }
 
