@@ -1,5 +1,7 @@
 //! `elect observe`.
 
+use std::sync::Arc;
+
 use anyhow::Result;
 use clap::Args;
 use election::{Coordinator, ElectionName};
@@ -11,6 +13,7 @@ use crate::{
     exit,
     options::{Global, Role},
     output,
+    shares::find_group,
     state::{self, Queue, State},
 };
 
@@ -36,10 +39,8 @@ impl Observe {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         global
             .until_shutdown(Role::Observer, async |coordinator, shutdown| {
-                let all = self
-                    .elections
-                    .iter()
-                    .map(|election| print_changes(&**coordinator, election, global.json));
+                let all =
+                    self.elections.iter().map(|election| print_changes(coordinator, election, global.json));
                 tokio::select! {
                     () = shutdown => Ok(()),
                     failed = try_join_all(all) => failed.map(drop),
@@ -50,7 +51,11 @@ impl Observe {
     }
 }
 
-async fn print_changes(coordinator: &dyn Coordinator, election: &ElectionName, json: bool) -> Result<()> {
+async fn print_changes(
+    coordinator: &Arc<dyn Coordinator>,
+    election: &ElectionName,
+    json: bool,
+) -> Result<()> {
     let elector = coordinator.elector(election.as_str())?;
     let mut states = state::follow(elector.clone());
     let mut last = None;
@@ -71,6 +76,13 @@ async fn print_changes(coordinator: &dyn Coordinator, election: &ElectionName, j
                 states = state::follow(elector.clone());
             }
         }
+        // Not after a leader has left: the request would delay the news of an ordinary election.
+        if state == State::Vacant
+            && matches!(last, None | Some(State::Unknown | State::Group))
+            && matches!(find_group(coordinator, election.as_str()).await, Ok(Some(_)))
+        {
+            state = State::Group;
+        }
         if last.as_ref() != Some(&state) {
             let change = Change { at: Timestamp::now(), election: election.as_str(), state: &state };
             output::print(&if json { serde_json::to_string(&change)? } else { sentence(&change) })?;
@@ -84,6 +96,11 @@ fn sentence(Change { at, election, state }: &Change<'_>) -> String {
     let what = match state {
         State::Elected(leader) => leader.to_string(),
         State::Vacant => "no leader".to_owned(),
+        State::Group => {
+            format!(
+                "a shard group: see `elect status {election}`, or observe a shard, as {election}.shards.0"
+            )
+        }
         State::Unknown => "unknown: the coordination service cannot be reached".to_owned(),
     };
     format!("{at} {election}: {what}")

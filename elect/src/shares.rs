@@ -23,9 +23,16 @@ pub(crate) struct Member {
     pub(crate) state: String,
     pub(crate) quota: u32,
     pub(crate) shards: Vec<u32>,
+    /// Those of its shards whose work keeps failing.
+    pub(crate) failing: Vec<u32>,
 }
 
 impl Shares {
+    /// Whether every shard has a working owner.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.vacant.is_empty() && self.members.iter().all(|member| member.failing.is_empty())
+    }
+
     /// The shards of an owner that has left the group count as vacant. It is stopping them or is dead, and PostgreSQL and
     /// Kubernetes keep the records of a dead group for ever.
     pub(crate) async fn read(group: &ShardGroup) -> election::Result<Self> {
@@ -41,6 +48,7 @@ impl Shares {
                     state,
                     quota: member.quota,
                     shards: member.shards,
+                    failing: member.failing,
                 });
             }
         }

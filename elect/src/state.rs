@@ -17,6 +17,8 @@ const OBSERVE_AGAIN: Duration = Duration::from_secs(1);
 pub(crate) enum State {
     Elected(Leader),
     Vacant,
+    /// The name is that of a shard group, which has no single leader.
+    Group,
     /// The service cannot be reached, or the leader has not been seen alive yet. The last leader is left out on purpose:
     /// it may have been replaced.
     #[default]
@@ -27,7 +29,7 @@ impl State {
     pub(crate) fn leader(&self) -> Option<&Leader> {
         match self {
             Self::Elected(leader) => Some(leader),
-            Self::Vacant | Self::Unknown => None,
+            Self::Vacant | Self::Group | Self::Unknown => None,
         }
     }
 }

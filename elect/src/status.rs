@@ -29,9 +29,9 @@ const RANGES: usize = 8;
 
 /// Prints who leads and who waits, the ticks of scheduled jobs, and the shares in shard groups
 ///
-/// The exit code is 1 if an ELECTION that you name has no leader, or is a shard group with a vacant shard. For a
-/// scheduled job it is 1 if the latest tick has failed, was interrupted or skipped, or the next is overdue; one that runs
-/// with --once needs no leader between its ticks. This command does not campaign.
+/// The exit code is 1 if an ELECTION that you name has no leader, or is a shard group in which a shard is vacant or its
+/// work keeps failing. For a scheduled job it is 1 if the latest tick has failed, was interrupted or skipped, or the next
+/// is overdue; one that runs with --once needs no leader between its ticks. This command does not campaign.
 ///
 /// On PostgreSQL and Kubernetes it waits to see the leader renew: up to a third of the TTL, or all of it if the leader is
 /// dead.
@@ -99,8 +99,8 @@ impl Status {
         // The exit code must tell the answer even if nothing reads it.
         let printed = lines.iter().try_for_each(|line| output::print(line));
         printed.or_else(|error| error.downcast::<output::Unread>().map(drop))?;
-        let all_well = reports.iter().all(Report::is_healthy)
-            && groups.iter().all(|report| report.group.vacant.is_empty());
+        let all_well =
+            reports.iter().all(Report::is_healthy) && groups.iter().all(|report| report.group.is_healthy());
         Ok(if all_well || is_listing { exit::SUCCESS } else { exit::NO })
     }
 }
@@ -181,6 +181,9 @@ fn shares(groups: &[GroupReport]) -> Option<Vec<String>> {
         };
         for member in &group.members {
             rows.push(row(&member.state, &member.id, &member.quota.to_string(), &member.shards));
+        }
+        for member in group.members.iter().filter(|member| !member.failing.is_empty()) {
+            rows.push(row("failing", &member.id, "-", &member.failing));
         }
         if !group.vacant.is_empty() {
             rows.push(row("vacant", "-", "-", &group.vacant));

@@ -37,7 +37,10 @@ type Trackers = State<Arc<[Arc<Tracker>]>>;
 pub(super) fn routes(trackers: Vec<Arc<Tracker>>, recorder: PrometheusHandle) -> Router {
     describe_gauge!("elect_leading", "1 if this process leads the election");
     describe_gauge!("elect_ready", "1 if this process is able to lead, as /readyz says");
-    describe_gauge!("elect_candidates", "The candidates, with the leader; NaN while that is unknown");
+    describe_gauge!(
+        "elect_candidates",
+        "The candidates, with the leader, or a shard group's members; NaN while unknown"
+    );
     describe_counter!("elect_leaders_total", "The leaderships that this process has seen");
     let page = ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], Html(include_str!("page.html")));
     Router::new()
@@ -107,10 +110,11 @@ async fn events(State(trackers): Trackers) -> impl IntoResponse {
 
 fn metrics(trackers: Trackers, recorder: &PrometheusHandle) -> String {
     for tracker in trackers.iter() {
-        let Report { election, queue, leading, .. } = tracker.report();
+        let Report { election, queue, leading, group, .. } = tracker.report();
         let candidates = match queue.state {
             state::State::Elected(_) => (queue.waiting.len() + 1) as f64,
             state::State::Vacant => queue.waiting.len() as f64,
+            state::State::Group => group.flatten().map_or(f64::NAN, |shares| shares.members.len() as f64),
             state::State::Unknown => f64::NAN,
         };
         let labels = [("election", election)];

@@ -77,12 +77,12 @@ pub(super) struct Report {
     changes: VecDeque<Change>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ticks: Option<Ticks>,
-    /// For a job: whether `elect status` would exit with 0.
+    /// For a job or a shard group: whether `elect status` would exit with 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     healthy: Option<bool>,
     /// Present if the name is that of a shard group, and `null` while its shares are unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
-    group: Option<Option<Shares>>,
+    pub(super) group: Option<Option<Shares>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -241,12 +241,6 @@ impl Tracker {
     async fn read_shares(&self, coordinator: &Arc<dyn Coordinator>, refresh: Duration) -> Infallible {
         let read = async || {
             let group = find_group(coordinator, self.election()).await?;
-            if group.is_some() && !self.known.borrow().is_group {
-                tracing::info!(
-                    group = self.election(),
-                    "the name is that of a shard group: showing its shares"
-                );
-            }
             self.update(|known| known.is_group = group.is_some());
             OptionFuture::from(group.as_ref().map(Shares::read)).await.transpose()
         };
@@ -321,8 +315,10 @@ impl Tracker {
         let waiting = if state == read.state { read.waiting.clone() } else { Vec::new() };
         let is_group = known.is_group && read.state.leader().is_none() && read.waiting.is_empty();
         let ticks = known.ticks.clone().filter(|_| read.state != State::Unknown);
+        let shares = known.shares.clone().filter(|_| state == State::Group);
+        let is_job_healthy = ticks.as_ref().map(|ticks| ticks.is_healthy(leader.is_some()));
         Report {
-            healthy: ticks.as_ref().map(|ticks| ticks.is_healthy(leader.is_some())),
+            healthy: shares.as_ref().map(Shares::is_healthy).or(is_job_healthy),
             election: self.election.to_string(),
             backend: known.backend,
             confirming: state == State::Unknown && read.state.leader().is_some() && !known.is_confirmed,
@@ -331,7 +327,7 @@ impl Tracker {
             since,
             changes: known.changes.clone(),
             ticks,
-            group: is_group.then(|| known.shares.clone().filter(|_| read.is_empty())),
+            group: is_group.then_some(shares),
         }
     }
 
@@ -397,6 +393,7 @@ impl Known {
             State::Elected(leader) if !self.is_confirmed || Some(leader.token) == ended => {
                 (State::Unknown, None)
             }
+            State::Vacant if self.is_group && self.read.is_empty() => (State::Group, None),
             state => (state.clone(), None),
         }
     }
@@ -421,6 +418,7 @@ impl Known {
                 tracing::info!(election, leader = candidate.id, %token, "the election has a leader");
             }
             State::Vacant => tracing::info!(election, "the election has no leader"),
+            State::Group => tracing::info!(group = election, "the name is that of a shard group"),
             State::Unknown if self.stopping => {}
             State::Unknown => tracing::warn!(election, "the leader is unknown"),
         }
