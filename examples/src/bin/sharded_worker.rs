@@ -23,6 +23,14 @@ async fn main() -> anyhow::Result<()> {
 
 /// Runs for each shard that this process owns, in a task of its own.
 async fn work(shard: u32, leadership: LeadershipHandle) -> anyhow::Result<()> {
+    // Open what the shard needs here. If the shard is lost, this future is dropped, and only destructors run.
+    let outcome = run_batches(shard, &leadership).await;
+    // Flush and close it here, also after an error. The next owner waits until this function returns.
+    println!("shard {shard}: cleaned up");
+    outcome
+}
+
+async fn run_batches(shard: u32, leadership: &LeadershipHandle) -> anyhow::Result<()> {
     let saved = leadership.load_checkpoint().await?.value; // empty at first
     let mut batch: u64 = if saved.is_empty() { 0 } else { str::from_utf8(&saved)?.parse()? };
     println!("shard {shard}: starting at batch {batch}");

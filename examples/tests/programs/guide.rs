@@ -206,7 +206,9 @@ async fn three_sharded_workers_share_twelve_shards_and_go_on_from_the_checkpoint
             let (shard, event) = line.split_once(": ").context("no shard")?;
             if let Some(batch) = event.strip_prefix("stopping before ") {
                 stopped.insert(shard.to_owned(), batch.to_owned());
-            } else if let Some(batch) = stopped.remove(shard) {
+            } else if event != "cleaned up"
+                && let Some(batch) = stopped.remove(shard)
+            {
                 assert_eq!(event, format!("starting at {batch}"), "{shard}");
                 handovers += 1;
             }

@@ -122,8 +122,7 @@ impl Demo {
         (1..=3).try_for_each(|number| self.workers.start(number))?;
         self.balance().await?;
 
-        let settles =
-            format!("It gets a share after {SETTLING_TIME:?} in the group, so a crash loop moves nothing.");
+        let settles = format!("The others give it a share once it has stayed up for {SETTLING_TIME:?}.");
         self.begin("worker-4 joins", &settles);
         self.workers.start(4)?;
         self.balance().await?;

@@ -120,8 +120,8 @@ async fn of_four_processes_that_start_together_one_migrates() -> Result<()> {
 
 #[tokio::test]
 async fn of_five_exports_at_most_three_run_at_a_time() -> Result<()> {
-    let program = env!("CARGO_BIN_EXE_semaphore");
-    let Some((reader, _postgres)) = on_postgres("semaphore.md", program).await? else { return Ok(()) };
+    let program = env!("CARGO_BIN_EXE_at_most_three");
+    let Some((reader, _postgres)) = on_postgres("at-most-three.md", program).await? else { return Ok(()) };
     let words = reader.arguments("$ for i in 1 2 3 4 5; do target/debug/demo ", 0)?;
     let start = |_| Ok(reader.command(&words[..1])?.spawn()?);
     all_succeed((0..5).map(start).collect::<Result<_>>()?).await?;

@@ -1,4 +1,4 @@
-//! Runs one export, while at most two other processes run theirs. See `docs/guide/semaphore.md`.
+//! Runs one export, while at most two other processes run theirs. See `docs/guide/at-most-three.md`.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use election::{Candidate, CoordinatorExt, LeadershipHandle};
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let url = std::env::args().nth(1).context("usage: semaphore URL")?;
+    let url = std::env::args().nth(1).context("usage: at_most_three URL")?;
 
     let coordinator = election::connect(&url).await?;
     // Each of the three shards is a permit. A process takes at most one, as soon as one is free.
