@@ -13,7 +13,8 @@ use testkit::until;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Campaign, ELECTION, HANG, LEASES, LONG, connect, lead, leases, link, namespace, renewed, ttl,
+    Campaign, ELECTION, HANG, LEASES, LONG, connect, lead, leases, link, namespace, renewed, session_leases,
+    ttl,
 };
 use crate::tap::Tap;
 
@@ -57,6 +58,33 @@ async fn a_process_that_watches_a_queue_times_the_holders_of_all_leases() -> Res
     let listed = member.leaders("").await?;
     ensure!(listed.is_empty(), "TIMING: a dead leader is listed: {listed:?}");
     takes_over_at_once(&admin, &member, &leader).await
+}
+
+/// As when a shard's owner dies together with the member that was about to take the shard.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_of_a_group_times_the_waiters_of_all_leases() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let link = link().await?;
+    let owner = connect(&admin.at(&link.endpoint()), "").await?;
+    let heir = connect(&admin.at(&link.endpoint()), "").await?;
+    let member = connect(&admin, "").await?;
+    let _membership = Campaign::in_election(&member, "group", Vec::new()).wins().await?;
+    let mut group = member.observe_candidates("group");
+    lists(&mut group, 1).await?;
+    let leader = lead(&owner).await?;
+    let _next = Campaign::queued(&heir, 2).await?;
+    let _heirs_membership = Campaign::in_election(&heir, "group", Vec::new());
+    lists(&mut group, 2).await?;
+    // The deletion of this Lease must not count as a renewal.
+    session_leases(&admin, 1).await?;
+    link.sever();
+    lists(&mut group, 1).await?;
+    session_leases(&admin, 0).await?;
+    let listed = member.candidates(ELECTION).await?;
+    // Waiters are listed for as long as the holder is, which may have renewed later than they.
+    ensure!(listed.len() != 1, "TIMING: it times the waiter anew: {listed:?}");
+    let successor = timeout(ttl(), Campaign::start(&member).succeeds(&leader)).await;
+    successor.context("TIMING: it has timed the waiter anew")?.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]

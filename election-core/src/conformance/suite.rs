@@ -49,6 +49,8 @@ macro_rules! conformance_tests {
                 a_leadership_survives_a_short_partition
                 a_handover_is_far_faster_than_a_takeover
                 a_crashed_waiter_is_skipped
+                a_crash_loop_hides_no_crashed_waiter
+                short_campaigns_get_past_crashed_waiters
                 a_single_attempt_replaces_a_leader_that_died_unwatched
             }
             resign Shared {

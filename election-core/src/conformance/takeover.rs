@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use tokio::time::{sleep, timeout};
+
 use super::fixture::{Fixture, Process};
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, LastClaim, assert_no_overlap, candidate, elector, ended_early, first_claim, lead,
-    lead_retrying, records, renewed, setup, unwatched_expiry, within,
+    Campaign, HANG_TIMEOUT, LastClaim, QUIET, assert_no_overlap, candidate, elector, ended_early,
+    first_claim, lead, lead_retrying, records, renewed, setup, unwatched_expiry, within,
 };
+use super::list_candidates::list;
 use crate::Loss;
 use crate::clock::Instant;
 
@@ -57,7 +60,7 @@ pub async fn a_leadership_survives_a_short_partition(fixture: &dyn Fixture) {
     first.sever();
     second.sever();
     // The length of the partition; there is no event to wait for.
-    tokio::time::sleep(fixture.ttl() / 8).await;
+    sleep(fixture.ttl() / 8).await;
     first.heal().await;
     second.heal().await;
     // Renewals come through again.
@@ -97,6 +100,67 @@ pub async fn a_crashed_waiter_is_skipped(fixture: &dyn Fixture) {
     leader.resign().await.expect("confirmed");
     let successor = waiting.result(fixture.takeover_bound(), "the waiter behind a crashed one").await;
     successor.expect("elected").check().expect("it leads");
+}
+
+/// Crashed waiting candidates are gone within the takeover bound, while the leader changes and others join and crash.
+pub async fn a_crash_loop_hides_no_crashed_waiter(fixture: &dyn Fixture) {
+    let ([first, second, third, fourth], election) = setup(fixture).await;
+    let leader = lead(&*first, &election).await;
+    let next = Campaign::queued(fixture, &*second, &election, 2).await;
+    let mut campaigns = Vec::new();
+    for (process, place) in [(&third, 3), (&fourth, 4)] {
+        let campaign = Campaign::of(&**process, &election, candidate("dead"));
+        campaigns.push(campaign.wait_for_place(fixture, &election, place).await);
+    }
+    third.crash();
+    fourth.crash();
+    let mut crashed = Vec::new();
+    let crash_loop = async {
+        loop {
+            let process = fixture.process().await;
+            campaigns.push(Campaign::start(&*process, &election));
+            // The lifetime of the process: too short to time another.
+            sleep(fixture.ttl() / 4).await;
+            process.crash();
+            crashed.push(process);
+        }
+    };
+    let gone = async {
+        // The leader leaves before it can have timed them.
+        sleep(fixture.ttl() * 3 / 4).await;
+        leader.resign().await.expect("confirmed");
+        let successor = next.wins(HANG_TIMEOUT).await;
+        while list(&*second, &election).await.iter().any(|listed| listed.id == "dead") {
+            sleep(QUIET).await;
+        }
+        successor.check().expect("it leads");
+    };
+    tokio::select! {
+        biased;
+        () = within(fixture.takeover_bound(), "the removal of the crashed waiters", gone) => {}
+        never = crash_loop => never,
+    }
+}
+
+/// A process that keeps joining and leaving behind crashed waiting candidates leads within the takeover bound.
+pub async fn short_campaigns_get_past_crashed_waiters(fixture: &dyn Fixture) {
+    let ([first, second, third, last], election) = setup(fixture).await;
+    let leader = lead(&*first, &election).await;
+    let _next = Campaign::queued(fixture, &*second, &election, 2).await;
+    let _behind = Campaign::queued(fixture, &*third, &election, 3).await;
+    second.crash();
+    third.crash();
+    leader.resign().await.expect("confirmed");
+    let elector = elector(&*last, &election);
+    let campaigns = async {
+        loop {
+            if let Ok(won) = timeout(fixture.ttl() / 3, elector.campaign(candidate("brief"))).await {
+                return won.expect("elected");
+            }
+        }
+    };
+    let successor = within(fixture.takeover_bound(), "a short campaign to win", campaigns).await;
+    successor.check().expect("it leads");
 }
 
 /// A new process that only tries once gives way to a living leader, and replaces one that no other process saw die.
