@@ -4,8 +4,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use election_core::backend::RequestLimiter;
+use election_core::clock::Instant;
 use election_core::{Result, SessionOptions, Timing};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
+use tokio::sync::Mutex;
 use tokio::task::AbortHandle;
 
 use crate::api::{Api, retry};
@@ -23,6 +25,8 @@ pub struct Kubernetes {
     pub(crate) elections: Arc<Elections>,
     /// The task that watches the elections.
     pub(crate) watch: AbortHandle,
+    /// When to read the sessions of the waiting candidates again. Locked during that read.
+    pub(crate) waiters_due: Mutex<Instant>,
     pub(crate) rights: Rights,
     pub(crate) label: Option<Arc<LeaderLabel>>,
     /// Each request in flight takes a connection. Renewals have a limit of their own.

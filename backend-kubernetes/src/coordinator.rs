@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, RequestLimiter, Sessions};
+use election_core::clock::Instant;
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
 };
@@ -52,6 +53,7 @@ impl Backend for Kubernetes {
             owner: pod.and_then(|pod| pod.owner_in(&api.namespace)),
             watch: tokio::spawn(elections.clone().run()).abort_handle(),
             elections,
+            waiters_due: Instant::now().into(),
             rights: Rights::new(label.as_ref().map(|label| label.namespace.clone())),
             label,
             limiter: RequestLimiter::new(IN_FLIGHT),

@@ -1,6 +1,5 @@
 //! [`Election`]: what this process knows of one election's Lease, and the compare-and-swap that changes it.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -16,6 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::{Api, Selector};
 use crate::clock::sleep_until;
 use crate::lease::{ElectionLease, Holder};
+use crate::waiters::Timers;
 
 /// A write is slow if no more than this many fit into a TTL, one after another.
 const SLOW_WRITES_PER_TTL: u32 = 16;
@@ -52,14 +52,10 @@ impl View {
 /// A write that has committed: what its change returned, and an instant before it was sent.
 pub(crate) type Written<T> = Option<(T, Instant)>;
 
-/// By waiting candidate: the version of its session's Lease, and when we first saw that.
-pub(crate) type Seen = HashMap<String, (Option<String>, Instant)>;
-
 pub(crate) struct Election {
     /// The name of the Lease.
     pub(crate) name: String,
-    /// What listing has seen of the waiting candidates.
-    pub(crate) listed: backend::Mutex<Seen>,
+    pub(crate) waiters: backend::Mutex<Timers>,
     api: Api,
     timing: Timing,
     view: watch::Sender<View>,
@@ -87,7 +83,7 @@ impl Election {
         };
         Arc::new(Self {
             name,
-            listed: backend::Mutex::default(),
+            waiters: backend::Mutex::default(),
             api,
             timing,
             view: watch::Sender::new(view),

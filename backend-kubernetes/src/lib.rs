@@ -40,11 +40,12 @@
 //!   [`live_candidates`](election_core::Coordinator::live_candidates) waits to see whether it renews.
 //!   A process measures this silence for every Lease that it watches or lists, and keeps the measurement for a TTL after its
 //!   last use. So if it joins a queue whose holder it has already seen silent for long enough, it takes over at once.
-//! - **Dead candidates** are removed from the queue by their neighbours, within two TTLs. If no live candidate is
+//! - **Dead candidates** are removed from the queue within two TTLs, whichever others join or leave meanwhile. Each
+//!   candidate times all that wait, so it is enough that one process takes part for that long. If no live candidate is
 //!   left, a process that watches the queue detects the dead ones itself.
 //! - **A transfer** holds a Lease of its own, `transfer-NAME-HASH`, and deletes it at the end.
 //!
-//! <!-- tested by `a_handover_is_two_writes_and_no_read`,
+//! <!-- tested by `a_handover_is_two_writes_and_no_read`, `a_crash_loop_hides_no_crashed_waiter`,
 //! `dead_waiters_are_removed_with_their_leases_while_the_leader_leads` -->
 //!
 //! # The smallest Role

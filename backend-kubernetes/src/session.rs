@@ -247,7 +247,7 @@ impl SessionService for Kubernetes {
 
 /// Closes another process's session, as that process would.
 pub(crate) async fn end(api: &Api, timing: Timing, session: &str) -> Result<()> {
-    if session.len() != 16 || !session.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    if !session_leases::is_session_id(session) {
         return Err(malformed_handle(BACKEND));
     }
     let (leases, revision) = retry(api.timeout).run(|| api.list(Selector::Labels(NOT_OF_A_SESSION))).await?;

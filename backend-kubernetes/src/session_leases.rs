@@ -1,7 +1,7 @@
 //! The Leases that belong to a session: one that shows that its waiting candidates are alive, and one for each large
 //! value. Safety depends on neither.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
 use base64::Engine;
@@ -22,8 +22,11 @@ use crate::lease::Record;
 const SESSION: &str = "election/session";
 /// Selects the Leases without that label, which may be those of elections.
 pub(crate) const NOT_OF_A_SESSION: &str = "!election/session";
-/// The annotation with a value in base64.
+/// The annotation with a value in base64, and the label of a Lease that has it.
 const VALUE: &str = "election/value";
+
+/// The most sessions that a selector names. Proxies limit a URL to 8 KiB.
+const MAX_SELECTED: usize = 256;
 
 /// The largest value that waits in the election's Lease, where every renewal would copy it to every candidate.
 pub(crate) const MAX_QUEUED_VALUE_BYTES: usize = 256;
@@ -55,17 +58,29 @@ pub(crate) async fn renew(
 }
 
 /// Returns something that changes with each renewal of a session.
-pub(crate) async fn version(api: &Api, session: &str) -> Result<Option<String>> {
+async fn version(api: &Api, session: &str) -> Result<Option<String>> {
     Ok(api.read(&name(session)).await?.and_then(|lease| lease.metadata.resource_version))
 }
 
-/// Returns the [`version`] of all sessions that have one, in one request.
-pub(crate) async fn versions(api: &Api) -> Result<HashMap<String, String>> {
+/// Returns the [`version`] of at least those `sessions` that have one, in one request.
+pub(crate) async fn versions(api: &Api, sessions: &BTreeSet<String>) -> Result<HashMap<String, String>> {
+    // A damaged record must not make the selector invalid.
+    let ids: Vec<&str> = sessions.iter().map(String::as_str).filter(|id| is_session_id(id)).collect();
+    let (leases, _) = match ids.len() {
+        0 => return Ok(HashMap::new()),
+        // By name, the server need not scan the namespace.
+        1 => api.list(Selector::Name(&name(ids[0]))).await?,
+        2..=MAX_SELECTED => {
+            let labels = format!("{SESSION} in ({}),!{VALUE}", ids.join(","));
+            api.list(Selector::Labels(&labels)).await?
+        }
+        _ => api.list(Selector::Labels(&format!("{SESSION},!{VALUE}"))).await?,
+    };
     let version = |lease: Lease| {
         let session = lease.labels().get(SESSION).filter(|session| lease.name_any() == name(session))?;
         Some((session.clone(), lease.resource_version()?))
     };
-    Ok(api.list(Selector::Labels(SESSION)).await?.0.into_iter().filter_map(version).collect())
+    Ok(leases.into_iter().filter_map(version).collect())
 }
 
 pub(crate) async fn store_value(
@@ -75,6 +90,7 @@ pub(crate) async fn store_value(
     owner: Option<&OwnerReference>,
 ) -> Result<()> {
     let mut lease = Lease { metadata: metadata(value_name(record), &record.session, owner), spec: None };
+    lease.labels_mut().insert(VALUE.into(), "true".into());
     lease.annotations_mut().insert(VALUE.into(), BASE64_STANDARD.encode(value));
     api.create(&lease).await.map(drop)
 }
@@ -135,6 +151,10 @@ async fn delete_all(api: &Api, leases: Vec<Lease>) -> Result<()> {
         api.delete(&lease.name_any()).await?;
     }
     Ok(())
+}
+
+pub(crate) fn is_session_id(text: &str) -> bool {
+    text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn name(session: &str) -> String {

@@ -1,108 +1,161 @@
 //! Removes waiting candidates whose process has died, so that each does not cost a TTL when its turn comes.
 //!
-//! Every waiting candidate checks the one ahead of it, and the leader checks the last. A mistake here is not unsafe: a
-//! candidate leads only through a write of its own, which fails once its record is gone.
+//! Every candidate times all that wait in its election, because any other that it relied on could leave or die first.
+//! The timers belong to the [`Election`], so they outlive a campaign, and one read serves all elections of a process.
+//!
+//! A mistake here is not unsafe: a candidate leads only through a write of its own, which fails once its record is gone.
 
+use std::collections::{BTreeSet, HashMap};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::Result;
 use election_core::backend::log_due;
 use election_core::clock::Instant;
+use election_core::{Error, Result};
 use tokio::time::sleep;
 
 use crate::backend::Kubernetes;
-use crate::election::{Election, Seen};
-use crate::lease::{ElectionLease, Position, Record};
+use crate::clock::sleep_until;
+use crate::election::Election;
+use crate::lease::{ElectionLease, Record};
 use crate::session_leases;
 
-/// Checks the candidates that `own` is responsible for, twice in each TTL.
-pub(crate) async fn remove_dead(backend: &Kubernetes, election: &Arc<Election>, own: &Record) -> Infallible {
-    let mut seen = Seen::new();
-    loop {
-        sleep(own.ttl() / 2).await;
-        if let Err(error) = check(backend, election, own, &mut seen).await
-            && log_due(&error.reason())
-        {
-            tracing::warn!(%error, "cannot check the waiting candidates");
+/// How long the sessions of an election's waiting candidates have been silent.
+///
+/// Keyed by record, not by session: a session renews its Lease only while it waits, so time observed for an earlier
+/// record must not count against a new one.
+#[derive(Default)]
+pub(crate) struct Timers(HashMap<String, Timer>);
+
+struct Timer {
+    /// The last version that we saw of the session's Lease.
+    version: Option<String>,
+    /// When we first saw it.
+    since: Instant,
+    has_expired: bool,
+}
+
+impl Timers {
+    /// Notes the version of a session's Lease, from a read that was sent at `sent`.
+    fn note(&mut self, record: &Record, version: Option<&String>, sent: Instant) {
+        let start = || Timer { version: version.cloned(), since: Instant::now(), has_expired: false };
+        let timer = self.0.entry(record.key()).or_insert_with(start);
+        // A deletion is no renewal: it follows the session's removal from another election.
+        if version.is_some() && version != timer.version.as_ref() {
+            *timer = start();
         }
+        timer.has_expired |= sent >= timer.since + record.ttl();
+    }
+
+    /// Forgets the records that no longer wait.
+    fn retain(&mut self, lease: &ElectionLease) {
+        let keys: BTreeSet<_> = waiting(lease).map(Record::key).collect();
+        self.0.retain(|key, _| keys.contains(key));
+    }
+
+    fn has_expired(&self, record: &Record) -> bool {
+        self.0.get(&record.key()).is_some_and(|timer| timer.has_expired)
     }
 }
 
-async fn check(backend: &Kubernetes, election: &Arc<Election>, own: &Record, seen: &mut Seen) -> Result<()> {
-    let lease = election.view().lease;
-    let mut checked = Seen::new();
-    // Normally one read. Once a session has missed a renewal, check all: processes often die together.
-    let mut is_suspicious = false;
-    for record in responsible_for(&lease, own) {
-        if !is_suspicious && (!checked.is_empty() || record.session == own.session) {
-            break;
-        }
-        if record.session == own.session || checked.contains_key(&record.identity()) {
+/// Checks the waiting candidates of other sessions, twice in each TTL.
+pub(crate) async fn remove_dead(backend: &Kubernetes, election: &Election, own: &Record) -> Infallible {
+    let interval = own.ttl() / 2;
+    loop {
+        let lease = election.view().lease;
+        if waiting(&lease).all(|record| record.session == own.session) {
+            sleep(interval).await;
             continue;
         }
-        let read =
-            async { Ok((Instant::now(), session_leases::version(&backend.api, &record.session).await?)) };
-        let (sent, version) = backend.limited(read).await?;
-        let since = unchanged_since(seen, record, version.as_deref());
-        is_suspicious |= sent >= since + record.ttl() / 2;
-        if sent >= since + record.ttl() {
-            // Never a holder with a token: only its Lease tells when its claim ends.
-            let is_dead = |one: &Record| one.session == record.session && one.token.is_none();
-            if election.update(|lease, _| Ok(lease.remove(is_dead).then_some(()))).await?.is_some() {
-                tracing::info!(
-                    lease = election.name,
-                    id = record.id,
-                    "removed a candidate that stopped renewing"
-                );
-                // Its session has already been silent for a TTL.
-                session_leases::delete_if_dead(&backend.api, &record.session, Duration::ZERO);
-            }
+        let next = read_if_due(backend, interval).await;
+        if let Err(error) = remove_expired(backend, election, own).await {
+            warn(&error);
         }
-        checked.insert(record.identity(), (version, since));
+        sleep_until(next).await;
     }
-    *seen = checked;
+}
+
+/// Returns the `queue`, without the candidates whose session has been seen silent for its TTL. It removes nothing,
+/// because an observer may only read.
+pub(crate) async fn alive<'a>(
+    backend: &Kubernetes,
+    election: &Arc<Election>,
+    queue: &'a [Record],
+) -> Result<Vec<&'a Record>> {
+    read(backend, std::slice::from_ref(election)).await?;
+    let timers = election.waiters.lock();
+    Ok(queue.iter().filter(|record| !timers.has_expired(record)).collect())
+}
+
+/// Updates all timers, unless another candidate of this process has within `interval`. Returns when that is due again.
+async fn read_if_due(backend: &Kubernetes, interval: Duration) -> Instant {
+    let mut due = backend.waiters_due.lock().await;
+    if Instant::now() >= *due {
+        // Also those without a candidate of ours: a member of a shard group joins a shard's queue only after a death.
+        let elections = backend.elections.all();
+        if let Err(error) = read(backend, &elections).await {
+            warn(&error);
+        }
+        // From the response, as the timers count: the second read after this one is then a whole TTL later.
+        *due = Instant::now() + interval;
+    }
+    *due
+}
+
+/// Updates the timers of these elections with one request. If it fails, they run on.
+async fn read(backend: &Kubernetes, elections: &[Arc<Election>]) -> Result<()> {
+    let mut sessions = BTreeSet::new();
+    for election in elections {
+        sessions.extend(waiting(&election.view().lease).map(|record| record.session.clone()));
+    }
+    let sent = Instant::now();
+    let versions = backend.retried(|| session_leases::versions(&backend.api, &sessions)).await?;
+    for election in elections {
+        let lease = election.view().lease;
+        let mut timers = election.waiters.lock();
+        timers.retain(&lease);
+        for record in waiting(&lease).filter(|record| sessions.contains(&record.session)) {
+            timers.note(record, versions.get(&record.session), sent);
+        }
+    }
     Ok(())
 }
 
-/// Returns the `waiting` candidates, without those whose session earlier calls have seen silent for its TTL. It removes
-/// nothing, because an observer may only read.
-pub(crate) async fn alive<'a>(
-    backend: &Kubernetes,
-    election: &Election,
-    waiting: &'a [Record],
-) -> Result<Vec<&'a Record>> {
-    let sent = Instant::now();
-    let versions = backend.retried(|| session_leases::versions(&backend.api)).await?;
-    let mut seen = election.listed.lock();
-    let before = std::mem::take(&mut *seen);
-    let mut alive = Vec::new();
-    for record in waiting {
-        let version = versions.get(&record.session).cloned();
-        let since = unchanged_since(&before, record, version.as_deref());
-        if sent < since + record.ttl() {
-            alive.push(record);
-        }
-        seen.insert(record.identity(), (version, since));
+/// Removes all expired records of other sessions in one write.
+async fn remove_expired(backend: &Kubernetes, election: &Election, own: &Record) -> Result<()> {
+    let expired = |lease: &ElectionLease| -> Vec<Record> {
+        let timers = election.waiters.lock();
+        waiting(lease).filter(|one| one.session != own.session && timers.has_expired(one)).cloned().collect()
+    };
+    if expired(&election.view().lease).is_empty() {
+        return Ok(());
     }
-    Ok(alive)
+    let removal = election.update(|lease, _| {
+        let dead = expired(lease);
+        let found = lease.remove(|one| dead.iter().any(|record| record.is(one)));
+        Ok(found.then_some(dead))
+    });
+    let Some((dead, _)) = removal.await? else { return Ok(()) };
+    let mut sessions = BTreeSet::new();
+    for record in &dead {
+        tracing::info!(lease = election.name, id = record.id, "removed a candidate that stopped renewing");
+        if sessions.insert(&record.session) {
+            // It has already been silent for a TTL.
+            session_leases::delete_if_dead(&backend.api, &record.session, Duration::ZERO);
+        }
+    }
+    Ok(())
 }
 
-/// Returns when we first saw this version of the Lease of a record's session.
-fn unchanged_since(seen: &Seen, record: &Record, version: Option<&str>) -> Instant {
-    // Keyed by record, not by session: a session renews its Lease only while it waits, so time observed for an earlier
-    // record must not count against a new one.
-    let unchanged = seen.get(&record.identity()).filter(|(before, _)| before.as_deref() == version);
-    unchanged.map_or_else(Instant::now, |(_, since)| *since)
-}
-
-/// Returns the records without a token that are ahead of `own`, nearest first. For the holder: the queue from its end.
-fn responsible_for<'a>(lease: &'a ElectionLease, own: &Record) -> Vec<&'a Record> {
+/// Returns the queue, and a holder that has only been named. With a token, only its Lease tells when its claim ends.
+fn waiting(lease: &ElectionLease) -> impl Iterator<Item = &Record> {
     let named = lease.holder_record().filter(|holder| holder.token.is_none());
-    match lease.position(own) {
-        Some(Position::Holder) => lease.queue.iter().rev().collect(),
-        Some(Position::Waiting(index)) => lease.queue[..index].iter().rev().chain(named).collect(),
-        None => Vec::new(),
+    named.into_iter().chain(&lease.queue)
+}
+
+fn warn(error: &Error) {
+    if log_due(&error.reason()) {
+        tracing::warn!(%error, "cannot check the waiting candidates");
     }
 }

@@ -124,7 +124,7 @@ impl Elections {
         Ok(self.all())
     }
 
-    fn all(&self) -> Vec<Arc<Election>> {
+    pub(crate) fn all(&self) -> Vec<Arc<Election>> {
         self.known.lock().values().map(|known| known.election.clone()).collect()
     }
 

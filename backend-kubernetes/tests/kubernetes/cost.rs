@@ -21,7 +21,7 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
     session_leases(&admin, 2).await?;
 
     let began = Instant::now();
-    let budgets = [(&first, 3, 2), (&second, 3, 0), (&third, 3, 2), (&watching, 0, 0)];
+    let budgets = [(&first, 3, 2), (&second, 3, 2), (&third, 3, 2), (&watching, 0, 0)];
     budgets.iter().for_each(|(tap, ..)| drop(tap.take()));
     renewed(&leader, 12).await?;
     let sent = budgets.map(|(tap, ..)| tap.take_verbs());
