@@ -5,20 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use election::{Candidate, Coordinator, FencingToken};
+use election::shards::ShardGroup;
+use election::{Candidate, Coordinator, ElectorExt, FencingToken, LeadershipHandle};
 use election_paxos::PaxosCoordinator;
 use election_raft::RaftCoordinator;
+use futures::FutureExt;
 use futures::future::try_join_all;
+use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 /// Far longer than it takes to found a group.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Returns three free addresses, as a URL lists them.
-fn addresses() -> Result<String> {
-    let listeners = (0..3).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
+/// Returns free addresses.
+fn addresses(count: usize) -> Result<Vec<String>> {
+    let listeners = (0..count).map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<Vec<_>, _>>()?;
     let addresses = listeners.iter().map(|listener| Ok(listener.local_addr()?.to_string()));
-    Ok(addresses.collect::<Result<Vec<_>>>()?.join(","))
+    addresses.collect()
 }
 
 /// Each member leads once, and the group is closed. Returns the last token.
@@ -47,7 +50,7 @@ async fn each_leads_in_turn(members: Vec<Arc<impl Coordinator>>) -> Result<Fenci
 #[tokio::test]
 async fn a_raft_group_elects_and_starts_again_from_its_disks() -> Result<()> {
     let data = tempfile::tempdir()?;
-    let addresses = addresses()?;
+    let addresses = addresses(3)?.join(",");
     let start = async |node: u64| -> Result<_> {
         let url = format!("raft://{addresses}?node={node}&data={}/{node}", data.path().display());
         Ok(RaftCoordinator::connect(url.parse()?).await?)
@@ -61,10 +64,92 @@ async fn a_raft_group_elects_and_starts_again_from_its_disks() -> Result<()> {
 
 #[tokio::test]
 async fn a_paxos_group_elects() -> Result<()> {
-    let addresses = addresses()?;
+    let addresses = addresses(3)?.join(",");
     let start = async |node: u64| -> Result<_> {
         Ok(PaxosCoordinator::connect(format!("paxos://{addresses}?node={node}").parse()?).await?)
     };
     let run = async { each_leads_in_turn(try_join_all((1..=3).map(&start)).await?).await };
     timeout(PATIENCE, run).await?.map(drop)
+}
+
+/// All members are told to stop at one instant. The first one's work saves only after the others had time to leave.
+async fn the_slowest_saves(members: Vec<Arc<dyn Coordinator>>, is_sharded: bool) -> Result<()> {
+    let working = Arc::new(Notify::new());
+    let others_left = Arc::new(Notify::new());
+    let (report, saved) = watch::channel(None);
+    let shutdown = working.notified().shared();
+    let shared = (working.clone(), others_left.clone(), report);
+    let work = move |leadership: LeadershipHandle| {
+        let (working, others_left, report) = shared.clone();
+        async move {
+            working.notify_one();
+            leadership.lost().await;
+            timeout(Duration::from_secs(1), others_left.notified()).await.ok();
+            report.send_replace(Some(leadership.save_checkpoint("last").await));
+            Ok::<(), election::Error>(())
+        }
+    };
+    let slowest = async {
+        let candidate = Candidate::new("slowest")?;
+        if is_sharded {
+            let group =
+                ShardGroup::new(members[0].clone(), "billing", 1)?.with_settling_time(Duration::from_secs(1));
+            group.lead_until(shutdown.clone(), candidate, move |_, leadership| work(leadership)).await?;
+        } else {
+            members[0].elector("billing")?.lead_until(shutdown.clone(), candidate, work).await?;
+        }
+        members[0].close().await
+    };
+    let others = async {
+        shutdown.clone().await;
+        let closed = try_join_all(members[1..].iter().map(|member| member.close())).await;
+        others_left.notify_one();
+        closed
+    };
+    tokio::try_join!(slowest, others)?;
+    let saved = saved.borrow().clone();
+    Ok(saved.expect("the work was dropped before its last save")?)
+}
+
+/// `start` gets a group's addresses and a member's id, and returns when that member is ready.
+async fn groups_stop_together(
+    start: impl AsyncFn(String, usize) -> Result<Arc<dyn Coordinator>>,
+) -> Result<()> {
+    let mut free = addresses(10)?;
+    let start = &start;
+    let groups = [(2, false), (3, true), (5, false)].map(|(size, is_sharded): (usize, bool)| {
+        let list = free.split_off(free.len() - size).join(",");
+        async move {
+            let members = try_join_all((1..=size).map(|node| start(list.clone(), node))).await?;
+            the_slowest_saves(members, is_sharded).await
+        }
+    });
+    timeout(PATIENCE, try_join_all(groups)).await?.map(drop)
+}
+
+#[tokio::test]
+async fn raft_members_that_stop_together_keep_the_quorum() -> Result<()> {
+    let data = tempfile::tempdir()?;
+    let start = async |list: String, node: usize| -> Result<Arc<dyn Coordinator>> {
+        let size = list.split(',').count();
+        let url = format!("raft://{list}?node={node}&data={}/{node}-of-{size}", data.path().display());
+        let member = RaftCoordinator::connect(url.parse()?).await?;
+        while !member.backend().is_ready().await {
+            sleep(Duration::from_millis(50)).await;
+        }
+        Ok(member as Arc<dyn Coordinator>)
+    };
+    groups_stop_together(start).await
+}
+
+#[tokio::test]
+async fn paxos_members_that_stop_together_keep_the_quorum() -> Result<()> {
+    let start = async |list: String, node: usize| -> Result<Arc<dyn Coordinator>> {
+        let member = PaxosCoordinator::connect(format!("paxos://{list}?node={node}").parse()?).await?;
+        while !member.backend().is_ready().await {
+            sleep(Duration::from_millis(50)).await;
+        }
+        Ok(member as Arc<dyn Coordinator>)
+    };
+    groups_stop_together(start).await
 }
