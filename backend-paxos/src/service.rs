@@ -8,8 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use election_core::backend::log_due;
 use election_embedded::network::{
-    Answer, BootInfo, Failure, HandshakeError, Hello, Identity, LocalNode, Principal, Request, Response,
-    Security, Sender, Status,
+    Answer, BootInfo, Failure, HandshakeError, Hello, Identity, Lifecycle, LocalNode, Principal, Request,
+    Response, Security, Sender, Status,
 };
 use election_embedded::server::{ClientService, ConnectionInfo, Handler, ReadIndex, authenticate};
 use election_embedded::state_machine::NodeId;
@@ -241,6 +241,10 @@ impl LocalNode for PaxosService {
             Some((node, leader))
         });
         changes.filter_map(std::future::ready).chain(stream::pending()).boxed()
+    }
+
+    fn set_lifecycle(&self, lifecycle: Lifecycle) {
+        *self.clients.lifecycle.lock() = lifecycle;
     }
 
     fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer> {

@@ -37,7 +37,7 @@ use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_embedded::config::{Group, RELEASE_TIMEOUT, RETRY_INTERVAL};
 use election_embedded::host::{Listener, MemberRuntime, host};
-use election_embedded::network::{BootInfo, HandshakeError, Security, Sender, limits};
+use election_embedded::network::{BootInfo, HandshakeError, Lifecycle, Security, Sender, limits};
 use election_embedded::server::{
     ConnectionLimiter, ConnectionLimits, CopyDetector, ReadIndex, ServerContext, serve,
 };
@@ -196,7 +196,8 @@ impl Node {
     /// Transfers the Raft leadership, if this node has it, then stops. Boxed like [`start`](Self::start).
     pub(crate) fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
-            if self.failure.borrow().is_none() {
+            let lifecycle = *self.service.clients.lifecycle.lock();
+            if self.failure.borrow().is_none() && lifecycle != Lifecycle::LeavesNoQuorum {
                 leader::transfer_leadership(&self.ctx).await;
             }
             self.stop().await;

@@ -173,7 +173,7 @@ impl Cron {
         let coordinator = tokio::select! {
             biased;
             () = supervisor.closed() => return Err(election::Loss::Closed.into()),
-            connected = election::connect(url) => &**coordinator.insert(connected?),
+            connected = self.supervision.connect(url) => &**coordinator.insert(connected?),
         };
         let job = self.job(coordinator, schedule)?;
         let work = |run: schedule::Run| {

@@ -121,7 +121,7 @@ impl Run {
         let give_up_at = self.wait.map(|wait| Instant::now() + wait);
         let coordinator = match coordinator {
             Some(coordinator) => &**coordinator,
-            None => &**coordinator.insert(election::connect(url).await?),
+            None => &**coordinator.insert(self.supervision.connect(url).await?),
         };
         let election = self.supervision.election.as_str();
         let id = candidate.id().as_str();

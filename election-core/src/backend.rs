@@ -46,6 +46,7 @@ pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::mutex::Mutex;
 pub use crate::runtime::{runtime, try_runtime};
 pub use crate::session_options::check_range;
+pub use crate::shutdown::{ShutdownNotice, Shutdowns};
 pub use crate::timer_slots::{about, at_most, one_thread};
 pub use candidacy::leader_record;
 pub use coordinator::GenericCoordinator;

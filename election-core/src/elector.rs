@@ -261,6 +261,9 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// If a leadership was still held, or has just been lost, its work may be in the middle of an action. The removal
     /// then waits for the [margin](crate::Timing::margin). Resign first to hand over at once.
     ///
+    /// A member of a Raft or Paxos group then stays, for up to 20 s, while other members that are shutting down need it
+    /// for their quorum.
+    ///
     /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. `close` may be
     /// called more than once.
     ///

@@ -16,6 +16,7 @@ use crate::failure::{BoxError, Failure, lost_at_shutdown};
 use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::log_throttle::log_due;
+use crate::shutdown::ShutdownNotice;
 
 /// The maximum backoff after repeated failures of the work.
 pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(30);
@@ -200,7 +201,8 @@ where
 {
     let election = elector.election();
     let mut backoff = WORK_BACKOFF;
-    let shutdown = shutdown.map(drop).shared();
+    let notice = ShutdownNotice::new(elector);
+    let shutdown = shutdown.map(|_| notice.give()).shared();
     loop {
         let leadership = tokio::select! {
             biased;

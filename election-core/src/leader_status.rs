@@ -7,7 +7,7 @@ use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 use crate::candidate::{Candidate, ElectionName};
 use crate::error::Result;
@@ -15,6 +15,7 @@ use crate::fencing::FencingToken;
 use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::mutex::Mutex;
+use crate::shutdown::Shutdowns;
 
 /// A shared view of whether this process leads an election. Returned by [`Elector::status`](crate::Elector::status).
 ///
@@ -32,6 +33,8 @@ struct State {
     value: Bytes,
     /// The token of the latest leadership, also after its end.
     token: Option<FencingToken>,
+    /// Where workers report their shutdowns, if the backend asks for that.
+    shutdowns: Option<watch::Sender<Shutdowns>>,
 }
 
 impl LeaderStatus {
@@ -65,6 +68,10 @@ impl LeaderStatus {
 
     pub(crate) fn set_candidate(&self, candidate: &Candidate) {
         self.0.lock().value = candidate.value().clone();
+    }
+
+    pub(crate) fn shutdowns(&self) -> Option<watch::Sender<Shutdowns>> {
+        self.0.lock().shutdowns.clone()
     }
 
     pub(crate) fn publish(&self, leadership: Leadership) -> PublishedLeadership {
@@ -101,7 +108,11 @@ impl fmt::Debug for LeaderStatus {
 pub(crate) struct Statuses(Mutex<HashMap<ElectionName, Weak<Mutex<State>>>>);
 
 impl Statuses {
-    pub(crate) fn of(&self, election: &ElectionName) -> LeaderStatus {
+    pub(crate) fn of(
+        &self,
+        election: &ElectionName,
+        shutdowns: Option<&watch::Sender<Shutdowns>>,
+    ) -> LeaderStatus {
         let mut statuses = self.0.lock();
         if let Some(state) = statuses.get(election).and_then(Weak::upgrade) {
             return LeaderStatus(state);
@@ -112,7 +123,7 @@ impl Statuses {
             let used = statuses.len();
             statuses.reserve(used);
         }
-        let state = Arc::default();
+        let state = Arc::new(Mutex::new(State { shutdowns: shutdowns.cloned(), ..State::default() }));
         statuses.insert(election.clone(), Arc::downgrade(&state));
         LeaderStatus(state)
     }

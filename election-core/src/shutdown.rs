@@ -1,8 +1,11 @@
-//! How each system asks a process to stop.
+//! How each system asks a process to stop, and how its workers tell the backend.
 
-use std::sync::LazyLock;
+use std::sync::{LazyLock, Once};
 
 use tokio::sync::watch;
+
+use crate::clock::Instant;
+use crate::elector::Elector;
 
 /// Whether [`shutdown_signal`] has seen Ctrl-C or a second signal. Like the signals, it belongs to the process.
 static IS_HURRIED: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
@@ -57,5 +60,48 @@ async fn signalled() -> std::io::Result<bool> {
         _ = terminate.recv() => Ok(false),
         _ = close.recv() => Ok(false),
         _ = shutdown.recv() => Ok(false),
+    }
+}
+
+/// The shutdowns of a coordinator's workers.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Shutdowns {
+    /// How many are in progress.
+    pub active: usize,
+    /// When the latest one began.
+    pub began: Option<Instant>,
+}
+
+/// Counts a worker in its backend's [`Shutdowns`], from [`give`](Self::give) until it is dropped.
+#[derive(Debug)]
+pub struct ShutdownNotice {
+    shutdowns: Option<watch::Sender<Shutdowns>>,
+    given: Once,
+}
+
+impl ShutdownNotice {
+    /// Prepares a notice to the backend of `elector`.
+    #[must_use]
+    pub fn new<E: Elector + ?Sized>(elector: &E) -> Self {
+        Self { shutdowns: elector.status().shutdowns(), given: Once::new() }
+    }
+
+    /// Says that the shutdown has begun. Later calls do nothing.
+    pub fn give(&self) {
+        let Some(shutdowns) = &self.shutdowns else { return };
+        self.given.call_once(|| {
+            shutdowns
+                .send_modify(|all| *all = Shutdowns { active: all.active + 1, began: Some(Instant::now()) });
+        });
+    }
+}
+
+impl Drop for ShutdownNotice {
+    fn drop(&mut self) {
+        if let Some(shutdowns) = &self.shutdowns
+            && self.given.is_completed()
+        {
+            shutdowns.send_modify(|all| all.active -= 1);
+        }
     }
 }

@@ -9,6 +9,7 @@
 //! | `observe` | follows the leader of an election |
 //! | `queue` | reads and watches the queue of an election; reads the leaders of many |
 //! | `checkpoint` | reads and removes checkpoints |
+//! | `shutdown` | keeps this process's member in the group while others that are stopping need it |
 
 mod backend;
 mod campaign;
@@ -17,6 +18,7 @@ mod checkpoint;
 mod observe;
 mod queue;
 mod session;
+mod shutdown;
 #[cfg(test)]
 mod tests;
 

@@ -39,8 +39,8 @@ pub use cluster_client::{ClusterClient, LocalNode};
 pub use error::{CallError, ClusterError, TlsError};
 pub use principal::{Identity, Principal};
 pub use protocol::{
-    Answer, BootInfo, Failure, HandshakeError, Hello, Item, MembershipChange, Request, Response, Sender,
-    SessionKey, Status,
+    Answer, BootInfo, Failure, HandshakeError, Hello, Item, Lifecycle, MembershipChange, Request, Response,
+    Sender, SessionKey, Status,
 };
 pub(crate) use tls::Certificates;
 pub use tls::Security;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_embedded::network::{
-    Answer, BootInfo, Failure, HandshakeError, Hello, LocalNode, Principal, Request, Response, Security,
-    Sender, VerifyPeer,
+    Answer, BootInfo, Failure, HandshakeError, Hello, Lifecycle, LocalNode, Principal, Request, Response,
+    Security, Sender, VerifyPeer,
 };
 use election_embedded::server::{ClientService, ConnectionInfo, CopyDetector, Handler, authenticate};
 use election_embedded::state_machine::{Incarnation, Replica};
@@ -34,7 +34,7 @@ const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct RaftService {
     pub(super) ctx: Arc<NodeContext>,
-    clients: ClientService,
+    pub(super) clients: ClientService,
     changer: Arc<MembershipChanger>,
     snapshot: Mutex<SnapshotReceiver>,
     /// See [`check_may_vote`](Self::check_may_vote).
@@ -290,6 +290,10 @@ impl LocalNode for RaftService {
             }
         });
         changes.filter_map(std::future::ready).chain(stream::pending()).boxed()
+    }
+
+    fn set_lifecycle(&self, lifecycle: Lifecycle) {
+        *self.clients.lifecycle.lock() = lifecycle;
     }
 
     fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer> {

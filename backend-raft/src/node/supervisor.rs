@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_embedded::host::host;
-use election_embedded::network::{Answer, Failure, LocalNode, Request, Security};
+use election_embedded::network::{Answer, Failure, Lifecycle, LocalNode, Request, Security};
 use futures::future::{self, BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt};
 use tokio::sync::watch;
@@ -154,6 +154,12 @@ impl LocalNode for SupervisedNode {
             }
         });
         leaders.boxed()
+    }
+
+    fn set_lifecycle(&self, lifecycle: Lifecycle) {
+        if let Some(service) = &*self.0.borrow() {
+            service.set_lifecycle(lifecycle);
+        }
     }
 
     fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer> {

@@ -6,14 +6,16 @@ use std::{
     future::pending,
     path::{self, PathBuf},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, StepDown, clock::Instant};
-use election_core::backend::{held_until, log_due, until_held_beyond, until_not_held, until_step_down, url};
+use election_core::backend::{
+    ShutdownNotice, held_until, log_due, until_held_beyond, until_not_held, until_step_down, url,
+};
 use rustix::process::{Pid, Signal};
 use tokio::time::{sleep, timeout};
 
@@ -59,9 +61,26 @@ pub(crate) struct Supervision {
     /// The program and its arguments
     #[arg(last = true, required = true)]
     pub(crate) command: Vec<OsString>,
+    // Set once connected.
+    #[arg(skip)]
+    notice: OnceLock<ShutdownNotice>,
 }
 
 impl Supervision {
+    pub(crate) async fn connect(&self, url: &str) -> election::Result<Arc<dyn Coordinator>> {
+        let coordinator = election::connect(url).await?;
+        let elector = coordinator.elector(self.election.as_str())?;
+        self.notice.get_or_init(|| ShutdownNotice::new(&*elector));
+        Ok(coordinator)
+    }
+
+    /// Tells the backend if `signal` begins the shutdown.
+    fn announce(&self, signal: Received) {
+        if let Some(notice) = self.notice.get().filter(|_| signal.is_final()) {
+            notice.give();
+        }
+    }
+
     /// Waits until enough of the leadership is left to start COMMAND. `None` if it ends or begins to stop first.
     pub(crate) async fn room_to_start(&self, leadership: &LeadershipHandle) -> Option<Grace> {
         let grace = Grace::new(self.grace, leadership.timing());
@@ -197,7 +216,10 @@ impl<'a> Supervisor<'a> {
         self.next = Some(self.channels()?);
         tokio::select! {
             biased;
-            signal = self.signals.stop_requested() => Ok(signal),
+            signal = self.signals.stop_requested() => {
+                self.options.announce(signal);
+                Ok(signal)
+            }
             _ = self.children.main_ended() => bail!("the watchdog has died"),
         }
     }
@@ -279,6 +301,7 @@ impl<'a> Supervisor<'a> {
                 biased;
                 // First, or one that COMMAND has handled could seem to have come after its end.
                 signal = signals.next() => {
+                    options.announce(signal);
                     let noted = if is_running { &mut ended.signal } else { &mut ended.late_signal };
                     if signal.asks_to_stop() && !noted.is_some_and(Received::is_final) {
                         *noted = Some(signal);
@@ -371,13 +394,21 @@ impl<'a> Supervisor<'a> {
         // A watchdog that is still there has started nothing.
         self.children.kill_main().await;
         let Some(coordinator) = coordinator else { return };
+        let unanswered = async {
+            sleep(LEAVE_WITHIN).await;
+            // The file goes with the session. After that a member only stays, for a bounded time, for others' quorum.
+            if parameter(&self.url, "node").is_some() && !self.session_file.exists() {
+                pending::<()>().await;
+            }
+        };
         tokio::select! {
             biased;
-            closed = timeout(LEAVE_WITHIN, coordinator.close()) => match closed {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "the session is left to expire"),
-                Err(_) => tracing::warn!("the service does not answer: the session is left to expire"),
-            },
+            closed = coordinator.close() => {
+                if let Err(error) = closed {
+                    tracing::warn!(%error, "the session is left to expire");
+                }
+            }
+            () = unanswered => tracing::warn!("the service does not answer: the session is left to expire"),
             _ = self.signals.stop_requested() => {}
         }
     }

@@ -106,7 +106,8 @@ impl<B: Backend> GenericCoordinator<B> {
     }
 
     fn elector_of(&self, election: ElectionName) -> GenericElector<B> {
-        GenericElector { shared: self.0.clone(), status: self.0.statuses.of(&election), election }
+        let status = self.0.statuses.of(&election, self.0.backend.shutdowns());
+        GenericElector { shared: self.0.clone(), status, election }
     }
 
     /// Returns the backend, which has the methods that only it can offer.

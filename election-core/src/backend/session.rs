@@ -18,6 +18,7 @@ use crate::error::{Error, Kind, Operation, Result};
 use crate::log_throttle::log_due;
 use crate::runtime::Process;
 use crate::session_file::SessionFile;
+use crate::shutdown::Shutdowns;
 use crate::timer_slots::at_most;
 
 /// The requests that open, renew and close a backend's sessions. [`Sessions`] decides when to send them.
@@ -59,6 +60,14 @@ pub trait SessionService: Send + Sync + 'static {
     /// # Errors
     /// If the service does not confirm it within a bounded time. The session then expires with its TTL.
     fn close(&self, session: Arc<Self::Session>) -> impl Future<Output = Result<()>> + Send;
+
+    /// Where workers report their shutdowns. Only a backend whose process is part of the service needs to know.
+    fn shutdowns(&self) -> Option<&watch::Sender<Shutdowns>> {
+        None
+    }
+
+    /// Called when the coordinator begins to close, before it waits for its last session to be closed.
+    fn closing(&self) {}
 
     /// Stops the backend's own tasks, after the coordinator's last session was closed.
     /// [`Coordinator::close`](crate::Coordinator::close) waits for it.
@@ -286,6 +295,7 @@ impl<S: SessionService> SessionTask<S> {
             self.close(session, state.timing().margin);
         }
         self.phase.send_replace(Phase::Closed(None));
+        self.service.closing();
         let margin = stored.map_or(Duration::ZERO, |timing| timing.margin);
         // Wait longer than the close requests' own timeouts, so that their more specific errors are reported.
         let outcome = self.cleanup.finish(margin + self.timeout * 2).await;

@@ -23,6 +23,7 @@ use crate::leadership::LeadershipHandle;
 use crate::log_throttle::log_due;
 use crate::mutex::Mutex;
 use crate::runtime::run_on;
+use crate::shutdown::ShutdownNotice;
 
 /// Leaves room for a member's random number.
 const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
@@ -82,7 +83,8 @@ impl ShardGroup {
         self.set_candidate(&supervisor.candidate)?;
         gauge!("election_shards", "group" => self.name().to_owned()).set(self.shards());
         let mut supervised = pin!(run_on(&runtime, supervisor.run(stopped)));
-        let mut shutdown = pin!(shutdown.map(|_| drop(stop)).fuse());
+        let notice = ShutdownNotice::new(&*self.elector(0)?);
+        let mut shutdown = pin!(shutdown.map(|_| notice.give()).map(|()| drop(stop)).fuse());
         let work = Arc::new(Mutex::new(work));
         let mut failure = None;
         let mut tasks = JoinSet::new();

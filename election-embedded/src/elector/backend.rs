@@ -6,7 +6,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use election_core::backend::{
-    Backend, LeaderFeed, Mutex, SessionService, SessionState, Sessions, malformed_handle,
+    Backend, LeaderFeed, Mutex, SessionService, SessionState, Sessions, Shutdowns, malformed_handle,
 };
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Error, FencingToken, Leader, Operation, Result,
@@ -15,7 +15,7 @@ use election_core::{
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -24,6 +24,7 @@ use super::checkpoint;
 use super::observe::LeaderWatch;
 use super::queue::{read_leaders, read_queue, watch_queue};
 use super::session::{self, Session, SessionClient};
+use super::shutdown::GracefulShutdown;
 use crate::config::Group;
 use crate::error;
 use crate::host::host;
@@ -73,6 +74,7 @@ pub struct Embedded<C> {
 }
 
 struct RunningMember {
+    graceful: GracefulShutdown,
     node: Arc<dyn LocalNode>,
     failure: Shared<BoxFuture<'static, Option<Error>>>,
     shutdown: Shared<BoxFuture<'static, ()>>,
@@ -133,7 +135,8 @@ impl<C: GroupConfig> Backend for Embedded<C> {
         let following = crate::spawn(async move {
             tokio::join!(group.verify_single_cluster(), group.follow_members());
         });
-        let member = member.map(|LocalMember { node, failure, shutdown, .. }| RunningMember {
+        let member = member.map(|LocalMember { id, node, failure, shutdown, .. }| RunningMember {
+            graceful: GracefulShutdown::new(id, node.clone()),
             node,
             failure: failure.shared(),
             shutdown: shutdown.shared(),
@@ -250,10 +253,21 @@ impl<C: GroupConfig> SessionService for Embedded<C> {
         self.client.close(&session).await
     }
 
+    fn shutdowns(&self) -> Option<&watch::Sender<Shutdowns>> {
+        self.member.as_ref().map(|member| &member.graceful.shutdowns)
+    }
+
+    fn closing(&self) {
+        if let Some(member) = &self.member {
+            member.graceful.closing();
+        }
+    }
+
     /// The member stops only now, because closing the session may have needed it for a quorum.
     async fn stop(&self) {
         self.following.abort();
         if let Some(member) = &self.member {
+            member.graceful.stay(&self.client.group, self.config.group().election_timeout).await;
             member.shutdown.clone().await;
         }
     }

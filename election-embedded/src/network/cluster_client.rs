@@ -22,7 +22,7 @@ use super::client_connection::{Reply, Subscription};
 use super::error::{CallError, ClusterError};
 use super::limits;
 use super::member_list::{Clients, MemberList};
-use super::protocol::{Answer, Failure, HandshakeError, Item, Request, Response};
+use super::protocol::{Answer, Failure, HandshakeError, Item, Lifecycle, Request, Response};
 use super::seed_reports::SeedReports;
 use super::tls::Security;
 use crate::state_machine::{Command, Member, NodeId};
@@ -54,6 +54,9 @@ pub trait LocalNode: Send + Sync {
     /// Yields each group leader that the member learns of from now on, but not the current one, which may be dead.
     /// Never ends.
     fn leaders(&self) -> BoxStream<'static, NodeId>;
+
+    /// Sets its response to [`Request::Lifecycle`].
+    fn set_lifecycle(&self, lifecycle: Lifecycle);
 
     /// Serves a request without the network.
     fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer>;

@@ -189,6 +189,8 @@ pub enum Request {
         /// Opaque to the group.
         request: String,
     },
+    /// Reads the node's [`Lifecycle`]. It needs no quorum.
+    Lifecycle,
 }
 
 impl Request {
@@ -333,6 +335,22 @@ pub enum Response {
     },
     /// To `Checkpoints`: empty after the last page.
     Checkpoints(Vec<String>),
+    /// To `Lifecycle`.
+    Lifecycle(Lifecycle),
+}
+
+/// How far a member's process is in its shutdown.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Lifecycle {
+    /// It is not shutting down.
+    #[default]
+    Running,
+    /// It needs a quorum to finish its work and to close its session.
+    Stopping,
+    /// It needs the group no more, and may leave at any time.
+    Closed,
+    /// It leaves, and no quorum remains to which it could transfer the group's leadership.
+    LeavesNoQuorum,
 }
 
 /// One item of a stream.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use election_core::backend::MAX_REQUEST_BYTES;
+use election_core::backend::{self, MAX_REQUEST_BYTES};
 use election_core::{CandidateId, ElectionName};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt, stream};
@@ -18,7 +18,7 @@ use super::session_auth;
 use crate::engine::Engine;
 use crate::metrics;
 use crate::network::limits::{MAX_PENDING_WRITES, QUOTA_WRITES};
-use crate::network::{Answer, Failure, Item, Request, Response, SessionKey};
+use crate::network::{Answer, Failure, Item, Lifecycle, Request, Response, SessionKey};
 use crate::state_machine::{Command, MemberState, Outcome, QueueEntry, Refusal, Replica, SessionId, State};
 
 /// Elections per page.
@@ -35,6 +35,8 @@ pub struct ClientService {
     expensive: Mutex<()>,
     /// How long a write may wait for its permits.
     queue_timeout: Duration,
+    /// The response to [`Request::Lifecycle`].
+    pub lifecycle: backend::Mutex<Lifecycle>,
 }
 
 fn forbidden<T>(why: impl Into<String>) -> Result<T, Failure> {
@@ -45,7 +47,8 @@ impl ClientService {
     /// Creates the service. A write is refused if it cannot be proposed within `queue_timeout`.
     pub fn new(engine: Arc<dyn Engine>, replica: Replica, reads: ReadIndex, queue_timeout: Duration) -> Self {
         let writes = Arc::new(Semaphore::new(MAX_PENDING_WRITES));
-        Self { engine, replica, reads, writes, expensive: Mutex::default(), queue_timeout }
+        let lifecycle = backend::Mutex::default();
+        Self { engine, replica, reads, writes, expensive: Mutex::default(), queue_timeout, lifecycle }
     }
 
     /// Serves a request.
@@ -153,6 +156,7 @@ impl ClientService {
             Request::WatchMembers => {
                 return Ok(Answer::Stream(changes(self.replica.members()).map(Item::Members).boxed()));
             }
+            Request::Lifecycle => Response::Lifecycle(*self.lifecycle.lock()),
             Request::Status | Request::Confirm | Request::ChangeMembership(_) | Request::Peer(_) => {
                 return forbidden("it is for members of the group only");
             }

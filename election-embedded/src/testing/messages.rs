@@ -3,8 +3,8 @@
 use bytes::Bytes;
 
 use crate::network::protocol::{
-    BootInfo, ClientMessage, HandshakeResult, Hello, Item, MembershipChange, Request, Response, Sender,
-    ServerMessage, Status, Welcome,
+    BootInfo, ClientMessage, HandshakeResult, Hello, Item, Lifecycle, MembershipChange, Request, Response,
+    Sender, ServerMessage, Status, Welcome,
 };
 use crate::network::{Failure, HandshakeError, SessionKey};
 use crate::state_machine::{
@@ -146,6 +146,7 @@ pub fn requests() -> Vec<Request> {
         Request::Checkpoint { election: election.clone() },
         Request::Checkpoints { after: election.clone() },
         Request::Send { election, to: CANDIDACY, request: text("yield") },
+        Request::Lifecycle,
     ];
     requests.extend(changes().into_iter().map(Request::ChangeMembership));
     requests.extend(commands().into_iter().map(|command| Request::Write { key, command }));
@@ -290,6 +291,10 @@ pub fn responses() -> Vec<Response> {
             epoch_age_ms: 300,
         },
         Response::Checkpoints(vec![text("billing")]),
+        Response::Lifecycle(Lifecycle::Running),
+        Response::Lifecycle(Lifecycle::Stopping),
+        Response::Lifecycle(Lifecycle::Closed),
+        Response::Lifecycle(Lifecycle::LeavesNoQuorum),
     ];
     responses.extend(outcomes().into_iter().map(|outcome| Response::Written { position: 303, outcome }));
     responses
