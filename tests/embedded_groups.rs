@@ -5,8 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use election::shards::ShardGroup;
-use election::{Candidate, Coordinator, ElectorExt, FencingToken, LeadershipHandle};
+use election::{Candidate, Coordinator, CoordinatorExt, ElectorExt, FencingToken, LeadershipHandle};
 use election_paxos::PaxosCoordinator;
 use election_raft::RaftCoordinator;
 use futures::FutureExt;
@@ -92,8 +91,7 @@ async fn the_slowest_saves(members: Vec<Arc<dyn Coordinator>>, is_sharded: bool)
     let slowest = async {
         let candidate = Candidate::new("slowest")?;
         if is_sharded {
-            let group =
-                ShardGroup::new(members[0].clone(), "billing", 1)?.with_settling_time(Duration::from_secs(1));
+            let group = members[0].shard_group("billing", 1)?.with_settling_time(Duration::from_secs(1));
             group.lead_until(shutdown.clone(), candidate, move |_, leadership| work(leadership)).await?;
         } else {
             members[0].elector("billing")?.lead_until(shutdown.clone(), candidate, work).await?;

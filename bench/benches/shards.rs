@@ -84,8 +84,7 @@ fn joins(suite: &mut Suite, setting: Setting, size: Size) {
     let small = Size { shards: members * size.moved(), members, label: " of a half" };
     for size in suite.cases_or_expensive(&[size], &[small]) {
         compare_with_handovers(suite, &environment, size, first_to_last);
-        let has_goal = !matches!(setting.backend, Backend::Postgres | Backend::Kubernetes);
-        let figure = size.figure(setting, "join", has_goal.then_some(Goal::Within(Duration::from_secs(2))));
+        let figure = size.figure(setting, "join", Some(Goal::Within(Duration::from_secs(2))));
         let (held, pace) = (suite.held(), suite.pace());
         let start = async || {
             let environment = environment.get().await?;
