@@ -84,7 +84,7 @@ pub(super) struct Breaker {
     time_to_fail: Duration,
     /// Whether work has failed since the last review.
     has_failed: bool,
-    /// Since when all shards fail while another member could take some.
+    /// Since when no shard works while another member could take some. A shard that arrives does not reset it.
     replaceable_since: Option<Instant>,
     /// The start and the length of the latest suspension.
     suspension: Option<(Instant, Duration)>,
@@ -153,15 +153,16 @@ impl Breaker {
             runs.is_poisoned |= has_held(&mut runs.fails_alone_since, fails_alone, POISONED_AFTER);
         }
         let is_suspect = self.shards.values().any(|runs| runs.is_failing() && !runs.is_poisoned);
-        let is_replaceable =
-            is_suspect && self.shards.values().all(Runs::is_failing) && roster.has_room_beside(id);
+        let is_replaceable = is_suspect && !any_works && roster.has_room_beside(id);
         let patience = match self.standing {
             Standing::Probation => Duration::ZERO,
             _ => PATIENCE + self.time_to_fail * FAILURES,
         };
         let is_due = has_held(&mut self.replaceable_since, is_replaceable, patience);
         // Only right after a failure: when one that all share has ended, a member may just not have tried again yet.
-        let gives_up = std::mem::take(&mut self.has_failed) && is_due;
+        let gives_up = std::mem::take(&mut self.has_failed)
+            && is_due
+            && self.shards.values().all(|runs| runs.failures > 0);
         let has_served = self.suspension.is_none_or(|(start, length)| start.elapsed() >= length);
         self.standing = match self.standing {
             Standing::Suspended if !any_works && !has_served => Standing::Suspended,
