@@ -48,12 +48,12 @@
 //! a row the shard is [*failing*](MemberSummary::failing). It *works* again when the work returns `Ok`, or has run for twice
 //! as long as it took to fail: at least 10 s, and at most 3 minutes.
 //!
-//! - A member whose shards all fail is *suspended*, if another has room and works without failure. So a failure that all
-//!   share does not keep shards moving.
+//! - A member is *suspended* if three quarters of its shards fail, and another that has room mostly works. So a failure that
+//!   all share does not keep shards moving.
 //! - After 30 s it is on *probation*, with one shard. If that works it has its quota again. If not, it is suspended for
-//!   twice as long, up to 10 minutes.
-//! - A shard that keeps failing beside one that works is *poisoned*. It counts against no owner until it has worked again,
-//!   and is the last to move.
+//!   twice as long, up to 10 minutes. Work that is slow to fail, and many suspended members, lengthen these times.
+//! - A shard that fails on two members, on one of which others work, is *poisoned*. It counts against no owner until its
+//!   work has returned `Ok` or run for 3 minutes.
 
 mod announcement;
 mod breaker;

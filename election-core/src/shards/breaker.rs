@@ -2,9 +2,10 @@
 //!
 //! The fault may be the member's, the shard's or everyone's, and only in the first case does it help to move shards:
 //!
-//! - A shard that keeps failing beside one that works is *poisoned*, and counts against no owner until it has worked.
-//! - A member with any other failing shard is *suspect*. In a failure that all share, all are.
-//! - A suspect member whose shards all fail is *suspended*, if one in good standing has room.
+//! - A shard that fails on two members, on one of which others work, is *poisoned*. It does not count until it has worked.
+//! - A member on which more shards fail than work is *suspect*. In a failure that all share, all are.
+//! - If three quarters fail, it is *suspended*, provided that a member in good standing has room. Not only if all do, because
+//!   a shard that has nothing to do does not fail.
 //! - After a time that doubles, it is on *probation* with one shard, until that works.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +27,6 @@ const MIN_PROOF: Duration = Duration::from_secs(10);
 /// Work that has run for this long has worked. It exceeds Linux's timeout for a TCP connection, 127 s.
 const MAX_PROOF: Duration = Duration::from_secs(180);
 
-/// How long a shard fails beside one that works before it is poisoned. This must be known before a probation begins.
-const POISONED_AFTER: Duration = Duration::from_secs(15);
-
 /// How long the other members have to report the same failure, besides the time that their work takes to fail.
 const PATIENCE: Duration = Duration::from_secs(5);
 
@@ -46,10 +44,10 @@ struct Runs {
     has_succeeded: bool,
     /// The failures in a row.
     failures: u32,
-    /// The longest of those runs, without the first, which may have worked for a while.
+    last_run: Duration,
+    /// The longest time that two of those runs in a row have lasted. A single long one may have worked.
     time_to_fail: Duration,
-    /// Since when it has been failing while another shard works.
-    fails_alone_since: Option<Instant>,
+    has_failed_elsewhere: bool,
     is_poisoned: bool,
 }
 
@@ -61,7 +59,8 @@ impl Runs {
             has_succeeded: false,
             failures: 0,
             time_to_fail: Duration::ZERO,
-            fails_alone_since: None,
+            last_run: Duration::ZERO,
+            has_failed_elsewhere: false,
             is_poisoned: false,
         }
     }
@@ -84,10 +83,12 @@ pub(super) struct Breaker {
     time_to_fail: Duration,
     /// Whether work has failed since the last review.
     has_failed: bool,
-    /// Since when no shard works while another member could take some. A shard that arrives does not reset it.
+    /// Since when its shards fail while another member could take some. A shard that arrives does not reset it.
     replaceable_since: Option<Instant>,
     /// The start and the length of the latest suspension.
     suspension: Option<(Instant, Duration)>,
+    /// The shards that were failing anywhere in the group during it.
+    known_failures: BTreeSet<u32>,
 }
 
 impl Breaker {
@@ -99,9 +100,14 @@ impl Breaker {
         self.shards.len()
     }
 
-    /// Returns when the work on a shard that was won may start.
-    pub(super) fn start(&mut self, shard: u32, is_poisoned: bool) -> Instant {
-        let runs = self.shards.entry(shard).or_insert_with(|| Runs { is_poisoned, ..Runs::new() });
+    /// Returns when the work on a shard that was won may start. `failed_on` is the standing of its previous owner, if it
+    /// was failing there.
+    pub(super) fn start(&mut self, shard: u32, failed_on: Option<Standing>) -> Instant {
+        let runs = self.shards.entry(shard).or_insert_with(|| Runs {
+            has_failed_elsewhere: failed_on.is_some(),
+            is_poisoned: failed_on == Some(Standing::Good),
+            ..Runs::new()
+        });
         runs.start = runs.start.max(Instant::now());
         runs.start
     }
@@ -116,7 +122,8 @@ impl Breaker {
             runs.backoff.reset();
         }
         if runs.failures > 0 {
-            runs.time_to_fail = runs.time_to_fail.max(ran);
+            runs.time_to_fail = runs.time_to_fail.max(ran.min(runs.last_run));
+            runs.last_run = ran;
         }
         runs.has_succeeded = has_succeeded;
         runs.failures += u32::from(!has_succeeded);
@@ -128,8 +135,11 @@ impl Breaker {
         self.shards.remove(&shard);
     }
 
-    pub(super) fn retain(&mut self, is_kept: impl Fn(u32) -> bool) {
-        self.shards.retain(|shard, _| is_kept(*shard));
+    /// Forgets the shards that were not won again in time, so that none seems to work without running.
+    pub(super) fn retain(&mut self, is_owned: impl Fn(u32) -> bool, is_awaited: impl Fn(u32) -> bool) {
+        self.shards.retain(|shard, runs| {
+            is_owned(*shard) || (is_awaited(*shard) && runs.start.elapsed() < MIN_PROOF)
+        });
     }
 
     pub(super) fn failing(&self) -> BTreeSet<u32> {
@@ -143,48 +153,83 @@ impl Breaker {
 
     /// Decides the standing of the member `id`.
     pub(super) fn review(&mut self, roster: &Roster, id: &str) -> Standing {
-        let failing = self.shards.values().filter(|runs| runs.is_failing());
-        let known = if self.standing == Standing::Good { Duration::ZERO } else { self.time_to_fail };
-        self.time_to_fail = failing.map(|runs| runs.time_to_fail).fold(known, Duration::max);
-        let any_works = self.shards.values().any(|runs| runs.works(self.time_to_fail));
-        for runs in self.shards.values_mut() {
-            let fails_alone = runs.is_failing() && any_works;
-            runs.is_poisoned &= !runs.works(self.time_to_fail);
-            runs.is_poisoned |= has_held(&mut runs.fails_alone_since, fails_alone, POISONED_AFTER);
-        }
-        let is_suspect = self.shards.values().any(|runs| runs.is_failing() && !runs.is_poisoned);
-        let is_replaceable = is_suspect && !any_works && roster.has_room_beside(id);
+        let Tally { working, failing, unproven } = self.tally();
+        let is_suspect = failing > working;
+        let is_replaceable = is_suspect && failing >= 3 * working && roster.has_room_beside(id);
+        self.replaceable_since = is_replaceable.then(|| self.replaceable_since.unwrap_or_else(Instant::now));
         let patience = match self.standing {
             Standing::Probation => Duration::ZERO,
             _ => PATIENCE + self.time_to_fail * FAILURES,
         };
-        let is_due = has_held(&mut self.replaceable_since, is_replaceable, patience);
         // Only right after a failure: when one that all share has ended, a member may just not have tried again yet.
         let gives_up = std::mem::take(&mut self.has_failed)
-            && is_due
-            && self.shards.values().all(|runs| runs.failures > 0);
-        let has_served = self.suspension.is_none_or(|(start, length)| start.elapsed() >= length);
+            && failing >= 3 * (working + unproven)
+            && self.replaceable_since.is_some_and(|since| since.elapsed() >= patience);
         self.standing = match self.standing {
-            Standing::Suspended if !any_works && !has_served => Standing::Suspended,
-            Standing::Suspended if !any_works => Standing::Probation,
-            _ if gives_up => self.suspend(),
-            Standing::Probation if !any_works && !roster.acquits(id) => Standing::Probation,
+            Standing::Suspended => {
+                self.known_failures.extend(roster.failing());
+                let lasts = self.suspension.is_some_and(|(start, length)| start.elapsed() < length);
+                if lasts { Standing::Suspended } else { Standing::Probation }
+            }
+            _ if gives_up => self.suspend(roster),
+            Standing::Probation if self.shards.is_empty() && !self.may_stand_by(roster, id) => {
+                Standing::Probation
+            }
+            Standing::Probation if failing + unproven > working => Standing::Probation,
             _ if is_suspect => Standing::Suspect,
             _ => Standing::Good,
         };
         self.standing
     }
 
-    fn suspend(&mut self) -> Standing {
+    /// Also updates which shards are poisoned.
+    fn tally(&mut self) -> Tally {
+        let failing = self.shards.values().filter(|runs| runs.is_failing());
+        let known = if self.standing == Standing::Good { Duration::ZERO } else { self.time_to_fail };
+        self.time_to_fail = failing.map(|runs| runs.time_to_fail).fold(known, Duration::max);
+        let any_works = self.shards.values().any(|runs| runs.works(self.time_to_fail));
+        let mut tally = Tally::default();
+        for runs in self.shards.values_mut() {
+            if runs.is_failing() {
+                runs.is_poisoned |= runs.has_failed_elsewhere && any_works;
+                tally.failing += u32::from(!runs.is_poisoned);
+            } else if runs.works(self.time_to_fail) {
+                tally.working += 1;
+            } else {
+                tally.unproven += 1;
+            }
+        }
+        tally
+    }
+
+    /// Whether a probation ends because there is no shard to try. It lasts while the same shards fail, or they would go round
+    /// the idle members for ever.
+    fn may_stand_by(&self, roster: &Roster, id: &str) -> bool {
+        let is_announced = roster.member(id).is_some_and(|own| own.announced.standing == Standing::Probation);
+        let failing = roster.failing();
+        is_announced
+            && roster.quota(id) == 0
+            && (failing.is_empty() || !failing.is_subset(&self.known_failures))
+    }
+
+    fn suspend(&mut self, roster: &Roster) -> Standing {
+        // Many members whose work is slow to fail must not keep a shard on probation all the time.
+        let others = roster.members.iter().filter(|it| it.announced.standing == Standing::Suspended).count();
+        let longest = MAX_SUSPENSION.max((MIN_SUSPENSION + self.time_to_fail * 10) * others as u32);
         let recent = self.suspension.filter(|(start, length)| start.elapsed() < *length + FORGOTTEN_AFTER);
-        let length = recent.map_or(MIN_SUSPENSION, |(_, length)| (length * 2).min(MAX_SUSPENSION));
+        let length = recent.map_or(MIN_SUSPENSION, |(_, length)| length * 2);
+        // Its shards must have had the time to fail on their next owners.
+        let length = length.max(self.time_to_fail * (FAILURES + 1)).min(longest);
         self.suspension = Some((Instant::now(), length));
+        self.known_failures.clear();
         Standing::Suspended
     }
 }
 
-/// Returns whether `condition` has been true in all calls for `duration`.
-fn has_held(since: &mut Option<Instant>, condition: bool, duration: Duration) -> bool {
-    *since = condition.then(|| since.unwrap_or_else(Instant::now));
-    since.is_some_and(|since| since.elapsed() >= duration)
+/// A member's numbers of shards, without those that are poisoned and failing.
+#[derive(Default)]
+struct Tally {
+    working: u32,
+    failing: u32,
+    unproven: u32,
 }

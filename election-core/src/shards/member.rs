@@ -68,8 +68,8 @@ struct Waiting {
     _campaign: Cancel,
     /// Whether the last listing showed another owner, which is then asked to step down.
     is_behind: bool,
-    /// As its owner said when the campaign began.
-    is_poisoned: bool,
+    /// [`Roster::fails_on`] when the campaign began.
+    failed_on: Option<Standing>,
 }
 
 enum Event {
@@ -333,7 +333,8 @@ impl Member {
 
     /// Announces which shards fail, and what follows for this member's quota.
     fn review(&mut self) {
-        self.breaker.retain(|shard| self.owned.contains_key(&shard) || self.waiting.contains_key(&shard));
+        self.breaker
+            .retain(|shard| self.owned.contains_key(&shard), |shard| self.waiting.contains_key(&shard));
         let standing = self.breaker.review(&self.roster, self.candidate.id().as_str());
         let group = self.group.name();
         match (std::mem::replace(&mut self.announcement.standing, standing), standing) {
@@ -343,7 +344,7 @@ impl Member {
                 tracing::warn!(
                     group,
                     ?retry_in,
-                    "the work fails on all shards of this member: giving up the quota"
+                    "the work keeps failing in this member: giving up the quota"
                 );
             }
             (_, Standing::Probation) => {
@@ -353,7 +354,7 @@ impl Member {
                     self.announcement.rank = Some(self.roster.next_rank(self.id()));
                 }
             }
-            (Standing::Suspended | Standing::Probation, _) => {
+            (Standing::Probation, _) => {
                 tracing::info!(group, "taking a full quota again")
             }
             _ => {}
@@ -422,9 +423,9 @@ impl Member {
                 self.pause(pause);
             }
             Some(Event::Campaigned(shard, elector, won)) => {
-                let is_poisoned = self.waiting.remove(&shard).is_some_and(|waiting| waiting.is_poisoned);
+                let failed_on = self.waiting.remove(&shard).and_then(|waiting| waiting.failed_on);
                 match won {
-                    Ok(leadership) => self.assign(shard, elector, leadership, is_poisoned),
+                    Ok(leadership) => self.assign(shard, elector, leadership, failed_on),
                     Err(error) => self.tolerate(error)?,
                 }
             }
@@ -464,6 +465,10 @@ impl Member {
         let mut owners: Vec<_> = owners.iter().map(|owner| owner.as_ref().map(|owner| &*owner.id)).collect();
         // The listing may be older than a win.
         self.owned.keys().for_each(|shard| owners[*shard as usize] = Some(id));
+        // A shard whose work starts again is vacant for a moment.
+        for shard in self.waiting.keys().filter(|shard| self.breaker.contains(**shard)) {
+            owners[*shard as usize].get_or_insert(id);
+        }
         self.vacant_gauge.set(owners.iter().filter(|owner| owner.is_none()).count() as f64);
         let part = self.roster.part(id, &owners);
         self.waiting.retain(|shard, waiting| {
@@ -489,12 +494,18 @@ impl Member {
         });
         self.waiting.insert(
             shard,
-            Waiting { _campaign: campaign, is_behind, is_poisoned: self.roster.is_poisoned(shard) },
+            Waiting { _campaign: campaign, is_behind, failed_on: self.roster.fails_on(shard) },
         );
         Ok(())
     }
 
-    fn assign(&mut self, shard: u32, elector: Arc<dyn Elector>, leadership: Leadership, is_poisoned: bool) {
+    fn assign(
+        &mut self,
+        shard: u32,
+        elector: Arc<dyn Elector>,
+        leadership: Leadership,
+        failed_on: Option<Standing>,
+    ) {
         leadership.mark_as_shard();
         let (stop, stopped) = oneshot::channel();
         let (succeed, succeeded) = oneshot::channel();
@@ -509,7 +520,7 @@ impl Member {
             shard,
             elector,
             leadership,
-            start: self.breaker.start(shard, is_poisoned),
+            start: self.breaker.start(shard, failed_on),
             stop: stopped,
             succeeded: succeed,
         }));

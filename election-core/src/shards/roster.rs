@@ -61,19 +61,14 @@ impl Roster {
         others.any(|it| it.announced.standing == Standing::Good && self.quota(&it.id) < it.announced.limit)
     }
 
-    /// A member in good standing lists only poisoned shards as failing.
-    pub(super) fn is_poisoned(&self, shard: u32) -> bool {
-        self.members
-            .iter()
-            .any(|it| it.announced.standing == Standing::Good && it.announced.failing.contains(&shard))
+    /// Returns the standing of the member on which `shard` is failing, if any.
+    pub(super) fn fails_on(&self, shard: u32) -> Option<Standing> {
+        let member = self.members.iter().find(|it| it.announced.failing.contains(&shard))?;
+        Some(member.announced.standing)
     }
 
-    /// Whether the probation of `id` ends because there is no shard to try it with. It lasts while any shard fails, or a
-    /// poisoned one would go round the idle members for ever.
-    pub(super) fn acquits(&self, id: &str) -> bool {
-        self.member(id).is_some_and(|it| it.announced.standing == Standing::Probation)
-            && self.quota(id) == 0
-            && self.members.iter().all(|it| it.announced.failing.is_empty())
+    pub(super) fn failing(&self) -> BTreeSet<u32> {
+        self.members.iter().flat_map(|it| &it.announced.failing).copied().collect()
     }
 
     /// Returns a new rank for `id`: the last, so that no other member's quota grows.
@@ -89,8 +84,8 @@ impl Roster {
     pub(super) fn part(&self, id: &str, owners: &[Option<&str>]) -> BTreeSet<u32> {
         let mut room: HashMap<&str, u32> = self.quotas.iter().map(|(id, quota)| (&**id, *quota)).collect();
         let mut spare = Vec::new();
-        // Failing shards move last: a probation with a poisoned shard would never end.
-        let failing: BTreeSet<_> = self.members.iter().flat_map(|it| &it.announced.failing).collect();
+        // Failing shards move last, so that a probation is not decided by a shard's own fault.
+        let failing = self.failing();
         let mut shards: Vec<_> = (0..).zip(owners).collect();
         shards.sort_by_key(|(shard, _)| !failing.contains(shard));
         for (shard, owner) in shards {

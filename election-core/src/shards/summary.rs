@@ -52,7 +52,7 @@ pub enum MemberState {
     Settling,
     /// It has a quota.
     Settled,
-    /// Its work has failed on all its shards. For a time it gets only those for which no other member has room.
+    /// Its work has failed on most of its shards. For a time it gets only those for which no other member has room.
     Suspended,
     /// It was suspended, and is tried with one shard.
     Probation,

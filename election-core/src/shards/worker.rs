@@ -39,7 +39,7 @@ impl ShardGroup {
     /// [`lead_until`](crate::ElectorExt::lead_until). When the shard is to move, [`check`](LeadershipHandle::check) fails,
     /// and the next owner starts once the work has returned. If the work returns, fails or panics by itself, or its
     /// [watchdog](LeadershipHandle::restart_watchdog) fires, this process resigns the shard and takes it again, after the
-    /// same delays. If the work keeps failing on all its shards, the process
+    /// same delays. If the work keeps failing on most of its shards, the process
     /// [gives them up](crate::shards#work-that-fails) to the other members.
     ///
     /// Observers see the candidate's value as that of each of its shards. While its [health](Candidate::with_health) is

@@ -12,6 +12,15 @@ use crate::{Candidate, Kind, LeadershipHandle, test_log};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
+/// Every third, because each takes up to hours of paused time.
+fn for_some_seeds(test: impl AsyncFn(u64)) {
+    for_seeds(600, async |seed| {
+        if seed % 3 == 0 {
+            test(seed).await;
+        }
+    });
+}
+
 /// Lets the work fail at once, soon, or after a long timeout.
 fn draw_delay(world: &mut World) -> Duration {
     let delay = [Duration::ZERO, MOMENT * 4, MOMENT * 40][world.draw(0..=2) as usize];
@@ -35,13 +44,17 @@ fn until(limit: Duration, is_done: impl Fn() -> bool) -> impl Future<Output = ()
 
 async fn assert_recovers(world: &World) {
     world.recover();
-    sleep(MINUTE * 13).await;
-    world.assert_balanced_and_silent().await;
+    let fair =
+        world.shards / world.processes.len() as u32..=world.shards.div_ceil(world.processes.len() as u32);
+    sleep(MINUTE * 2).await;
+    until(MINUTE * 40, || world.shares().iter().all(|share| fair.contains(share))).await;
+    sleep(MOMENT).await;
+    world.assert_balanced();
 }
 
 #[test]
 fn broken_members_give_up_their_shards_and_get_them_back_when_mended() {
-    for_seeds(200, async |seed| {
+    for_some_seeds(async |seed| {
         let (mut world, members) = group(seed).await;
         let delay = draw_delay(&mut world);
         let broken = world.draw(1..=members - 1);
@@ -53,24 +66,26 @@ fn broken_members_give_up_their_shards_and_get_them_back_when_mended() {
             assert!(working() + broken >= world.shards, "{:?}", world.shares());
             sleep(MOMENT * 7).await;
         }
-        until(MINUTE * 30, || working() == world.shards).await;
+        until(MINUTE * 90, || working() == world.shards).await;
         assert_recovers(&world).await;
     });
 }
 
 #[test]
 fn poisoned_shards_or_a_failure_that_all_share_do_not_keep_shards_moving() {
-    for_seeds(200, async |seed| {
+    for_some_seeds(async |seed| {
         let (mut world, _) = group(seed).await;
         let delay = draw_delay(&mut world);
         let first = world.draw(0..=world.shards - 1);
         let poisoned =
             [first..first + 1, first..world.shards, 0..world.shards][world.draw(0..=2) as usize].clone();
         world.defects.send_modify(|defects| defects.shards.extend(poisoned.clone()));
-        sleep(MINUTE * 5 + delay * 90).await;
-        world.take_moves();
-        sleep(MINUTE * 12).await;
-        assert_eq!(world.take_moves(), 0);
+        let mut moves = Vec::new();
+        while moves.last() != Some(&0) {
+            assert!(moves.len() < 6, "{moves:?}");
+            sleep(MINUTE * 11 + delay * 20).await;
+            moves.push(world.take_moves());
+        }
         assert!((0..world.shards).all(|shard| poisoned.contains(&shard) || world.worker_of(shard).is_some()));
         assert_recovers(&world).await;
     });
@@ -139,6 +154,43 @@ async fn a_member_with_a_poisoned_shard_takes_over_from_a_broken_one() {
     assert_eq!(world.worker_of(1), first);
     world.defects.send_modify(|defects| defects.processes.extend(first));
     until(MINUTE, || world.worker_of(1) == second).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_that_a_poisoned_shard_has_passed_takes_over_from_a_broken_member() {
+    let mut world = World::new(0, 2);
+    for _ in 0..4 {
+        world.start_with_limit(1);
+    }
+    world.defects.send_modify(|defects| defects.shards.extend([0]));
+    sleep(MINUTE * 5).await;
+    assert_eq!(world.take_moves(), 2);
+    let broken = world.worker_of(1).unwrap();
+    world.defects.send_modify(|defects| defects.processes.extend([broken]));
+    sleep(MINUTE * 2).await;
+    assert!(world.worker_of(1).is_some_and(|process| process != broken));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_shard_does_not_hide_a_broken_member() {
+    let world = World::balanced(0, 12, 3).await;
+    let broken = world.worker_of(0).unwrap();
+    world.defects.send_modify(|defects| (defects.processes, defects.idle) = ([broken].into(), Some(0)));
+    sleep(MOMENT * 35).await;
+    assert_eq!(world.shares().iter().sum::<u32>(), 12);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_good_run_between_two_short_outages_is_not_taken_for_a_slow_failure() {
+    let world = World::balanced(0, 1, 1).await;
+    for calm in [90, 20] {
+        world.defects.send_modify(|defects| defects.shards.extend([0]));
+        sleep(MOMENT).await;
+        world.recover();
+        sleep(MOMENT * calm).await;
+    }
+    let group = ShardGroup::new(world.service.connect(), "billing", 1).unwrap();
+    assert_eq!(group.summary().await.unwrap().members[0].failing, [0; 0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,11 +10,13 @@ use super::world::{MOMENT, SETTLING, TTL, WATCHDOG, World};
 
 pub(super) fn for_seeds(default: u64, test: impl AsyncFn(u64)) {
     let seeds = std::env::var("SHARD_SEEDS").map_or(default, |seeds| seeds.parse().expect("a number"));
-    for seed in 0..seeds {
+    let fails = |&seed: &u64| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let run = std::panic::AssertUnwindSafe(|| runtime.unwrap().block_on(test(seed)));
-        assert!(std::panic::catch_unwind(run).is_ok(), "with seed {seed}");
-    }
+        std::panic::catch_unwind(run).is_err()
+    };
+    let failed: Vec<_> = (0..seeds).filter(fails).take(5).collect();
+    assert!(failed.is_empty(), "with the seeds {failed:?}");
 }
 
 /// Returns a balanced group of 1 to 13 shards and 2 to 5 members, and the number of members.
