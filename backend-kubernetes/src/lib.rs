@@ -41,7 +41,8 @@
 //!   A process measures this silence for every Lease that it watches or lists, and keeps the measurement for a TTL after its
 //!   last use. So if it joins a queue whose holder it has already seen silent for long enough, it takes over at once.
 //! - **Dead candidates** are removed from the queue within two TTLs, whichever others join or leave meanwhile. Each
-//!   candidate times all that wait, so it is enough that one process takes part for that long. If no live candidate is
+//!   candidate times all that wait, so it is enough that one process takes part for that long. For this it reads one
+//!   small Lease of each, in one request, twice in a TTL: the bytes grow with the square of their number. If no live candidate is
 //!   left, a process that watches the queue detects the dead ones itself.
 //! - **A transfer** holds a Lease of its own, `transfer-NAME-HASH`, and deletes it at the end.
 //!

@@ -17,7 +17,7 @@ use crate::{
     options::{Global, Role},
     output,
     shares::{Shares, find_group},
-    state::{Candidate, Queue},
+    state::{Candidate, Queue, State},
     ticks::Ticks,
 };
 
@@ -61,6 +61,8 @@ impl Report<'_> {
 #[derive(Serialize)]
 struct GroupReport {
     election: String,
+    #[serde(flatten)]
+    state: State,
     group: Shares,
     #[serde(skip)]
     handle: ShardGroup,
@@ -119,6 +121,7 @@ async fn read_groups(coordinator: &Arc<dyn Coordinator>, names: BTreeSet<&str>) 
         let Some(handle) = find_group(coordinator, name).await? else { return Ok(None) };
         anyhow::Ok(Some(GroupReport {
             election: name.to_owned(),
+            state: State::Group,
             group: Shares::read(&handle).await?,
             handle,
         }))

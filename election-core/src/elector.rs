@@ -262,7 +262,7 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// then waits for the [margin](crate::Timing::margin). Resign first to hand over at once.
     ///
     /// A member of a Raft or Paxos group then stays, for up to 20 s, while other members that are shutting down need it
-    /// for their quorum.
+    /// for their quorum. A member counts as shutting down from the shutdown of its `lead_until`, or else from its `close`.
     ///
     /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. `close` may be
     /// called more than once.

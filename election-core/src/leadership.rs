@@ -404,6 +404,11 @@ impl LeadershipHandle {
         self.0.valid()
     }
 
+    /// Whether it is valid, and neither stopping nor asked to. Unlike a check, this does not count as telling the work.
+    pub(crate) fn goes_on(&self) -> bool {
+        self.still_valid().is_ok() && self.0.ended.load(Ordering::SeqCst) == 0 && self.step_down().is_none()
+    }
+
     /// Returns the backend's record, as long as the leadership is [`still_valid`](Self::still_valid).
     pub(crate) fn record(&self) -> Result<Arc<dyn Any + Send + Sync>, Loss> {
         self.still_valid().map_err(|loss| self.0.report(loss))?;

@@ -93,7 +93,10 @@ async fn status_shows_a_group_as_one_entry(site: Site) -> Result<()> {
     let first =
         json!({ "id": id, "state": "settled", "quota": 10, "shards": Vec::from_iter(0..10), "failing": [] });
     let shares = json!({ "shards": 16, "members": [first, report["group"]["members"][1]], "vacant": [] });
-    assert_eq!((full.code, report), (Some(0), json!({ "election": group, "group": shares })));
+    assert_eq!(
+        (full.code, report),
+        (Some(0), json!({ "election": group, "state": "group", "group": shares }))
+    );
 
     let namesake = election::connect(&site.url()).await?.elector(&group)?;
     let _leads = namesake.campaign(Candidate::new("plain")?).await?;

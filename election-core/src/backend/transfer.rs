@@ -130,8 +130,8 @@ async fn confirm<B: Backend>(
     obstacle: &mut String,
 ) -> Result<Leader> {
     let silent = format!(
-        "{:?} is first in the queue, but has not answered as the leader: it is dead, hangs, or lacks a right that \
-         its log names",
+        "{:?} is first in the queue, but has not answered as the leader: it is dead, hangs, is stopping, or lacks a \
+         right that its log names",
         elected.id
     );
     obstacle.clone_from(&silent);
@@ -143,17 +143,13 @@ async fn confirm<B: Backend>(
                 return Err(Error::from(loss));
             }
             let pause = backoff.next_delay();
-            let answered = async {
+            let pinged = async {
                 send(shared, election, elected, Request::Ping(&key)).await?;
-                let answer = timeout(pause, mailbox.next()).await;
-                if answer.is_ok_and(|answer| Request::parse(&answer) == Some(Request::Pong)) {
-                    return Ok(elected.as_leader());
-                }
-                still_first(elected, &shared.list(election).await?).map(|_| None)
+                sleep(pause).await;
+                still_first(elected, &shared.list(election).await?)
             };
-            match answered.await {
-                Ok(Some(leader)) => return Ok(leader),
-                Ok(None) => obstacle.clone_from(&silent),
+            match pinged.await {
+                Ok(_) => obstacle.clone_from(&silent),
                 Err(error) if error.is_retryable() => {
                     *obstacle = error.reason();
                     sleep(pause).await;
@@ -162,9 +158,11 @@ async fn confirm<B: Backend>(
             }
         }
     };
+    let pong = async { while Request::parse(&mailbox.next().await) != Some(Request::Pong) {} };
     tokio::select! {
         biased;
-        leader = ping => leader,
+        () = pong => elected.as_leader().ok_or_else(|| target_gone(elected, &[])),
+        failed = ping => failed,
         never = expire_dead_leaders(shared, election) => match never {},
     }
 }

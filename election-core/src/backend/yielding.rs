@@ -43,7 +43,7 @@ pub(super) enum Request<'a> {
     Rebalance,
     /// To the leader: answer the holder of the transfer's lock, which has this key.
     Ping(&'a str),
-    /// The answer: the application has collected the leadership, which is valid.
+    /// The answer: the application has collected the leadership, which is valid and not stopping.
     Pong,
 }
 
@@ -329,7 +329,7 @@ impl<B: Backend> Responder for PingResponder<B> {
         let shared = self.shared.clone();
         let leadership = self.leadership.clone();
         self.runtime.spawn(async move {
-            let Some(shared) = shared.upgrade().filter(|_| leadership.still_valid().is_ok()) else { return };
+            let Some(shared) = shared.upgrade().filter(|_| leadership.goes_on()) else { return };
             let lock = transfer_lock(leadership.election());
             if let Err(error) = send_to_key(&shared, &lock, key, Request::Pong).await {
                 warn(&error);

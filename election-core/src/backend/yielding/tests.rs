@@ -280,6 +280,16 @@ async fn a_transfer_to_a_dead_leader_fails() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_transfer_back_to_a_leader_that_is_stepping_down_does_not_succeed() {
+    let mut world = World::new();
+    let old = world.operator.elector("e").unwrap().campaign(candidate("a", 0)).await.unwrap();
+    world.start(candidate("b", 0)).await;
+    tokio::join!(world.operator.transfer("e", Some("b"), SECOND), old.step_down_requested()).0.unwrap_err();
+    let error = world.operator.transfer("e", Some("a"), SECOND).await.unwrap_err();
+    assert!(error.reason().contains("is stopping"), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_healthy_transfer_waits_for_no_renewal_and_keeps_the_value() {
     let mut world = World::new();
     for id in ["a", "b"] {
