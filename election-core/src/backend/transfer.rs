@@ -161,7 +161,7 @@ async fn confirm<B: Backend>(
     let pong = async { while Request::parse(&mailbox.next().await) != Some(Request::Pong) {} };
     tokio::select! {
         biased;
-        () = pong => elected.as_leader().ok_or_else(|| target_gone(elected, &[])),
+        () = pong => elected.as_leader().ok_or_else(|| target_gone(elected)),
         failed = ping => failed,
         never = expire_dead_leaders(shared, election) => match never {},
     }
@@ -196,14 +196,13 @@ async fn confirm_foreign<B: Backend>(
 /// Returns `elected` as the leader, or fails if the queue has another or none.
 fn still_first(elected: &CandidateStatus, queue: &[CandidateStatus]) -> Result<Leader> {
     let leader = queue.first().and_then(CandidateStatus::as_leader);
-    leader.filter(|leader| Some(leader.token) == elected.token).ok_or_else(|| target_gone(elected, queue))
+    leader.filter(|leader| Some(leader.token) == elected.token).ok_or_else(|| target_gone(elected))
 }
 
-fn target_gone(target: &CandidateStatus, queue: &[CandidateStatus]) -> Error {
-    let first = queue.first().map_or_else(|| "no candidate".to_owned(), |first| format!("{:?}", first.id));
+fn target_gone(target: &CandidateStatus) -> Error {
     refused(format!(
         "candidate {:?} was not seen to lead, because it has died, hung, left, or resigned at once: see its log; \
-         {first} is first in the queue now",
+         `elect status` shows who leads now",
         target.id
     ))
 }
@@ -342,7 +341,7 @@ impl<'a> Goal<'a> {
                 Some(place) => Ok(leader.filter(|_| place == 0)),
                 // On Kubernetes, a candidate is not listed between being named and leading.
                 None if leader.is_none() => Ok(None),
-                None => Err(target_gone(target, queue)),
+                None => Err(target_gone(target)),
             },
         }
     }
