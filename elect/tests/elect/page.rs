@@ -90,7 +90,7 @@ async fn the_page_is_live_escapes_values_fits_a_phone_and_names_no_leader_when_c
         id
     );
     let _first = join(&site.url(), &group, "early", 10).await?;
-    browser.shows(&[&format!("No leader in 6 shards of {group}"), "early.", "10–15"]).await?;
+    browser.shows(&[&format!("No owner for 6 shards of {group}"), "early.", "10–15"]).await?;
     assert_eq!(browser.evaluate("document.querySelectorAll('.map .vacant').length").await?, 6);
     let _long = join(&site.url(), &group, &"m".repeat(119), 10).await?;
     browser.shows(&["Every shard has an owner", "16 shards, 2 members", "mmm."]).await?;
