@@ -264,7 +264,7 @@ async fn a_transfer_fails_if_its_target_dies_or_hangs_while_the_leader_stops() {
         let (outcome, ()) = tokio::join!(world.operator.transfer("e", to, TTL * 3), step_down);
         let error = outcome.unwrap_err();
         assert_eq!(error.kind(), Kind::Refused, "{error}");
-        assert!(error.reason().contains("\"b\"") && error.reason().contains("\"c\" is first"), "{error}");
+        assert!(error.reason().contains("\"b\" was not seen to lead"), "{error}");
     }
 }
 
