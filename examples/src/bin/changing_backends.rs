@@ -39,6 +39,9 @@ async fn hold_both(old: LeadershipHandle, new: &dyn Elector, database: &str) -> 
 
 /// Does for every leadership what a worker does for its only one: check, watchdog, fence and checkpoint.
 async fn work(held: Vec<LeadershipHandle>, database: &str) -> anyhow::Result<()> {
+    for leadership in &held {
+        leadership.restart_watchdog(Duration::from_secs(30)); // connecting can hang too
+    }
     let (mut database, connection) = tokio_postgres::connect(database, tokio_postgres::NoTls).await?;
     tokio::spawn(connection);
     database.batch_execute("SET idle_in_transaction_session_timeout = '5s'").await?;

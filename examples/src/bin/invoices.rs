@@ -27,6 +27,7 @@ const INSERT: &str =
 
 /// Runs each time that this process is elected.
 async fn work(url: &str, leadership: LeadershipHandle) -> anyhow::Result<()> {
+    leadership.restart_watchdog(Duration::from_secs(30)); // connecting can hang too
     let (mut database, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await?;
     tokio::spawn(connection);
     database.batch_execute(CREATE).await?;

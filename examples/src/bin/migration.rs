@@ -1,5 +1,7 @@
 //! Migrates a database at startup, one process at a time. See `docs/guide/migration-lock.md`.
 
+use std::time::Duration;
+
 use anyhow::Context;
 use election::postgres::{Config, PostgresCoordinator, RecordFence};
 use election::{Candidate, Coordinator, ElectorExt, LeadershipHandle};
@@ -27,6 +29,7 @@ async fn main() -> anyhow::Result<()> {
 
 /// Runs in every process, one after the other.
 async fn migrate(url: &str, leadership: LeadershipHandle) -> anyhow::Result<()> {
+    leadership.restart_watchdog(Duration::from_secs(3600)); // the time limit for all migrations together
     let (mut database, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await?;
     tokio::spawn(connection);
 

@@ -23,6 +23,7 @@ async fn main() -> anyhow::Result<()> {
 
 /// Runs for each shard that this process owns, in a task of its own.
 async fn work(shard: u32, leadership: LeadershipHandle) -> anyhow::Result<()> {
+    leadership.restart_watchdog(Duration::from_secs(30));
     // Open what the shard needs here. If the shard is lost, this future is dropped, and only destructors run.
     let outcome = run_batches(shard, &leadership).await;
     // Flush and close it here, also after an error. The next owner waits until this function returns.
