@@ -10,13 +10,14 @@ use election::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_si
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let url = std::env::args().nth(1).context("usage: invoices URL")?;
+    let database: tokio_postgres::Config = url.parse()?;
     let mut config: Config = url.parse()?;
     config.create = true; // creates the schema `election` if it is missing
 
     let coordinator = PostgresCoordinator::connect(config).await?;
     let elector = coordinator.elector("invoices")?;
     let me = Candidate::new(format!("worker-{}", std::process::id()))?;
-    elector.lead_until(shutdown_signal(), me, |leadership| work(&url, leadership)).await?;
+    elector.lead_until(shutdown_signal(), me, |leadership| work(&database, leadership)).await?;
     coordinator.close().await.ok(); // if this fails, the session expires by itself
     Ok(())
 }
@@ -26,9 +27,9 @@ const INSERT: &str =
     "INSERT INTO invoices SELECT coalesce(max(number), 0) + 1 FROM invoices RETURNING number";
 
 /// Runs each time that this process is elected.
-async fn work(url: &str, leadership: LeadershipHandle) -> anyhow::Result<()> {
+async fn work(database: &tokio_postgres::Config, leadership: LeadershipHandle) -> anyhow::Result<()> {
     leadership.restart_watchdog(Duration::from_secs(30)); // connecting can hang too
-    let (mut database, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await?;
+    let (mut database, connection) = database.connect(tokio_postgres::NoTls).await?;
     tokio::spawn(connection);
     database.batch_execute(CREATE).await?;
 
