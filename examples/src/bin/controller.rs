@@ -1,5 +1,6 @@
 //! A Kubernetes controller with kube-rs, of which only the leader reconciles. See `docs/guide/kubernetes.md`.
 
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,15 +55,26 @@ async fn main() -> anyhow::Result<()> {
 
 /// The leader's work. Each leadership gets a new controller, which lists all objects afresh.
 async fn control(maps: Api<ConfigMap>, leadership: LeadershipHandle) -> anyhow::Result<()> {
-    let ended = leadership.clone();
+    let waiting = leadership.clone();
+    // `idle` pauses the watchdog. It still fires if the runtime or the shutdown hangs.
+    waiting.restart_watchdog(Duration::from_secs(30));
     let retry = |_, _: &kube::Error, _| Action::requeue(Duration::from_secs(5));
     Controller::new(maps.clone(), watcher::Config::default().labels(LABEL))
         // Lets the running reconciliations finish. The next leader starts after this function has returned.
-        .graceful_shutdown_on(async move { _ = ended.lost().await })
-        .run(reconcile, retry, Arc::new((maps, leadership)))
+        .graceful_shutdown_on(async move { _ = waiting.idle(pending::<()>()).await })
+        .run(reconcile_with_timeout, retry, Arc::new((maps, leadership)))
         .for_each(async |outcome| outcome.map_or_else(|error| tracing::warn!("{error}"), drop))
         .await;
     Ok(())
+}
+
+/// By default kube waits forever for a response, and does not reconcile that object meanwhile.
+async fn reconcile_with_timeout(
+    map: Arc<ConfigMap>,
+    context: Arc<(Api<ConfigMap>, LeadershipHandle)>,
+) -> kube::Result<Action> {
+    let outcome = tokio::time::timeout(Duration::from_secs(20), reconcile(map, context)).await;
+    outcome.unwrap_or_else(|elapsed| Err(kube::Error::Service(elapsed.into())))
 }
 
 async fn reconcile(
@@ -76,7 +88,9 @@ async fn reconcile(
     // The fence: leave alone what a later leader has written. `replace` fails if the object has changed since it was read,
     // so this also holds for a process that is paused right here.
     let highest = map.annotations().get(TOKEN).and_then(|token| token.parse::<u64>().ok());
-    if highest <= Some(token.get()) && map.annotations().get(KEYS) != Some(&keys) {
+    if highest > Some(token.get()) {
+        tracing::warn!("skipping {}: its {TOKEN} is higher than this leader's", map.name_any());
+    } else if map.annotations().get(KEYS) != Some(&keys) {
         let mut map = Arc::unwrap_or_clone(map);
         map.annotations_mut().extend([(KEYS.to_owned(), keys), (TOKEN.to_owned(), token.get().to_string())]);
         maps.replace(&map.name_any(), &Default::default(), &map).await?;

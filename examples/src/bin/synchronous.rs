@@ -16,9 +16,10 @@ fn main() -> anyhow::Result<()> {
     let elector = coordinator.elector("importer")?;
     let me = Candidate::new(format!("importer-{}", std::process::id()))?;
     let on_a_thread = async |leadership| spawn_blocking(move || work(&leadership)).await?;
-    runtime.block_on(elector.lead_until(shutdown_signal(), me, on_a_thread))?;
+    let outcome = runtime.block_on(elector.lead_until(shutdown_signal(), me, on_a_thread));
     runtime.block_on(coordinator.close()).ok(); // if this fails, the session expires by itself
-    Ok(())
+    runtime.shutdown_background(); // dropping it would wait forever for work that hangs
+    Ok(outcome?)
 }
 
 /// Runs each time that this process is elected, and may block.

@@ -1,5 +1,8 @@
 //! A web service in which only the leader handles requests, and the others forward them. See `docs/guide/routing.md`.
 
+use std::future::pending;
+use std::time::Duration;
+
 use anyhow::Context;
 use axum::extract::State;
 use axum::routing::{get, post};
@@ -20,11 +23,7 @@ async fn main() -> anyhow::Result<()> {
     let elector = coordinator.elector("web")?;
     // The value tells the other processes where to forward to.
     let me = Candidate::new(format!("web-{}", std::process::id()))?.with_value(address.clone())?;
-    // Request handlers do all the work.
-    let worker = elector.lead_until(shutdown_signal(), me, async |leadership: LeadershipHandle| {
-        leadership.lost().await;
-        anyhow::Ok(())
-    });
+    let worker = elector.lead_until(shutdown_signal(), me, hold);
     let on_the_leader = LeaderLayer::new(elector.clone(), NotLeader::Forward);
     let app = Router::new()
         .route("/charge", post(charge).route_layer(on_the_leader))
@@ -34,8 +33,18 @@ async fn main() -> anyhow::Result<()> {
     let server = tokio::spawn(server.into_future());
 
     worker.await?;
-    server.await??;
+    // A client that never finishes its request must not keep the process from exiting.
+    if let Ok(served) = tokio::time::timeout(Duration::from_secs(10), server).await {
+        served??;
+    }
     coordinator.close().await.ok(); // if this fails, the session expires by itself
+    Ok(())
+}
+
+/// Only holds the leadership, because the request handlers do all the work.
+async fn hold(leadership: LeadershipHandle) -> anyhow::Result<()> {
+    leadership.restart_watchdog(Duration::from_secs(30));
+    leadership.idle(pending::<()>()).await.ok(); // returns when the process has to stop leading
     Ok(())
 }
 
