@@ -70,9 +70,11 @@ pub enum NotLeader {
     ///
     /// A request is forwarded at most once. If it is unknown whether the leader processed it, the response is 502.
     ///
-    /// The leader's address may serve more than this port does, so only requests that match a route are forwarded. Those
-    /// for a fallback or a nested service get 404, as do all if the layer is put around the router. Add it with `post(handler).route_layer(layer)` to forward only
-    /// that method, too.
+    /// Add the layer to a route, as in `post(handler).route_layer(layer)`, which forwards only that path and method.
+    ///
+    /// Only requests that match a route are forwarded, because the leader's address may serve paths that this port
+    /// should not expose. Requests for a fallback or a nested service get 404. If the layer wraps the router from
+    /// outside, no route has matched yet, so it responds with 404 instead of forwarding.
     #[cfg(feature = "axum-forward")]
     Forward,
 }

@@ -25,7 +25,7 @@
 //! - [`ElectorExt::lead_until`] runs your work whenever this process is the leader.
 //! - [`LeadershipHandle::check`] tells whether it still is, and returns the token for [`fencing`].
 //! - [`Elector::observe`] tells any process which candidate leads.
-//! - [`CoordinatorExt`] runs work in the same way once per tick of a schedule, or for each shard.
+//! - [`CoordinatorExt`] runs your work once per tick of a schedule, or for each shard that this process owns.
 //! - [`shards`] spreads many leaderships evenly over the processes.
 //! - [`Checkpoint`] is a value that a leader saves for its successors.
 //! - [`Coordinator::transfer`] moves the leadership to another candidate.
@@ -56,7 +56,7 @@
 pub mod axum;
 mod scheme;
 
-/// The clock of all deadlines, which keeps counting while the machine is suspended, and clocks for tests with [`memory`].
+/// Clocks: the one that all deadlines use, which keeps counting during suspend, and two for tests with [`memory`].
 pub mod clock {
     pub use election_core::clock::{BootClock, Clock, Instant, ManualClock, TokioClock};
 }
@@ -98,9 +98,10 @@ pub use election_zk as zk;
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 ///
-/// All backends accept the parameters of [`SessionOptions`], such as `ttl=5s`. The others are described with each one's
-/// `Config`: `postgres::Config`, `etcd::Config` and so on. Use that type to read the settings with serde, to give a
-/// [`Credential`] from memory or a callback, or to use a client of your own; then call [`GenericCoordinator::connect`].
+/// All backends accept the parameters of [`SessionOptions`], such as `ttl=5s`. A backend's own parameters are
+/// documented on its `Config`: `postgres::Config`, `etcd::Config` and so on. Use that type to read the settings with
+/// serde, to supply a [`Credential`] from memory or a callback, or to use your own client; then call
+/// [`GenericCoordinator::connect`].
 ///
 /// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
 /// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which [`lead`](ElectorExt::lead)
@@ -119,7 +120,8 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Coordinator>> {
 /// Ends the session that a [session file](SessionFile) names, unless it has already ended. This is for supervisors,
 /// which read the file with `election_core::session_file`.
 ///
-/// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+/// **The session's process, and every process that it started, must be dead**, or there can be two leaders. This
+/// function does not check that; the command `elect revoke` does.
 ///
 /// # Errors
 /// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session

@@ -15,8 +15,8 @@ use crate::error::BACKEND;
 pub(crate) const SYNTAX: Syntax =
     Syntax::new(BACKEND, &["etcd"]).with_tls_scheme("etcds").with_default_port(2379).with_login();
 
-/// The settings of an [`EtcdCoordinator`](crate::EtcdCoordinator). Parse them from a URL, deserialise them from a URL or
-/// a map of its parameters, or change the default.
+/// The settings of an [`EtcdCoordinator`](crate::EtcdCoordinator). Parse them from a URL, deserialise them from a URL
+/// or a map of its parameters, or set the fields of `Config::default()`.
 ///
 /// `etcd://user:password@h1:2379,h2:2379?ttl=5s`, or `etcds://` for TLS
 ///
@@ -49,8 +49,9 @@ pub struct Config {
     pub domain: Option<String>,
     /// The TTL of the session, and the other settings that all backends have.
     ///
-    /// etcd counts the TTL in whole seconds, so fractions are rounded up. It raises a TTL below its minimum (one and a
-    /// half election timeouts: 2 s by default). That is logged, and delays takeovers; deadlines do not rely on it.
+    /// etcd counts the TTL in whole seconds, so fractions are rounded up. It also enforces a minimum of one and a half
+    /// election timeouts, 2 s by default. If etcd raises the TTL to that minimum, this is logged and takeovers are
+    /// slower, but leaders' deadlines are not extended.
     pub session: SessionOptions,
     /// The key prefix of all elections. The records of the election `billing` are under `/election/billing/`, where
     /// `etcdctl elect /election/billing` competes with them.
@@ -115,8 +116,8 @@ impl Config {
         config.validate().map(|()| config)
     }
 
-    /// Uses a client that you have configured. The servers and the credentials are then not used. Prefer to do without,
-    /// because with it:
+    /// Uses a client that you have configured, instead of the servers and credentials of this `Config`. Avoid this if
+    /// you can, because your own client has drawbacks:
     ///
     /// - **All its endpoints must belong to one cluster**, and none to a copy of it, or there may be two leaders. That
     ///   cannot be checked, because a client's endpoints cannot be addressed individually.

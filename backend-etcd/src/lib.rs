@@ -13,7 +13,7 @@
 //! | observe | a watch on the prefix, one per election and process |
 //! | checkpoint | the key `<root>/.checkpoints/<election>`, without a lease: a line with the token, then the value |
 //! | save | a transaction that compares the create revision of the leader's key and the mod revision of the checkpoint |
-//! | request to yield | a put of `<root>/.mailboxes/<mailbox>` on the sender's lease; each session watches one such key |
+//! | request to step down or requeue | a put of `<root>/.mailboxes/<mailbox>` on the sender's lease; each session watches one such key |
 //!
 //! The key layout is that of Go's `concurrency.Election` and `etcdctl elect`, so their candidates and ours can share
 //! an election: `etcdctl elect /election/billing` competes with `elector("billing")`. We ignore other keys under an

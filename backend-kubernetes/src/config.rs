@@ -15,7 +15,7 @@ use crate::names::is_object_name;
 const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(443);
 
 /// The settings of a [`KubernetesCoordinator`](crate::KubernetesCoordinator). Parse them from a URL, deserialise them
-/// from a URL or a map of its parameters, or change the default.
+/// from a URL or a map of its parameters, or set the fields of `Config::default()`.
 ///
 /// In a pod, `kubernetes://` is a complete URL. Elsewhere it uses the kubeconfig that `kubectl` would use.
 ///
@@ -35,7 +35,7 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// is given: `kubernetes://h1:6443?ca=ca.pem&token_file=token&namespace=jobs`.
 ///
 /// The pod's service account is used only if `$KUBECONFIG` is not set and `~/.kube/config` does not exist. A kubeconfig
-/// that is empty or damaged is an error, because the pod's namespace may be another.
+/// that is empty or damaged is an error, because falling back to the pod could select a different namespace.
 ///
 /// Proxies (`http`, `https`, `socks5`) are chosen as `kubectl` does, also in a pod: the kubeconfig's `proxy-url`, or else
 /// `$HTTPS_PROXY`, unless the server is on loopback or `$NO_PROXY` lists it.
@@ -138,8 +138,8 @@ impl Config {
         config.validate().map(|()| config)
     }
 
-    /// Uses the application's client. The servers, the credentials and the kubeconfig are then not used, and the
-    /// namespace is by default the client's. Prefer to do without, because with it:
+    /// Uses the application's client, instead of the servers, credentials and kubeconfig of this `Config`. The
+    /// namespace defaults to the client's. Avoid this if you can, because your own client has drawbacks:
     ///
     /// - Requests pass through the runtime on which the client was created. If that is blocked, the leadership is lost.
     /// - The client cannot be replaced. If its API server is cut off, each of its pooled connections costs a timeout,

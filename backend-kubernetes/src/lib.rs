@@ -5,13 +5,13 @@
 //! | coordinator | a `kube::Client` for one namespace, and one watch |
 //! | election | a Lease of the [same name](lease_name), with the fields that client-go and `kubectl` know |
 //! | candidacy, record | an entry of the annotation `election/queue`; the holder's is in `election/holder` |
-//! | session | an id in each record. While it waits, it renews a Lease of its own, `election-session-ID` |
+//! | session | an id in each record. A waiting process renews a Lease of its own, `election-session-ID` |
 //! | leadership | `holderIdentity`, from the holder's first write until its deadline |
-//! | fencing token | the `resourceVersion` that this write replaced |
+//! | fencing token | the Lease's `resourceVersion` just before the holder's first write |
 //! | observe | the watch |
 //! | checkpoint | the annotation `election/checkpoint`. A save is a compare-and-swap while the holder is this candidacy |
-//! | request to yield | a field of the receiver's record, which its watch delivers |
-//! | list of elections | one list of the namespace's Leases, other clients' too. `election/name` has a name that had to be simplified |
+//! | request to step down or requeue | a field of the receiver's record, which its watch delivers |
+//! | list of elections | all Leases of the namespace, including other clients'. If a name had to be simplified, `election/name` has the original |
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
@@ -32,18 +32,19 @@
 //!
 //! Every change is a compare-and-swap of the election's Lease, so the holder and the queue change together.
 //!
-//! - **Handover.** A leader that resigns names the first in the queue as the holder. That one leads when its own first
-//!   write has committed: two writes and one event, with no polling.
-//! - **Takeover.** The first in the queue replaces a holder whose `renewTime` it has not seen change for that holder's
-//!   TTL, on its own clock. No wall clocks are compared. So a process that starts when no other is running waits one TTL
-//!   behind a dead leader, however long ago that died, and reports it as the leader meanwhile.
-//!   [`live_candidates`](election_core::Coordinator::live_candidates) waits to see whether it renews.
-//!   A process measures this silence for every Lease that it watches or lists, and keeps the measurement for a TTL after its
-//!   last use. So if it joins a queue whose holder it has already seen silent for long enough, it takes over at once.
-//! - **Dead candidates** are removed from the queue within two TTLs, whichever others join or leave meanwhile. Each
-//!   candidate times all that wait, so it is enough that one process takes part for that long. For this it reads one
-//!   small Lease of each, in one request, twice in a TTL: the bytes grow with the square of their number. If no live candidate is
-//!   left, a process that watches the queue detects the dead ones itself.
+//! - **Handover.** A leader that resigns makes the first waiting candidate the holder. That candidate leads once its
+//!   own first write has committed. A handover takes two writes and one watch event, with no polling.
+//! - **Takeover.** The first waiting candidate replaces the holder once `renewTime` has not changed for the holder's
+//!   TTL. It measures that on its own clock; no wall clocks are compared. A process measures this for every Lease that
+//!   it watches or lists, and keeps the measurement for one TTL after its last use. So it takes over at once if it has
+//!   already seen the holder expire before it joins the queue.
+//! - **Starting alone.** A process that starts when no other is running waits one TTL behind a dead leader, however
+//!   long ago that leader died, and reports it as the leader meanwhile.
+//!   [`live_candidates`](election_core::Coordinator::live_candidates) instead waits to see whether the leader renews.
+//! - **Dead candidates** are removed from the queue within two TTLs, provided that one live candidate stays for that
+//!   long. Each candidate reads the session Leases of all waiting candidates twice per TTL, in one request, so the
+//!   total traffic grows with the square of their number. If no live candidate is left, a process that watches the
+//!   queue detects the dead ones itself.
 //! - **A transfer** holds a Lease of its own, `transfer-NAME-HASH`, and deletes it at the end.
 //!
 //! <!-- tested by `a_handover_is_two_writes_and_no_read`, `a_crash_loop_hides_no_crashed_waiter`,
@@ -64,8 +65,8 @@
 //!   verbs: [list, patch]
 //! ```
 //!
-//! It cannot be narrowed with `resourceNames`, because the Leases of sessions have random names. If verbs are missing or
-//! so narrowed, the error names them all.
+//! The Role cannot be restricted with `resourceNames`, because the Leases of sessions have random names. If any verbs
+//! are missing or restricted in that way, the error lists them all.
 //! <!-- tested by `each_missing_verb_is_named`, `the_smallest_roles_suffice_to_campaign_and_to_observe` -->
 //!
 //! # A Service that routes to the leader
@@ -79,16 +80,16 @@
 //!
 //! # With client-go in the same election
 //!
-//! Name the election as client-go's Lease (controller-runtime's `LeaderElectionID`), and use the same namespace.
+//! Give the election the name of client-go's Lease (controller-runtime's `LeaderElectionID`), and use the same namespace.
 //! <!-- tested by `we_take_turns`, `kubectl_shows_holder_duration_times_and_transitions` -->
 //!
 //! - **Our TTL, rounded up to whole seconds, must not exceed their `LeaseDuration`.** Older versions of client-go wait for
 //!   their own duration, not for the one in the Lease. Both defaults are 15 s.
 //! - They do not queue. They lead only when none of ours waits, or when they are first to find a holder expired.
 //! - They leave the checkpoint intact, but cannot be asked to step down.
-//! - They have no tokens, so only our leaders can be fenced. Observers report their holder with its `holderIdentity`, an
-//!   empty value, and a number between our tokens before and after it, which may differ between observers.
-//!   Their waiting candidates are invisible.
+//! - They have no tokens, so only our leaders can be fenced. Observers report their leader with its `holderIdentity` as
+//!   the id, an empty value, and a substitute token. That token lies between those of our previous and next leaders,
+//!   and may differ between observers. Their waiting candidates are invisible.
 //!
 //! <!-- tested by `another_clients_holder_is_observed_between_our_tokens_and_waited_out` -->
 //!
@@ -96,18 +97,19 @@
 //!
 //! - A process renews each Lease that it holds, because client-go looks at nothing else. If one cannot be renewed, all
 //!   its leaderships end. For a thousand elections, choose a TTL in which the API server commits ten thousand writes.
-//! - Renewals and joins change the same object. Where writes are slow, as behind an admission webhook, a join that loses
-//!   to another write waits for the leader's next renewal. A write must take less than a quarter of the TTL.
+//! - Renewing and joining the queue write to the same Lease. If writes are slow, as behind an admission webhook, a join
+//!   that conflicts is retried after the leader's next renewal. A write must take less than a quarter of the TTL.
 //! - A process that waits needs room for one Lease in the namespace's quota. If the quota is full, it logs that, keeps its
 //!   leaderships, and loses its places in the queues from time to time.
 //! - A process with several elections, or one that watches a queue, watches all Leases of the namespace, except those of
 //!   sessions, and keeps those that have a holder in memory.
-//! - Each save of the checkpoint is sent to all that watch the Lease, and makes their concurrent writes fail. So after 2.5 s
-//!   of saves without a gap of 200 ms, the next save waits for one. Joins and requests to yield may wait that long.
-//! - The checkpoint goes with the Lease. A load cannot tell a deleted Lease from a new one, nor notice a restored backup.
-//! - The queue has 160 KiB: at least 250 waiting candidates, and about 1,500 with short ids and values. A value above
-//!   256 bytes that a candidate joins with is kept in a Lease of its own while it waits. The leader's value is sent to every
-//!   candidate with each renewal, so keep it small.
+//! - Each save of the checkpoint is sent to all watchers of the Lease, and makes their concurrent writes fail. So a
+//!   leader that saves continuously pauses for at least 200 ms every 2.5 s. Joins and transfers may have to wait for
+//!   that pause.
+//! - Deleting the Lease deletes the checkpoint. A load cannot detect that, or that a backup was restored.
+//! - The queue is limited to 160 KiB: at least 250 waiting candidates, and about 1,500 with short ids and values. If a
+//!   candidate joins with a value of more than 256 bytes, the value is kept in a separate Lease while it waits. The
+//!   leader's value is sent to every candidate with each renewal, so keep it small.
 //!
 //! # Versions of kube and k8s-openapi
 //!

@@ -10,11 +10,10 @@ use election_embedded::config::{Group, Schemes, node_parameter};
 use election_embedded::state_machine::{INDEX_BITS, MAX_EPOCH, Member};
 use serde::{Deserialize, Deserializer};
 
-/// The longest TTL of a session, and therefore how long members wait before they found a group: at the first start,
-/// and after a majority has restarted.
+/// The longest TTL of a session. Members wait this long before they form a group, so that all earlier sessions have
+/// expired. They do so at the first start, and after a majority has restarted.
 ///
-/// It is a constant of the protocol and no setting, because members that have lost their memory cannot know what
-/// their predecessors allowed.
+/// It is not configurable, because restarted members cannot know which limit applied before the restart.
 pub const MAX_TTL: Duration = Duration::from_secs(5);
 
 /// The name of this backend in errors and logs.
@@ -25,7 +24,7 @@ const SCHEMES: Schemes = Schemes { plain: BACKEND, tls: "paxos+tls" };
 pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 
 /// The settings of a member or client of a Paxos group. Parse them from a URL, deserialise them from a URL or a map of
-/// its parameters, or change the default.
+/// its parameters, or set the fields of `Config::default()`.
 ///
 /// `paxos+tls://h1:7001,h2:7001,h3:7001?…` uses mutual TLS, and `paxos://…` does not encrypt.
 ///
@@ -63,8 +62,8 @@ pub struct Config {
     pub heartbeat: Duration,
     /// The TTL of the session, in whole milliseconds and at most [`MAX_TTL`], and the other settings that all backends have.
     pub session: SessionOptions,
-    /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use an authority that is dedicated to this
-    /// group. New ones are in use within seconds, also on open connections; replace each file by a rename.
+    /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use a CA that is dedicated to this group.
+    /// New certificates take effect within seconds, even on open connections. Replace each file by an atomic rename.
     pub tls: Option<TlsOptions>,
     /// Without TLS, allows addresses other than loopback, and logs a warning. Any process that can reach a member's port
     /// can then read everything, vote, and end any leadership, so use it only on a trusted network.
@@ -79,8 +78,8 @@ pub struct NodeConfig {
     pub id: u64,
     /// The address to listen on, if it differs from the member's address in the list (behind a NAT, for example).
     pub listen: Option<String>,
-    /// Adds `epoch` × 2^44 to the wall clock from which a new group's tokens start. Raise it if tokens have gone back,
-    /// because all members restarted with clocks behind those of the previous founding. It must be the same on every member.
+    /// Adds `epoch` × 2^44 to a new group's tokens, which start from the wall clock. Raise it if tokens have decreased
+    /// because all members restarted with their clocks set back. It must be the same on every member.
     pub epoch: u64,
 }
 
@@ -107,7 +106,7 @@ pub enum Profile {
     /// On hosts with processor time to spare: heartbeat 30 ms, session TTL 600 ms. A crashed election leader is
     /// replaced within a second.
     Fast,
-    /// Also on busy hosts and under a CPU limit: heartbeat 200 ms, session TTL 5 s.
+    /// Tolerates busy hosts and CPU limits: heartbeat 200 ms, session TTL 5 s.
     #[default]
     Default,
 }

@@ -1,6 +1,6 @@
 //! Leader election on an embedded Paxos group. It needs no server and no disk: the group lives in the memory of the
-//! application's own processes. The price: when a majority of them restarts at once, every leadership ends, and the
-//! next one begins [`MAX_TTL`] later. A new group waits as long.
+//! application's own processes. In return, when a majority of them restarts at once, every leadership ends, and no
+//! leader is elected for [`MAX_TTL`]. The same wait applies when a group first starts.
 //!
 //! | our word | the service's word |
 //! | --- | --- |
@@ -10,8 +10,8 @@
 //! | leader (of an election) | the first candidate in that queue; unrelated to the proposer |
 //! | fencing token | index of the command that granted the leadership; a group's indices start at the wall clock, in µs |
 //! | proof of a renewal | after the renewal arrived, a majority confirmed the proposer's ballot |
-//! | checkpoint | an entry in the replicated state machine; it is lost when a majority restarts, so an absent one may be stale |
-//! | request to yield | a message that the proposer passes to the session's watch, without a command |
+//! | checkpoint | an entry in the replicated state machine; it is lost when a majority restarts, and then reads as empty with `may_be_stale` set |
+//! | request to step down or requeue | a message that the proposer passes to the session's watch, without a command |
 //! | root | the group itself: its `cluster` name |
 //!
 //! ```no_run

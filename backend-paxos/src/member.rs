@@ -40,8 +40,9 @@ pub struct Member {
 
 impl Member {
     /// Starts the member that [`Config::node`] describes, without waiting for the others. If its name does not
-    /// resolve, its address is not assigned or its port is in use, it logs why and keeps trying, after
-    /// [`SessionOptions::timeout`](election_core::SessionOptions::timeout) in the background.
+    /// resolve, its address is not assigned or its port is in use, it logs why and keeps trying. After
+    /// [`SessionOptions::timeout`](election_core::SessionOptions::timeout) this returns, and the attempts continue in
+    /// the background.
     ///
     /// # Errors
     /// `InvalidConfig` if the configuration or a certificate file is invalid, or if it may not listen at its address.
@@ -97,15 +98,17 @@ impl Member {
         error
     }
 
-    /// The id of the proposer that this member follows; `None` if there is none, or if this member has no seat yet.
+    /// The id of the proposer that this member follows; `None` if there is none, or if this member is not a voter yet.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         self.service.leader()
     }
 
-    /// Waits until a majority confirms a proposer, this member has its seat and the current state, and no member that
-    /// it reaches refuses it. Returns the proposer's id. In a rolling restart, wait for this before you stop the next
-    /// member.
+    /// Waits until this member is ready, and returns the proposer's id. In a rolling restart, wait for this before you
+    /// stop the next member.
+    ///
+    /// A member is ready when a majority has confirmed a proposer, the member is a voter and has the current state, and
+    /// no reachable member rejects it.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.

@@ -16,8 +16,8 @@ use crate::passfile;
 use crate::pool::{Pool, SharedPool};
 use crate::tls::Tls;
 
-/// The settings of a [`PostgresCoordinator`](crate::PostgresCoordinator). Parse them from a URL, deserialise them from a
-/// URL or a map of its parameters, or change the default.
+/// The settings of a [`PostgresCoordinator`](crate::PostgresCoordinator). Parse them from a URL, deserialise them from
+/// a URL or a map of its parameters, or set the fields of `Config::default()`.
 ///
 /// `postgres://user:password@h1:5432,h2:5432/database?ttl=5s`
 ///
@@ -40,7 +40,8 @@ use crate::tls::Tls;
 /// Parsing fills in what it leaves out from a service file and from the `PG*` variables, and looks for `~/.pgpass` and
 /// the files in `~/.postgresql`. [`Config::default`] does none of that.
 ///
-/// **Give all candidates the same settings**, because these decide where the election is. A warning names those that do:
+/// **Give all candidates the same environment**, or they may use different databases and each elect a leader. A warning
+/// is logged when one of these settings selects the server or the database:
 ///
 /// - `PGHOST`, `PGPORT` and `PGDATABASE`, if the URL leaves that part out;
 /// - `PGHOSTADDR`, even if the URL names a host. An empty `hostaddr=` in the URL turns it off;
@@ -51,8 +52,8 @@ use crate::tls::Tls;
 /// machine and TLS is optional. These are the differences from libpq:
 ///
 /// - The primary is used, wherever it is in the list. `target_session_attrs=read-only` and `standby` are refused.
-/// - With `sslrootcert` in the URL, `sslmode` is `verify-full` unless it is given. A certificate's file that is named must
-///   exist, unless `PGSSLCERT` names it. The permissions of a key are not checked.
+/// - With `sslrootcert` in the URL, `sslmode` defaults to `verify-full`. A certificate file that you specify must
+///   exist, unless it is specified by `PGSSLCERT`. The permissions of a key file are not checked.
 /// - A `?` in a password must be written as `%3F`.
 /// - Without a host, the socket is in `/var/run/postgresql` on Linux, and in `/tmp` elsewhere.
 /// - `connect_timeout` limits only the TCP connection, which never gets more than a third of `timeout`. `timeout` limits
@@ -61,9 +62,10 @@ use crate::tls::Tls;
 ///   `requirepeer`, `sslcertmode=require`, abstract sockets, a server's certificate of version 1 from an intermediate
 ///   authority, keys on the curve P-521, and strings of the form `host=db user=app`.
 ///
-/// The parameters of other tools are refused too. Prisma's `schema` has the name of ours, so a schema without elections
-/// is refused if it is `public` or has other tables. If it is still missing or empty, `create=yes` takes it and logs a
-/// warning. That process would elect a leader apart from those without the parameter, so remove Prisma's `schema`.
+/// The URL parameters of other tools are refused too. **If you reuse a Prisma URL, remove its `schema` parameter.**
+/// Here it selects the schema of the elections, so processes with and without it would elect separate leaders. As a
+/// safeguard, a schema without the election tables is refused if it is `public` or has other tables. But if it is
+/// missing or empty, `create=yes` uses it and only logs a warning.
 ///
 /// # A password from a callback
 ///
@@ -85,8 +87,8 @@ pub struct Config {
     /// begins with `/` is the directory of a Unix socket.
     ///
     /// List only physical standbys. Unrelated servers or logical replicas each elect their own leader, with the same
-    /// tokens. So a new process asks all servers, waits up to a quarter of the timeout for them, and
-    /// rejects the list if two answers differ. A running process refuses to move to another cluster.
+    /// tokens. So at startup a process asks every server which cluster it belongs to, waits up to a quarter of the
+    /// timeout, and rejects the list if two answers differ. A running process refuses to move to another cluster.
     pub servers: Vec<String>,
     /// The role to log in as.
     pub user: Option<String>,
@@ -109,8 +111,9 @@ pub struct Config {
     pub max_ttl: Option<Duration>,
     /// The interval between polls. It adds to the time of a takeover, and without notifications also to a handover.
     pub poll: Option<Duration>,
-    /// Whether to `LISTEN` for changes. A pooler such as PgBouncer is detected, and gets no `LISTEN`: in transaction mode
-    /// its other clients would receive the notifications. If it is in session mode, `listen=yes` in the URL overrides that.
+    /// Whether to `LISTEN` for changes. This is turned off when a pooler such as PgBouncer is detected, because in
+    /// transaction mode its other clients would receive the notifications. For a pooler in session mode, put
+    /// `listen=yes` in the URL to keep it on.
     pub listen: bool,
     pub(crate) listens_through_pooler: bool,
     pub(crate) libpq: Libpq,
@@ -200,8 +203,8 @@ impl Config {
         Ok(())
     }
 
-    /// Uses the application's client or pool. The servers, the credentials and the connection settings are then not
-    /// used. Prefer to do without, because with it:
+    /// Uses the application's client or pool, instead of the servers, credentials and connection settings of this
+    /// `Config`. Avoid this if you can, because your own client has drawbacks:
     ///
     /// - Renewals wait for a connection like any query, so an exhausted pool or a blocked runtime costs the leadership.
     ///   A single `Client` does not reconnect, and must not be used for transactions.

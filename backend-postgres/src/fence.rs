@@ -144,8 +144,9 @@ impl RecordFence {
     /// [`save_checkpoint`](Self::save_checkpoint), it must not be used in the election of a scheduled job.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if the value has more than 4 KiB. That and
-    /// [`NotLeader`](election_core::Kind::NotLeader) are found without a request, so roll the transaction back.
+    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if the value has more than 4 KiB, and
+    /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended. These errors do not come from the
+    /// database and so do not abort the transaction: roll it back yourself.
     pub fn save_checkpoint_sql(&self, value: &[u8]) -> Result<String> {
         let Self { leadership, schema, .. } = self;
         let (election, token, sequence) =

@@ -3,16 +3,16 @@
 //! | our word | in PostgreSQL |
 //! | --- | --- |
 //! | coordinator | two connections, or the application's [`Pool`] |
-//! | session | a row of `sessions` with a counter of renewals; other processes end it when the counter stands still |
+//! | session | a row of `sessions` with a counter of renewals; other processes end it when the counter stops increasing |
 //! | candidacy, record | a row of `candidates` |
 //! | queue | an election's rows in token order |
-//! | leadership | the first row, for as long as its session is proven |
+//! | leadership | the first row, for as long as its session's renewals commit in time |
 //! | fencing token | the epoch in the high bits, a number from a sequence in the low 44 |
 //! | epoch | a number that grows with every failover, and every restore that is noticed |
 //! | fence | a lock on the leader's row: [`RecordFence`] |
 //! | observe | `LISTEN`, and one poll for all elections of the process |
 //! | checkpoint | a row of `checkpoints`, written under the fence; also [in your own transaction](RecordFence::save_checkpoint) |
-//! | request to yield | a column of the candidate's row, which the poll returns |
+//! | request to step down or requeue | a column of the candidate's row, which the poll returns |
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
@@ -31,10 +31,12 @@
 //! An uncontested campaign and a resignation take one round trip each. No clock of the database decides who leads, and
 //! no state is tied to a connection, so it works through a transaction pooler. The protocol is in `src/schema.sql`.
 //!
-//! The database expires no sessions. Other processes end a session after they have watched it for a TTL without a renewal;
-//! the times of several short-lived processes add up. So a process that starts when no other is running waits one TTL behind
-//! a dead leader. If the database's clock says that the leader's last renewal is older than its TTL, then lists, observers
-//! and `try_campaign` also wait until it is clear whether the leader is alive.
+//! The database does not expire sessions. Other processes end a session once they have seen no renewal for its TTL.
+//! Several short-lived processes can each observe a part of that time.
+//!
+//! So a process that starts when no other is running waits one TTL behind a dead leader. If the leader's last renewal
+//! is older than its TTL by the database's clock, then listing candidates, observing and `try_campaign` also wait until
+//! it is clear whether the leader is alive.
 //! [`live_candidates`](election_core::Coordinator::live_candidates) always waits to see a renewal.
 //!
 //! # The schema
@@ -49,10 +51,10 @@
 //! GRANT EXECUTE ON ALL ROUTINES IN SCHEMA election TO app;
 //! ```
 //!
-//! The last one matters where `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one is a procedure.
-//! A role to which row-level security applies in these tables is refused.
+//! The last grant is needed if `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one of the
+//! routines is a procedure. A role that is subject to row-level security on these tables is refused.
 //!
-//! The schema has format 4. A process and the SQL both refuse a schema of another format, and leave it unchanged.
+//! The schema has format 4. Both the library and the migration refuse a schema of another format, and leave it unchanged.
 //!
 //! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. To raise that limit to
 //! 50 s, at any time: `UPDATE election.cluster SET max_ttl_ms = 50000`. Let the change reach the standbys before you use it.
@@ -69,27 +71,32 @@
 //! not ensure that, because `c` can go on acknowledging after `b` is promoted. If the old primary keeps running with
 //! asynchronous replication, each server has its own leader, and the fence holds only within each server.
 //!
-//! A server that does not report its timeline begins an epoch at every start, because a failover then looks like a restart.
-//! Tokens grow there as long as a failover loses no commit.
+//! If a server does not report its WAL timeline, a failover cannot be told from a restart, so every start begins a new
+//! epoch. On such a server, tokens keep increasing only if a failover loses no commit.
 //!
 //! # Restores
 //!
-//! These begin an epoch too, so that leaders do not overlap:
+//! **After a restore, raise the epoch** above every epoch that was ever used, and let the change reach the standbys
+//! before any process connects. The epoch of a token is `token >> 44`; a promotion adds 16, and the limit is 524,287.
+//! If the highest epoch was 100, run `UPDATE election.cluster SET epoch_offset = 101`.
 //!
-//! - a dump is restored, or the sequence is restarted;
-//! - the server has restarted, and its first request arrives at an address or port at which no session was opened, as on a
-//!   standby that was started without `standby.signal`;
-//! - a token is not above those in its queue, or those that its process has seen; or a leader finds a row ahead of its own.
+//! These cases are detected, and begin a new epoch so that leaders do not overlap:
 //!
-//! A new process cannot detect that the server's files were set back at the same address, that the schema was dropped and
-//! created again, or that `setval` has lowered the sequence under an empty queue. Stop all processes before you do so.
-//! The address is the one that the server sees, `inet_server_addr()`: over a Unix socket or loopback, all machines have the same.
+//! - A dump is restored, or the sequence is restarted.
+//! - After a restart, the server's first request arrives at an address or port that no session has used. An example is
+//!   a standby that was started without `standby.signal`. The address is `inet_server_addr()`, which is the same on all
+//!   machines if you connect over a Unix socket or loopback.
+//! - A new token is not higher than those in its queue or those that its process has seen, or a leader finds a row
+//!   ahead of its own.
 //!
-//! Tokens can repeat in those cases, after a restore of a backup from an earlier epoch or of one backup twice, and if two
-//! standbys that share no WAL archive are promoted to the same timeline. So after a restore, raise the epoch
-//! above every one that was ever used, and let the change reach the standbys before any process connects. The epoch of
-//! a token is `token >> 44`; a promotion adds 16, and the limit is 524,287. If the highest was 100:
-//! `UPDATE election.cluster SET epoch_offset = 101`.
+//! A newly started process cannot detect the following, so stop all processes before you:
+//!
+//! - restore the server's files at the same address;
+//! - drop the schema and create it again;
+//! - lower the sequence with `setval` while a queue is empty.
+//!
+//! Unless you raise the epoch, tokens can repeat after any of these. They can also repeat if you restore a backup from
+//! an earlier epoch, restore one backup twice, or promote two standbys that share no WAL archive to the same timeline.
 
 mod backend;
 mod campaign;

@@ -23,7 +23,7 @@ const SCHEMES: Schemes = Schemes { plain: BACKEND, tls: "rafts" };
 const MAX_ELECTION: Duration = Duration::from_secs(3600);
 
 /// The settings of a member or client of a Raft group. Parse them from a URL, deserialise them from a URL or a map of
-/// its parameters, or change the default.
+/// its parameters, or set the fields of `Config::default()`.
 ///
 /// `rafts://h1:7001,h2:7001,h3:7001?…` uses mutual TLS, and `raft://…` does not encrypt.
 ///
@@ -62,8 +62,8 @@ pub struct Config {
     pub raft: RaftTiming,
     /// The TTL of the session, in whole milliseconds, and the other settings that all backends have.
     pub session: SessionOptions,
-    /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use an authority that is dedicated to this
-    /// group. New ones are in use within seconds, also on open connections; replace each file by a rename.
+    /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use a CA that is dedicated to this group.
+    /// New certificates take effect within seconds, even on open connections. Replace each file by an atomic rename.
     pub tls: Option<TlsOptions>,
     /// Without TLS, allows addresses other than loopback, and logs a warning. Any process that can reach a member's port
     /// can then read everything, vote, and end any leadership, so use it only on a trusted network.
@@ -154,8 +154,8 @@ pub enum Profile {
     /// 600 ms. A crashed election leader is replaced within a second, even if the Raft leader crashed with it.
     /// Leaderships in other processes survive that.
     Fast,
-    /// One region, also on busy hosts and under a CPU limit: heartbeat 200 ms, election timeout 500–1000 ms, session
-    /// TTL 5 s. Leaderships survive a crash of the Raft leader.
+    /// One region, even on busy hosts or under a CPU limit: heartbeat 200 ms, election timeout 500–1000 ms, session TTL
+    /// 5 s. Leaderships survive a crash of the Raft leader.
     #[default]
     Default,
     /// Between regions: heartbeat 300 ms, election timeout 750–1500 ms, session TTL 5 s. Leaderships survive a crash of

@@ -10,7 +10,7 @@
 //! | fencing token | log index of the entry that granted the leadership, with the group's epoch in the high bits |
 //! | proof of a renewal | after the renewal arrived, a quorum confirmed that the Raft leader still leads |
 //! | checkpoint | an entry in the replicated state machine; it may be stale after the epoch was raised |
-//! | request to yield | a message that the Raft leader passes to the session's watch, without a log entry |
+//! | request to step down or requeue | a message that the Raft leader passes to the session's watch, without a log entry |
 //! | root | the group itself: its `cluster` name |
 //!
 //! Log events whose names begin with `raft.` have stable fields: the simulation checks Raft's safety properties from them.

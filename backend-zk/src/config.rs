@@ -22,7 +22,7 @@ pub(crate) const SYNTAX: Syntax =
     Syntax::new(BACKEND, &["zk"]).with_tls_scheme("zks").with_default_port(2181).with_login();
 
 /// The settings of a [`ZkCoordinator`](crate::ZkCoordinator). Parse them from a URL, deserialise them from a URL or a
-/// map of its parameters, or change the default.
+/// map of its parameters, or set the fields of `Config::default()`.
 ///
 /// `zk://user:password@h1:2181,h2:2181?ttl=6s`, or with TLS `zks://h1:2281,h2:2281?ca=ca.pem`
 ///
@@ -153,7 +153,8 @@ impl Config {
     /// selects the ACL. Prefer [`with_clients`](Self::with_clients), because with a single client:
     ///
     /// - Once its session has ended, campaigns fail with [`Closed`](election_core::Kind::Closed).
-    /// - The age of its session is unknown, so two renewals must prove it first, which takes a third of its timeout.
+    /// - It is unknown when its session was last renewed, so it can lead only after two renewals, which take a third of
+    ///   the session timeout.
     /// - It runs on the runtime that connected it, so blocking all threads of that runtime stops the renewals.
     /// - We cannot see its servers: make sure that they are one ensemble.
     ///
@@ -169,7 +170,7 @@ impl Config {
     /// The callback receives the servers to connect to, with commas between them: all of [`servers`](Self::servers), or
     /// a single one for the check that they are one ensemble. List each server by its own name.
     ///
-    /// Each call must open a new connection with a **new** session, which counts as proven from the time of the call.
+    /// Each call must open a new connection with a **new** session, because its deadline counts from the time of the call.
     /// Request the TTL as the session timeout, and a quarter of it as the connection timeout. Keep no clone of the
     /// client: until the last clone is dropped, our records stay and block other candidates.
     ///

@@ -3,18 +3,18 @@
 //! | our word | ZooKeeper's word |
 //! | --- | --- |
 //! | coordinator | a client with one session; when that ends, a new client opens the next |
-//! | session | a session, proven by committed writes to its heartbeat znode, `<root>/.sessions/<session id>` |
+//! | session | a session; committed writes to its heartbeat znode, `<root>/.sessions/<session id>`, prove that it is alive |
 //! | election | the znode `<root>/<election>` |
 //! | candidacy, record | an ephemeral sequential child, `_c_<guid>-<id>,y[,<attributes>]-latch-<sequence>`, with the candidate's value; `y` says that it can be asked to yield |
 //! | queue | the children in sequence order; each candidate watches its predecessor |
-//! | leadership | the first child, for as long as the session is proven |
+//! | leadership | the first child, for as long as those writes prove that its session is alive |
 //! | fencing token | the child's `czxid` (the sequence restarts when the election's znode is recreated) |
 //! | resign | delete the child |
 //! | observe | one persistent recursive watch on the election's znode, for all observers of the process |
 //! | checkpoint | the persistent znode `<root>/.checkpoints/<election>`: the line `1 <token>`, and then the value |
 //! | save | a transaction that checks the leader's record, and writes the checkpoint if its version is unchanged |
 //! | load | a write to the heartbeat znode, which makes the server catch up, and then a read |
-//! | request to yield | a transaction that creates and deletes a znode below `<root>/.sessions/<session id>.requests`, which that session watches |
+//! | request to step down or requeue | a transaction that creates and deletes a znode below `<root>/.sessions/<session id>.requests`, which that session watches |
 //! | the leaders of many elections | the children of the root, and two reads for each 128 elections |
 //!
 //! The layout is that of Apache Curator's `LeaderLatch`, so its latches and our candidates can share an election.

@@ -162,7 +162,7 @@ impl From<CandidateId> for Candidate {
 /// # Ok::<(), election_core::Error>(())
 /// ```
 ///
-/// Two candidates are equal if other processes see no difference between them.
+/// Two candidates are equal if they have the same id, value and [attributes](Self::attributes), such as the priority.
 #[derive(Debug, Clone)]
 pub struct Candidate {
     id: CandidateId,
@@ -221,12 +221,12 @@ impl Candidate {
         Ok(self)
     }
 
-    /// Sets the priority; the default is 0. After the leader, the waiting candidate with the highest priority leads, and
-    /// of equal ones the first to arrive.
+    /// Sets the priority; the default is 0. The waiting candidate with the highest priority is the next leader.
+    /// Candidates with equal priorities are elected in order of arrival.
     ///
-    /// A candidate that has waited for one TTL asks those before it with a lower priority to go to the back. So the
-    /// queue is sorted while a leader leads, and a takeover waits for no preferred candidate. Candidates of other clients
-    /// keep their places.
+    /// A priority takes effect once the candidate has waited for one TTL. It then asks the waiting candidates ahead of
+    /// it that have a lower priority to move to the back. Because the queue is sorted in advance, priorities never
+    /// delay a takeover. Candidates of other clients, such as `etcdctl elect`, keep their places.
     #[must_use]
     pub fn with_priority(mut self, priority: u64) -> Self {
         self.preferences_mut().priority = priority;
@@ -234,10 +234,13 @@ impl Candidate {
     }
 
     /// Lets this candidate ask a leader with a lower [priority](Self::with_priority) to
-    /// [step down](crate::StepDown::Preempted), once it has been next in the queue for `after`, and has waited for a TTL. By default a leader stays.
+    /// [step down](crate::StepDown::Preempted). By default, priorities do not affect the current leader.
     ///
-    /// If its work fails, it stops a healthy leader each time that it has waited again; a longer `after` only makes that
-    /// rarer. Keep it [unfit](Self::with_health) while its work would fail, or use a priority alone.
+    /// The candidate asks once it has been next in the queue for `after`, and has waited for at least one TTL.
+    ///
+    /// A preempting candidate whose work keeps failing interrupts a healthy leader again and again; a longer `after`
+    /// only makes that less frequent. Mark it [unfit](Self::with_health) while its work would fail, or use a priority
+    /// without preemption.
     #[must_use]
     pub fn with_preemption(mut self, after: Duration) -> Self {
         self.preferences_mut().preempt_after = Some(after);

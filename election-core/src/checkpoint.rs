@@ -10,18 +10,18 @@ use crate::fencing::FencingToken;
 /// The maximum size of a checkpoint's value, in bytes (4 KiB).
 pub const MAX_CHECKPOINT_BYTES: usize = 4096;
 
-/// What an election's leaders have saved for their successors: a cursor, not a database.
+/// A small value that an election's leader saves for its successors, such as how far its work has got.
 ///
 /// The leader [loads](crate::LeadershipHandle::load_checkpoint) and [saves](crate::LeadershipHandle::save_checkpoint) it,
 /// and any process can [read](crate::Coordinator::checkpoint) it. Every backend guarantees:
 ///
-/// - **C1.** A save that returned `Ok` is what every later leader loads, unless a later save replaced it. This assumes
-///   that the service keeps its commits.
+/// - **C1.** Once a save has returned `Ok`, every later leader loads that value, unless a later save replaced it. This
+///   assumes that the service loses no committed data.
 /// - **C2.** Once a leadership has loaded the checkpoint, no save of an earlier leadership takes effect. The service
-///   decides that, not the writer's clock, and a load is never answered from a cache.
-/// - **C3.** The saves of one leadership take effect in the order of the calls. One that failed or was dropped may or may
-///   not take effect, but never after a later one.
-/// - **C4.** Where the backend can know that it may have forgotten a save, it [says so](Self::may_be_stale).
+///   enforces this without relying on the writer's clock, and a load is never answered from a cache.
+/// - **C3.** The saves of one leadership take effect in the order of the calls. One that failed or was dropped may or
+///   may not take effect, but never after a later one.
+/// - **C4.** If the backend detects that a save may have been lost, it sets [`may_be_stale`](Self::may_be_stale).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Checkpoint {
@@ -29,15 +29,17 @@ pub struct Checkpoint {
     pub value: Bytes,
     /// The token of the leadership that saved it; `None` if none has.
     pub token: Option<FencingToken>,
-    /// Whether a later save may have been lost: PostgreSQL or Raft has begun a new epoch, or a Paxos group was founded,
-    /// since the last save. The next save resets it. A restored backup of etcd or ZooKeeper, or a deleted Lease, cannot
-    /// be known.
-    pub may_be_stale: bool,
-    /// If it may be stale: at least this long ago, the latest epoch or founding was opened for leaders. No leader whose
-    /// saves may be lost has been valid since. Zero otherwise, and if the backend cannot tell.
+    /// Whether a newer value may have been saved and then lost. The next save resets this.
     ///
-    /// PostgreSQL measures it on the server's wall clock. Raft and Paxos measure it on the member that answers, which
-    /// counts anew when it restarts or takes another's snapshot. So a later read may give less.
+    /// It is set when the service begins a new *epoch*: after a failover or restore of PostgreSQL, when a Raft group is
+    /// re-created with a higher `epoch`, and when a Paxos group starts with empty memory. A restored backup of etcd or
+    /// ZooKeeper, or a deleted Kubernetes Lease, cannot be detected.
+    pub may_be_stale: bool,
+    /// A lower bound on the time since leaders could first be elected in the current epoch. Any leadership whose saves
+    /// may be lost ended at least this long ago. Zero if `may_be_stale` is false, or if the backend cannot tell.
+    ///
+    /// A later read may return a smaller age. PostgreSQL measures it on the server's wall clock. Raft and Paxos measure
+    /// it on the member that answers, which starts from zero when it restarts or installs another member's snapshot.
     pub epoch_age: Duration,
 }
 

@@ -16,10 +16,10 @@ use crate::shards::ShardGroup;
 /// | once per tick | `coordinator.job(name, schedule)?` (feature `schedule`) | a `Run` |
 /// | in one process per shard | `coordinator.shard_group(name, shards)?` | the shard and a `LeadershipHandle` |
 ///
-/// The work always has `check`, `lost`, `sleep`, `token` and `restart_watchdog`. A [`Loss`](crate::Loss) tells it to stop,
-/// and it may pass that on with `?`.
+/// Both `LeadershipHandle` and `Run` have the methods `check`, `lost`, `sleep`, `token` and `restart_watchdog`. When
+/// one of them returns a [`Loss`](crate::Loss), the work should stop. It can return that error with `?`.
 pub trait CoordinatorExt: Coordinator {
-    /// Returns a job in the election `name`, which must be the job's own. This sends no request.
+    /// Returns a job that runs in the election `name`. Use that election for nothing else. This sends no request.
     ///
     /// By default it runs each tick at least once: an attempt that fails or is interrupted is repeated.
     ///
@@ -32,8 +32,8 @@ pub trait CoordinatorExt: Coordinator {
 
     /// Returns a handle to the group `name`, whose shards are numbered from 0 to `shards - 1`. This sends no request.
     ///
-    /// **The number belongs to the name for ever**, because with two numbers one key would have two owners. The first
-    /// member stores it, and a member with another is refused.
+    /// **A group's number of shards can never change**, because processes that disagree on it would give one key two
+    /// owners. The first member stores the number, and a member with a different one is refused.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the name is [invalid](crate::ElectionName) or longer than 115
@@ -43,7 +43,7 @@ pub trait CoordinatorExt: Coordinator {
     }
 
     /// Returns a handle to the group `name` with the number of shards that its members have stored, or `None` if it has
-    /// never had a member. Use this in a process that only routes, so that it cannot have another number.
+    /// never had a member. Use this in a process that only routes requests, so that its number always matches theirs.
     ///
     /// # Errors
     /// Those of [`shard_group`](Self::shard_group) and [`Coordinator::checkpoint`].

@@ -16,8 +16,8 @@ type Fetched = Result<Vec<u8>, Box<dyn StdError + Send + Sync>>;
 /// A password, a token, or a certificate or key in PEM form: in a file, in memory, or from a callback.
 ///
 /// It is read again for each new connection, so it can rotate while the process runs. Open connections keep the old one.
-/// If a file cannot be used any more, because it is half replaced say, that is logged and its last valid contents stay in
-/// use. `Debug` never shows the contents.
+/// If a file becomes unusable, for example because it is only partly written, that is logged and its last valid
+/// contents stay in use. `Debug` never shows the contents.
 ///
 /// ```
 /// use election_core::Credential;
@@ -50,11 +50,11 @@ impl Credential {
         Self(Source::File(path.into()))
     }
 
-    /// What `fetch` returns. It runs on a thread that may block, within the library's tokio runtime.
+    /// A credential that `fetch` returns. `fetch` runs within the library's tokio runtime, on a thread where it may block.
     ///
-    /// If it fails or takes 30 s, so does that attempt to connect, with [`Unavailable`](crate::Kind::Unavailable); its error is logged,
-    /// and must not contain the secret. It may be called several times a second, and a renewal may be waiting for it, so
-    /// let it cache what is slow to get.
+    /// It may be called several times a second, and a renewal may be waiting for it, so cache anything that is slow to
+    /// get. If it fails or takes more than 30 s, the connection attempt fails with
+    /// [`Unavailable`](crate::Kind::Unavailable). Its error is logged, so it must not contain the secret.
     #[must_use]
     pub fn callback<F, T, E>(fetch: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
@@ -96,8 +96,8 @@ impl fmt::Debug for Credential {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct TlsOptions {
-    /// The certificates of the authorities that sign those of the servers. The system's roots are not used, because any
-    /// public authority could then issue a certificate for the cluster.
+    /// The CA certificates against which the servers are verified. The system's roots are not used, because any public
+    /// CA could then issue a certificate for the cluster.
     pub ca: Option<Credential>,
     /// This process's certificate, followed by any intermediates.
     pub cert: Option<Credential>,
@@ -106,13 +106,13 @@ pub struct TlsOptions {
 }
 
 impl TlsOptions {
-    /// Verifies the servers against `ca`, and shows them no certificate.
+    /// Verifies the servers against `ca`, without presenting a client certificate.
     #[must_use]
     pub fn new(ca: Credential) -> Self {
         Self { ca: Some(ca), cert: None, key: None }
     }
 
-    /// Shows this certificate to the servers.
+    /// Presents this client certificate to the servers, for mutual TLS.
     #[must_use]
     pub fn with_identity(self, cert: Credential, key: Credential) -> Self {
         Self { cert: Some(cert), key: Some(key), ..self }

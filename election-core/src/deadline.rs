@@ -27,10 +27,10 @@ pub enum Loss {
     /// The leader's own record was deleted from the service, by an administrator or by a bug.
     #[error("our record was deleted from the service")]
     Deposed,
-    /// The deadline passed before a renewal was proven: the process was paused, or the service was unreachable.
+    /// The deadline passed before the service confirmed a renewal: the process was paused, or the service was unreachable.
     #[error("the deadline passed without a proven renewal")]
     Unproven,
-    /// The leadership was resigned or dropped, or its coordinator was closed.
+    /// The leadership was resigned or dropped, its coordinator was closed, or a graceful shutdown has begun.
     #[error("the leadership was resigned or its coordinator was closed")]
     Closed,
     /// The watchdog fired: see [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).

@@ -24,6 +24,10 @@ use crate::leadership::Leadership;
 /// Get one from [`Coordinator::elector`]. Most applications call
 /// [`lead_until`](crate::ElectorExt::lead_until) instead of using `campaign` and `resign` directly.
 ///
+/// Candidates wait in a queue, and the first one leads. The coordination service stores an entry for each, called its
+/// *record*. A record belongs to its process's *session*, which expires unless it is renewed within its time to live
+/// (TTL).
+///
 /// # Contract
 /// Every implementation guarantees the following, and the `conformance` suite tests it:
 ///
@@ -34,8 +38,8 @@ use crate::leadership::Leadership;
 /// 2. **Tokens strictly increase** from one leadership of an election to the next.
 /// 3. **Loss is final, and nothing leaks.** A failed or dropped campaign leaves no record, and the records of a
 ///    killed process expire with its session.
-/// 4. **Candidates are elected in order of arrival**, without a thundering herd. One that yields to a
-///    [transfer](Coordinator::transfer) or a [priority](Candidate::with_priority) arrives anew.
+/// 4. **Candidates are elected in order of arrival**, without a thundering herd. A candidate that gives up its place
+///    for a [transfer](Coordinator::transfer) or a higher [priority](Candidate::with_priority) rejoins at the back.
 /// 5. **Observers see leaders in order**, starting with the current state, and never miss the latest one. See
 ///    [`observe`](Self::observe).
 ///
@@ -53,11 +57,13 @@ pub trait Elector: fmt::Debug + Send + Sync {
     ///
     /// A process may run several concurrent campaigns in one election. Each is a separate candidacy.
     ///
-    /// The candidate keeps its place while the future is not polled. If it wins and is then not polled for a TTL, as in a
-    /// process whose runtime hangs, the next candidate gets its turn, and this returns `SessionLost`.
+    /// The candidate keeps its place even while the future is not polled. But if it is elected and the future is then
+    /// not polled for one TTL, for example because the runtime hangs, the next candidate is elected and this returns
+    /// `SessionLost`.
     ///
-    /// While it waits and is polled, it takes its part in [transfers](Coordinator::transfer) and
-    /// [priorities](Candidate::with_priority), and stays out of the queue if it is [unfit](Candidate::with_health).
+    /// While the future is polled, the candidate lets others go ahead as [transfers](Coordinator::transfer) and
+    /// [priorities](Candidate::with_priority) require. It stays out of the queue while it is
+    /// [unfit](Candidate::with_health).
     ///
     /// # Errors
     /// Retryable: [`Unavailable`](crate::Kind::Unavailable) or [`Timeout`](crate::Kind::Timeout) if the service cannot
@@ -77,8 +83,8 @@ pub trait Elector: fmt::Debug + Send + Sync {
     /// On PostgreSQL and Kubernetes it first waits to see whether the leader is alive, as
     /// [`live_candidates`](Coordinator::live_candidates) does, and replaces one that is not.
     ///
-    /// Of several concurrent calls in an empty election exactly one wins, even if their candidates share an id. If they
-    /// share one and also queue behind a record that is about to go, all of them may return `None`.
+    /// Of several concurrent calls in an empty election exactly one wins, even if their candidates share an id. If a
+    /// previous record is still being removed, concurrent calls with the same id may all return `None`.
     ///
     /// # Errors
     /// Those of [`campaign`](Self::campaign) and [`observe`](Self::observe).
@@ -101,7 +107,8 @@ pub trait Elector: fmt::Debug + Send + Sync {
 
     /// Returns a stream of the election's leaders.
     ///
-    /// - The first item is the current state. It is never from before a leader whose `check` succeeded before the call.
+    /// - The first item is the current state. If a leader's `check` succeeded before this call, the item is no older
+    ///   than that leader's election.
     /// - Tokens never decrease. A leader that [changes its value](crate::LeadershipHandle::set_value) is reported
     ///   again, with the same token.
     /// - Intermediate states may be skipped, but the latest one never is.
@@ -158,12 +165,14 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// Cancel safe: it only reads.
     async fn candidates(&self, name: &str) -> Result<Vec<CandidateStatus>>;
 
-    /// Like [`candidates`](Self::candidates), but lists no leader that has been dead for longer than its session lasts.
+    /// Like [`candidates`](Self::candidates), but never lists a leader that has been dead for longer than its TTL.
     ///
-    /// PostgreSQL and Kubernetes expire nothing by themselves, so a process that has just started cannot tell a leader
-    /// from the record of one that died long ago. There this waits until the leader renews, which takes up to a third of
-    /// its TTL, or has not renewed for its whole TTL. An [observer](Elector::observe) that keeps running notices a later
-    /// death by itself, and so do the lists of its coordinator. On the other backends this does not wait.
+    /// The two differ only on PostgreSQL and Kubernetes. These services do not expire sessions, so a process that has
+    /// just started cannot tell a live leader from one that died long ago. This method therefore waits until the leader
+    /// renews its session, which takes up to a third of its TTL, or until a whole TTL has passed without a renewal.
+    ///
+    /// A running [observer](Elector::observe) detects it if the leader dies later. `candidates` on the same coordinator
+    /// then stops listing that leader too.
     ///
     /// # Errors
     /// As [`candidates`](Self::candidates).
@@ -175,8 +184,8 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// Returns a stream of the election's queue, as [`candidates`](Self::candidates) lists it: the current one, and then a
     /// new one after each change. Intermediate states may be skipped, but the latest one never is.
     ///
-    /// While the service is unreachable it yields retryable errors, and goes on. Any other error ends it. Each change
-    /// costs a read of all records; to track only the leader, use [`observe`](Elector::observe).
+    /// While the service is unreachable, the stream yields retryable errors and stays open. Any other error ends it.
+    /// Each change costs a read of all records; to track only the leader, use [`observe`](Elector::observe).
     ///
     /// # Cancel safety
     /// Dropping the stream ends the observation.
@@ -210,27 +219,30 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// Cancel safe: it only reads.
     async fn checkpoint(&self, name: &str) -> Result<Checkpoint>;
 
-    /// Removes the checkpoint of a retired election, if it has one. It would otherwise stay for ever.
+    /// Removes the checkpoint, if any, of an election that is no longer used. Checkpoints never expire.
     ///
     /// # Errors
-    /// [`Refused`](crate::Kind::Refused) if the election has candidates, or had one that saved meanwhile; and those of
-    /// [`candidates`](Self::candidates).
+    /// [`Refused`](crate::Kind::Refused) if the election has candidates, or if a leader saved the checkpoint during
+    /// this call; and those of [`candidates`](Self::candidates).
     ///
     /// # Cancel safety
-    /// If the future is dropped, the checkpoint may or may not be removed. A save that is made afterwards stays.
+    /// If the future is dropped, the checkpoint may or may not be removed. One that is saved later is not removed.
     async fn remove_checkpoint(&self, name: &str) -> Result<()>;
 
-    /// Moves the leadership of the election `name` to the waiting candidate with the id `to`, or to the next one, and
-    /// returns who leads afterwards. There is no moment of two leaders: the leader yields, and no one takes.
+    /// Moves the leadership of the election `name` to another candidate, and returns the new leader.
     ///
-    /// Those that wait before `to` go to the back of the queue, and then the leader
-    /// [steps down](crate::LeadershipHandle::step_down_requested). The named candidate asks them itself, so a dead one
-    /// changes nothing. An election has one transfer at a time, during which priorities are suspended. `timeout` must
-    /// allow for the leader's work to stop.
+    /// `to` is the id of a waiting candidate, or `None` for the next one in the queue. The candidates ahead of it move
+    /// to the back, and then the leader [steps down](crate::LeadershipHandle::step_down_requested). The new leader is
+    /// elected only after the old one has resigned, so there are never two leaders. `timeout` must be long enough for
+    /// the old leader's work to stop.
     ///
-    /// The returned leader has been seen alive, also if it led already: its campaign has returned, and its process has
-    /// answered while its leadership was valid. One that does not [yield](CandidateStatus::yields) cannot answer. It is
-    /// returned with a warning in the log, and may have been dead for up to its TTL.
+    /// The target itself asks the others to make way, so a transfer to a dead candidate changes nothing. An election
+    /// has one transfer at a time, during which priorities are suspended.
+    ///
+    /// Before this returns, the new leader's process confirms that its campaign has returned and its leadership is
+    /// valid. It does so even if `to` was already the leader. A leader that does not
+    /// [take part in transfers](CandidateStatus::yields) cannot confirm that. It is returned with a warning in the log,
+    /// and may have been dead for up to its TTL.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -241,16 +253,19 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// ```
     ///
     /// # Errors
-    /// Each names the candidate that is in the way.
+    /// If a candidate prevented the transfer, the message names it. After an error the old leader keeps leading, unless
+    /// it has already begun to step down. In that case it still resigns, and priorities apply again.
     ///
-    /// - [`Refused`](crate::Kind::Refused) if `to` is unknown or ambiguous, or leaves the queue and is not back within a
-    ///   third of the TTL; if a candidate that is needed does not [yield](CandidateStatus::yields); if preemption would
-    ///   undo the transfer; or if another one is under way. The leader goes on, unless it has begun to step down: the
-    ///   transfer also fails if the successor then dies, hangs or resigns before it has answered.
-    /// - [`Refused`](crate::Kind::Refused) for a [shard group](crate::shards) and its shards, which its members balance.
-    /// - [`Timeout`](crate::Kind::Timeout) after `timeout`. A leader that has not begun to step down goes on. One that has
-    ///   begun resigns, and priorities then apply again.
-    /// - Those of [`campaign`](Elector::campaign), whose rights a transfer needs.
+    /// - [`Refused`](crate::Kind::Refused) if:
+    ///   - the election has no leader, or there is no candidate to transfer to;
+    ///   - `to` is unknown or ambiguous, or leaves the queue and does not rejoin within a third of the TTL;
+    ///   - `to`, the leader or a candidate between them does not [take part in transfers](CandidateStatus::yields);
+    ///   - another candidate would preempt the new leader;
+    ///   - another transfer is in progress;
+    ///   - the new leader dies, hangs or resigns before it has confirmed that it leads;
+    ///   - `name` is a [shard group](crate::shards) or one of its shards, which only the group's members move.
+    /// - [`Timeout`](crate::Kind::Timeout) if the transfer is not complete within `timeout`.
+    /// - Those of [`campaign`](Elector::campaign). A transfer needs the same permissions as a campaign.
     ///
     /// # Cancel safety
     /// Dropping the future ends the transfer, as the timeout does.
@@ -261,8 +276,9 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// If a leadership was still held, or has just been lost, its work may be in the middle of an action. The removal
     /// then waits for the [margin](crate::Timing::margin). Resign first to hand over at once.
     ///
-    /// A member of a Raft or Paxos group then stays, for up to 20 s, while other members that are shutting down need it
-    /// for their quorum. A member counts as shutting down from the shutdown of its `lead_until`, or else from its `close`.
+    /// If this process is a member of a Raft or Paxos group, it then keeps running for up to 20 s while other members
+    /// need its vote to finish their own shutdown. A member's shutdown begins when the `shutdown` future of its
+    /// `lead_until` completes, or else when it calls `close`.
     ///
     /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. `close` may be
     /// called more than once.
@@ -328,9 +344,9 @@ impl CandidateStatus {
         Self { id: id.into(), value: value.into(), token, priority: 0, preempts: false, key: None }
     }
 
-    /// For backends: marks an entry whose owner receives requests to yield. It has the record's
-    /// [`key`](crate::backend::CandidateRecord::key) and the candidate's [`attributes`](Candidate::attributes), of which
-    /// unknown ones are ignored.
+    /// For backends: marks the candidate as one that [takes part in transfers and priorities](Self::yields). Pass the
+    /// record's [`key`](crate::backend::CandidateRecord::key) and the candidate's
+    /// [`attributes`](Candidate::attributes). Unknown attributes are ignored.
     #[must_use]
     pub fn with_key(mut self, key: impl Into<String>, attributes: &str) -> Self {
         let attributes = || attributes.split(',');
@@ -355,8 +371,8 @@ impl CandidateStatus {
 
 /// An item of the stream returned by [`Elector::observe`].
 ///
-/// It will not gain variants or fields: an observer knows of a leader, knows that there is none, or does not know. More
-/// about a leader goes into [`Leader`].
+/// You can match on it exhaustively: it will not gain variants or fields. Future details about a leader will be added
+/// to [`Leader`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderEvent {
     /// This candidate is the current leader. It may have been elected before the observation began.

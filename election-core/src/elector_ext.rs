@@ -136,10 +136,13 @@ pub trait ElectorExt: Elector {
     /// The non-retryable errors of [`campaign`](Elector::campaign). Exit the process on error; otherwise it would keep
     /// running and never lead again.
     ///
-    /// [`Kind::Unexpected`] if the work fails or panics during the shutdown, as when its last flush fails. It is no failure
-    /// to pass on the stop, as `leadership.check()?` does: an error that has that [`Loss`](crate::Loss) as a cause, or
-    /// quotes it. [`Kind::SessionLost`] if the leadership is lost before the work has shut down, as when its last save
-    /// gets no answer.
+    /// Two more errors can occur during the shutdown:
+    ///
+    /// - [`Kind::Unexpected`] if the work fails or panics, for example in its last flush. Returning the error of
+    ///   `leadership.check()?` is not a failure, nor is any error that has that [`Loss`](crate::Loss) as a cause or
+    ///   includes its message.
+    /// - [`Kind::SessionLost`] if the leadership is lost before the work has returned, for example while its last save
+    ///   waits for an unreachable service.
     ///
     /// # Cancel safety
     /// As [`lead`](Self::lead).

@@ -27,7 +27,7 @@ pub enum Kind {
     /// A setting, name or value is invalid. The message names it and its limit.
     InvalidConfig,
     /// The election is not in a state that allows the operation, such as a transfer to an unknown candidate. The message
-    /// says what is in the way.
+    /// gives the reason.
     Refused,
     /// The coordinator was closed.
     Closed,
@@ -102,7 +102,7 @@ pub enum Operation {
     SetValue,
     /// Loading, saving, reading or removing a [`Checkpoint`](crate::Checkpoint).
     Checkpoint,
-    /// [`Coordinator::transfer`](crate::Coordinator::transfer), or another request to yield.
+    /// [`Coordinator::transfer`](crate::Coordinator::transfer), or another request that a candidate give up its place.
     Transfer,
     /// Renewing the session.
     Renew,
@@ -136,8 +136,9 @@ type Source = Arc<dyn StdError + Send + Sync>;
 /// The error type of all backends.
 ///
 /// `Display` prints one line with the backend, the operation, the election, the cause and a suggested remedy. It never
-/// contains secrets. As with [`std::io::Error`], [`source`](StdError::source) goes on where that line ends, so a report
-/// of the whole chain names each cause once. To get the cause itself, use [`downcast_ref`](Self::downcast_ref).
+/// contains secrets. Because that line includes the direct cause, [`source`](StdError::source) skips it, as
+/// [`std::io::Error`] does. A report of the whole chain therefore names each cause once. To get the direct cause, use
+/// [`downcast_ref`](Self::downcast_ref).
 #[derive(Clone)]
 pub struct Error(Box<Inner>);
 

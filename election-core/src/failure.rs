@@ -8,8 +8,8 @@ use crate::candidate::ElectionName;
 use crate::deadline::Loss;
 use crate::error::{Error, Kind, Operation};
 
-/// What the error of a leader's work converts into. Every error that is `Send` and `Sync` does, and so do strings and
-/// `anyhow::Error`.
+/// A boxed error. A leader's work may return any error that converts into it: every error type that is `Send` and
+/// `Sync`, strings, and `anyhow::Error`.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// It is displayed in one line, with its causes.

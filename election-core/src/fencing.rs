@@ -83,7 +83,7 @@ impl FencingToken {
     }
 }
 
-/// Parses what `Display` prints, as a resource does that gets the token in a header.
+/// Parses what `Display` prints, for example a token received in an HTTP header.
 ///
 /// ```
 /// # use election_core::FencingToken;

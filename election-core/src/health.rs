@@ -6,11 +6,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// The application's word on whether it is fit to lead. Give it to a [`Candidate`](crate::Candidate::with_health), and
-/// keep a clone where the application checks itself.
+/// Lets the application report whether it is fit to lead. Give it to a [`Candidate`](crate::Candidate::with_health),
+/// and update a clone from your health check.
 ///
-/// While it is unfit, a campaign leaves the queue and waits, and a leader [steps down](crate::StepDown::Unfit). If all
-/// candidates are unfit, there is no leader, and each one's log says why.
+/// While it is unfit, a waiting candidate stays out of the queue, and a leader [steps down](crate::StepDown::Unfit). If
+/// all candidates are unfit, there is no leader, and each one logs its reason.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -35,8 +35,8 @@ struct Failure {
 }
 
 impl Health {
-    /// Starts as fit. After a failure it counts as fit again only when it has been so for `hold_down` without a break, so
-    /// that a process whose health flaps stays out of the queue.
+    /// Creates a `Health` that is initially fit. After being unfit, the application must stay fit for `hold_down`
+    /// before it rejoins the queue. This keeps out a process whose health flaps.
     #[must_use]
     pub fn new(hold_down: Duration) -> Self {
         Self { hold_down, failure: Arc::new(watch::Sender::new(None)) }
@@ -55,7 +55,7 @@ impl Health {
         });
     }
 
-    /// Returns the reason while the application is unfit or held down.
+    /// Returns the reason given to `set_unfit`, or `None` if the application is fit and the hold-down time has passed.
     #[must_use]
     pub fn unfit_reason(&self) -> Option<String> {
         let failure = self.failure.borrow();

@@ -19,9 +19,9 @@ use crate::shutdown::Shutdowns;
 
 /// A shared view of whether this process leads an election. Returned by [`Elector::status`](crate::Elector::status).
 ///
-/// It follows every earlier and later call of [`lead`](crate::ElectorExt::lead) and
-/// [`lead_until`](crate::ElectorExt::lead_until) in that election, on any elector of the same coordinator. It does not
-/// show a [`Leadership`] that you won with `campaign`, because only you can delay its resignation.
+/// It reflects all calls of [`lead`](crate::ElectorExt::lead) and [`lead_until`](crate::ElectorExt::lead_until) for
+/// that election on the same coordinator, including calls made before the view was created. It does not reflect a
+/// [`Leadership`] returned by `campaign`: you own that one, so a [`LeadershipGuard`] could not delay its resignation.
 #[derive(Clone)]
 pub struct LeaderStatus(Arc<Mutex<State>>);
 
@@ -55,11 +55,11 @@ impl LeaderStatus {
         self.0.lock().guards.iter().find(|guard| guard.check().is_ok()).cloned()
     }
 
-    /// Returns `true` if `leader` stands for this process: it has the token of its latest leadership, or the value of
-    /// its latest candidate, unless that is empty.
+    /// Returns `true` if `leader` is this process: if it has the token of this process's latest leadership, or the same
+    /// non-empty value as this process's latest candidate.
     ///
-    /// Observers see a process as the leader before its work starts and after it stops, and may see the record of its
-    /// previous run. Use this so as not to send clients back to a process that has just refused them.
+    /// Use this to avoid redirecting a client back to the process that has just refused it. Observers can see a process
+    /// as the leader before its work starts and after it stops, and may see its record from before a restart.
     #[must_use]
     pub fn is_self(&self, leader: &Leader) -> bool {
         let state = self.0.lock();

@@ -298,8 +298,10 @@ impl LeadershipHandle {
         self.wait(Some(duration), sleep(duration)).await
     }
 
-    /// Like [`sleep`](Self::sleep), but waits for `future`, such as the next message of a queue. The watchdog cannot
-    /// tell if `future` hangs, so it should only wait, not work. It does notice, up to a TTL later, if the runtime hangs.
+    /// Like [`sleep`](Self::sleep), but waits for `future`, such as the next message of a queue.
+    ///
+    /// Use it only to wait for work, not to do work: the watchdog cannot detect that `future` hangs. It still detects
+    /// that the whole runtime hangs, up to one TTL later than usual.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -478,12 +480,12 @@ impl LeadershipHandle {
     /// [token](Self::token) with every write.
     ///
     /// # Waiting, and several tasks
-    /// A leadership has one watchdog, which any of its handles restarts. It is paused while some task waits in
-    /// [`sleep`](Self::sleep) or [`idle`](Self::idle), and every handle that has restarted it is waiting there too, or
-    /// was dropped. Each clone counts as a handle of its own.
+    /// Give each concurrent task its own clone of the handle, and use that clone both to restart the watchdog and to
+    /// wait in [`sleep`](Self::sleep) or [`idle`](Self::idle).
     ///
-    /// So give each concurrent task a clone, and let it restart and wait through that clone. A task that waits then
-    /// never hides another one's hang. A task that keeps restarting the watchdog does.
+    /// All clones share one watchdog. It is paused only while at least one clone is waiting, and every clone that has
+    /// restarted it is either waiting or dropped. So a task that hangs is detected even while another task waits. It is
+    /// not detected while another task keeps restarting the watchdog.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -606,13 +608,13 @@ impl LeadershipHandle {
     /// Saves the election's [`Checkpoint`], and returns when the service has committed it. That is one request, which is
     /// repeated if its response is lost. Concurrent saves are made one by one, in the order in which they were first polled.
     ///
-    /// It also works during a graceful shutdown, when [`check`](Self::check) already fails: that is the save from which the
-    /// successor goes on.
+    /// It also works during a graceful shutdown, when [`check`](Self::check) already fails, so the work can save its
+    /// final progress for the next leader.
     ///
     /// # Errors
     /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
-    ///   [`PermissionDenied`](Kind::PermissionDenied) if a right is missing. The checkpoint is unchanged.
-    /// - [`Refused`](Kind::Refused) in the work of a scheduled job, or if this leadership has loaded a job's record.
+    ///   [`PermissionDenied`](Kind::PermissionDenied) if a permission is missing. The checkpoint is unchanged.
+    /// - [`Refused`](Kind::Refused) in the work of a scheduled job, or if this leadership has loaded a job's checkpoint.
     /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
     /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
     ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.
@@ -620,7 +622,7 @@ impl LeadershipHandle {
     /// After the last two, the save may or may not take effect, but never after a later save or a successor's load.
     ///
     /// # Cancel safety
-    /// Dropping the future is like a timeout.
+    /// If the future is dropped, the save may or may not take effect, as after a timeout.
     pub async fn save_checkpoint(&self, value: impl Into<Bytes>) -> Result<()> {
         self.refuse_if_reserved()?;
         self.save_even_if_reserved(value.into()).await
@@ -659,15 +661,18 @@ impl LeadershipHandle {
     }
 
     /// Waits until this leader is asked to step down: by a [transfer](crate::Coordinator::transfer), by a candidate that
-    /// [preempts](Candidate::with_preemption), or by its own [health](Candidate::with_health). Later calls return the same.
+    /// [preempts](Candidate::with_preemption), or by its own [health](Candidate::with_health). Later calls return the
+    /// same reason.
     ///
-    /// A request ends nothing by itself. [`lead_until`](crate::ElectorExt::lead_until) answers it: it stops the work as
-    /// at a shutdown, resigns, and campaigns again. If you use `lead` or hold a [`Leadership`], do that yourself, or
-    /// ignore it. After the end of the leadership no request comes, so wait for [`lost`](Self::lost) as well.
+    /// The request does not end the leadership. [`lead_until`](crate::ElectorExt::lead_until) handles it for you: it
+    /// stops the work as at a shutdown, resigns, and campaigns again. If you use `lead` or hold a [`Leadership`], do
+    /// that yourself, or ignore the request. This does not return when the leadership ends, so wait for
+    /// [`lost`](Self::lost) as well.
     ///
     /// # Cancel safety
-    /// Dropping the future loses the request that it is checking with the service. That is repeated, but a future that
-    /// never lives for two round trips never completes: in a loop with `select!`, create and pin it before the loop.
+    /// Not cancel safe: in a loop with `select!`, create and pin the future before the loop. It takes two round trips
+    /// to verify a request with the service, and dropping it meanwhile loses that request. The sender repeats the
+    /// request, but a future that is always dropped that soon never completes.
     pub async fn step_down_requested(&self) -> StepDown {
         self.0.report(self.until_step_down().await)
     }
@@ -868,10 +873,11 @@ pub async fn until_not_held(leadership: &LeadershipHandle) -> Loss {
     leadership.ended().await
 }
 
-/// Like [`step_down_requested`](LeadershipHandle::step_down_requested), for a supervisor: the work has not heard of it.
+/// Like [`step_down_requested`](LeadershipHandle::step_down_requested), but does not count as telling the work to stop.
+/// This is for supervisors.
 ///
 /// # Cancel safety
-/// The same.
+/// As [`step_down_requested`](LeadershipHandle::step_down_requested).
 pub async fn until_step_down(leadership: &LeadershipHandle) -> StepDown {
     leadership.until_step_down().await
 }

@@ -8,6 +8,8 @@
 //! | candidate | a participant in an election | [`Candidate`] |
 //! | elector | a process's handle to one election | [`Elector`] |
 //! | coordinator | the connection and session shared by the electors of a process | [`Coordinator`] |
+//! | session | a process's lease in the service, which expires unless it is renewed within its TTL | [`SessionOptions`] |
+//! | candidacy, record | one campaign's place in the queue, and the entry that the service stores for it | |
 //! | leadership | the result of a successful campaign | [`Leadership`], [`LeadershipHandle`] |
 //! | fencing token | a number that strictly increases from one leadership to the next | [`FencingToken`] |
 //! | loss | the reason a leadership ended | [`Loss`] |

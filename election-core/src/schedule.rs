@@ -10,25 +10,27 @@
 //! # }
 //! ```
 //!
-//! A [`Tick`] is an instant that a [`Schedule`] names. The leader saves in the election's [checkpoint](crate::Checkpoint)
-//! that a tick has started, runs the work only after that save has succeeded, and saves the [`Outcome`]. A successor that
-//! finds a tick started repeats it (*at least once*, the default) or skips it ([*at most once*](Job::at_most_once)).
+//! A [`Tick`] is a time at which a [`Schedule`] fires. For each tick, the leader records in the election's
+//! [checkpoint](crate::Checkpoint) that the tick has started, then runs the work, and then records the [`Outcome`]. If
+//! a new leader finds a tick that was started but has no outcome, it runs it again (*at least once*, the default) or
+//! moves on ([*at most once*](Job::at_most_once)).
 //!
-//! - **Wall clocks decide when a tick runs, never whether it runs again.** Ticks only go forward. A saved tick that lies in
-//!   the future is logged as an error; [`rewind`] mends it.
+//! - **A wrong clock can make a tick run early or late, but cannot repeat it.** The schedule never goes back before the
+//!   saved tick. A saved tick that lies in the future is logged as an error; [`rewind`] repairs it.
 //! - **Every tick is accounted for.** One that does not finish is in the log, the metrics and the [`State`], with its
 //!   [`Reason`]. [`Job::rerun`] runs it again.
-//! - **Nothing gives exactly once at a third party**, unless it takes an idempotency key: give it the tick. The work of a
-//!   paused leader can overlap its successor's, as any leader's work can: see [`fencing`](crate::fencing).
-//! - **Each job has an election of its own**, and every candidate of that election must run the job. A process runs several
-//!   jobs by joining their futures.
+//! - **For an effect to happen exactly once in another service, pass it the tick as an idempotency key.** The scheduler
+//!   alone cannot guarantee that. A paused leader's work can also overlap its successor's: see
+//!   [`fencing`](crate::fencing).
+//! - **Each job has an election of its own**, and every candidate of that election must run the job. A process runs
+//!   several jobs by joining their futures.
 //!
 //! # Metrics
 //! The leader reports these, with the label `election`. Take the maximum of a gauge over all processes.
 //!
 //! | metric | meaning |
 //! | --- | --- |
-//! | `election_job_due_timestamp_seconds` | the tick that runs, or else the next one. It is overdue when this is long past |
+//! | `election_job_due_timestamp_seconds` | the running tick, or else the next one. If this is long past, the job is overdue |
 //! | `election_job_last_success_timestamp_seconds` | the latest tick that has finished |
 //! | `election_job_ticks_total` | ticks, by `outcome`: `finished`, `failed`, `interrupted`, `skipped` |
 //! | `election_job_tick_in_future_total` | how often a leader has resigned because the saved tick lies in the future |

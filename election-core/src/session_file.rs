@@ -4,7 +4,7 @@
 //! process and all that it started are dead, `elect revoke PATH` ends the session, and the next candidate leads.
 //!
 //! The file only speeds up a takeover. If it is missing, stale or cannot be written, the session expires with its TTL.
-//! It is replaced atomically, so a session never appears beside another process than its [`Owner`].
+//! It is replaced atomically, so the session and the [`Owner`] in it always belong together.
 
 mod owner;
 #[cfg(all(test, target_os = "linux"))]
@@ -49,8 +49,8 @@ impl SessionFile {
     /// one. Only the process's user may read the file.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if `path` is not a regular file's in an existing directory, or if
-    /// the system has no Linux `/proc`.
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the directory of `path` does not exist, if `path` exists and is
+    /// not a regular file, or if the system has no Linux `/proc`.
     pub fn new(path: impl AsRef<Path>, url: &str) -> Result<Self> {
         let given = path.as_ref();
         let invalid = |why: &str| Error::invalid_config(format!("session_file is {given:?}: {why}"));

@@ -1,4 +1,4 @@
-//! Many leaders, evenly spread: `N` shards over the processes that are alive.
+//! Spreads `N` shards evenly over the live processes, so that each shard has one owner.
 //!
 //! ```
 //! use election_core::{Candidate, CoordinatorExt, LeadershipHandle, Result};
@@ -23,37 +23,41 @@
 //! checkpoint. So a shard never has two owners, whatever the balancing does.
 //!
 //! # Balancing
-//! There is no planner and no stored plan.
+//! The processes of a group are its *members*. They find each other as the candidates of one more election,
+//! `billing.shards`. Each member watches that queue and computes its own share; there is no central planner.
 //!
-//! - The *members* are the candidates of one more election, `billing.shards`. Each watches that queue.
-//! - A newcomer *settles* after a [time](ShardGroup::with_settling_time), and then has a *quota*. Quotas differ by at most
-//!   one and add up to `N`, as far as the members' [limits](ShardGroup::with_limit) allow.
-//! - Only a member below its quota acts. It campaigns for vacant shards. For the rest it queues behind an owner and asks
-//!   it to step down, which that does only while it is above its own quota. A balanced group sends only renewals.
-//! - A member that leaves passes its quota to the youngest newcomer, its *heir*, which settles at once.
-//! - A newcomer takes at once the shards that the limits leave over.
-//! - In a cold start all settle together, as soon as none has joined for a tenth of that time.
+//! - A member's *quota* is the number of shards that it should own. Quotas differ by at most one and add up to `N`, as
+//!   far as the members' [limits](ShardGroup::with_limit) allow.
+//! - A member below its quota campaigns for vacant shards. If it needs more, it asks their owners to step down. An
+//!   owner does so only while it is above its own quota. A balanced group sends only renewals.
+//! - A new member gets its quota (it *settles*) after the [settling time](ShardGroup::with_settling_time). Until then,
+//!   it takes only the shards that the others cannot take because of their limits.
+//! - A member that leaves passes its quota to the newest member that has not settled yet, which settles at once.
+//! - When the whole group starts, all members settle together, once none has joined for a tenth of the settling time.
 //!
 //! | event, with `M` members | shards moved |
 //! | --- | --- |
 //! | a member joins | ⌊N/(M+1)⌋ |
-//! | one crashes or leaves | its own |
-//! | a newcomer is in a crash loop, while no member leaves and the others have room for all shards | none |
-//! | a rolling deployment, in which each old process stops after its replacement has joined, and before that has settled | each once |
-//! | any other, also one that stops before it starts | at most 2N + M |
-//! | a cold start | each is given out once |
+//! | a member crashes or leaves | that member's shards |
+//! | a new member is in a crash loop, while no member leaves and the others have room for all shards | none |
+//! | a rolling deployment in which each old process stops during its replacement's settling time | each shard, once |
+//! | any other rolling deployment, such as one that stops each process before starting its replacement | at most 2N + M |
+//! | the whole group starts | each shard is assigned once |
 //!
 //! # Work that fails
-//! A shard's work that fails is started again by the same member, after a pause that grows to 30 s. After three failures in
-//! a row the shard is [*failing*](MemberSummary::failing). It *works* again when the work returns `Ok`, or has run for twice
-//! as long as it took to fail: at least 10 s, and at most 3 minutes.
+//! If a shard's work fails, the same member starts it again, after a delay that grows to 30 s. After three failures in
+//! a row the shard is [*failing*](MemberSummary::failing). It has recovered when the work returns `Ok`, or has run for
+//! twice as long as it took to fail (at least 10 s, at most 3 minutes).
 //!
-//! - A member is *suspended* if three quarters of its shards fail, and another that has room mostly works. So a failure that
-//!   all share does not keep shards moving.
-//! - After 30 s it is on *probation*, with one shard. If that works it has its quota again. If not, it is suspended for
-//!   twice as long, up to 10 minutes. Work that is slow to fail, and many suspended members, lengthen these times.
-//! - A shard that fails on two members, on one of which others work, is *poisoned*. It counts against no owner until its
-//!   work has returned `Ok` or run for 3 minutes.
+//! - If at least three quarters of a member's shards are failing, the member is *suspended*: it gives its shards up.
+//!   This happens only if another member has room and is not mostly failing too, so a failure that affects all members
+//!   does not keep shards moving.
+//! - After 30 s, a suspended member is put on *probation*: it gets one shard. If that shard's work runs well, the
+//!   member gets its quota back. Otherwise it is suspended for twice as long, up to 10 minutes. These times are longer
+//!   if the work takes long to fail, or if many members are suspended.
+//! - If a shard fails on two members, and one of them runs other shards successfully, the fault is assumed to be the
+//!   shard's. Such a *poisoned* shard does not count towards a suspension until its work has returned `Ok` or run for 3
+//!   minutes.
 
 mod announcement;
 mod breaker;

@@ -21,6 +21,10 @@ static IS_HURRIED: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::
 ///
 /// # Panics
 /// If a signal handler cannot be installed, or if polled outside a tokio runtime.
+///
+/// # Cancel safety
+/// A signal that arrives after the future is dropped is missed, and does not terminate the process either. In a loop
+/// with `select!`, create and pin the future before the loop.
 pub async fn shutdown_signal() {
     let is_ctrl_c = signalled().await.expect("failed to install a signal handler");
     tokio::spawn(async move {

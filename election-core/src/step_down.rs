@@ -13,7 +13,7 @@ pub enum StepDown {
     Preempted,
     /// The application has said that it is [unfit](crate::Health).
     Unfit,
-    /// A member of the shard group that is below its quota waits for this shard.
+    /// Another member of the shard group has less than its share of the shards, and has asked for this one.
     Rebalanced,
 }
 

@@ -6,6 +6,8 @@ use crate::error::{Error, Result};
 
 /// The TTL of a session, its renewal schedule, and the safety allowances subtracted from the TTL.
 ///
+/// A renewal is *proven* once the service has confirmed it in a way that a stale or partitioned server could not.
+///
 /// A leadership's deadline is the instant just before its last *proven* renewal was sent, plus the
 /// [`validity`](Self::validity): `ttl` × (1 − `drift`) − `margin`. This is a lease as in Gray and Cheriton, "Leases"
 /// (SOSP 1989), except that it assumes a bound on how far the clocks' rates differ, not on their offset.

@@ -87,7 +87,8 @@ impl<B: Backend> GenericCoordinator<B> {
     /// Ends the session that a [session file](crate::session_file) names, unless it has already ended. It starts no member
     /// of an embedded group, even if `config` names one.
     ///
-    /// **Its process and all that it started must be dead**, or there can be two leaders. `elect revoke` proves that first.
+    /// **The session's process, and every process that it started, must be dead**, or there can be two leaders. This
+    /// function does not check that; the command `elect revoke` does.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig) if `config` or `handle` is invalid. Any other error means that the end

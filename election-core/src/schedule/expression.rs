@@ -28,25 +28,28 @@ const RANGES: &str = "let each range go upwards within its field: write \"22-23,
 /// | --- | --- |
 /// | `0 3 * * MON-FRI` | at 3:00 UTC on weekdays |
 /// | `CRON_TZ=Europe/Berlin 0 3 * * *` | at 3:00 in Berlin; `TZ=` is read too |
-/// | `*/10 * * * * *` | every ten seconds: of six fields, the first is the second |
+/// | `*/10 * * * * *` | every ten seconds: an optional leading field gives the seconds |
 /// | `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly` | at the start of each |
 /// | `@every 90s` | at each multiple of 90 s since the Unix epoch |
 ///
-/// Expressions mean what they mean to Vixie cron. Sunday is 0 or 7. If neither day field begins with `*`, a day matches
-/// when *either* does.
+/// Expressions follow Vixie cron, the usual cron on Linux. Sunday is 0 or 7. If neither the day of the month nor the
+/// day of the week begins with `*`, a day matches when *either* field matches.
 ///
 /// # Other dialects
-/// As in Kubernetes, `?` is `*`, and `5/15` is every 15th from 5 on. To Kubernetes, `0 0 */2 * MON` means odd days and
-/// also Mondays; to Vixie cron, odd days that are Mondays. Vixie cron decides, unless the expression has one of those two
-/// forms, which it does not know. `0 0 1-31/2 * MON` means the former to both.
+/// Two extensions of Kubernetes CronJobs are accepted: `?` means `*`, and `5/15` means every 15th value, starting at 5.
 ///
-/// Quartz and AWS count the days of the week from Sunday as 1. So six fields with `?` need names there, as in
-/// `0 0 12 ? * MON-FRI`, `FRI#3` (the third Friday) or `FRIL` (the last). A field for the year is refused.
+/// The two dialects disagree about a day field such as `*/2`. In Vixie cron, `0 0 */2 * MON` fires on Mondays with an
+/// odd date; in Kubernetes, on all odd dates and all Mondays. Vixie cron's rule applies, unless the expression uses one
+/// of the two extensions. To get all odd dates and all Mondays in either dialect, write `0 0 1-31/2 * MON`.
+///
+/// Quartz and AWS number the days of the week differently, with Sunday as 1. So an expression in their style (six
+/// fields, with a `?`) must give those days by name, as in `0 0 12 ? * MON-FRI`, `FRI#3` (the third Friday) or `FRIL`
+/// (the last Friday). A field for the year is refused.
 ///
 /// # Summer time
-/// A local time that occurs twice is a tick the first time, and one that does not occur is a tick at the end of the gap.
-/// As in Vixie cron, that does not apply if the minute or the hour begins with `*` (or `?`, or `0/`): `*/5 * * * *` has
-/// a tick every five minutes throughout.
+/// When the clocks go back, a local time that occurs twice fires only the first time. When they go forward, a local
+/// time that is skipped fires right after the change. As in Vixie cron, neither rule applies if the minute or the hour
+/// begins with `*` (or `?`, or `0/`): `*/5 * * * *` fires every five minutes throughout.
 #[derive(Clone)]
 pub struct Schedule {
     text: String,
@@ -124,7 +127,7 @@ impl Schedule {
         Ok(Self { text: format!("@every {shown}"), rule: Rule::Period { seconds: period.as_secs() } })
     }
 
-    /// Returns the first tick after `time`. There is none only in thousands of years.
+    /// Returns the first tick after `time`, or `None` at the end of the supported dates, thousands of years from now.
     #[must_use]
     pub fn next_after(&self, time: SystemTime) -> Option<Tick> {
         self.after(Tick::floor(time))

@@ -52,14 +52,16 @@ impl Job {
         })
     }
 
-    /// Never starts a tick twice: one that fails or is interrupted is not repeated. If the checkpoint
-    /// [may be stale](crate::Checkpoint::may_be_stale), the ticks that an earlier leader can have run are skipped too:
-    /// those up to the [start of the epoch](crate::Checkpoint::epoch_age) plus the [tolerance](Self::with_tolerance).
+    /// Never starts a tick twice: one that fails or is interrupted is not repeated.
+    ///
+    /// If the checkpoint [may be stale](crate::Checkpoint::may_be_stale), for example after a database failover, it may
+    /// not show all ticks that have run. The job then skips every tick up to the
+    /// [start of the new epoch](crate::Checkpoint::epoch_age) plus the [tolerance](Self::with_tolerance).
     pub fn at_most_once(self) -> Self {
         Self { is_at_most_once: true, ..self }
     }
 
-    /// Sets after how many attempts a tick has failed, and the schedule goes on. The default is 3, and 0 counts as 1.
+    /// Sets how many attempts a tick gets before it counts as failed. The default is 3, and 0 counts as 1.
     ///
     /// An error, a panic, a timeout, a crash and a lost leadership each use up an attempt. A shutdown or a transfer does not,
     /// but the tick also fails when five attempts in a row are stopped without changing the [cursor](super::Run::cursor).
@@ -75,10 +77,11 @@ impl Job {
         Self { backoff, ..self }
     }
 
-    /// Sets after how long an attempt is [told to stop](super::Run::lost). If it then stops, it has failed.
+    /// Sets how long an attempt may run before it is [told to stop](super::Run::lost). An attempt that is stopped this
+    /// way counts as failed.
     ///
-    /// By default there is no limit, so work that hangs holds up all later ticks. The leader warns of work that outlasts
-    /// the schedule's period or, without a timeout, an hour.
+    /// By default there is no limit, so work that hangs holds up all later ticks. The leader logs a warning when work
+    /// runs for longer than the schedule's period. Without a timeout, it also warns after an hour.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
@@ -89,29 +92,31 @@ impl Job {
         Self { grace, ..self }
     }
 
-    /// Sets how long running work is left alone at a shutdown or when the leader steps down, before it is
-    /// [told to stop](super::Run::lost). The default is 10 s: keep it well below the time after which systemd, Docker or
-    /// Kubernetes kills the process.
+    /// Sets the *drain time*: how long running work may continue at a shutdown or when the leader steps down, before it
+    /// is [told to stop](super::Run::lost). The default is 10 s: keep it well below the time after which systemd,
+    /// Docker or Kubernetes kills the process.
     ///
     /// With [`shutdown_signal`](crate::shutdown_signal), Ctrl-C or a second signal ends this wait.
     pub fn with_drain(self, drain: Duration) -> Self {
         Self { drain, ..self }
     }
 
-    /// Sets how long after its tick an attempt may start, in whole seconds. A later tick is skipped, and one that has
-    /// failed or was interrupted is not repeated. By default there is no limit.
+    /// Sets how long after its tick an attempt may start, in whole seconds. After that time, a tick that has not
+    /// started is skipped, and one that failed or was interrupted is not repeated. By default there is no limit.
     pub fn with_max_lateness(self, max_lateness: Duration) -> Self {
         Self { max_lateness, ..self }
     }
 
-    /// Sets how many of the ticks that are due are run: the latest ones, oldest first. The default is 1, 0 counts as 1, and
-    /// `u32::MAX` means all.
+    /// Sets how many ticks are run when several are due, for example after an outage. The most recent `ticks` are run,
+    /// oldest first, and the rest are skipped. The default is 1, 0 counts as 1, and `u32::MAX` means all.
     pub fn with_catch_up(self, ticks: u32) -> Self {
         Self { catch_up: ticks.max(1), ..self }
     }
 
-    /// Sets how far the clocks of the processes may differ, in whole seconds. The default is 10 s. A saved tick that lies
-    /// further [in the future](super::State::tick_in_future) is an error, and [`run_once`](Self::run_once) may be called that early.
+    /// Sets how far the clocks of the processes may differ, in whole seconds. The default is 10 s.
+    ///
+    /// [`run_once`](Self::run_once) may be called up to this long before its tick. A saved tick that lies more than
+    /// this far [in the future](super::State::tick_in_future) is an error.
     pub fn with_tolerance(self, tolerance: Duration) -> Self {
         Self { tolerance, ..self }
     }

@@ -11,7 +11,7 @@ use super::tick::Tick;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Outcome {
-    /// It runs, it waits for its next attempt, or its leader is gone.
+    /// It has no result yet: it is running, it awaits its next attempt, or its leader was lost while running it.
     Started,
     /// An attempt has succeeded.
     Finished,
@@ -50,13 +50,13 @@ pub enum Reason {
     CutShort,
     /// A [rerun](super::Job::rerun) has begun, and has saved no outcome.
     Rerun,
-    /// It was outside the [catch-up](super::Job::with_catch_up).
+    /// It was missed, and more ticks were due than the [catch-up limit](super::Job::with_catch_up) allows.
     Missed,
     /// It was [too late](super::Job::with_max_lateness) to start.
     TooLate,
-    /// It was missed, and the new schedule does not name it.
+    /// It was missed, and the schedule was then changed to one that does not include it.
     ScheduleChanged,
-    /// The checkpoint [may be stale](crate::Checkpoint::may_be_stale), and an earlier leader can have run it.
+    /// The checkpoint [may be stale](crate::Checkpoint::may_be_stale), and an earlier leader may have run the tick.
     MayHaveRun,
 }
 
@@ -71,7 +71,7 @@ impl Reason {
         }
     }
 
-    /// Returns whether the work may have been done all the same. A rerun must then be [forced](super::Rerun::force).
+    /// Returns whether the work may nevertheless have been done. A rerun must then be [forced](super::Rerun::force).
     #[must_use]
     pub fn is_in_doubt(self) -> bool {
         matches!(self, Self::Crashed | Self::CutShort | Self::Rerun | Self::MayHaveRun)
@@ -94,7 +94,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// Consecutive ticks that have not finished, for one reason. The schedule does not come back to them.
+/// Consecutive ticks that did not finish, all for the same reason. They are not retried automatically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Gap {

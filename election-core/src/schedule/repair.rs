@@ -24,12 +24,12 @@ pub struct Rerun {
 }
 
 impl Rerun {
-    /// Names a tick that is known not to have finished. [`State::gaps`] has the latest.
+    /// Selects a tick that is known not to have finished. [`State::gaps`] lists the most recent such ticks.
     pub fn of(tick: Tick) -> Self {
         Self { tick, is_forced: false }
     }
 
-    /// Runs it even if it has finished, or [may have](super::Reason::is_in_doubt), or the record no longer tells.
+    /// Runs the tick even if it has finished, [may have](super::Reason::is_in_doubt), or is too old for that to be known.
     pub fn force(self) -> Self {
         Self { is_forced: true, ..self }
     }
@@ -65,20 +65,20 @@ impl Rerun {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rewound {
-    /// The tick that it has taken back.
+    /// The saved tick that lay in the future.
     pub from: Tick,
-    /// The time after which the schedule goes on.
+    /// The schedule resumes with the first tick after this time.
     pub to: Tick,
 }
 
-/// Mends a saved tick that lies [in the future](State::tick_in_future): the schedule goes on from the time of `clock`, and
-/// the cursor is kept. Returns `None` if no tick lies in the future.
+/// Repairs a job whose saved tick lies [in the future](State::tick_in_future) because a leader's clock was ahead. The
+/// schedule resumes from the current time of `clock`, and the cursor is kept. Returns `None` if no repair is needed.
 ///
-/// Correct the clocks first. **The ticks that ran early run again** when their time comes. If it is `clock` that is
-/// behind, so do ticks that have finished on time.
+/// Correct the clocks first. **The ticks that ran early run again** when their time comes. If `clock` itself is behind,
+/// ticks that finished on time run again too.
 ///
-/// This campaigns, if there is something to mend. The job's processes can keep running: a leader that finds such a tick
-/// resigns.
+/// This campaigns, and makes the repair as the leader. The job's processes can keep running, because a leader that
+/// finds a tick in the future resigns.
 ///
 /// # Errors
 /// [`Refused`](Kind::Refused) if the checkpoint is not a schedule's, and the errors of [`lead`](ElectorExt::lead) and

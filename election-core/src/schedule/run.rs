@@ -128,15 +128,15 @@ impl Run {
         self.0.started.tick
     }
 
-    /// Returns how often this tick has been started, by any process: 1 in the first attempt, and in the rerun of any
-    /// but the latest tick.
+    /// Returns the number of this attempt at the tick, counted from 1 across all processes. Only the latest tick's
+    /// count is stored, so this is 1 in a rerun of an older tick.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.0.started.attempts
     }
 
-    /// Returns the leadership. It knows nothing of the timeout. The work cannot save the
-    /// checkpoint, which is the schedule's: use [`save_cursor`](Self::save_cursor).
+    /// Returns the leadership. Its methods ignore the job's timeout. Its `save_checkpoint` is refused, because the
+    /// checkpoint holds the schedule's state: use [`save_cursor`](Self::save_cursor) instead.
     #[must_use]
     pub fn leadership(&self) -> &LeadershipHandle {
         &self.0.store.leadership
@@ -145,8 +145,8 @@ impl Run {
     /// As [`LeadershipHandle::check`], but also fails with [`Loss::TimedOut`] after the [timeout](super::Job::with_timeout).
     ///
     /// # Errors
-    /// Why the work should stop: [`Loss::Closed`] at a shutdown or a transfer. Work that returns this error counts as
-    /// stopped, and as failed only after the timeout.
+    /// The reason the work should stop, such as [`Loss::Closed`] at a shutdown or a transfer. If the work returns that
+    /// error, the attempt counts as stopped rather than failed. After the timeout it counts as failed.
     pub fn check(&self) -> Result<FencingToken, Loss> {
         if self.0.times_out.is_some_and(|at| Instant::now() >= at) {
             return Err(self.report_timeout());
@@ -192,12 +192,14 @@ impl Run {
         self.leadership().restart_watchdog(timeout);
     }
 
-    /// Says that the tick is done, although the work has heard that it should stop.
+    /// Marks the tick as finished, even though the work has been told to stop.
     ///
-    /// Work that returns `Ok` has finished, unless a call on this run or its leadership has reported a stop: then it may be
-    /// half done, and counts as stopped, or as failed after a timeout. This call overrides that, and also holds if the work
-    /// is dropped afterwards. Work that returns `Err` has never succeeded: return one if it ends early for a reason of its
-    /// own, such as the application's own shutdown signal.
+    /// Normally, returning `Ok` is enough. But once a method of this run or its leadership has told the work to stop,
+    /// `Ok` could mean that it returned early. The attempt then counts as stopped, or as failed after a timeout. Call
+    /// this if the work did finish. It takes effect even if the work is dropped afterwards.
+    ///
+    /// Work that returns `Err` never counts as finished. So return an error if the work ends early for a reason that
+    /// the scheduler cannot see, such as the application's own shutdown signal.
     pub fn complete(&self) {
         self.0.is_complete.store(true, SeqCst);
     }
@@ -208,7 +210,7 @@ impl Run {
         self.end(Ending::Abandoned);
     }
 
-    /// Returns the job's own cursor, as last saved by any attempt at any tick. It is empty at first.
+    /// Returns the job's cursor: the progress that was last saved, by any attempt at any tick. It is empty at first.
     #[must_use]
     pub fn cursor(&self) -> Bytes {
         self.0.store.state().cursor

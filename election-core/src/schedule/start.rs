@@ -11,22 +11,24 @@ use crate::failure::BoxError;
 #[cfg(doc)]
 use crate::{ElectorExt, Kind};
 
-/// Where the tick of [`Job::run_once`] has finished.
+/// Which process finished the tick of [`Job::run_once`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Once {
-    /// In this process.
+    /// This process ran the tick.
     Ran(Tick),
-    /// In another.
+    /// Another process ran the tick.
     AlreadyDone(Tick),
 }
 
 impl Job {
     /// Campaigns, and runs `work` for each tick while this process leads, until `shutdown` completes. In a
-    /// new election, the first tick is the next one.
+    /// new election, the job starts with the next tick, and runs no past ones.
     ///
-    /// The requirements on the work are those of [`lead`](ElectorExt::lead). At a shutdown or a transfer it gets the
-    /// [drain time](Self::with_drain), is then [told to stop](Run::lost), and is waited for. If the leadership is lost,
-    /// it is dropped. While this process waits, it looks once a minute whether the leader runs this job, and warns if not.
+    /// The requirements on the work are those of [`lead`](ElectorExt::lead). At a shutdown or a transfer, running work
+    /// may continue for the [drain time](Self::with_drain). It is then [told to stop](Run::lost), and the leader waits
+    /// for it to return. If the leadership is lost, the work is dropped.
+    ///
+    /// A waiting process checks once a minute that the leader runs this job, and logs a warning if it does not.
     ///
     /// # Errors
     /// The non-retryable errors of [`campaign`](crate::Elector::campaign); [`Refused`](Kind::Refused) if the election's
@@ -49,13 +51,17 @@ impl Job {
     /// Runs the tick that is due, unless another process has. Returns `Ok` only if that tick has finished, here or
     /// elsewhere. This is for processes that system cron, systemd timers or CronJobs start on several hosts.
     ///
-    /// The tick is the latest one, also in a new election; or the next one, if that is nearer and within the
-    /// [tolerance](Self::with_tolerance). The process waits in the queue until that tick is done or it leads itself. `work`
-    /// may be called several times: for earlier ticks that were interrupted or missed, and after a failed attempt.
+    /// The due tick is the most recent one, even if the job has never run. To allow for clock differences, the next
+    /// tick is chosen instead if it is nearer and within the [tolerance](Self::with_tolerance). The process waits in
+    /// the queue until the tick is done or the process is elected. `work` may be called several times: for earlier
+    /// ticks that were interrupted or missed, and after a failed attempt.
     ///
-    /// So that waiting processes do not pile up, it gives up when its tick is [too late](Self::with_max_lateness), outside
-    /// the [catch-up](Self::with_catch_up), or three ticks old. It does so only behind a leader that it has seen alive,
-    /// after two TTLs without the service or a place in the queue, or while it is [unfit](Candidate::with_health).
+    /// So that waiting processes do not pile up, a process gives up when both of these hold:
+    ///
+    /// - Its tick is overdue: it is [too late](Self::with_max_lateness) to start, it is beyond the
+    ///   [catch-up limit](Self::with_catch_up), or three newer ticks are due.
+    /// - It will not lead soon: another leader is alive, it has been unable to reach the service or join the queue for
+    ///   two TTLs, or it is [unfit](Candidate::with_health).
     ///
     /// # Errors
     /// - [`Refused`](Kind::Refused) if the tick has failed, was interrupted or skipped, or has an unknown outcome; or if the
@@ -86,9 +92,10 @@ impl Job {
 
     /// Makes one more attempt, in this process, at a tick that has failed or was skipped. Returns `Ok` if it succeeds.
     ///
-    /// This is the operator's exception to "once". The work gets the same [tick](Run::tick), and the job's present
-    /// [cursor](Run::cursor). It runs as the election's leader, and so never beside another run: the job's processes make
-    /// way between two ticks. Ticks that come meanwhile are missed ticks. The schedule is neither changed nor moved back.
+    /// This is for manual repairs. The work gets the original [tick](Run::tick) and the job's current
+    /// [cursor](Run::cursor). It runs as the election's leader, so it does not overlap another run: the current leader
+    /// resigns between two ticks. Ticks that become due meanwhile count as missed. The schedule is neither changed nor
+    /// moved back.
     ///
     /// ```no_run
     /// # use election_core::schedule::{Job, Rerun, Run};
@@ -101,9 +108,11 @@ impl Job {
     /// ```
     ///
     /// # Errors
-    /// - [`Refused`](Kind::Refused) if the attempt fails or is cut short, or if the schedule is not done with the tick
-    ///   yet, or has left another half done with a cursor.
-    ///   Also, unless it is [forced](Rerun::force), if the tick has finished or may have, or is not in the schedule.
+    /// - [`Refused`](Kind::Refused) if:
+    ///   - the attempt fails or is interrupted;
+    ///   - the tick has no outcome yet, so the schedule may still run it;
+    ///   - another tick is partly done, and the job has a saved cursor;
+    ///   - the rerun is not [forced](Rerun::force), and the tick has finished, may have, or is not in the schedule.
     /// - [`Closed`](Kind::Closed) if the shutdown came first.
     /// - Those of [`lead_until`](Self::lead_until).
     ///

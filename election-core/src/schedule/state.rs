@@ -22,7 +22,7 @@ const MAX_GAPS: usize = 8;
 /// Names the format and its version. Unknown fields are ignored, so adding an optional one needs no new version.
 const MARK: &[u8] = b"schedule/1 ";
 
-/// What a schedule's checkpoint says. Any process can [read](crate::Coordinator::checkpoint) it.
+/// A job's progress, as stored in its election's checkpoint. Any process can [read](crate::Coordinator::checkpoint) it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct State {
@@ -37,7 +37,7 @@ pub struct State {
     /// The latest ticks that have failed, or were interrupted or skipped: at most eight gaps, oldest first. A
     /// [rerun](super::Job::rerun) that succeeds takes its tick out.
     pub gaps: Vec<Gap>,
-    /// Whether the latest leader stays between ticks, unlike that of [`run_once`](super::Job::run_once).
+    /// Whether the latest leader keeps running between ticks. It does not with [`run_once`](super::Job::run_once).
     pub is_resident: bool,
     /// The job's own [cursor](super::Run::cursor).
     #[serde(skip)]
@@ -122,8 +122,8 @@ impl State {
         self.unfinished().map(|last| last.tick).or_else(|| self.next_tick())
     }
 
-    /// Returns what has become of `tick`, or `None` if the record does not tell: the tick is still to come, is not in the
-    /// schedule, or is older than the schedule or than the [gaps](Self::gaps) that are remembered.
+    /// Returns the outcome of `tick`, or `None` if it is unknown: the tick is still to come, is not in the schedule, or
+    /// is older than the schedule or than the [gaps](Self::gaps) that are remembered.
     #[must_use]
     pub fn outcome(&self, tick: Tick) -> Option<Outcome> {
         if let Some(gap) = self.gap_at(tick) {

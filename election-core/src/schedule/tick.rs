@@ -9,7 +9,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::error::{Error, Result};
 
-/// An instant that a schedule names: a whole second.
+/// A time at which a schedule fires. It is always a whole second.
 ///
 /// It is the same for every attempt of every leader, so it can serve as an idempotency key. It is displayed, parsed and
 /// serialized as in RFC 3339, in UTC: `2026-12-26T03:00:00Z`.

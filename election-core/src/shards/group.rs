@@ -84,21 +84,22 @@ impl ShardGroup {
         decode_shards(&stored.value).map(|shards| Self::new(group.coordinator, name, shards)).transpose()
     }
 
-    /// Sets how many shards this process owns at most. With a limit of 1 in all members, as many are active as there are
-    /// shards, and the rest stand by: nothing rotates. With 0, the process is a member and owns nothing.
+    /// Sets the maximum number of shards that this process owns. The default is 1,000, or 64 on Kubernetes, which one
+    /// session can renew easily. If the members' limits add up to less than the number of shards, the remaining shards
+    /// have no owner, and that is logged.
     ///
-    /// The default is what one session carries easily: 1,000, and 64 on Kubernetes. Shards that the limits leave over have
-    /// no owner, and are logged.
+    /// With a limit of 1 in all members, one process per shard is active, and the rest stand by; they do not take
+    /// turns. With 0, the process is a member but owns nothing.
     #[must_use]
     pub fn with_limit(self, limit: u32) -> Self {
         Self { limit: Some(limit), ..self }
     }
 
-    /// Sets how long this process is a member before it gets a quota: 10 s by default. In a rolling deployment, let it
-    /// exceed the time for which old and new processes run side by side.
+    /// Sets how long this process waits after joining before it gets its share of the shards: 10 s by default. In a
+    /// rolling deployment, make it longer than the time for which old and new processes run side by side.
     ///
-    /// Until then it gets only the shards of a member that leaves, and those that the others' limits leave over. In a cold
-    /// start, all settle as soon as no process has joined for a tenth of this time.
+    /// Until then it gets only the shards of a member that leaves, and those that the others cannot take because of
+    /// their limits. When the whole group starts, the wait ends once no process has joined for a tenth of this time.
     #[must_use]
     pub fn with_settling_time(self, settling_time: Duration) -> Self {
         Self { settling_time, ..self }

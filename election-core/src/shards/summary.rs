@@ -39,22 +39,22 @@ pub struct MemberSummary {
     pub quota: u32,
     /// The shards that it owns, in ascending order.
     pub shards: Vec<u32>,
-    /// Those of them whose work [keeps failing](crate::shards#work-that-fails), in ascending order. On Kubernetes a member's
-    /// record has 256 bytes, so a list with dozens of gaps is cut short.
+    /// The shards that it owns whose work [keeps failing](crate::shards#work-that-fails), in ascending order. On
+    /// Kubernetes the list must fit in a 256-byte record, so it is truncated if it has dozens of separate ranges.
     pub failing: Vec<u32>,
 }
 
-/// Where a member stands.
+/// The state of a member of a shard group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MemberState {
-    /// It has joined, and so far gets only the shards that the others' limits leave over.
+    /// It has just joined, and so far gets only the shards that the others cannot take because of their limits.
     Settling,
-    /// It has a quota.
+    /// It gets its full share of the shards. This is the normal state.
     Settled,
     /// Its work has failed on most of its shards. For a time it gets only those for which no other member has room.
     Suspended,
-    /// It was suspended, and is tried with one shard.
+    /// It was suspended, and now gets one shard to test whether it has recovered.
     Probation,
     /// It is shutting down or unfit, and hands over its shards.
     Leaving,
@@ -76,7 +76,7 @@ impl fmt::Display for MemberState {
 }
 
 impl ShardGroup {
-    /// Returns the members with their shares, and the owner of each shard. They are read one after the other.
+    /// Returns the members with their shares, and the owner of each shard. The two lists are not read atomically.
     ///
     /// On PostgreSQL and Kubernetes it first waits to see whether the oldest member is alive, as
     /// [`live_candidates`](crate::Coordinator::live_candidates) does, so that a dead group is not shown with members.

@@ -32,24 +32,27 @@ const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
 type Ping = oneshot::Sender<()>;
 
 impl ShardGroup {
-    /// Is a member of the group until `shutdown` completes, and runs `work` for each shard that this process owns, in a
-    /// task of its own. This is the main loop of a sharded worker.
+    /// Joins the group, and runs `work` in a separate task for each shard that this process owns, until `shutdown`
+    /// completes. This is the main loop of a sharded worker.
     ///
-    /// The work gets the shard's number and its leadership, and has the same duties as that of
-    /// [`lead_until`](crate::ElectorExt::lead_until). When the shard is to move, [`check`](LeadershipHandle::check) fails,
-    /// and the next owner starts once the work has returned. If the work returns, fails or panics by itself, or its
-    /// [watchdog](LeadershipHandle::restart_watchdog) fires, this process resigns the shard and takes it again, after the
-    /// same delays. If the work keeps failing on most of its shards, the process
+    /// The work gets the shard's number and its leadership. The requirements on it are those of
+    /// [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). When the shard has to move,
+    /// [`check`](LeadershipHandle::check) fails, and the next owner starts once the work has returned.
+    ///
+    /// If the work returns, fails or panics at any other time, or its [watchdog](LeadershipHandle::restart_watchdog)
+    /// fires, this process resigns the shard and takes it again, after a delay that grows to 30 s with repeated
+    /// failures. If the work keeps failing on most of its shards, the process
     /// [gives them up](crate::shards#work-that-fails) to the other members.
     ///
-    /// Observers see the candidate's value as that of each of its shards. While its [health](Candidate::with_health) is
-    /// unfit, the process leaves the group. A shard cannot be
-    /// [transferred](crate::Coordinator::transfer). After the loss of its session, the process is a newcomer.
+    /// Observers of a shard see the value of its owner's `candidate`. The process stays out of the group while it is
+    /// [unfit](Candidate::with_health). If it loses its session, it rejoins as a new member. A shard cannot be
+    /// [transferred](crate::Coordinator::transfer).
     ///
     /// # Shutdown
-    /// The process stops each shard as soon as its successor waits, and the rest after a third of the TTL. This returns when
-    /// all work has, however long that takes. A slow shard holds up no other. [Close](crate::Coordinator::close) the coordinator
-    /// before the process exits, or its record in the group may stay for a TTL.
+    /// Each shard's work is told to stop as soon as another member is waiting for that shard, or after a third of the
+    /// TTL at the latest. A slow shard does not delay the others. This returns once all work has returned, however long
+    /// that takes. [Close](crate::Coordinator::close) the coordinator before the process exits, or the group may list
+    /// it as a member for another TTL.
     ///
     /// # Errors
     /// [`InvalidConfig`](Kind::InvalidConfig) if the group has another number of shards, before any work has started; if
