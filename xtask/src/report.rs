@@ -1,4 +1,4 @@
-//! `cargo xtask report`: what the benches measured. `report/page.html` is the page, `report/comparison.md.jinja` the table in
+//! `cargo xtask report`: what the benches measured. `report/page.html` is the page, `report/comparison.md.jinja` the tables in
 //! `docs/choosing.md`; both are templates that ask for charts, tables and single numbers by bench, case and measure.
 
 mod chart;
@@ -111,13 +111,10 @@ fn render(figures: Vec<Figure>) -> Result<(String, String)> {
         Value::from_serialize(table(&figures, kind, bench))
     });
     let figures = Arc::clone(&all);
-    env.add_function(
-        "cell",
-        move |backend: &str, bench: &str, case: &str, measure: &str, options: Kwargs| {
-            let tuned = options.get::<Option<bool>>("tuned")?.unwrap_or_default();
-            cell(&figures, backend, (bench, case), measure, tuned)
-        },
-    );
+    env.add_function("cell", move |backend: &str, bench: &str, case: &str, what: &str, options: Kwargs| {
+        let tuned = options.get::<Option<bool>>("tuned")?.unwrap_or_default();
+        cell(&figures, backend, (bench, case), what, tuned)
+    });
     let context = context! { servers => usual_servers(&all), goals => goals(&all) };
     let render = |name| env.get_template(name)?.render(&context);
     let rendered = render("page.html").and_then(|page| Ok((page, render("comparison.md")?)));
@@ -159,29 +156,29 @@ fn best(figures: &[Figure], bench: &str, case: &str, measure: &str) -> Result<St
     Ok(BACKENDS.iter().filter_map(best).collect::<Vec<_>>().join(", "))
 }
 
-/// One number of the comparison, with what it is compared with in parentheses.
+/// One number of the comparison. `what` is a measure, the `ttl`, or the ratio to the `baseline` or the `competitor`.
 fn cell(
     figures: &[Figure],
     backend: &str,
     (bench, case): (&str, &str),
-    measure: &str,
+    what: &str,
     tuned: bool,
 ) -> Result<String, minijinja::Error> {
-    let (measure, with) = measure.split_once(' ').unwrap_or((measure, ""));
-    let measure: Measure = measure.parse()?;
+    let measure =
+        if matches!(what, "ttl" | "baseline" | "competitor") { Measure::Time } else { what.parse()? };
     let fits = |figure: &&Figure| {
         figure.backend() == backend && figure.is_tuned() == tuned && is_usual(figures, figure)
     };
     let Some(figure) = select(figures, bench, case, measure).into_iter().find(fits) else {
         return Ok("not measured".to_owned());
     };
-    let value = show(measure, figure.value(measure).unwrap_or_default()).replace("/s", "");
-    let note = match with {
-        "ttl" => figure.case.split_once("ttl ").map(|(_, ttl)| format!("TTL {ttl}")),
-        "compared" => Some(figure.compared()).filter(|text| !text.is_empty()),
-        _ => None,
+    let text = match what {
+        "ttl" => figure.ttl().map(str::to_owned),
+        "baseline" => figure.times_raw.map(|times| figure.ratio(times)),
+        "competitor" => figure.times_competitor.map(|times| figure.ratio(times)),
+        _ => figure.value(measure).map(|value| show(measure, value).replace("/s", "")),
     };
-    Ok(note.map_or_else(|| value.clone(), |note| format!("{value} ({note})")))
+    Ok(text.unwrap_or_else(|| "–".to_owned()))
 }
 
 /// The rows of a table: `figures` or `costs` of a bench, or what it costs to hold elections.

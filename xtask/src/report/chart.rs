@@ -1,4 +1,4 @@
-//! One chart: a bar for each figure, with the range of its samples, its raw limit and its goal.
+//! One chart: a bar for each figure, with the range of its samples, its baseline and its goal.
 
 use std::error::Error;
 
@@ -36,7 +36,7 @@ pub(super) fn draw(title: &str, measure: Measure, figures: &[&Figure], widest: &
     })
 }
 
-/// The end of the axis: one slow sample, or a raw limit far away, must not squeeze all bars.
+/// The end of the axis: one slow sample, or a baseline far away, must not squeeze all bars.
 fn largest(measure: Measure, figures: &[&Figure]) -> f64 {
     let values = figures.iter().filter_map(|figure| figure.value(measure)).fold(0.0, f64::max);
     let samples = figures.iter().filter_map(|figure| Some(figure.range(measure)?.1));
@@ -112,8 +112,8 @@ fn bars<'a>(
     Ok(())
 }
 
-/// The subject, and what its case adds to that of the chart: `etcd, 3 servers, ttl 2 s`.
+/// The subject, and the TTL if its case has one: `etcd, 3 servers, ttl 2 s`.
 fn label(figure: &Figure) -> String {
-    let ttl = figure.case.split_once(", ").map(|(_, ttl)| format!(", {ttl}"));
+    let ttl = figure.ttl().map(|ttl| format!(", ttl {ttl}"));
     figure.title() + &ttl.unwrap_or_default()
 }

@@ -33,7 +33,7 @@ pub(super) struct Figure {
     #[serde(default)]
     pub(super) operations: usize,
     pub(super) p99_ns: Option<f64>,
-    /// The raw limit: the time of the same work without an election library, sampled alternately with this figure.
+    /// The baseline: the time of the same work without an election library, sampled alternately with this figure.
     /// `times_raw` is this figure's time divided by it.
     pub(super) raw_ns: Option<f64>,
     pub(super) times_raw: Option<f64>,
@@ -185,8 +185,11 @@ impl Figure {
     }
 
     pub(super) fn backend(&self) -> &str {
-        let name = self.subject.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches('-');
-        name.trim_end_matches("-fast")
+        without_setting(&self.subject)
+    }
+
+    pub(super) fn ttl(&self) -> Option<&str> {
+        self.case.split_once("ttl ").map(|(_, ttl)| ttl)
     }
 
     pub(super) fn is_embedded(&self) -> bool {
@@ -205,14 +208,10 @@ impl Figure {
     /// `ZooKeeper, 3 servers, tuned`.
     pub(super) fn title(&self) -> String {
         let backend = self.backend();
-        let name = BACKENDS.iter().find(|(own, _)| *own == backend).map_or(backend, |(_, name)| name);
-        let what = if self.is_embedded() || backend.ends_with("raft") || backend.ends_with("paxos") {
-            "member"
-        } else {
-            "server"
-        };
+        let name = plain_name(backend);
+        let what = if backend.ends_with("raft") || backend.ends_with("paxos") { "member" } else { "server" };
         match (self.size(), self.subject.ends_with(|c: char| c.is_ascii_digit())) {
-            (_, false) => name.to_owned(),
+            (_, false) => name,
             (n, _) => {
                 let plural = if n == 1 { "" } else { "s" };
                 format!("{name}, {n} {what}{plural}{}", if self.is_tuned() { ", tuned" } else { "" })
@@ -220,15 +219,50 @@ impl Figure {
         }
     }
 
-    /// The ratios to the raw limit and the competitor: `0.97 × raw, 2.42 × hashicorp-raft-3`. They are ratios of rates
-    /// for the throughput benches, and of times for all others.
-    pub(super) fn compared(&self) -> String {
+    /// Shows a ratio of times. For the throughput benches it becomes a ratio of rates.
+    pub(super) fn ratio(&self, times: f64) -> String {
         let is_rate = ["checkpoint", "cycle", "many"].contains(&self.bench.as_str());
-        let ratio = |times: f64| short(if is_rate { 1.0 / times } else { times });
-        let raw = self.times_raw.map(|times| format!("{} × raw", ratio(times)));
-        let competitor = self.times_competitor.zip(self.competitor.as_ref());
-        let competitor = competitor.map(|(times, name)| format!("{} × {name}", ratio(times)));
-        raw.into_iter().chain(competitor).collect::<Vec<_>>().join(", ")
+        short(if is_rate { 1.0 / times } else { times })
+    }
+
+    /// `0.97 × baseline, 2.42 × hashicorp/raft`.
+    pub(super) fn compared(&self) -> String {
+        let both =
+            [self.times_raw.zip(Some("baseline")), self.times_competitor.zip(self.competitor.as_deref())];
+        let both = both
+            .into_iter()
+            .flatten()
+            .map(|(times, id)| format!("{} × {}", self.ratio(times), plain_name(id)));
+        both.collect::<Vec<_>>().join(", ")
+    }
+
+    /// Replaces the benches' ids in the goal with the report's names.
+    fn with_plain_goal(mut self) -> Self {
+        if let Some(goal) = &mut self.goal {
+            goal.aim = goal.aim.replace(" raw", " baseline");
+            if let Some(id) = self.competitor.as_deref() {
+                goal.aim = goal.aim.replace(id, &plain_name(id));
+            }
+        }
+        self
+    }
+}
+
+/// `zk` for `zk-fast-3`.
+fn without_setting(subject: &str) -> &str {
+    subject.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches('-').trim_end_matches("-fast")
+}
+
+/// What a reader calls a subject: `bare campaigns on ZooKeeper` for `asking-zk-3`.
+fn plain_name(subject: &str) -> String {
+    let id = without_setting(subject);
+    match id.split_once('-') {
+        Some(("asking", backend)) => format!("bare campaigns on {}", plain_name(backend)),
+        Some(("handover" | "handovers", backend)) => format!("handovers on {}", plain_name(backend)),
+        Some(("other", backend)) => format!("another build on {}", plain_name(backend)),
+        Some(("go", "etcd")) => "Go election on etcd".to_owned(),
+        Some(("hashicorp", "raft")) => "hashicorp/raft".to_owned(),
+        _ => BACKENDS.iter().find(|(own, _)| *own == id).map_or(id, |(_, name)| *name).to_owned(),
     }
 }
 
@@ -273,7 +307,7 @@ fn find(folder: &Path, figures: &mut Vec<Figure>) -> Result<()> {
         if path.is_dir() {
             find(&path, figures)?;
         } else if path.ends_with("figure.json") {
-            let figure = serde_json::from_slice(&fs::read(&path)?);
+            let figure = serde_json::from_slice(&fs::read(&path)?).map(Figure::with_plain_goal);
             let damaged = || format!("{} is damaged or of another version: measure again", path.display());
             figures.push(figure.with_context(damaged)?);
         }

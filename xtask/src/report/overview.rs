@@ -13,7 +13,7 @@ const PANELS: [(&str, &str, &str, &str, Measure); 4] = [
     ("Throughput", "elections won and resigned", "cycle", "64", Measure::Rate),
 ];
 
-/// Draws it as SVG. `figures` are those of the usual number of servers, with their default settings.
+/// Draws it as SVG. `figures` are those of the usual number of servers, without the tuned ones.
 pub(super) fn draw(figures: &[&Figure], servers: u32) -> Result<String> {
     let panel = |(title, what, bench, case, measure): (&str, &str, &str, &str, Measure)| {
         let of = |backend| {
@@ -26,8 +26,7 @@ pub(super) fn draw(figures: &[&Figure], servers: u32) -> Result<String> {
             let Some((figure, value)) = found else {
                 return context! { share => 0, text => "not measured", ttl => () };
             };
-            let ttl = figure.case.split_once("ttl ").map(|(_, ttl)| ttl);
-            context! { share => value / largest, text => show(measure, value), ttl }
+            context! { share => value / largest, text => show(measure, value), ttl => figure.ttl() }
         });
         context! { title, what, bars, better => if measure == Measure::Rate { "longer" } else { "shorter" } }
     };

@@ -45,6 +45,9 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         "1",
         json!({ "competitor": "hashicorp-raft-3", "times_competitor": 0.5 }),
     );
+    write(&folder, "cycle", "asking-zk-3", "1", json!({}));
+    let goal = json!({ "aim": "≥ 0.5 × the rate of handovers-etcd-3", "measured": "1.00", "reached": true });
+    write(&folder, "shards", "etcd-3", "move", json!({ "goal": goal, "competitor": "handovers-etcd-3" }));
     let idle = json!({ "idle": { "wakeups": 4.25, "resident": 7 << 20 } });
     write(&folder, "idle", "etcd-3", "leads under elect run", idle);
     let (page, comparison) = render(read(folder.path()).unwrap()).unwrap();
@@ -58,23 +61,33 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         "1.90 ms – 3.00 ms",
         "10 × 10.0",
         "150 ms",
-        "≤ 1.5 × raw: missed",
-        "0 of 1 goals",
+        "≤ 1.5 × baseline: missed",
+        "1 of 2 goals",
         "1.50 KiB",
-        "The same with 100 elections",
+        "Processor time per second, 100 held",
         "Not measured: 100 observers",
         "0123456789",
         "Example CPU",
         "2026-11-24 20:15 UTC",
         "etcd 3.4.23",
-        "2.00 × hashicorp-raft-3",
+        "2.00 × hashicorp&#x2f;raft",
+        "bare campaigns on ZooKeeper, 3 servers",
+        "the rate of handovers on etcd: reached",
     ] {
         assert!(page.contains(shown), "the page lacks {shown}");
     }
     assert!(!page.contains("<script") && !page.contains("https://"), "the page needs something else");
-    assert!(comparison.contains("| not measured | 2.00 ms (2.00 × raw) | not measured |"), "{comparison}");
-    assert!(comparison.contains("| – | – | 150 ms (TTL 100 ms) | 110 ms (TTL 100 ms) |"), "{comparison}");
-    assert!(comparison.contains("| 1.50 KiB (100 held) |"), "{comparison}");
+    for shown in [
+        "after a resignation | not measured | 2.00 ms | not measured |",
+        "| handover after a resignation | not measured | 2.00 | not measured |",
+        "| elections, 1 candidate | not measured | not measured | – |",
+        "| hashicorp/raft | elections per second, 1 candidate | 2.00 |",
+        "| TTL | not measured | not measured | 100 ms | 100 ms |",
+        "| – | – | 150 ms | 110 ms | – | – |",
+        "| not measured | 1.50 KiB |",
+    ] {
+        assert!(comparison.contains(shown), "{comparison} lacks {shown}");
+    }
     // A chart that is not published is no gap, and a question that has only such charts is left out.
     let gaps = super::gaps_in(&page, &comparison).join("\n");
     assert!(gaps.contains("100 observers.") && gaps.contains("| checkpoints saved"), "{gaps}");
