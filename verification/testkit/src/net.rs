@@ -208,7 +208,10 @@ impl Host {
 
     /// Gives the host a `/dev/shm` of its own, because a killed process leaves libfaketime's state there. The tests'
     /// folders in it stay shared.
-    pub(crate) fn unshare_memory(&self) -> Result<()> {
+    ///
+    /// # Errors
+    /// If the host has no namespace of its own, or a mount fails.
+    pub fn unshare_memory(&self) -> Result<()> {
         ensure!(self.namespace.is_some(), "its own /dev/shm needs a host with its own namespace");
         // The shell's working directory stays in the file system that is covered.
         let script = r#"cd /dev/shm
