@@ -76,7 +76,7 @@ pub(crate) enum Task {
     Picture,
     /// Type-check for macOS and Windows, or run the tests for Windows under Wine
     ///
-    /// Adds the targets with rustup, and builds in target/platforms.
+    /// Covers every backend and feature. Adds missing targets with rustup, and builds in target/platforms.
     Platforms(PlatformsArguments),
     /// Check licences, bans and sources of all dependencies (installs cargo-deny when missing)
     Deny,
@@ -85,11 +85,8 @@ pub(crate) enum Task {
 /// The options of `cargo xtask platforms`.
 #[derive(Debug, Args)]
 pub(crate) struct PlatformsArguments {
-    /// Also type-check etcd, Kubernetes, every other feature, the tests and xtask
-    #[arg(long)]
-    pub(crate) all: bool,
     /// Instead run the tests and the demo under Wine, on Raft, Paxos and PostgreSQL
-    #[arg(long, conflicts_with = "all")]
+    #[arg(long)]
     pub(crate) wine: bool,
 }
 

@@ -1,8 +1,11 @@
 //! `cargo xtask platforms`: what Linux can show about macOS and Windows.
 
-use std::{fs, path::PathBuf};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use crate::{
     cli::PlatformsArguments,
@@ -12,13 +15,9 @@ use crate::{
 };
 
 const MACOS: &str = "aarch64-apple-darwin";
-/// Not `-msvc`, whose C compiler and libraries Linux does not have. No code of this workspace tells them apart.
-const WINDOWS: &str = "x86_64-pc-windows-gnu";
-
-/// Without `--all`: the library, `elect` and the demo. The backends for etcd and Kubernetes have no code for one
-/// platform, and their clients would double the time.
-const USUAL: &str = "-p election -p elect -p examples \
-                     --no-default-features --features elect/paxos,elect/postgres,elect/raft,elect/zk";
+const WINDOWS: &str = "x86_64-pc-windows-msvc";
+/// For Wine: Linux lacks the C compiler and the libraries to link `-msvc`. No code of this workspace tells them apart.
+const MINGW: &str = "x86_64-pc-windows-gnu";
 
 /// Every backend and the tests, but not the crates that inject faults or measure, which need Linux.
 const ALL: &str = "--workspace --exclude testkit --exclude history --exclude sim --exclude models --exclude bench \
@@ -28,6 +27,9 @@ const ALL: &str = "--workspace --exclude testkit --exclude history --exclude sim
 const UNDER_WINE: &str = "-p election -p election-core -p election-embedded -p election-raft -p election-paxos \
                           -p election-postgres -p examples -p elect \
                           --no-default-features --features elect/raft,examples/paxos,examples/postgres,examples/raft";
+
+/// Simulations in paused time. They test nothing that differs on Windows, and take half an hour under Wine.
+const NOT_UNDER_WINE: [&str; 3] = ["schedule::tests::laws", "shards::tests", "yielding::tests"];
 
 /// `pg_virtualenv` sets these variables for a server that it starts, and removes afterwards.
 const DEMO_ON_POSTGRES: &str = "DATABASE_URL=\"postgres://$PGUSER:$PGPASSWORD@127.0.0.1:$PGPORT/postgres?ttl=2s\" \
@@ -40,10 +42,11 @@ pub(crate) fn all(steps: &mut Steps, arguments: &PlatformsArguments) {
     steps.run("type-check for macOS and Windows", || {
         let mut check = machine::provide(machine::needs::BUILD)?.to(cargo("check", &[MACOS, WINDOWS])?);
         // Nothing is linked, so no C needs to be compiled.
-        for variable in [MACOS, WINDOWS].iter().flat_map(|it| [format!("CC_{it}"), format!("AR_{it}")]) {
-            check = check.env(&variable, "true");
+        let archiver = fs::canonicalize("xtask/empty-archive")?;
+        for target in [MACOS, WINDOWS] {
+            check = check.env(&format!("CC_{target}"), "true").env(&format!("AR_{target}"), &archiver);
         }
-        check.args(if arguments.all { ALL } else { USUAL }.split(' ')).args(["--keep-going"]).succeed()
+        check.args(ALL.split(' ')).args(["--keep-going"]).succeed()
     });
 }
 
@@ -56,11 +59,12 @@ fn under_wine(steps: &mut Steps) {
         return;
     }
     steps.run("the tests, and the demo on Raft and Paxos", || {
-        let test = cargo("test", &[WINDOWS])?.args(UNDER_WINE.split(' ')).args(["--no-fail-fast"]);
+        let test = cargo("test", &[MINGW])?.args(UNDER_WINE.split(' ')).args(["--no-fail-fast", "--"]);
+        let test = test.args(NOT_UNDER_WINE.map(|module| format!("--skip={module}")));
         with_wine(test).env("CARGO_TARGET_X86_64_PC_WINDOWS_GNU_RUNNER", "wine").succeed()
     });
     steps.run("the demo on PostgreSQL", || {
-        let demo = folder("test").join(WINDOWS).join("debug/billing.exe");
+        let demo = folder("test").join(MINGW).join("debug/billing.exe");
         with_wine(Run::new("pg_virtualenv")).args(["-t", "sh", "-c", DEMO_ON_POSTGRES]).args([demo]).succeed()
     });
 }
@@ -70,11 +74,15 @@ fn folder(name: &str) -> PathBuf {
     target_dir().join("platforms").join(name)
 }
 
-/// Installs the standard library of `targets`, and returns the command for them.
+/// Installs the standard library of `targets` if it is missing, and returns the command for them.
 fn cargo(command: &str, targets: &[&str]) -> Result<Run> {
-    let installed = Run::new("rustup").args(["target", "list", "--installed"]).output()?;
-    for target in targets.iter().filter(|target| !installed.lines().any(|line| line == **target)) {
-        Run::new("rustup").args(["target", "add", target]).succeed()?;
+    for target in targets {
+        // Asks rustc, because not every toolchain comes from rustup.
+        let library = Run::new("rustc").args(["--print", "target-libdir", "--target", target]).output()?;
+        if !Path::new(library.trim()).is_dir() {
+            let added = Run::new("rustup").args(["target", "add", target]).succeed();
+            added.with_context(|| format!("install Rust's standard library for {target}"))?;
+        }
     }
     let cargo = Run::cargo().args([command]).env("CARGO_TARGET_DIR", folder(command));
     Ok(cargo.args(targets.iter().flat_map(|target| ["--target", target])))
