@@ -321,7 +321,8 @@ pub(super) fn named(name: &str) -> Result<&'static Suite> {
 
 /// A line for the gate and for each long run.
 pub(super) fn list() -> String {
-    let line = |command: &str, about: &str| format!("cargo {command:<22} {about}\n");
+    // The nightly workflow runs what stands before the two spaces.
+    let line = |command: &str, about: &str| format!("cargo {command:<21}  {about}\n");
     let suites = SUITES.iter().map(|suite| line(&format!("xtask test {}", suite.name), suite.about));
     suites.chain(COMMANDS.iter().map(|(command, about)| line(command, about))).collect()
 }
