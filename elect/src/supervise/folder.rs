@@ -95,7 +95,8 @@ impl Folder {
         self.keeper.unpark();
     }
 
-    /// A container with a read-only root still has `/dev/shm`.
+    /// `/dev/shm` comes before `/tmp`, where each renewal would write to the disk. A container with a read-only root has
+    /// it too.
     fn in_first_parent(prepare: impl Fn(&Shared) -> io::Result<()>) -> Result<Self> {
         let create = |parent: &Path| {
             let folder = tempfile::Builder::new().prefix("elect-").tempdir_in(parent)?;
@@ -105,11 +106,13 @@ impl Folder {
             let shared = Shared::new(path, 0);
             prepare(&shared).map(|()| (folder, shared))
         };
-        let wanted = env::temp_dir();
+        let wanted = env::var_os("TMPDIR").filter(|path| !path.is_empty());
+        let first = Path::new(wanted.as_deref().unwrap_or("/dev/shm".as_ref()));
         let fallback =
             |error| ["/dev/shm", "/tmp"].iter().find_map(|path| create(path.as_ref()).ok()).ok_or(error);
-        let (folder, shared) = create(&wanted).or_else(fallback).with_context(|| {
-            format!("cannot write to {}, /dev/shm or /tmp: set TMPDIR to a writable folder", wanted.display())
+        let (folder, shared) = create(first).or_else(fallback).with_context(|| {
+            let wanted = wanted.as_ref().map(|path| format!("{}, ", path.display())).unwrap_or_default();
+            format!("cannot write to {wanted}/dev/shm or /tmp: set TMPDIR to a writable folder")
         })?;
         Ok(Self { keeper: shared.start_keeper()?, shared, run: 0, _removal: folder })
     }

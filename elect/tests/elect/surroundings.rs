@@ -156,6 +156,17 @@ async fn a_standby_leads_whatever_has_become_of_its_temporary_folder() -> Result
 }
 
 #[tokio::test]
+async fn without_tmpdir_the_files_of_each_renewal_stay_off_the_disk() -> Result<()> {
+    let site = Site::any().await?;
+    let run = shell(&site, &[], r#""$ELECT" check && echo "$ELECT_DEADLINE_FILE""#);
+    for unset in [&["env", "-u", "TMPDIR"][..], &["env", "TMPDIR="]] {
+        let ended = finish(&wrapped(unset, &run)).await?;
+        assert!(ended.stdout.starts_with("/dev/shm/elect-"), "{unset:?}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_folder_that_is_cleaned_under_a_leader_gets_its_files_back() -> Result<()> {
     let site = Site::any().await?;
     let script = r#"folder=${ELECT_DEADLINE_FILE%/*/*}; mv "$folder" cleaned
