@@ -417,7 +417,10 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     // A leader's record that was given up is still on the old lease.
     let margin = state.margin_left();
     tokio::spawn(async move {
-        sleep(margin).await;
+        // Even a sleep of no time costs a wake-up.
+        if !margin.is_zero() {
+            sleep(margin).await;
+        }
         revocation.await
     });
     Ok(())
