@@ -2,6 +2,8 @@
 //! with the feature `axum-forward`, forward it.
 //!
 //! ```no_run
+//! use std::{future::pending, time::Duration};
+//!
 //! use axum::{Extension, Router, routing::post};
 //! use election::axum::{LeaderLayer, NotLeader};
 //! use election::{Candidate, ElectorExt, LeadershipGuard, LeadershipHandle, shutdown_signal};
@@ -18,7 +20,8 @@
 //! let me = Candidate::new("worker-1")?.with_value("10.0.0.7:8080")?;
 //! // All work is done by request handlers: the worker only holds the leadership.
 //! let worker = elector.lead_until(shutdown_signal(), me, async |leadership: LeadershipHandle| {
-//!     leadership.lost().await;
+//!     leadership.restart_watchdog(Duration::from_secs(30));
+//!     leadership.idle(pending::<()>()).await.ok();
 //!     Ok::<_, election::Error>(())
 //! });
 //! let layer = LeaderLayer::new(elector.clone(), NotLeader::Redirect);
@@ -28,7 +31,10 @@
 //! let server = axum::serve(listener, app).with_graceful_shutdown(shutdown_signal());
 //! let server = tokio::spawn(server.into_future());
 //! worker.await?; // returns after SIGTERM, once the last response is sent
-//! server.await??;
+//! // A client that never finishes its request must not keep the process from exiting.
+//! if let Ok(served) = tokio::time::timeout(Duration::from_secs(10), server).await {
+//!     served??;
+//! }
 //! coordinator.close().await?;
 //! # Ok(()) }
 //! ```

@@ -126,6 +126,7 @@ pub trait ElectorExt: Elector {
     ///
     /// async fn charge_invoices(leadership: LeadershipHandle) -> std::io::Result<()> {
     ///     while leadership.check().is_ok() {
+    ///         leadership.restart_watchdog(std::time::Duration::from_secs(30));
     ///         charge_next_invoice().await?;
     ///     }
     ///     Ok(())
