@@ -79,7 +79,8 @@ pub struct NodeConfig {
     /// The address to listen on, if it differs from the member's address in the list (behind a NAT, for example).
     pub listen: Option<String>,
     /// Adds `epoch` × 2^44 to a new group's tokens, which start from the wall clock. Raise it if tokens have decreased
-    /// because all members restarted with their clocks set back. It must be the same on every member.
+    /// because all members restarted with their clocks set back, or because the clocks were ahead when the previous
+    /// group started. It must be the same on every member.
     pub epoch: u64,
 }
 

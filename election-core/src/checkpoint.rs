@@ -31,9 +31,10 @@ pub struct Checkpoint {
     pub token: Option<FencingToken>,
     /// Whether a newer value may have been saved and then lost. The next save resets this.
     ///
-    /// It is set when the service begins a new *epoch*: after a failover or restore of PostgreSQL, when a Raft group is
-    /// re-created with a higher `epoch`, and when a Paxos group starts with empty memory. A restored backup of etcd or
-    /// ZooKeeper, or a deleted Kubernetes Lease, cannot be detected.
+    /// It is set when the service begins a new *epoch*: after a failover or a detected restore of PostgreSQL, when a Raft
+    /// group is re-created with a higher `epoch`, and when a Paxos group starts with empty memory. Not every restore of
+    /// PostgreSQL is detected, so raise its epoch after each one. A restored backup of etcd or ZooKeeper, or a deleted
+    /// Kubernetes Lease, cannot be detected.
     pub may_be_stale: bool,
     /// A lower bound on the time since leaders could first be elected in the current epoch. Any leadership whose saves
     /// may be lost ended at least this long ago. Zero if `may_be_stale` is false, or if the backend cannot tell.

@@ -19,8 +19,8 @@
 //!   saved tick. A saved tick that lies in the future is logged as an error; [`rewind`] repairs it.
 //! - **Every tick is accounted for.** One that does not finish is in the log, the metrics and the [`State`], with its
 //!   [`Reason`]. [`Job::rerun`] runs it again.
-//! - **For an effect to happen exactly once in another service, pass it the tick as an idempotency key.** The scheduler
-//!   alone cannot guarantee that. A paused leader's work can also overlap its successor's: see
+//! - **An effect in another service happens exactly once only if that service supports idempotency keys.** Pass it the
+//!   tick as the key. A paused leader's work can also overlap its successor's: see
 //!   [`fencing`](crate::fencing).
 //! - **Each job has an election of its own**, and every candidate of that election must run the job. A process runs
 //!   several jobs by joining their futures.

@@ -49,9 +49,9 @@
 //! a row the shard is [*failing*](MemberSummary::failing). It has recovered when the work returns `Ok`, or has run for
 //! twice as long as it took to fail (at least 10 s, at most 3 minutes).
 //!
-//! - If at least three quarters of a member's shards are failing, the member is *suspended*: it gives its shards up.
-//!   This happens only if another member has room and is not mostly failing too, so a failure that affects all members
-//!   does not keep shards moving.
+//! - If at least three quarters of a member's shards are failing, the member is *suspended*: it gives up as many as
+//!   the others have room for. This happens only if another member has room and is not mostly failing too, so a failure
+//!   that affects all members does not keep shards moving.
 //! - After 30 s, a suspended member is put on *probation*: it gets one shard. If that shard's work runs well, the
 //!   member gets its quota back. Otherwise it is suspended for twice as long, up to 10 minutes. These times are longer
 //!   if the work takes long to fail, or if many members are suspended.

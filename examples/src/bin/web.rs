@@ -48,7 +48,7 @@ async fn hold(leadership: LeadershipHandle) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs only on the leader, which does not resign before this has returned.
+/// Runs only on the leader, which does not resign before this has returned, unless the watchdog fires.
 async fn charge(State(address): State<String>, Extension(leadership): Extension<LeadershipGuard>) -> String {
     format!("charged at {address} under token {}\n", leadership.token())
 }
