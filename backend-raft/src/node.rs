@@ -135,6 +135,7 @@ impl Node {
             stopped.await;
             engine.shutdown().await;
         });
+        bootstrap::check_not_founded_alone(&ctx).await?;
 
         let changer = Arc::new(MembershipChanger::new(ctx.clone()));
         let service = Arc::new(RaftService::new(ctx.clone(), changer.clone(), security));

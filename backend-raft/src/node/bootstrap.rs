@@ -230,6 +230,32 @@ async fn join_group(
     Ok(())
 }
 
+/// Fails if the data directory is that of a group that never had another member, and the list names others.
+///
+/// Such a node is a quorum by itself, so this must be decided before it serves. It need not ask the others: its group
+/// cannot have changed without it.
+pub(super) async fn check_not_founded_alone(ctx: &NodeContext) -> Result<(), NodeError> {
+    let list = ctx.peers.list();
+    if ctx.started_empty || list.len() == 1 {
+        return Ok(());
+    }
+    let node = ctx.id;
+    let was_always_alone = ctx.raft.with_raft_state(move |state| {
+        let stored = state.membership_state.effective();
+        stored.log_id().is_some_and(|id| id.index == 0) && stored.membership().voter_ids().eq([node])
+    });
+    if !was_always_alone.await.map_err(NodeError::stopped)? {
+        return Ok(());
+    }
+    let why = format!(
+        "its data directory belongs to a group of one, so it would lead without the others in its list ({}): give it an \
+         empty data directory; or, to keep its checkpoints and tokens, list only this node until the others have been \
+         added with join=yes",
+        format_list(list.iter())
+    );
+    Err(NodeError::NotAdmitted { node, why })
+}
+
 /// Fails if the data directory belongs to another group than the listed nodes do.
 ///
 /// The group is the same if this node's log knows one of the other listed ids, or if a listed node reports this node as

@@ -266,6 +266,22 @@ async fn a_session_that_is_not_renewed_expires_and_one_that_is_does_not() {
     node.shutdown().await;
 }
 
+/// Otherwise machines that have each tried the README's worker would each lead, although their URLs list them all.
+#[tokio::test]
+async fn the_directory_of_a_group_of_one_is_refused_with_a_longer_list() {
+    let (dir, node) = single_node().await;
+    node.shutdown().await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut config = Config::new([listener.local_addr().unwrap().to_string(), "127.0.0.1:1".into()]);
+    config.cluster = "test".into();
+    let (own, store) = (NodeConfig::new(1, dir.path()), reopen(dir.path()).await);
+    let started = Node::run(&config, &own, &Security::Plaintext, listener.into(), store).await;
+    let error = started.err().expect("it would lead alone");
+    assert!(error.is_permanent() && error.to_string().contains("group of one"), "{error}");
+    // With its own list it works as before.
+    start_serving(reopen(dir.path()).await, dir.path()).await.shutdown().await;
+}
+
 /// The node has forgotten when it last heard from the leader, which may still rely on it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_does_not_vote_right_after_a_restart() {
