@@ -136,8 +136,8 @@ fn classify(code: &str) -> (Kind, &'static str) {
         }
         _ if NO_SCHEMA.contains(&code) => (
             Kind::InvalidConfig,
-            "unless a restore is under way, start a process with create=yes in its URL, or apply Config::migration; \
-             if a table was dropped, restore it from a backup",
+            "on first use, start a process with create=yes in its URL, or apply Config::migration; if a restore is under \
+             way, wait for it; if a table was dropped, restore it from a backup",
         ),
         // A table or function of the same name exists, or lacks a column.
         ("42P07" | "42723" | "42703", _) => (
