@@ -309,7 +309,7 @@ async fn panics_after_a_second(_: LeadershipHandle) -> Result<()> {
 async fn a_worker_whose_work_panics_resigns_after_its_guards() {
     let (first, second) = two_processes();
     let elector = first.elector("e").unwrap();
-    let worker = elector.lead_until(sleep(SECOND * 100), candidate("a"), panics_after_a_second);
+    let worker = elector.lead_until(std::future::pending::<()>(), candidate("a"), panics_after_a_second);
     let status = elector.status();
     let request = async {
         sleep(SECOND / 2).await;
@@ -317,8 +317,11 @@ async fn a_worker_whose_work_panics_resigns_after_its_guards() {
         sleep(SECOND).await;
         hands_over_after(guard, &*second.elector("e").unwrap()).await;
     };
-    let (ended, ()) = tokio::join!(worker, request);
-    ended.unwrap();
+    // No shutdown: after random pauses it could fall into a later turn, whose panic would then be the worker's error.
+    tokio::select! {
+        ended = worker => panic!("the worker has ended: {ended:?}"),
+        () = request => {}
+    }
 }
 
 #[tokio::test(start_paused = true)]
