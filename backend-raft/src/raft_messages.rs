@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use election_embedded::network::Failure;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, StreamAppendResult, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ pub(crate) enum RaftRequest {
 pub(crate) enum RaftResponse {
     /// Answers `Append`. The number counts the responder's WAL commits (fsyncs; not Raft's commit index). The caller
     /// remembers it, to notice if the responder later restarts from an older copy of its data directory.
-    Append(AppendEntriesResponse<TypeConfig>, u64),
+    Append(StreamAppendResult<TypeConfig>, u64),
     /// Answers `Vote` and `PreVote`. The number is as in `Append`.
     Vote(VoteResponse<TypeConfig>, u64),
     /// Answers the last chunk of a snapshot, with the responder's vote.

@@ -27,6 +27,16 @@ impl openraft_rt::Instant for BootInstant {
     fn now() -> Self {
         Self(CoreInstant::now())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        let nanos = self.0.as_nanos().checked_add(duration.as_nanos().try_into().ok()?)?;
+        Some(Self(CoreInstant::from_nanos(nanos)))
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        let nanos = self.0.as_nanos().checked_sub(duration.as_nanos().try_into().ok()?)?;
+        Some(Self(CoreInstant::from_nanos(nanos)))
+    }
 }
 
 impl Add<Duration> for BootInstant {
@@ -101,7 +111,7 @@ impl AsyncRuntime for BootRuntime {
     /// A sleep of under two microseconds completes immediately. openraft sleeps for one microsecond between two
     /// notifications that the log was flushed, and tokio would round that up to a millisecond.
     ///
-    /// A second sleep until the same moment is a real one. openraft's ticker asks again if it was woken early, and would
+    /// A second sleep until the same moment is a real one. openraft asks again if it was woken early, and would
     /// spin until the clock moves: under a simulated clock, for ever.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         thread_local! {

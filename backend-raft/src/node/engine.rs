@@ -42,7 +42,7 @@ impl RaftEngine {
 
     /// Stops Raft and waits for it. May be called more than once.
     pub(super) async fn shutdown(&self) {
-        if let Err(error) = self.raft.shutdown().await {
+        if let Err(error) = self.raft.try_shutdown().await {
             tracing::warn!(%error, "Raft did not stop cleanly");
         }
     }
@@ -86,20 +86,6 @@ impl RaftEngine {
             }
         }
     }
-
-    /// Confirms the Raft leadership by committing a blank entry, and returns its index. This is the fallback for a busy
-    /// machine, where replies to heartbeats take longer than the one heartbeat interval that openraft waits for them.
-    ///
-    /// A committed entry proves as much as a round of heartbeats (a member that accepts it has not voted for a later
-    /// leader), and has no such time limit. But it costs an fsync, during which followers answer no heartbeat. So the
-    /// entry is written only after two heartbeats in a row have gone unanswered.
-    async fn confirm_by_entry(&self) -> Option<u64> {
-        // Separate sleeps, so that a pause of this process, however long, counts as one interval.
-        for _ in 0..3 {
-            sleep(Duration::from_millis(self.raft.config().heartbeat_interval)).await;
-        }
-        self.raft.write_blank().await.ok().map(|written| written.log_id.index)
-    }
 }
 
 impl Engine for RaftEngine {
@@ -109,12 +95,7 @@ impl Engine for RaftEngine {
     }
 
     fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>> {
-        let confirmed = timeout(self.timeout, async {
-            tokio::select! {
-                confirmed = self.confirm_by_heartbeat() => confirmed,
-                Some(index) = self.confirm_by_entry() => Ok(index),
-            }
-        });
+        let confirmed = timeout(self.timeout, self.confirm_by_heartbeat());
         confirmed.map(|confirmed| confirmed.unwrap_or(Err(Failure::NoQuorum))).boxed()
     }
 

@@ -24,7 +24,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A write that takes longer means that the disk hangs. A disk that is merely slow or shared finishes sooner.
-const DISK_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node with another history goes on refusing the Raft leader's messages, so that the leader learns of it.
 const DIVERGENCE_LINGER: Duration = Duration::from_secs(1);
 /// A snapshot is taken after this many bytes of log entries, however few they are.
@@ -61,7 +61,7 @@ pub(super) async fn monitor(
 
 /// Waits until Raft stops, as it does after a disk error.
 async fn raft_failure(ctx: &NodeContext) -> NodeError {
-    // This channel closes with Raft and, unlike `metrics`, does not wake for every entry and heartbeat.
+    // This channel closes with Raft, and wakes less often than `metrics`.
     let mut role = ctx.raft.server_metrics();
     while role.changed().await.is_ok() {}
     match &ctx.raft.metrics().borrow_watched().running_state {
@@ -171,14 +171,21 @@ fn other_members(ctx: &NodeContext) -> BTreeMap<NodeId, String> {
 async fn step_down_while_disk_hangs(ctx: &NodeContext) {
     loop {
         sleep(about(CHECK_INTERVAL)).await;
-        let Some(started) = ctx.log.writes_since() else { continue };
-        let seconds = Instant::now().saturating_duration_since(started).as_secs();
-        if seconds >= DISK_TIMEOUT.as_secs() {
-            tracing::error!(seconds, "a disk write hangs: this node cannot be the Raft leader");
+        let Some(seconds) = disk_hangs_for(ctx).map(|time| time.as_secs()) else { continue };
+        tracing::error!(seconds, "a disk write hangs: this node cannot store log entries");
+        // If the others' disks hang too, they cannot vote, and a transfer would only stop the renewals.
+        let committed = ctx.raft.metrics().borrow_watched().cluster_committed.map(|id| id.index);
+        if committed > leader::matched(ctx, ctx.id) {
             leader::start_transfer(ctx).await;
-            sleep(DISK_TIMEOUT).await;
         }
+        sleep(DISK_TIMEOUT).await;
     }
+}
+
+/// How long the current write has taken, if that is too long for a disk that works.
+pub(super) fn disk_hangs_for(ctx: &NodeContext) -> Option<Duration> {
+    let time = Instant::now().saturating_duration_since(ctx.log.writes_since()?);
+    (time >= DISK_TIMEOUT).then_some(time)
 }
 
 /// Triggers a snapshot, and with it a log purge, when large entries take too much memory. Usually the number of entries

@@ -34,7 +34,7 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
             let leader = wait_for(&ctx, || leader_id(raft)).await;
             if !barrier(&ctx, epoch).await || leader_id(raft) != Some(leader) {
                 // A new leader is acknowledged within a round trip. One that has stopped serving may fail for long:
-                // after a transfer, it keeps its role until it hears from its successor.
+                // after a transfer, it keeps its role until it hears from its successor, or the transfer expires.
                 let has_stopped = served == Some(leader) && leader_id(raft) == served;
                 sleep(if has_stopped { ctx.timing.heartbeat } else { Duration::from_millis(1) }).await;
                 continue;
@@ -94,8 +94,8 @@ fn leader_id(raft: &Raft) -> Option<CommittedLeaderId> {
     leads.then(|| raft.as_leader().ok()).flatten().map(|leader| leader.to_committed_leader_id())
 }
 
-/// Waits until `condition` yields a value. It is checked when the node's role changes, and once per heartbeat interval
-/// for changes that openraft does not announce.
+/// Waits until `condition` yields a value. It is checked at each change of openraft's server metrics, and once per
+/// heartbeat interval for changes that openraft does not announce.
 async fn wait_for<T>(ctx: &NodeContext, condition: impl Fn() -> Option<T>) -> T {
     let mut role = ctx.raft.server_metrics();
     loop {
@@ -141,6 +141,12 @@ pub(super) fn is_up(ctx: &NodeContext, id: NodeId) -> bool {
     id == ctx.id || heard.is_some_and(|heard| heard.elapsed() < liveness_timeout(ctx))
 }
 
+/// The index up to which a member has the log on its disk, if this node is the Raft leader.
+pub(super) fn matched(ctx: &NodeContext, id: NodeId) -> Option<u64> {
+    let metrics = ctx.raft.metrics();
+    metrics.borrow_watched().replication.as_ref()?.get(&id)?.map(|id| id.index)
+}
+
 /// Logs when a follower goes down or comes back. `unreachable` outlives the term, so that a follower reported down in
 /// an earlier term is still reported when it recovers. Never returns.
 async fn track_followers(ctx: &NodeContext, unreachable: &mut Vec<NodeId>) {
@@ -183,7 +189,7 @@ pub(super) fn transfer_leadership(ctx: &NodeContext) -> BoxFuture<'_, ()> {
         }
         tracing::warn!(
             node = target,
-            "the Raft leadership transfer timed out: the other members will hold an election"
+            "the Raft leadership transfer timed out: the members will hold an election"
         );
         timeout(ctx.timing.election_max, new_leader()).await.ok();
     })

@@ -296,8 +296,12 @@ impl ChangeSteps<'_> {
                 "it is the last member: to end the group, stop it and remove its data directory".into(),
             );
         }
+        // A member whose disk hangs still answers heartbeats.
+        let last = self.ctx.raft.metrics().borrow_watched().last_log_index;
+        let keeps_up =
+            |id| leader::is_up(self.ctx, id) && (Some(id) == new || leader::matched(self.ctx, id) >= last);
         // A node that is not a member yet counts as up: it has just answered `enroll_new_node`.
-        let is_up = |id| self.member(id).is_none() || leader::is_up(self.ctx, id);
+        let is_up = |id| self.member(id).is_none() || keeps_up(id);
         // A new Raft leader may not have heard from every member yet.
         let deadline = Instant::now() + leader::liveness_timeout(self.ctx);
         loop {

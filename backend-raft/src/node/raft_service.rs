@@ -15,7 +15,7 @@ use election_embedded::state_machine::{Incarnation, Replica};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendEntriesResponse, TransferLeaderRequest};
+use openraft::raft::{AppendError, TransferLeaderRequest};
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -119,14 +119,14 @@ impl RaftService {
         match request {
             RaftRequest::Append(rpc) => {
                 let response = raft.append_entries(rpc).await.map_err(fatal)?;
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(response, Err(AppendError::HigherVote(_))) {
                     *last_leader_contact.lock() = Some(Instant::now());
                 }
-                Ok(RaftResponse::Append(response, log.commits()))
+                Ok(RaftResponse::Append(response.map_err(Into::into), log.commits()))
             }
             RaftRequest::Vote(rpc) => {
                 // A leadership transfer is exempt from the delay after a restart: the leader itself asked for the vote.
-                let transfer = rpc.leadership_transfer;
+                let transfer = rpc.leadership_transfer_from.is_some();
                 if !transfer {
                     self.check_may_vote()?;
                 }

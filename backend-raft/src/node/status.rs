@@ -58,6 +58,11 @@ pub(super) async fn confirm(ctx: &NodeContext) -> Result<u64, Failure> {
     if let Some(seen) = ctx.diverged.get() {
         return Err(Failure::Unconfirmed { why: seen.clone() });
     }
+    // A confirmation needs no disk, so it would not show this.
+    if let Some(time) = super::health::disk_hangs_for(ctx) {
+        let why = format!("a write to the disk of node {} has hung for {} s", ctx.id, time.as_secs());
+        return Err(Failure::Unconfirmed { why });
+    }
     let mut why = String::new();
     let confirmed = async {
         let read_index = loop {

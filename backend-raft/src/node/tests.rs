@@ -13,7 +13,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_embedded::network::{
-    Answer, Failure, Identity, Item, LocalNode, Principal, Request, Response, Security, Sender, SessionKey,
+    Answer, Failure, Identity, Item, LocalNode, MembershipChange, Principal, Request, Response, Security,
+    Sender, SessionKey,
 };
 use election_embedded::server::{ConnectionInfo, Handler};
 use election_embedded::state_machine::{CandidacyId, Command, Outcome, SessionEvent};
@@ -142,18 +143,15 @@ async fn a_full_disk_stops_the_node_and_loses_no_acknowledged_write() {
     node.shutdown().await;
 }
 
-/// A leader can reach a quorum without its own disk, so it has to step down actively.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_leader_whose_disk_hangs_is_replaced() {
-    let dir = tempfile::tempdir().unwrap();
+async fn three_nodes(dir: &std::path::Path) -> (Vec<Node>, Vec<Disk>) {
     let listeners = try_join_all([(); 3].map(|()| TcpListener::bind("127.0.0.1:0"))).await.unwrap();
     let addresses = listeners.iter().map(|listener| listener.local_addr().unwrap().to_string());
-    let mut config = Config::new(addresses.collect::<Vec<_>>());
+    let mut config = Config::new(addresses.collect::<Vec<_>>()).with_profile(Profile::Wan);
     config.cluster = "test".into();
     let mut nodes = Vec::new();
     let mut disks = Vec::new();
     for (id, listener) in (1..).zip(listeners) {
-        let path = dir.path().join(id.to_string());
+        let path = dir.join(id.to_string());
         let (store, disk) = Disk::open_as(id, &path);
         let config = &config;
         let own = NodeConfig::new(id, path);
@@ -162,20 +160,78 @@ async fn a_raft_leader_whose_disk_hangs_is_replaced() {
         disks.push(disk);
     }
     // Concurrently, because each probes the others for their member list.
-    let nodes = try_join_all(nodes).await.unwrap();
-    let leader = async |other_than| loop {
-        let serves = |place: &usize| Some(*place) != other_than && nodes[*place].service.is_serving();
-        match (0..nodes.len()).find(serves) {
-            Some(place) => return place,
-            None => tokio::time::sleep(Duration::from_millis(5)).await,
+    (try_join_all(nodes).await.unwrap(), disks)
+}
+
+/// Waits for a node that serves, and returns its place.
+async fn serving(nodes: &[Node], other_than: Option<usize>) -> usize {
+    let serves = |place: &usize| Some(*place) != other_than && nodes[*place].service.is_serving();
+    let found = async {
+        loop {
+            match (0..nodes.len()).find(serves) {
+                Some(place) => return place,
+                None => tokio::time::sleep(Duration::from_millis(5)).await,
+            }
         }
     };
-    let first = tokio::time::timeout(TIMEOUT, leader(None)).await.unwrap();
+    tokio::time::timeout(3 * TIMEOUT, found).await.expect("TIMING: no Raft leader")
+}
+
+/// A leader can reach a quorum without its own disk, so it has to step down actively.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_raft_leader_whose_disk_hangs_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let (nodes, disks) = three_nodes(dir.path()).await;
+    let first = serving(&nodes, None).await;
     disks[first].stalls.store(true, Ordering::SeqCst);
     open(&nodes[first], 1, 60_000).await;
-    let next = tokio::time::timeout(3 * TIMEOUT, leader(Some(first))).await.unwrap();
+    let next = serving(&nodes, Some(first)).await;
     open(&nodes[next], 2, 60_000).await;
     disks[first].stalls.store(false, Ordering::SeqCst);
+    for node in nodes {
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn while_all_disks_hang_sessions_are_renewed_but_the_group_is_not_healthy() {
+    let dir = tempfile::tempdir().unwrap();
+    let (nodes, disks) = three_nodes(dir.path()).await;
+    let leader = &nodes[serving(&nodes, None).await];
+    let session = open(leader, 1, 60_000).await;
+    disks.iter().for_each(|disk| disk.stalls.store(true, Ordering::SeqCst));
+    let (written, ()) = tokio::join!(
+        write(leader, 1, campaign(session, 0)),
+        tokio::time::sleep(super::health::DISK_TIMEOUT + Duration::from_secs(1))
+    );
+    let renewed = ask(leader, Request::Renew { session, key: SessionKey::of(1) }).await;
+    let ready = ask(leader, Request::Confirm).await;
+    disks.iter().for_each(|disk| disk.stalls.store(false, Ordering::SeqCst));
+    assert!(written.is_err(), "{written:?}");
+    assert!(matches!(renewed, Ok(Response::Renewed(true))), "TIMING: {renewed:?}");
+    assert!(
+        matches!(&ready, Err(Failure::Unconfirmed { why }) if why.contains("has hung")),
+        "TIMING: {ready:?}"
+    );
+    for node in nodes {
+        node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_whose_disk_hangs_does_not_count_when_another_is_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let (nodes, disks) = three_nodes(dir.path()).await;
+    let leader = serving(&nodes, None).await;
+    let (hung, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
+    let last = nodes[leader].ctx.raft.write_blank().await.unwrap().log_id.index;
+    nodes[hung].ctx.raft.wait(Some(TIMEOUT)).applied_index_at_least(Some(last), "it follows").await.unwrap();
+    disks[hung].stalls.store(true, Ordering::SeqCst);
+    open(&nodes[leader], 1, 60_000).await;
+    let remove = MembershipChange::Remove { node: nodes[healthy].ctx.id, force: false };
+    let removed = tokio::time::timeout(TIMEOUT, ask(&nodes[leader], Request::ChangeMembership(remove))).await;
+    disks[hung].stalls.store(false, Ordering::SeqCst);
+    assert!(format!("{removed:?}").contains("which is not a majority"), "TIMING: {removed:?}");
     for node in nodes {
         node.shutdown().await;
     }

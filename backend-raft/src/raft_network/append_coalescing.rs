@@ -49,7 +49,6 @@ mod tests {
     use futures::channel::mpsc;
     use openraft::entry::RaftEntry;
     use openraft::network::RPCOption;
-    use openraft::raft::AppendEntriesResponse;
     use openraft::{BasicNode, RaftNetworkFactory, RaftNetworkV2};
 
     use super::super::tests::peers;
@@ -124,9 +123,10 @@ mod tests {
         let counted = received.clone();
         let address = answering(move |request| {
             let Request::Peer(message) = request else { panic!("{request:?}") };
-            assert!(matches!(decode(&message), Ok(RaftRequest::Append(_))));
+            let Ok(RaftRequest::Append(append)) = decode(&message) else { panic!("{message:?}") };
+            let last = append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id);
             counted.fetch_add(1, Ordering::Relaxed);
-            encode(&RaftResponse::Append(AppendEntriesResponse::Success, 0)).map(Response::Peer)
+            encode(&RaftResponse::Append(Ok(last), 0)).map(Response::Peer)
         });
         let node = BasicNode::new(address.await);
         let mut follower = peers().new_client(2, &node).await;

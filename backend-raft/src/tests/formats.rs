@@ -13,7 +13,7 @@ fn raft_messages_match_the_fixture_of_the_protocol_version() {
     let mut format = Format::default();
     format.messages(&samples::raft_requests());
     format.messages(&samples::raft_responses());
-    format.messages(&samples::append_responses());
+    format.messages(&samples::append_errors());
     format.messages(&samples::transfer_errors());
     format.messages(&samples::payloads());
     format.compare(

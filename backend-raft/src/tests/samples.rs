@@ -8,7 +8,7 @@ use election_embedded::testing::commands;
 use openraft::entry::RaftEntry;
 use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, VoteRequest, VoteResponse,
+    AppendEntriesRequest, StreamAppendError, TransferLeaderError, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use openraft::{BasicNode, EntryPayload, Membership};
@@ -52,7 +52,7 @@ pub(crate) fn log_changes() -> Vec<Change> {
     ]
 }
 
-pub(crate) fn payloads() -> Vec<EntryPayload<Arc<Command>, u64, BasicNode>> {
+pub(crate) fn payloads() -> Vec<EntryPayload<Arc<Command>, Membership<u64, BasicNode>>> {
     let normal = commands().into_iter().map(|command| EntryPayload::Normal(command.into()));
     normal.chain([EntryPayload::Blank, EntryPayload::Membership(membership())]).collect()
 }
@@ -72,7 +72,11 @@ pub(crate) fn raft_requests() -> Vec<RaftRequest> {
         SnapshotChunk { vote: vote(), meta: meta(), offset: 512, bytes: vec![1; 40].into(), last: true };
     vec![
         RaftRequest::Append(append),
-        RaftRequest::Vote(VoteRequest::new(vote(), Some(log_id(9)))),
+        RaftRequest::Vote(VoteRequest {
+            vote: vote(),
+            last_log_id: Some(log_id(9)),
+            leadership_transfer_from: Some(vote()),
+        }),
         RaftRequest::PreVote(VoteRequest::new(vote(), None)),
         RaftRequest::Snapshot(chunk),
         RaftRequest::Transfer(TransferLeader { from: vote(), to: 3, last: Some(log_id(5)) }),
@@ -86,20 +90,16 @@ pub(crate) fn raft_responses() -> Vec<RaftResponse> {
         RaftResponse::Snapshot(vote()),
         RaftResponse::Done,
         RaftResponse::Transfer(Ok(())),
+        RaftResponse::Append(Ok(Some(log_id(9))), 300),
     ];
-    responses.extend(append_responses().into_iter().map(|response| RaftResponse::Append(response, 300)));
+    responses.extend(append_errors().into_iter().map(|error| RaftResponse::Append(Err(error), 300)));
     responses.extend(transfer_errors().into_iter().map(|error| RaftResponse::Transfer(Err(error))));
     responses.extend([RaftResponse::Diverged, RaftResponse::Reaches(true)]);
     responses
 }
 
-pub(crate) fn append_responses() -> Vec<AppendEntriesResponse<TypeConfig>> {
-    vec![
-        AppendEntriesResponse::Success,
-        AppendEntriesResponse::PartialSuccess(Some(log_id(9))),
-        AppendEntriesResponse::Conflict,
-        AppendEntriesResponse::HigherVote(vote()),
-    ]
+pub(crate) fn append_errors() -> Vec<StreamAppendError<TypeConfig>> {
+    vec![StreamAppendError::Conflict(log_id(9)), StreamAppendError::HigherVote(vote())]
 }
 
 pub(crate) fn transfer_errors() -> Vec<TransferLeaderError<TypeConfig>> {

@@ -21,7 +21,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore};
 use election_embedded::testing::certificates::Files;
 
 pub(crate) const MAGIC: u32 = 0x454c_5246;
-pub(crate) const VERSION: u16 = 3;
+pub(crate) const VERSION: u16 = 4;
 
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) enum Sender {

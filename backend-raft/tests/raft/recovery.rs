@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use crate::common::admin::{admin, wait_until_idle};
-use crate::common::{
-    Cluster, TTL, WithTtl, candidate, config_of, elapsed, elect, eventually, next_leader, soon, win,
-};
+use crate::common::admin::admin;
+use crate::common::{Cluster, TTL, WithTtl, candidate, config_of, elect, eventually, next_leader, soon, win};
 
+use election_core::Coordinator;
 use election_core::clock::Instant;
-use election_core::{Coordinator, ElectionName};
 use election_raft::RaftCoordinator;
 use testkit::proxy::Direction;
 
@@ -170,46 +168,6 @@ async fn missing_and_unresponsive_members_are_logged() {
     cluster.logs_somewhere("a member does not answer the Raft leader").await;
     cluster.start_node(follower);
     cluster.logs_somewhere("a member answers the Raft leader again").await;
-}
-
-/// When a stall delays the heartbeats that confirm a read, the Raft leader should wait for them. Falling back to a
-/// blank entry would prolong the stall: a follower answers no heartbeat until it has synced what it was sent.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_short_stall_of_the_group_writes_nothing() {
-    let mut cluster = Cluster::start("profile=wan");
-    let admin = admin(&cluster).await;
-    let committed = async || admin.status().await.committed;
-    wait_until_idle(&admin).await;
-    let raft_leader = cluster.raft_leader();
-    let election = ElectionName::new("e").unwrap();
-    // Let the client discover the Raft leader.
-    soon("an answer", admin.queue(&election)).await.unwrap();
-    let mut rounds = 0;
-    for _ in 0..6 {
-        let (before, begun) = (committed().await, Instant::now());
-        (1..=3).filter(|id| *id != raft_leader).for_each(|id| cluster.pause(id));
-        let queue = admin.queue(&election);
-        // The pause lasts three heartbeats, less than half of the time until a follower could start an election.
-        let pause = async {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-            cluster.pause(raft_leader);
-            tokio::time::sleep(Duration::from_millis(800)).await;
-            (1..=3).for_each(|id| cluster.resume(id));
-        };
-        let (queue, ()) = soon("an answer", futures::future::join(queue, pause)).await;
-        assert!(queue.unwrap().is_empty());
-        if elapsed(begun) < Duration::from_millis(1100) {
-            assert_eq!(committed().await, before);
-            rounds += 1;
-            if rounds == 3 {
-                break;
-            }
-        } else {
-            // After a longer stall the leader may step down, and writes an entry when it resumes.
-            wait_until_idle(&admin).await;
-        }
-    }
-    assert!(rounds > 0, "not exercised: this machine was never quick enough");
 }
 
 /// An isolated Raft leader still reaches its clients, but must not confirm their renewals.

@@ -20,7 +20,7 @@ use crate::state_machine::{
 pub const MAGIC: u32 = 0x454c_5246;
 /// The protocol version; a node refuses any other. A release that raises it must also speak that of the release before,
 /// because members are upgraded one at a time.
-pub const VERSION: u16 = 3;
+pub const VERSION: u16 = 4;
 
 /// The role of the process that opens a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
