@@ -37,7 +37,7 @@ pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 /// | `node=1` | [`NodeConfig::id`] | none: a client |
 /// | `listen=0.0.0.0:7001` | [`NodeConfig::listen`] | its address in the list |
 /// | `epoch=1` | [`NodeConfig::epoch`] | `0` |
-/// | `profile=fast` | [`with_profile`](Self::with_profile) | `default`; `fast` with a `ttl` below 4 s |
+/// | `profile=fast` | [`with_profile`](Self::with_profile) | `default`; `fast` with a `ttl` below 2 s |
 /// | `heartbeat=30ms` | [`heartbeat`](Self::heartbeat) | the profile's |
 /// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 10 s |
 ///
@@ -96,10 +96,6 @@ impl NodeConfig {
     }
 }
 
-/// A URL with a shorter TTL and no profile asks for speed: its sessions might not outlast a failover at the default
-/// timings.
-const SHORT_TTL: Duration = Duration::from_secs(4);
-
 /// A named set of timings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
@@ -107,7 +103,7 @@ pub enum Profile {
     /// On hosts with processor time to spare: heartbeat 30 ms, session TTL 600 ms. A crashed election leader is
     /// replaced within a second.
     Fast,
-    /// Tolerates busy hosts and CPU limits: heartbeat 200 ms, session TTL 5 s.
+    /// Tolerates busy hosts and CPU limits: heartbeat 200 ms, session TTL 2 s.
     #[default]
     Default,
 }
@@ -127,7 +123,7 @@ impl Profile {
     pub fn ttl(self) -> Duration {
         match self {
             Self::Fast => Duration::from_millis(600),
-            Self::Default => MAX_TTL,
+            Self::Default => Duration::from_secs(2),
         }
     }
 }
@@ -178,7 +174,8 @@ impl Config {
             Some(other) => return invalid(format!("profile is {other:?}: give fast or default")),
         });
         url.read_session(&mut config.session)?;
-        if profile.is_none() && config.session.ttl < SHORT_TTL {
+        // Shorter sessions might not outlast a failover at the default timings.
+        if profile.is_none() && config.session.ttl < Profile::Default.ttl() {
             config.heartbeat = Profile::Fast.heartbeat();
         }
         url.read("cluster", &mut config.cluster)?;

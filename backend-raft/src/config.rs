@@ -39,7 +39,7 @@ const MAX_ELECTION: Duration = Duration::from_secs(3600);
 /// | `data=/var/lib/billing` | [`NodeConfig::data`] | required with `node` |
 /// | `join=yes`, `join=yes&replaces=2`, `join=wait` | [`NodeConfig::join`] | `no` |
 /// | `snapshot_every`, `keep_entries` | [`NodeConfig::snapshot_every`], [`NodeConfig::keep_entries`] | 10000, 1000 |
-/// | `profile=fast`, `profile=lan`, `profile=wan` | [`with_profile`](Self::with_profile) | `default`; `fast` with a `ttl` below 4 s |
+/// | `profile=fast`, `profile=lan`, `profile=wan` | [`with_profile`](Self::with_profile) | `default`; `fast` with a `ttl` below 2 s |
 /// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 5 s |
 ///
 /// ```
@@ -139,10 +139,6 @@ pub struct RaftTiming {
     pub election_max: Duration,
 }
 
-/// A URL with a shorter TTL and no profile asks for speed: its sessions might not outlast a failover at the default
-/// timings.
-const SHORT_TTL: Duration = Duration::from_secs(4);
-
 /// A named set of timings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
@@ -154,8 +150,8 @@ pub enum Profile {
     /// 600 ms. A crashed election leader is replaced within a second, even if the Raft leader crashed with it.
     /// Leaderships in other processes survive that.
     Fast,
-    /// One region, even on busy hosts or under a CPU limit: heartbeat 200 ms, election timeout 500–1000 ms, session TTL
-    /// 5 s. Leaderships survive a crash of the Raft leader.
+    /// One region, even on busy hosts or under a CPU limit: heartbeat 100 ms, election timeout 250–450 ms, session TTL
+    /// 2 s. Leaderships survive a crash of the Raft leader.
     #[default]
     Default,
     /// Between regions: heartbeat 300 ms, election timeout 750–1500 ms, session TTL 5 s. Leaderships survive a crash of
@@ -175,7 +171,7 @@ impl Profile {
         match self {
             Self::Lan => timing(10, 20, 40),
             Self::Fast => timing(30, 60, 120),
-            Self::Default => timing(200, 500, 1000),
+            Self::Default => timing(100, 250, 450),
             Self::Wan => timing(300, 750, 1500),
         }
     }
@@ -186,7 +182,8 @@ impl Profile {
         Duration::from_millis(match self {
             Self::Lan => 100,
             Self::Fast => 600,
-            Self::Default | Self::Wan => 5000,
+            Self::Default => 2000,
+            Self::Wan => 5000,
         })
     }
 }
@@ -235,7 +232,8 @@ impl Config {
             Some(other) => return invalid(format!("profile is {other:?}: give lan, fast, default or wan")),
         });
         url.read_session(&mut config.session)?;
-        if profile.is_none() && config.session.ttl < SHORT_TTL {
+        // Shorter sessions might not outlast a failover at the default timings.
+        if profile.is_none() && config.session.ttl < Profile::Default.ttl() {
             config.raft = Profile::Fast.raft();
         }
         url.read("cluster", &mut config.cluster)?;

@@ -22,6 +22,7 @@ fn lowest_ttl(url: &str) -> Duration {
     Duration::from_secs(match url.split(':').next() {
         Some("kubernetes") => 15,
         Some("zk" | "zks") => 6,
+        Some("raft" | "rafts" | "paxos" | "paxos+tls") if !url.contains("profile=wan") => 2,
         _ => 5,
     })
 }
@@ -71,7 +72,15 @@ impl Grace {
     }
 }
 
-#[cfg(all(test, feature = "etcd", feature = "kubernetes", feature = "postgres", feature = "zk"))]
+#[cfg(all(
+    test,
+    feature = "etcd",
+    feature = "kubernetes",
+    feature = "paxos",
+    feature = "postgres",
+    feature = "raft",
+    feature = "zk"
+))]
 mod tests {
     use super::*;
 
@@ -81,6 +90,9 @@ mod tests {
             ("etcd://h", election::etcd::Config::default().session.ttl),
             ("kubernetes://", election::kubernetes::Config::default().session.ttl),
             ("postgres://h", election::postgres::Config::default().session.ttl),
+            ("paxos://h", election::paxos::Config::default().session.ttl),
+            ("raft://h", election::raft::Config::default().session.ttl),
+            ("rafts://h?profile=wan", election::raft::Profile::Wan.ttl()),
             ("zk://h", election::zk::Config::default().session.ttl),
             ("zks://h", election::zk::Config::default().session.ttl),
         ] {
