@@ -5,6 +5,7 @@
 
 mod checkpoint;
 mod cost;
+mod odd_leases;
 mod pods;
 mod proxies;
 mod queue;

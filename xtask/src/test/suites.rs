@@ -69,6 +69,7 @@ const GATE: Suite = Suite {
             "election-kubernetes kubernetes",
             &[
                 "checkpoint::*",
+                "odd_leases::*",
                 "queue::*",
                 "races::*",
                 "server_faults::an_overloaded_server_is_left_alone_*",
