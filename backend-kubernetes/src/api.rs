@@ -9,9 +9,7 @@ use election_core::{Kind, Result};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use http::header::RETRY_AFTER;
-use k8s_openapi::List;
-use k8s_openapi::api::coordination::v1::Lease;
-use kube::api::{DeleteParams, ListParams, PostParams, Preconditions, WatchEvent, WatchParams};
+use kube::api::{DeleteParams, ListParams, ObjectList, PostParams, Preconditions, WatchEvent, WatchParams};
 use kube::client::Body;
 use kube::core::request;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -21,6 +19,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::config::Config;
 use crate::connection::Connection;
 use crate::error::{error, from_client, from_status, is_transient, is_unauthenticated};
+use crate::object::Lease;
 
 /// A request as kube's builder returns it.
 pub(crate) type Request = Result<http::Request<Vec<u8>>, request::Error>;
@@ -68,7 +67,7 @@ impl Api {
         let (field_selector, label_selector) = selector.fields_and_labels();
         let request =
             self.leases().list(&ListParams { field_selector, label_selector, ..Default::default() });
-        let list: List<Lease> = self.send(&self.action("list"), request).await?;
+        let list: ObjectList<Lease> = self.send(&self.action("list"), request).await?;
         Ok((list.items, revision(list.metadata.resource_version.as_deref())?))
     }
 
@@ -85,9 +84,7 @@ impl Api {
     /// A compare-and-swap on the Lease's `resourceVersion` and `uid`. Returns `None` if either has changed.
     ///
     /// Without the `uid`, the server would create a deleted Lease anew and compare nothing.
-    pub(crate) async fn replace(&self, mut lease: Lease) -> Result<Option<Lease>> {
-        // The server keeps these if they are left out.
-        lease.metadata.managed_fields = None;
+    pub(crate) async fn replace(&self, lease: Lease) -> Result<Option<Lease>> {
         let name = lease.metadata.name.as_deref().unwrap_or_default();
         let request = json(&lease).and_then(|body| self.leases().replace(name, &PostParams::default(), body));
         self.send_unless(&[404, 409], &self.action("update"), request).await

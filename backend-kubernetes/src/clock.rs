@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use election_core::clock::Instant;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::MicroTime;
 use k8s_openapi::jiff::Timestamp;
 
 /// Returns the `renewTime` that follows `previous`: the current time, but at least the next whole second, because some
 /// versions of client-go notice a renewal only if the second has changed.
-pub(crate) fn renew_time(previous: Option<&MicroTime>) -> MicroTime {
-    let next = previous.and_then(|previous| Timestamp::from_second(previous.0.as_second() + 1).ok());
-    MicroTime(Timestamp::now().max(next.unwrap_or(Timestamp::MIN)))
+pub(crate) fn renew_time(previous: Option<&str>) -> String {
+    let previous = previous.and_then(|previous| previous.parse::<Timestamp>().ok());
+    let next = previous.and_then(|previous| Timestamp::from_second(previous.as_second() + 1).ok());
+    format!("{:.6}", Timestamp::now().max(next.unwrap_or(Timestamp::MIN)))
 }
 
 /// Returns a duration as `leaseDurationSeconds`: rounded up, because others must wait for at least our TTL.

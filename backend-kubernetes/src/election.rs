@@ -7,7 +7,6 @@ use std::time::Duration;
 use election_core::backend;
 use election_core::clock::Instant;
 use election_core::{Backoff, Result, Timing};
-use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::ObjectMeta;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
@@ -15,6 +14,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::{Api, Selector};
 use crate::clock::sleep_until;
 use crate::lease::{ElectionLease, Holder};
+use crate::object::Lease;
 use crate::waiters::Timers;
 
 /// A write is slow if no more than this many fit into a TTL, one after another.

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use election_core::{Checkpoint, ElectionName, FencingToken, Kind, Result};
 use k8s_openapi::ByteString;
-use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use kube::ResourceExt;
 use serde::{Deserialize, Serialize};
 
@@ -12,6 +11,7 @@ use crate::api::revision;
 use crate::clock::{renew_time, whole_seconds};
 use crate::error::error;
 use crate::names::{is_hidden, lease_name};
+use crate::object::{Lease, LeaseSpec};
 
 /// The annotation with the holder's record. It counts only while `holderIdentity` is that record's.
 const HOLDER: &str = "election/holder";
@@ -284,7 +284,7 @@ impl ElectionLease {
     /// Restarts the timers of all rivals.
     pub(crate) fn renew(&mut self) {
         let spec = self.spec();
-        spec.renew_time = Some(renew_time(spec.renew_time.as_ref()));
+        spec.renew_time = Some(renew_time(spec.renew_time.as_deref()));
     }
 
     /// Returns the election's name, unless it is hidden, or the Lease has one that no election can have.

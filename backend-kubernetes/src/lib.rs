@@ -132,6 +132,7 @@ mod kubeconfig;
 mod lease;
 mod mailbox;
 mod names;
+mod object;
 mod observe;
 mod pod;
 mod pod_label;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::{ElectionName, Kind, LeadershipHandle, Result};
-use kube::api::{ListParams, ObjectList, PartialObjectMeta, Patch, PatchParams};
+use kube::api::{ListParams, ObjectList, Patch, PatchParams};
 use kube::core::request::Request;
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -15,6 +15,7 @@ use tokio::time::timeout;
 use crate::api::{Api, retry};
 use crate::config::Config;
 use crate::error::{error, invalid};
+use crate::object::PartialObject;
 use crate::pod::Pod;
 
 pub(crate) struct LeaderLabel {
@@ -90,7 +91,7 @@ impl LeaderLabel {
             return self.set(&self.pod, key, None).await.map(drop);
         };
         let request = self.pods().list_metadata(&ListParams::default().labels(key));
-        let labelled: ObjectList<PartialObjectMeta> = self.api.send(&self.action("list"), request).await?;
+        let labelled: ObjectList<PartialObject> = self.api.send(&self.action("list"), request).await?;
         let labelled: Vec<_> = labelled.into_iter().filter_map(|pod| pod.metadata.name).collect();
         // Check before each patch: after a slow request, the other pod may be the successor's.
         let leads = || leadership.check().is_ok();

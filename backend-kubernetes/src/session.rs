@@ -18,7 +18,6 @@ use election_core::{Candidate, LeadershipHandle, Operation, Result, Timing};
 use futures::future::join;
 use futures::{StreamExt, stream};
 use k8s_openapi::ByteString;
-use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt;
 
@@ -27,6 +26,7 @@ use crate::backend::Kubernetes;
 use crate::election::Election;
 use crate::error::{BACKEND, is_over_quota};
 use crate::lease::{ElectionLease, Record};
+use crate::object::Lease;
 use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES, NOT_OF_A_SESSION};
 
 /// How many Leases are renewed or released at a time. Each request in flight takes a connection.

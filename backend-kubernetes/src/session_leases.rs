@@ -8,7 +8,6 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use election_core::Result;
 use election_core::backend::log_due;
-use k8s_openapi::api::coordination::v1::{Lease, LeaseSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use kube::ResourceExt;
 use kube::api::ObjectMeta;
@@ -17,6 +16,7 @@ use tokio::time::sleep;
 use crate::api::{Api, Selector};
 use crate::clock::{renew_time, whole_seconds};
 use crate::lease::Record;
+use crate::object::{Lease, LeaseSpec};
 
 /// The label with the session's id.
 const SESSION: &str = "election/session";
@@ -39,7 +39,7 @@ pub(crate) async fn renew(
     mut last: Option<Lease>,
 ) -> Result<Lease> {
     loop {
-        let previous = last.as_ref().and_then(|lease| lease.spec.as_ref()?.renew_time.as_ref());
+        let previous = last.as_ref().and_then(|lease| lease.spec.as_ref()?.renew_time.as_deref());
         let spec = Some(LeaseSpec {
             holder_identity: Some(owner.map_or(session, |pod| &pod.name).into()),
             lease_duration_seconds: Some(whole_seconds(ttl)),
@@ -95,10 +95,13 @@ pub(crate) async fn store_value(
     api.create(&lease).await.map(drop)
 }
 
-/// Returns the value of a record, or `None` if it was deleted because the record has been removed.
+/// Returns the value of a record, or `None` if the record is damaged or has been removed.
 pub(crate) async fn value(api: &Api, record: &Record) -> Result<Option<Vec<u8>>> {
     if let Some(value) = &record.value {
         return Ok(Some(value.0.clone()));
+    }
+    if !is_session_id(&record.session) {
+        return Ok(None);
     }
     let lease = api.read(&value_name(record)).await?;
     Ok(lease.and_then(|lease| BASE64_STANDARD.decode(lease.annotations().get(VALUE)?).ok()))

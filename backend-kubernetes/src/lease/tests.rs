@@ -2,6 +2,7 @@ use std::collections::HashSet;
 
 use election_core::backend::MAX_REQUEST_BYTES;
 use election_core::{MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES};
+use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::*;
@@ -35,7 +36,7 @@ fn each_renewal_changes_the_second_and_the_duration_is_rounded_up() {
     assert_eq!((lease.spec().lease_duration_seconds, lease.spec().lease_transitions), (Some(2), Some(0)));
     let seconds = [(); 3].map(|()| {
         lease.renew();
-        lease.spec().renew_time.as_ref().unwrap().0.as_second()
+        lease.spec().renew_time.as_ref().unwrap().parse::<Timestamp>().unwrap().as_second()
     });
     assert!(seconds.is_sorted_by(|a, b| a < b), "{seconds:?}");
 }
