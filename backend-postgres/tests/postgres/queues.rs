@@ -8,6 +8,7 @@ use futures::TryStreamExt;
 use testkit::need::{self, Tool};
 use testkit::postgres::{PgBouncer, Postgres};
 use testkit::within;
+use tokio_postgres::error::SqlState;
 
 use crate::support::{Campaign, HANG, LONG, client, connect, lead, shows, start};
 
@@ -137,4 +138,50 @@ async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> R
     postgres.sql(0, overdue).await?;
     coordinator.remove_checkpoint("retired").await?;
     Ok(())
+}
+
+/// One statement polls all elections of a session, and one lists all leaders.
+#[tokio::test]
+async fn an_odd_row_is_refused_or_harms_no_other_election() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let coordinator = connect(&postgres.endpoints(), LONG).await?;
+    let leader = lead(&coordinator, "e").await?;
+    let successor = Campaign::queued(&coordinator, "e").await?;
+    let _copied = lead(&coordinator, "copied").await?;
+    join_and_die(&postgres, 1, "odd", Duration::from_secs(60)).await?;
+    let stranger = client(&postgres.url()).await?;
+    for change in [
+        "sessions SET renewed = 'infinity'",
+        "sessions SET ttl_ms = -1",
+        "sessions SET left_ms = -1",
+        "sessions SET timed_renewals = renewals, left_ms = NULL",
+        "candidates SET token = -1",
+        "candidates SET token = NULL",
+        "candidates SET id = NULL",
+        "candidates SET value = NULL",
+        "candidates SET version = -1",
+    ] {
+        let refused = stranger.batch_execute(&format!("UPDATE election.{change}")).await.err();
+        let refused = refused.with_context(|| format!("accepted: {change}"))?;
+        ensure!(refused.code() == Some(&SqlState::CHECK_VIOLATION), "{change}: {refused:?}");
+    }
+    for statement in [
+        "UPDATE election.sessions SET ttl_ms = 9223372036854775807, renewed = '294276-01-01' WHERE id = 1",
+        "SELECT election.join_queue(1, 1, 1, 'not a name', '', '', NULL)",
+        "UPDATE election.candidates SET request = '', requests = -1 WHERE election = 'copied'",
+        "INSERT INTO election.candidates (session, serial, election, token, id, value) \
+         SELECT 1, 2, election, token, id, value FROM election.candidates WHERE election = 'copied'",
+        "SELECT pg_notify('election', payload) FROM unnest(ARRAY['', ' ', 'e', 'e -1', 'e 1 2']) payload",
+    ] {
+        stranger.batch_execute(statement).await?;
+    }
+    ensure!(coordinator.leaders("").await?.contains_key("e"));
+    let mut lists = coordinator.observe_candidates("e");
+    sees(&mut lists, &["candidate", "candidate"]).await?;
+    leader.resign().await?;
+    let _successor = successor.wins().await?;
+    sees(&mut lists, &["candidate"]).await?;
+    // Only a poll of all elections ends a session that is in none of them.
+    stranger.batch_execute("SELECT election.open_session(4, 2, 0, 1)").await?;
+    shows(&postgres, "SELECT count(*) FROM election.sessions WHERE id = 2", "0").await
 }
