@@ -150,7 +150,12 @@ impl Poller<'_> {
         for row in rows {
             let Some(election) = row.optional::<String>(9)? else { continue };
             match row.optional::<String>(10)? {
-                Some(request) => watches.deliver(&election, row.get(3)?, row.get(4)?, &request),
+                Some(request) => {
+                    // One that was written by hand may have no number.
+                    if let Ok(number) = row.get(4) {
+                        watches.deliver(&election, row.get(3)?, number, &request);
+                    }
+                }
                 None => found.entry(election).or_default().push(row),
             }
         }

@@ -55,7 +55,9 @@ BEGIN
         timed_renewals bigint,  -- with this counter, the session expires after left_ms: see save_timers()
         left_ms  bigint,
         listens  boolean NOT NULL DEFAULT true,  -- listens and observes: see subscribe()
-        observes text[] DEFAULT '{}'
+        observes text[] DEFAULT '{}',
+        -- Here and below: a row that clients cannot read would fail the polls and lists of other elections too.
+        CHECK (least(ttl_ms, left_ms) >= 0 AND isfinite(renewed) AND (timed_renewals IS NULL OR left_ms IS NOT NULL))
     ) WITH (fillfactor = 50);
 
     -- The queues, in token order. A row without a token is a tombstone: see withdraw().
@@ -71,7 +73,8 @@ BEGIN
         attributes text,
         request  text,    -- the latest request to yield
         requests bigint,  -- their number, so that one that repeats the last is delivered too
-        PRIMARY KEY (session, serial)
+        PRIMARY KEY (session, serial),
+        CHECK (least(token, version) >= 0 AND num_nulls(election, token, id, value) IN (0, 4))
     );
     CREATE INDEX ON @schema@.candidates (election, token);
     CREATE INDEX candidates_with_request ON @schema@.candidates (session) WHERE request IS NOT NULL;
@@ -450,7 +453,7 @@ BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     RETURN QUERY
     SELECT w.n,
-           coalesce((SELECT NOT c.ended AND c.session = _session FROM @schema@.candidates c
+           coalesce((SELECT bool_and(NOT c.ended AND c.session = _session) FROM @schema@.candidates c
                      WHERE c.election = w.election AND c.token = w.token), false)
                AND (SELECT count(*) = 1 FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended),
            (SELECT @schema@.epoch_is_open(_epoch)),
