@@ -63,3 +63,22 @@ async fn renewals_do_not_make_an_observer_list_the_queue() -> Result<()> {
     assert_eq!(started(&etcd, "Range").await?, before, "TIMING");
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_unreadable_record_harms_no_other_election() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let admin = etcd.admin().await?;
+    let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
+    let mut odd = coordinator.observe_candidates("odd");
+    let mut ours = coordinator.observe_candidates("ours");
+    within(odd.next()).await?.context("no list")??;
+    within(ours.next()).await?.context("no list")??;
+    for key in ["odd/", "odd/1-0000000000000000-é,m=!2", "not a name/a", ".checkpoints/odd", ".checkpoints/"]
+    {
+        admin.put(&format!("/election/{key}"), b"\xff").await?;
+    }
+    let leadership = win(&coordinator, "ours", "w-1").await?;
+    while within(ours.next()).await?.context("no list")??.is_empty() {}
+    assert!(coordinator.elections().await?.contains(leadership.election()));
+    Ok(())
+}

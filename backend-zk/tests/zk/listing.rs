@@ -110,3 +110,24 @@ async fn a_watch_of_the_queue_and_an_observer_outlive_a_reconnect_and_each_other
     drop(second.await.unwrap());
     until_length(&mut lists, 0).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unreadable_record_harms_no_other_election() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = single().await;
+    let coordinator = connect(&zk.authority(), 20_000).await;
+    let leader = campaign(&elector(&coordinator, "ours"), "leader").await;
+    let bob = zk.admin_as("bob", "secret").await.unwrap();
+    bob.create(&format!("{ROOT}/first"), b"").await.unwrap();
+    bob.create(&format!("{ROOT}/behind-data/job-0000000000"), &vec![0xff; 1_000_000]).await.unwrap();
+    let private = CreateMode::EphemeralSequential.with_acls(Acls::creator_all());
+    for election in ["first", "behind-data"] {
+        bob.client().create(&format!("{ROOT}/{election}/_c_é-latch-"), b"", &private).await.unwrap();
+        assert_eq!(coordinator.candidates(election).await.unwrap_err().kind(), Kind::PermissionDenied);
+    }
+    let leaders = coordinator.leaders("").await.unwrap();
+    assert!(leaders.keys().eq([leader.election()]), "{leaders:?}");
+    leader.check().unwrap();
+}

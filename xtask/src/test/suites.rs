@@ -112,13 +112,22 @@ const GATE: Suite = Suite {
         ),
         (
             "election-zk zk",
-            &["cancel::*", "checkpoint::*", "fence::*", "lost_records::*", "queue::*", "renewal::*"],
+            &[
+                "cancel::*",
+                "checkpoint::*",
+                "fence::*",
+                "listing::an_unreadable_*",
+                "lost_records::*",
+                "queue::*",
+                "renewal::*",
+            ],
         ),
         (
             "election-etcd etcd",
             &[
                 "cancel::*",
                 "checkpoint::*",
+                "listing::an_unreadable_*",
                 "lost_records::*",
                 "observers::*",
                 "queue::*",
