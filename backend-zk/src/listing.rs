@@ -135,7 +135,10 @@ pub(crate) async fn leaders(
                 // It has just been deleted, or is not a candidate. Another record may lead.
                 None => {
                     let path = format!("{root}/{election}");
-                    request_retry().run(|| queue(session, &path)).await?.into_iter().next()
+                    match request_retry().run(|| queue(session, &path)).await {
+                        Err(error) if error.kind() == Kind::PermissionDenied => continue,
+                        read => read?.into_iter().next(),
+                    }
                 }
             };
             if let Some(CandidateStatus { id, value, token: Some(token), .. }) = first {
