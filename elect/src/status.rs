@@ -216,3 +216,15 @@ fn table<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     };
     rows.iter().map(line).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::table;
+
+    #[test]
+    fn a_huge_id_of_another_client_leaves_the_other_rows_alone() {
+        let huge = "x".repeat(70_000);
+        let rows = [[huge.as_str(), "1"], ["a", "2"]].map(|row| row.map(str::to_owned));
+        assert_eq!(table(&rows)[1], "a  2");
+    }
+}

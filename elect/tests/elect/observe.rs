@@ -110,3 +110,19 @@ async fn an_observer_leaves_the_session_file_and_the_member_of_its_url_alone() -
     assert_eq!(std::fs::read_dir(site.folder.path())?.count(), 0);
     Ok(())
 }
+
+on_backends!(status_lists_the_other_elections_if_one_is_unreadable: zk = Zk);
+async fn status_lists_the_other_elections_if_one_is_unreadable(site: Site) -> Result<()> {
+    let (ours, private) = (site.election("ours"), site.election("private"));
+    let elector = election::connect(&site.url()).await?.elector(&ours)?;
+    let _ours = elector.campaign(Candidate::new("first")?).await?;
+    let bob = election::connect(&site.url().replace("://", "://bob:secret@")).await?.elector(&private)?;
+    let leadership = bob.campaign(Candidate::new("bob")?).await?;
+    leadership.save_checkpoint("saved").await?;
+
+    let listed = finish(&site.elect(&["status", "--json"])).await?;
+    let states: Vec<_> = objects(&listed.stdout)?.iter().map(|line| line["state"].clone()).collect();
+    assert!(listed.code == Some(0) && states == ["elected", "unknown"], "{listed:?}");
+    assert_eq!(finish(&site.elect(&["status", &private])).await?.code, Some(125));
+    Ok(())
+}
