@@ -27,6 +27,9 @@ const AT_A_TIME: usize = 256;
 /// How many ranges of shards a row of the table has.
 const RANGES: usize = 8;
 
+/// A longer cell does not widen its column. Other clients' ids have any length, and padding panics above 65,535.
+const WIDEST: usize = 256;
+
 /// Prints who leads and who waits, the ticks of scheduled jobs, and the shares in shard groups
 ///
 /// The exit code is 1 if an ELECTION that you name has no leader, or is a shard group in which a shard is vacant or its
@@ -75,15 +78,16 @@ impl Status {
         let elections = if is_listing { coordinator.elections().await? } else { self.elections };
         let names = elections.iter().map(ElectionName::as_str);
         let (reports, groups) = if is_listing {
-            let groups = read_groups(&coordinator, names.clone().filter_map(group_of).collect()).await?;
+            let groups =
+                read_groups(&coordinator, names.clone().filter_map(group_of).collect(), is_listing).await?;
             let others = names.filter(|name| !groups.iter().any(|group| group.handle.has_election(name)));
-            (read_elections(&*coordinator, others.collect()).await?, groups)
+            (read_elections(&*coordinator, others.collect(), is_listing).await?, groups)
         } else {
             // As in `elect serve`, a name stands for a group only while the election of that name has no candidate.
-            let mut reports = read_elections(&*coordinator, names.collect()).await?;
+            let mut reports = read_elections(&*coordinator, names.collect(), is_listing).await?;
             let unused =
                 reports.iter().filter(|report| report.queue.is_empty()).map(|report| report.election);
-            let groups = read_groups(&coordinator, unused.collect()).await?;
+            let groups = read_groups(&coordinator, unused.collect(), is_listing).await?;
             reports.retain(|report| groups.iter().all(|group| group.election != report.election));
             (reports, groups)
         };
@@ -107,24 +111,40 @@ impl Status {
     }
 }
 
-async fn read_elections<'a>(coordinator: &dyn Coordinator, names: Vec<&'a str>) -> Result<Vec<Report<'a>>> {
+/// In a listing, what cannot be read is logged and `None`, so that it does not hide the rest. An outage still fails it.
+fn if_readable<T>(read: election::Result<T>, is_listing: bool) -> election::Result<Option<T>> {
+    match read {
+        Err(error) if is_listing && !error.is_retryable() => {
+            tracing::warn!(%error, "an election cannot be read");
+            Ok(None)
+        }
+        read => read.map(Some),
+    }
+}
+
+async fn read_elections<'a>(
+    coordinator: &dyn Coordinator,
+    names: Vec<&'a str>,
+    is_listing: bool,
+) -> Result<Vec<Report<'a>>> {
     let reads = names.into_iter().map(async |election| {
-        let queue = coordinator.live_candidates(election).await?.into();
+        let candidates = if_readable(coordinator.live_candidates(election).await, is_listing)?;
+        let queue = candidates.map(Queue::from).unwrap_or_default();
         anyhow::Ok(Report { election, queue, ticks: Ticks::read(coordinator, election).await? })
     });
     stream::iter(reads).buffered(AT_A_TIME).try_collect().await
 }
 
 /// Skips the names that are not those of shard groups.
-async fn read_groups(coordinator: &Arc<dyn Coordinator>, names: BTreeSet<&str>) -> Result<Vec<GroupReport>> {
+async fn read_groups(
+    coordinator: &Arc<dyn Coordinator>,
+    names: BTreeSet<&str>,
+    is_listing: bool,
+) -> Result<Vec<GroupReport>> {
     let reads = names.into_iter().map(async |name| {
         let Some(handle) = find_group(coordinator, name).await? else { return Ok(None) };
-        anyhow::Ok(Some(GroupReport {
-            election: name.to_owned(),
-            state: State::Group,
-            group: Shares::read(&handle).await?,
-            handle,
-        }))
+        let Some(group) = if_readable(Shares::read(&handle).await, is_listing)? else { return Ok(None) };
+        anyhow::Ok(Some(GroupReport { election: name.to_owned(), state: State::Group, group, handle }))
     });
     let found: Vec<_> = stream::iter(reads).buffered(AT_A_TIME).try_collect().await?;
     Ok(found.into_iter().flatten().collect())
@@ -138,6 +158,9 @@ fn queues(reports: &[Report<'_>]) -> Vec<String> {
         };
         rows.push(match queue.state.leader() {
             Some(leader) => row("leads", &leader.candidate, &leader.token.to_string()),
+            None if queue.state == State::Unknown => {
+                [election, "unknown", "-", "-", "-", ""].map(str::to_owned)
+            }
             None => [election, "vacant", "-", "-", "-", ""].map(str::to_owned),
         });
         rows.extend(queue.waiting.iter().map(|candidate| row("waits", candidate, "-")));
@@ -207,7 +230,9 @@ fn ranges(shards: &[u32]) -> String {
 
 /// Aligns the columns. The last one may be long, and is not padded.
 fn table<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
-    let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
+    let width = |column: usize| {
+        rows.iter().map(|row| row[column].chars().count()).filter(|width| *width <= WIDEST).max().unwrap_or(0)
+    };
     let widths: Vec<usize> = (0..N - 1).map(width).chain([0]).collect();
     let line = |row: &[String; N]| {
         let cells: Vec<String> =
