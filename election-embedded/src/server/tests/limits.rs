@@ -95,6 +95,27 @@ async fn an_excess_stream_is_refused_until_others_end() {
     eventually(async || connection.send(observe("e")).await.is_ok()).await;
 }
 
+/// Streams are counted by their ids, so two under one id would count as one.
+#[tokio::test(start_paused = true)]
+async fn a_request_with_the_id_of_an_open_stream_closes_the_connection() {
+    for (first, then) in [
+        (vec![observe("e")], observe("e")),
+        (vec![observe("e")], read(1)),
+        // The end of an earlier request with that id does not free it.
+        (vec![read(1), observe("e")], observe("e")),
+    ] {
+        let (mut ours, served) = Server::new().pipe(1);
+        write(&mut ours, &hello()).await.unwrap();
+        for request in first {
+            write(&mut ours, &ClientMessage::Call { id: 7, request }).await.unwrap();
+        }
+        tokio::time::sleep(READ_TIMEOUT / 4).await;
+        write(&mut ours, &ClientMessage::Call { id: 7, request: then }).await.unwrap();
+        let error = served.await.unwrap().unwrap_err();
+        assert_eq!(error.to_string(), "request 7 has the id of an open stream");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_principal_beyond_its_memory_quota_is_refused_but_still_renews() {
     const BYTES: usize = 100_000;
