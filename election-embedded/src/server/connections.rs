@@ -244,13 +244,20 @@ async fn read_requests(
     while let Some(frame) = reader.next_frame(limits::READ_TIMEOUT).await? {
         while let Some(finished) = tasks.try_join_next() {
             // `Err` is an aborted task: a cancelled stream, which the `Cancel` arm below has already removed.
-            if let Ok(id) = finished {
+            // The id of a finished request may belong to a later stream by now.
+            if let Ok(id) = finished
+                && streams.get(&id).is_some_and(AbortHandle::is_finished)
+            {
                 streams.remove(&id);
             }
         }
         // The buffer may hold many small frames. Yield now and then, so that they do not delay heartbeats.
         consume_budget().await;
         let (id, request) = match frame::decode(&frame)? {
+            // Streams are counted and cancelled by their ids.
+            ClientMessage::Call { id, .. } if streams.contains_key(&id) => {
+                return Err(frame::invalid(format!("request {id} has the id of an open stream")));
+            }
             ClientMessage::Call { id, request } => (id, request),
             ClientMessage::Cancel { id } => {
                 streams.remove(&id).inspect(|stream| stream.abort());
