@@ -9,6 +9,7 @@ use super::*;
 use crate::network::limits::*;
 use crate::server::connections::{SMALL_FRAME, SendQueue};
 use crate::server::quota::Quota;
+use crate::state_machine::Command;
 
 /// Sends `request` `times` times on each connection, and returns when all are in flight.
 async fn flood(
@@ -161,6 +162,18 @@ async fn small_requests_streams_and_renewals_are_all_charged_to_the_memory_quota
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_command_is_charged_its_decoded_size() {
+    let server = Server::new();
+    let own = server.connect(1).await;
+    let _used = quota(&server, 1).try_charge(QUOTA_MEMORY - QUOTA_MEMORY_RESERVE - 20_000, false).unwrap();
+    own.send(read(10_000)).await.unwrap();
+    // Each id has one byte in the frame, and eight in memory.
+    let command = Command::ExpireSessions { sessions: vec![0; 10_000] };
+    let error = own.send(Request::Administer(command)).await.err().unwrap();
+    assert!(matches!(error, CallError::Failure(Failure::LimitExceeded { .. })), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_client_that_reads_nothing_is_disconnected() {
     for (request, count) in [(read(1), u64::MAX), (observe("large"), 1000)] {
         let (mut ours, served) = Server::new().pipe(1);
@@ -189,6 +202,25 @@ async fn stalled_observer(server: &Server, count: u64) -> (DuplexStream, JoinHan
         write(&mut ours, &ClientMessage::Call { id, request: observe("large") }).await.unwrap();
     }
     (ours, served)
+}
+
+/// Each stream has a value of its own, as if the client had changed its value between them.
+#[tokio::test(start_paused = true)]
+async fn values_that_wait_to_be_sent_are_charged_to_the_memory_quota() {
+    let server = Server::new();
+    let own = server.connect(1).await;
+    // Room for all the streams, but for few of the values that do not fit into the send queue.
+    let _used = quota(&server, 1).try_charge(QUOTA_MEMORY - QUOTA_MEMORY_RESERVE - 1_000_000, false).unwrap();
+    let (mut stalled, _) = stalled_observer(&server, 0).await;
+    for id in 0..100 {
+        write(&mut stalled, &ClientMessage::Call { id, request: observe("large") }).await.unwrap();
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+    let error = own.send(observe("large")).await.err().expect("it must be refused");
+    assert!(matches!(error, CallError::Failure(Failure::LimitExceeded { .. })), "{error}");
+    own.send(renew()).await.unwrap();
+    drop(stalled);
+    eventually(async || own.send(observe("large")).await.is_ok()).await;
 }
 
 #[tokio::test(start_paused = true)]
