@@ -5,7 +5,7 @@
 //! | frame | size | the connection is closed |
 //! | connection | requests in flight, queued response bytes | backpressure |
 //! | connection | open streams | the request is refused |
-//! | principal (its quota) | memory of requests and streams | the request is refused |
+//! | principal (its quota) | memory of requests and streams | the request is refused, or the stream ends |
 //! | principal | pending writes, list queries, queued response bytes | backpressure |
 //! | node | pending writes | backpressure |
 //!
@@ -44,7 +44,8 @@ pub const MAX_PENDING_WRITES: usize = 2048;
 
 /// Writes waiting for the log per principal.
 pub(crate) const QUOTA_WRITES: usize = 256;
-/// Bytes of requests in flight and open streams per principal, each counted with [`REQUEST_OVERHEAD`].
+/// Bytes of requests in flight, open streams, and large values that wait for a send queue, per principal. Each is
+/// counted with [`REQUEST_OVERHEAD`].
 pub(crate) const QUOTA_MEMORY: usize = 128 * MIB;
 /// The part of [`QUOTA_MEMORY`] that only essential requests may use: renewing, watching or closing a session, and
 /// withdrawing. So a busy client keeps its sessions.

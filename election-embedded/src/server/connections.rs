@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::connection_limits::{ConnectionLimiter, ConnectionPermit};
-use super::quota::Quota;
+use super::quota::{ChargedValue, Quota};
 use crate::host::{Listener, Socket};
 use crate::metrics;
 use crate::network::frame::{self, FrameReader};
@@ -24,7 +25,7 @@ use crate::network::handshake::{self, Transport};
 use crate::network::protocol::{ClientMessage, ServerMessage};
 use crate::network::tls::{PeerCertificates, REVALIDATE_INTERVAL, Verdict};
 use crate::network::{
-    Answer, BootInfo, Failure, HandshakeError, Hello, Identity, Principal, Request, Response, Security,
+    Answer, BootInfo, Failure, HandshakeError, Hello, Identity, Item, Principal, Request, Response, Security,
     Sender, limits,
 };
 use crate::state_machine::{Command, NodeId};
@@ -303,10 +304,6 @@ fn charge(
     bytes: usize,
     open_streams: usize,
 ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
-    let refuse = |limit, what| {
-        metrics::refused(limit);
-        Failure::LimitExceeded { what }
-    };
     // Without these a client would lose its sessions, miss its grants, or block an election that it wants to leave.
     let essential = matches!(
         request,
@@ -323,14 +320,50 @@ fn charge(
     if caller.sender != Sender::Client {
         return Ok(None);
     }
-    caller.quota.try_charge(bytes, essential).map(Some).ok_or_else(|| {
-        let principal = &caller.principal;
-        let mib = limits::QUOTA_MEMORY >> 20;
-        refuse(
-            "request_bytes",
-            format!("{principal} may have {mib} MiB of requests and streams: send fewer at once"),
-        )
-    })
+    let bytes = match request {
+        // A list of numbers is larger in memory than in its frame.
+        Request::Write { command, .. } | Request::Administer(command) => bytes.max(command.size()),
+        _ => bytes,
+    };
+    caller.quota.try_charge(bytes, essential).map(Some).ok_or_else(|| refuse_memory(caller))
+}
+
+/// Charges the value in a message that is about to be sent, if it is large. While the message waits for the send queue,
+/// it keeps the value in memory, even after the state machine has replaced it.
+fn charge_value<'a>(
+    caller: &'a ConnectionInfo,
+    value: Option<&Bytes>,
+) -> Result<Option<ChargedValue<'a>>, Failure> {
+    let Some(value) = value.filter(|value| value.len() > SMALL_FRAME) else { return Ok(None) };
+    caller.quota.try_charge_value(value).map(Some).ok_or_else(|| refuse_memory(caller))
+}
+
+/// Lists are left out: [`limits::QUOTA_LISTS`] bounds them.
+fn response_value(response: &Response) -> Option<&Bytes> {
+    match response {
+        Response::View(view) => view.leader.as_ref().map(|leader| &leader.value),
+        Response::Checkpoint { saved: Some((_, value)), .. } => Some(value),
+        _ => None,
+    }
+}
+
+fn item_value(item: &Item) -> Option<&Bytes> {
+    let Item::View(view) = item else { return None };
+    view.leader.as_ref().map(|leader| &leader.value)
+}
+
+fn refuse(limit: &'static str, what: String) -> Failure {
+    metrics::refused(limit);
+    Failure::LimitExceeded { what }
+}
+
+fn refuse_memory(caller: &ConnectionInfo) -> Failure {
+    let principal = &caller.principal;
+    let mib = limits::QUOTA_MEMORY >> 20;
+    refuse(
+        "request_bytes",
+        format!("{principal} may have {mib} MiB of requests and streams: send fewer at once"),
+    )
 }
 
 /// Handles a request, and sends its response or its stream.
@@ -355,19 +388,34 @@ async fn respond(
         Request::Confirm if caller.sender == Sender::Client => caller.quota.lists.acquire().await.ok(),
         _ => None,
     };
+    let reply = move |result| queue.send(ServerMessage::Reply { id, result });
     let mut items = match handler.handle(caller.clone(), request).await {
-        Answer::Once(result) => return queue.send(ServerMessage::Reply { id, result }).await,
-        Answer::Stream(items) => items.fuse(),
+        Answer::Once(mut result) => {
+            let charged = charge_value(caller, result.as_ref().ok().and_then(response_value));
+            if let Err(failure) = &charged {
+                result = Err(failure.clone());
+            }
+            return reply(result).await;
+        }
+        Answer::Stream(items) => items.peekable(),
+    };
+    // An election's first view is ready at once. It is charged before the reply, which can still tell of a refusal.
+    let first = Pin::new(&mut items).peek().now_or_never().flatten().and_then(item_value);
+    let mut until_first_item = match charge_value(caller, first) {
+        Ok(charged) => Some((charged, list_permit)),
+        Err(failure) => {
+            drop(items);
+            return reply(Err(failure)).await;
+        }
     };
     // An open stream does not count as a request in flight.
     drop(slot);
-    queue.send(ServerMessage::Reply { id, result: Ok(Response::Done) }).await?;
-    if let Some(item) = items.next().await {
-        queue.send(ServerMessage::Item { id, item }).await?;
-    }
-    drop(list_permit);
+    reply(Ok(Response::Done)).await?;
     while let Some(item) = items.next().await {
+        // The client reopens a stream that has ended.
+        let Ok(_charged) = charge_value(caller, item_value(&item)) else { break };
         queue.send(ServerMessage::Item { id, item }).await?;
+        drop(until_first_item.take());
     }
     queue.send(ServerMessage::End { id }).await
 }
