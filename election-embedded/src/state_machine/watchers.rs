@@ -272,6 +272,26 @@ mod tests {
     }
 
     #[test]
+    fn the_backlogs_of_live_and_evicted_watchers_share_one_budget() {
+        fn burst(watchers: &mut Watchers, session: SessionId, grants: u64) -> mpsc::Receiver<Waiting> {
+            let events = watchers.watch_session(session);
+            (0..grants)
+                .for_each(|number| watchers.send(session, &SessionEvent::Granted { number, token: 1 }));
+            events
+        }
+        let mut watchers = Watchers::default();
+        let mut unread: Vec<_> = (0..32).map(|_| burst(&mut watchers, 0, 4096)).collect();
+        watchers.clear();
+        unread.extend((0..32).map(|session| burst(&mut watchers, session, 4096)));
+        let lagging = burst(&mut watchers, 100, 100);
+        assert_eq!(lagging.len(), 32);
+        assert!(lagging.is_closed(), "a watch that misses a grant must end");
+        assert!(!burst(&mut watchers, 101, 32).is_closed());
+        drop(unread);
+        assert_eq!(burst(&mut watchers, 102, 100).len(), 100);
+    }
+
+    #[test]
     fn a_session_has_two_watchers_at_most() {
         let mut watchers = Watchers::default();
         let mut receivers: Vec<_> = (0..10).map(|_| watchers.watch_session(7)).collect();

@@ -162,6 +162,16 @@ async fn small_requests_streams_and_renewals_are_all_charged_to_the_memory_quota
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_session_watch_is_charged_its_channel() {
+    let server = Server::new();
+    let own = server.connect(1).await;
+    let _used = quota(&server, 1).try_charge(QUOTA_MEMORY - 12_000, true).unwrap();
+    let _watch = own.send(watch_session()).await.unwrap();
+    let error = own.send(watch_session()).await.err().expect("it must be refused");
+    assert!(matches!(error, CallError::Failure(Failure::LimitExceeded { .. })), "{error}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_command_is_charged_its_decoded_size() {
     let server = Server::new();
     let own = server.connect(1).await;
