@@ -52,6 +52,8 @@ pub(crate) const QUOTA_MEMORY: usize = 128 * MIB;
 pub(crate) const QUOTA_MEMORY_RESERVE: usize = 16 * MIB;
 /// The memory of the task that serves a request, in bytes.
 pub(crate) const REQUEST_OVERHEAD: usize = KIB;
+/// The further memory of a session's watch, in bytes: even an empty channel keeps up to four blocks of 32 events.
+pub(crate) const SESSION_WATCH_OVERHEAD: usize = 7 * KIB;
 /// List queries and readiness checks in progress per principal. A list may have several MiB, and its size is
 /// unknown until it is built.
 pub(crate) const QUOTA_LISTS: usize = 16;

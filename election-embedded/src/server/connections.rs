@@ -323,6 +323,7 @@ fn charge(
     let bytes = match request {
         // A list of numbers is larger in memory than in its frame.
         Request::Write { command, .. } | Request::Administer(command) => bytes.max(command.size()),
+        Request::WatchSession { .. } => bytes + limits::SESSION_WATCH_OVERHEAD,
         _ => bytes,
     };
     caller.quota.try_charge(bytes, essential).map(Some).ok_or_else(|| refuse_memory(caller))

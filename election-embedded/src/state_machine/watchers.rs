@@ -14,15 +14,23 @@ use super::state::State;
 /// state, which is cheaper than an unbounded queue.
 const BACKLOG: usize = 4096;
 
-/// How many requests to yield may wait in the backlogs of all sessions together: about 10 MB.
+/// How many events may wait in all backlogs together, before each is limited to [`MIN_BACKLOG`]. It fits a grant for
+/// every candidacy of the group.
+const MAX_WAITING_EVENTS: usize = 256 * 1024;
+
+/// How far a watcher may always lag, so that a client that does not read cannot cut off the others. A channel allocates
+/// this many slots anyway.
+const MIN_BACKLOG: usize = 32;
+
+/// A request to yield is larger than other events, so it is queued only while fewer than this many wait: about 10 MB.
 const MAX_WAITING_REQUESTS: usize = 32 * 1024;
 
 /// An event in a watcher's backlog.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) event: SessionEvent,
-    /// For a request to yield, a clone of [`Watchers::requests`].
-    _counted: Option<Arc<()>>,
+    /// A clone of [`Watchers::waiting`].
+    _counted: Arc<()>,
 }
 
 /// One item of a session's watch.
@@ -81,8 +89,8 @@ pub struct View {
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
     sessions: HashMap<SessionId, Vec<mpsc::Sender<Waiting>>>,
-    /// Its reference count is one more than the number of requests to yield in all backlogs.
-    requests: Arc<()>,
+    /// Its reference count is one more than the number of events in all backlogs, including those of evicted watchers.
+    waiting: Arc<()>,
     elections: Channels<View>,
     queues: Channels<()>,
 }
@@ -166,12 +174,10 @@ impl Watchers {
     pub(super) fn deliver(&self, to: CandidacyId, request: String) {
         let event = SessionEvent::Request { number: to.number, request };
         for watcher in self.sessions.get(&to.session).into_iter().flatten() {
-            let has_room = Arc::strong_count(&self.requests) <= MAX_WAITING_REQUESTS;
+            let has_room = Arc::strong_count(&self.waiting) <= MAX_WAITING_REQUESTS;
             let backlog = BACKLOG - watcher.capacity();
             if backlog == 0 || (has_room && backlog < BACKLOG / 2) {
-                watcher
-                    .try_send(Waiting { event: event.clone(), _counted: Some(self.requests.clone()) })
-                    .ok();
+                watcher.try_send(Waiting { event: event.clone(), _counted: self.waiting.clone() }).ok();
             }
         }
     }
@@ -200,10 +206,15 @@ impl Watchers {
         }
     }
 
+    /// Sends an event to a session's watchers, and evicts those that have no room for it.
     fn send(&mut self, session: SessionId, event: &SessionEvent) {
         if let Some(watchers) = self.sessions.get_mut(&session) {
-            watchers
-                .retain(|watcher| watcher.try_send(Waiting { event: event.clone(), _counted: None }).is_ok());
+            watchers.retain(|watcher| {
+                let has_room = Arc::strong_count(&self.waiting) <= MAX_WAITING_EVENTS;
+                let backlog = BACKLOG - watcher.capacity();
+                let waiting = Waiting { event: event.clone(), _counted: self.waiting.clone() };
+                (has_room || backlog < MIN_BACKLOG) && watcher.try_send(waiting).is_ok()
+            });
         }
     }
 
@@ -215,7 +226,7 @@ impl Watchers {
     /// Ends all streams, because this node is no longer the group leader and its state may be stale.
     pub(super) fn clear(&mut self) {
         // A backlog outlives its sender until the client has read it.
-        *self = Self { requests: self.requests.clone(), ..Self::default() };
+        *self = Self { waiting: self.waiting.clone(), ..Self::default() };
     }
 }
 
