@@ -27,6 +27,10 @@ pub struct RunMetadata {
     /// The number of shards in the group of which all candidates were members; 0 if there was none.
     #[serde(default)]
     pub shards: u32,
+    /// A busy machine can stop the service without an injected fault. A leader whose loads and saves go unanswered for
+    /// this long is evidence of that. `None` if only injected faults excuse an outage.
+    #[serde(default)]
+    pub outage_after: Option<Duration>,
 }
 
 /// The time bounds used by the laws.
@@ -91,7 +95,15 @@ impl RunMetadata {
     /// Metadata with only the election and the bounds.
     #[must_use]
     pub fn new(election: impl Into<String>, bounds: Bounds) -> Self {
-        Self { election: election.into(), bounds, records: None, sink: None, required: Vec::new(), shards: 0 }
+        Self {
+            election: election.into(),
+            bounds,
+            records: None,
+            sink: None,
+            required: Vec::new(),
+            shards: 0,
+            outage_after: None,
+        }
     }
 
     /// Saves the metadata beside the histories, so that the run can be checked again later.

@@ -1,8 +1,10 @@
 //! S5 and S6.
 
+use std::time::Duration;
+
 use super::scenario::Candidacy;
 use super::*;
-use crate::{Effect, Fault, View};
+use crate::{Effect, Event, Fault, Op, Phase, View};
 
 const A: Candidacy = Candidacy("a", 1, 5);
 const B: Candidacy = Candidacy("b", 1, 9);
@@ -103,6 +105,56 @@ fn s5_a_recent_fault_excuses_late_delivery() {
     assert_eq!(broken(&scenario), [Law::S5]);
     scenario.fault("cut", Effect::Disturbs, "o", 995, 1850);
     assert_eq!(broken(&scenario), []);
+}
+
+/// Whether S5 holds on a machine that may be busy.
+fn s5_holds_if_busy(scenario: &Scenario) -> bool {
+    let mut metadata = scenario.metadata();
+    metadata.outage_after = Some(Duration::from_millis(300));
+    check(&scenario.history(), &metadata).violations.iter().all(|found| found.law != Law::S5)
+}
+
+#[test]
+fn s5_an_outage_without_a_fault_is_true_only_if_the_leader_had_it_too() {
+    // The leader's saves are answered every 100 ms, except between 2 s and 2.8 s.
+    for (lost, back, holds) in [
+        (2700, 2850, true),
+        (2850, 2900, true),
+        (1700, 1710, false),
+        (3200, 3210, false),
+        (2700, 3400, false),
+    ] {
+        let mut scenario = Scenario::default();
+        scenario.campaigns(A, 900).leads(A, 1000, 4000).resigns(A, 4001);
+        for unit in (11..=20).chain(28..40) {
+            for phase in [Phase::Invoke, Phase::Ok] {
+                let save = Event::new(Op::Save, phase);
+                scenario.add(
+                    "a",
+                    unit * 100,
+                    Event { number: Some(A.1), token: Some(A.2), unit: Some(unit), ..save },
+                );
+            }
+        }
+        scenario.observes("o", 1, 1000).sees("o", 1, 1001, A);
+        scenario.views("o", 1, lost, View::Disconnected { last: Some(A.2) });
+        scenario.sees("o", 1, back, A).stops_observing("o", 1, 3900);
+        assert_eq!(s5_holds_if_busy(&scenario), holds, "disconnected from {lost} to {back}");
+        assert!(broken(&scenario).contains(&Law::S5), "by default, only a fault excuses it");
+    }
+}
+
+#[test]
+fn s5_a_stream_that_saw_the_vacancy_may_end_in_a_short_outage() {
+    for (saw_vacancy, lost, holds) in [(true, 8900, true), (true, 8000, false), (false, 8900, false)] {
+        let mut scenario = truth();
+        scenario.observes("o", 1, 2100).sees("o", 1, 2101, B);
+        if saw_vacancy {
+            scenario.views("o", 1, 3003, View::Vacant);
+        }
+        scenario.views("o", 1, lost, View::Disconnected { last: Some(B.2) }).stops_observing("o", 1, 9000);
+        assert_eq!(s5_holds_if_busy(&scenario), holds, "{saw_vacancy}, disconnected at {lost}");
+    }
 }
 
 #[test]
