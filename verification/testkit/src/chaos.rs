@@ -44,6 +44,9 @@ const QUIET_LEADERS: usize = 4;
 const ATTEMPTS: u64 = 5;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// A leader saves every 100 ms and abandons every fourth save, so it normally gets an answer within about 200 ms.
+const OUTAGE_AFTER: Duration = Duration::from_millis(300);
+
 /// How many violations are drawn.
 const DRAWN: usize = 5;
 
@@ -290,6 +293,7 @@ impl Run<'_> {
             sink: Some(Sink::open(&settings.sink())?.rows()?),
             required: kinds.iter().map(|kind| kind.requirement(self.times)).collect(),
             shards: settings.shards.unwrap_or(0),
+            outage_after: (!settings.quiet).then_some(OUTAGE_AFTER),
             ..RunMetadata::new(&election, self.bounds)
         };
         metadata.save(&settings.histories())?;

@@ -6,7 +6,7 @@ use super::claim::Claim;
 use super::run::{Campaign, Outcome, Run, Stream};
 use super::run_metadata::RunMetadata;
 use super::violation::{Law, Violation};
-use crate::View;
+use crate::{Op, Phase, View};
 
 /// Whether an observer was given wrong information, as opposed to late information.
 pub(super) fn saw_wrong_state(run: &Run<'_>) -> bool {
@@ -150,7 +150,8 @@ fn undelivered(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
             if due > until {
                 continue;
             }
-            if let Some((at, saw)) = other_than(stream, claim.token, due, until) {
+            let is_true = |lost, back| leader_shared_outage(run, metadata, claim, lost, back);
+            if let Some((at, saw)) = other_than(stream, claim.token, due, until, is_true) {
                 let message = format!(
                     "the observer {} saw {saw} at {}, and not token {}, which led from {} to {}: \
                      the newest state is delivered within {:?}",
@@ -170,17 +171,47 @@ fn undelivered(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     violations
 }
 
-/// The first time in the interval at which the stream showed something other than `token`, and what it showed.
-fn other_than(stream: &Stream, token: u64, from: u64, until: u64) -> Option<(u64, String)> {
-    let after = stream.items.partition_point(|(at, _)| *at <= from);
-    let is_it = |view: &View| matches!(view, View::Elected { token: seen, .. } if *seen == token);
-    match after.checked_sub(1).map(|last| &stream.items[last].1) {
-        None => return Some((from, "nothing".to_owned())),
-        Some(view) if !is_it(view) => return Some((from, describe_view(view))),
-        Some(_) => {}
-    }
-    let later = stream.items[after..].iter().take_while(|(at, _)| *at <= until);
-    later.filter(|(_, view)| !is_it(view)).map(|(at, view)| (*at, describe_view(view))).next()
+/// The first time in the interval at which the stream showed something other than `token`, and what it showed. Skips the
+/// outages whose start and end `is_true` accepts.
+fn other_than(
+    stream: &Stream,
+    token: u64,
+    from: u64,
+    until: u64,
+    is_true: impl Fn(u64, u64) -> bool,
+) -> Option<(u64, String)> {
+    let Some(first) = stream.items.partition_point(|(at, _)| *at <= from).checked_sub(1) else {
+        return Some((from, "nothing".to_owned()));
+    };
+    let mut shown = stream.items.iter().enumerate().skip(first).take_while(|(_, (at, _))| *at <= until);
+    shown.find_map(|(index, (at, view))| {
+        let end = stream.items.get(index + 1).map_or(until, |(next, _)| until.min(*next));
+        let is_right = match view {
+            View::Elected { token: seen, .. } => *seen == token,
+            View::Vacant => false,
+            View::Disconnected { .. } => is_true(*at, end),
+        };
+        (!is_right).then(|| (from.max(*at), describe_view(view)))
+    })
+}
+
+/// Whether the leader got no answers either when an observer `lost` the service, and the observer was `back` in time.
+/// A claim alone does not show that the service was up: it outlasts a short outage.
+fn leader_shared_outage(run: &Run<'_>, metadata: &RunMetadata, claim: &Claim, lost: u64, back: u64) -> bool {
+    let Some(silence) = metadata.outage_after else { return false };
+    let silence = silence.as_nanos() as u64;
+    let observe = metadata.bounds.observe.as_nanos() as u64;
+    let answers = run.events.iter().filter(|event| {
+        matches!((event.op, event.phase), (Op::Load | Op::Save, Phase::Ok))
+            && event.token == Some(claim.token)
+    });
+    let mut times = vec![claim.start.latest];
+    times.extend(answers.map(|event| event.mono_ns));
+    times.push(claim.sure_end());
+    times.iter().zip(&times[1..]).any(|(&last, &next)| {
+        // The leader may find the service again a little before the observer gives up.
+        next >= last + silence && (last..=next + silence).contains(&lost) && back <= next + observe
+    })
 }
 
 fn describe_view(view: &View) -> String {
@@ -197,8 +228,16 @@ fn missing_vacancy(run: &Run<'_>, metadata: &RunMetadata, stream: &Stream) -> Op
     let gone = run.campaigns.iter().filter(|campaign| campaign.began <= stream.ended);
     let gone = gone.map(|campaign| run.gone_by(campaign, recovery)).max()?;
     let settled = run.settled(stream.ended, recovery)?;
-    let due = gone.max(stream.began).max(settled) + metadata.bounds.observe.as_nanos() as u64;
+    let observe = metadata.bounds.observe.as_nanos() as u64;
+    let due = gone.max(stream.began).max(settled) + observe;
     if due > stream.ended {
+        return None;
+    }
+    // No leader is left to confirm an outage, so the observer gets the time to recover from it.
+    if let [.., (_, View::Vacant), (lost, View::Disconnected { .. })] = stream.items.as_slice()
+        && metadata.outage_after.is_some()
+        && stream.ended <= lost + observe
+    {
         return None;
     }
     let last = stream.items.last().map(|(_, view)| view);
