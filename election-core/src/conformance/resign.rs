@@ -1,9 +1,11 @@
 //! Resigning: explicitly, by drop, during a partition, and after the leadership has ended.
 
+use tokio::time::sleep;
+
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, PollOutcome, drop_at_poll, elector, eventually, expires, lead, records, setup,
-    within,
+    Campaign, HANG_TIMEOUT, PollOutcome, QUIET, drop_at_poll, elector, eventually, expires, lead, records,
+    setup, within,
 };
 use crate::{Kind, Loss};
 
@@ -79,7 +81,8 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
     assert!(present.token() > stale.token());
     let error = within(HANG_TIMEOUT, "a stale resign", stale.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), Kind::NotLeader, "{error}");
-    // After a round trip on the same session, any stale removal would have taken effect.
+    // A deposed leader's removal is sent after the margin. A round trip later, it would have taken effect.
+    sleep(present.timing().margin + QUIET).await;
     lead(&*process, &fixture.election("after")).await.resign().await.expect("confirmed");
     assert_eq!(present.check().expect("it leads"), present.token());
     assert_eq!(fixture.records(&election).await, 1);
