@@ -6,7 +6,7 @@ use super::helpers::{
 };
 use super::observe::Observer;
 use crate::clock::Instant;
-use crate::{ElectorExt, LeaderEvent};
+use crate::{ElectorExt, LeaderEvent, Loss, Operation};
 
 /// An observer reports `Disconnected` during the outage, and recovers afterwards.
 pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
@@ -44,7 +44,13 @@ pub async fn lead_resumes_when_the_service_restarts(fixture: &dyn Fixture) {
     assert!(error.is_retryable(), "{error}");
     let elector = elector(&*process, &election);
     let leading = tokio::spawn(async move {
-        elector.lead(candidate("c"), |leadership| async move { leadership.check() }).await
+        let lead = || elector.lead(candidate("c"), |leadership| async move { leadership.check() });
+        // It may win in the last moment of the session from before the outage.
+        match lead().await {
+            Ok(Err(Loss::Unproven)) => lead().await,
+            Err(error) if error.operation() == Operation::Lead && error.is_retryable() => lead().await,
+            led => led,
+        }
     });
     fixture.start_service().await;
     let bound = fixture.unreachable_bound() + fixture.takeover_bound();
