@@ -231,3 +231,17 @@ impl Connection {
         Open { client, server, unreplicated, driver: driver.abort_handle() }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_refused_connection_names_the_only_server() {
+        let config = "postgres://me@127.0.0.1:1/shop?sslmode=disable".parse().unwrap();
+        let connection = Connection::new(Connector::new(Arc::new(config)).await.unwrap(), None);
+        let limit = TimeLimit::start(Operation::Connect, Duration::from_secs(3));
+        let error = connection.connect(limit).await.unwrap_err();
+        assert!(error.is_retryable() && error.to_string().contains("127.0.0.1:1: "), "{error}");
+    }
+}

@@ -73,6 +73,7 @@ fn a_map_has_the_settings_of_a_url() {
 async fn url_errors_name_the_problem_and_hide_the_password() {
     for (url, says) in [
         ("etcd://h?tll=5s", "unknown parameter \"tll\""),
+        ("etcds://h?cacert=/x", "unknown parameter \"cacert\""),
         ("etcd://h?ttl=5", "ttl is \"5\": give a number and its unit"),
         ("etcd://h?ttl=-1s", "ttl is \"-1s\""),
         ("etcd://h?ttl=0s", "ttl is 0ns"),

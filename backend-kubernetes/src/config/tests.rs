@@ -58,6 +58,7 @@ fn an_invalid_url_is_rejected_with_a_reason() {
         ("kubernetes://?ttl=1ms", "ttl is 1ms"),
         ("kubernetes://?timeout=0s", "timeout is 0ns"),
         ("kubernetes://?label=role", "yes or no"),
+        ("kubernetes://h:1?cert=/x&kye=/y", "unknown parameter \"kye\""),
         ("kubernetes://?token=secret", "unknown parameter \"token\""),
     ] {
         let error = Config::from_str(url).unwrap_err();

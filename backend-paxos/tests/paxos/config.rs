@@ -45,6 +45,7 @@ fn a_bad_url_is_refused_with_a_remedy() {
         ("paxos://[::1]:1?node=1&epoch=300000", "epoch is 300000: give at most 262143"),
         ("paxos://[::1]:1?profile=wan", "profile is \"wan\": give fast or default"),
         ("paxos://[::1]:1?epoch=1", "epoch is given without node"),
+        ("paxos://[::1]:1?nod=1&epoch=1", "unknown parameter \"nod\""),
         ("paxos://[::1]:1?node=2", "node is 2, which is not in the list"),
         ("paxos://[::1]:1?node=1&data=/var/lib/x", "unknown parameter \"data\": known are node, "),
         ("paxos://[::1]:1?ca=ca.pem", "give paxos+tls:// instead of paxos://"),

@@ -190,6 +190,8 @@ fn errors_name_the_invalid_parameter() {
         ("raft://[::1]:1,[::1]:2?node=1&data=x&join=yes&replaces=1", "a new member has a new id"),
         ("raft://h1:1?node=1", "data is empty"),
         ("raft://h1:1?data=x", "data is given without node"),
+        ("raft://h1:1?nod=1&data=x", "unknown parameter \"nod\""),
+        ("raft://h1:1?node=1&data=x&jion=yes&replaces=2", "unknown parameter \"jion\""),
         ("raft://h1:1?node=one", "give a whole number"),
         ("raft://h1:1?ttl=5", "ttl is \"5\""),
         ("raft://h1:1?ttl=1ms", "ttl is 1ms"),

@@ -80,6 +80,7 @@ fn url_errors_name_the_problem_and_hide_the_password() {
         ("zk://u:hush@h1?ca=ca.pem", "give zks://"),
         ("zk://h1?password=hush", "has no user"),
         ("zk://u:hush@h1?lifetime=5s", "unknown parameter \"lifetime\""),
+        ("zk://u@h1?pasword=hush", "unknown parameter \"pasword\""),
         ("zk://u:hush@h1?ttl=5", "ttl is \"5\""),
         ("zk://u:hush@h1?ttl=5x", "ttl is \"5x\""),
         ("zk://u:hush@h1?ttl=1ms", "ttl is 1ms"),

@@ -16,6 +16,17 @@ async fn each_tick_runs_once_and_on_time_however_many_hosts_there_are() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_leader_logs_once_for_which_tick_it_waits() {
+    let world = World::new();
+    let _host = world.start(world.job(MINUTELY), succeed);
+    world.until(65).await;
+    let log = test_log::text();
+    let waits = log.lines().filter(|line| line.contains("waiting for the next tick"));
+    let ticks: Vec<_> = waits.map(|line| tick(line.split_once(" tick=").unwrap().1)).collect();
+    assert_eq!(ticks, [at(60), at(120)], "{log}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_tick_that_has_finished_is_not_repeated_after_a_crash() {
     let world = World::new();
     let first = world.start(world.job(MINUTELY), succeed);
