@@ -23,6 +23,10 @@ pub(super) fn begin(election: &str) {
     Counts::default().by_outcome().into_iter().for_each(|(outcome, zero)| count(election, outcome, zero));
 }
 
+pub(super) fn waiting(election: &str, tick: Tick) {
+    tracing::info!(election, %tick, "waiting for the next tick");
+}
+
 pub(super) fn finished(election: &str, tick: Tick, attempts: u32) {
     tracing::info!(election, %tick, attempts, "the tick has finished");
     count(election, Outcome::Finished, 1);

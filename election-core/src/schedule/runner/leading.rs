@@ -110,6 +110,7 @@ impl Runner<'_> {
             }
             run.mark_settled();
         }
+        let mut logged = None;
         loop {
             expect_progress(leadership, Duration::ZERO);
             let state = store.state();
@@ -127,7 +128,7 @@ impl Runner<'_> {
                 return Ok(());
             }
             leadership.check()?;
-            if let Some(started) = self.start_next(store, state).await? {
+            if let Some(started) = self.start_next(store, state, &mut logged).await? {
                 let run = self.attempt(store, started).await;
                 has_failed = self.settle(store, &run).await?;
             }
@@ -144,7 +145,13 @@ impl Runner<'_> {
     }
 
     /// Saves that the next attempt has started, and returns it. If none is due, it saves what it has given up, or waits.
-    async fn start_next(&self, store: &Store, mut state: State) -> Result<Option<LastTick>> {
+    /// `logged` is the last tick whose wait was logged.
+    async fn start_next(
+        &self,
+        store: &Store,
+        mut state: State,
+        logged: &mut Option<Tick>,
+    ) -> Result<Option<LastTick>> {
         let job = self.job;
         let now = job.now();
         let plan = match (state.unfinished(), self.goal) {
@@ -159,6 +166,11 @@ impl Runner<'_> {
         let started = plan.due.map(|tick| state.next_attempt(tick));
         if started.is_none() && state == store.state() {
             let next = job.schedule.after(state.handled);
+            if let Some(tick) = next
+                && logged.replace(tick) != next
+            {
+                report::waiting(self.election, tick);
+            }
             let left = next.map(|next| next.time().duration_since(job.clock.now()).unwrap_or_default());
             store.leadership.sleep(left.unwrap_or(Duration::MAX).min(READ_CLOCK_EVERY)).await?;
             return Ok(None);
