@@ -186,8 +186,8 @@ impl Connection {
         let errors = errors.into_iter().map(|(_, error)| error);
         let error = errors.max_by_key(Error::is_retryable).expect("there is at least one server");
         // A single server's error keeps its source.
-        let all = Error::new(error.kind(), limit.operation).with_message(reasons.join("; "));
-        Err(if count > 1 { all } else { error })
+        let error = if count > 1 { Error::new(error.kind(), limit.operation) } else { error };
+        Err(error.with_message(reasons.join("; ")))
     }
 
     async fn open(
