@@ -113,7 +113,8 @@ impl Config {
         };
         url.read_session(&mut config.session)?;
         url.read("root", &mut config.root)?;
-        config.validate().map(|()| config)
+        url.defer(config.validate());
+        Ok(config)
     }
 
     /// Uses a client that you have configured, instead of the servers and credentials of this `Config`. Avoid this if

@@ -135,7 +135,8 @@ impl Config {
         if !url.path().is_empty() || config.servers.iter().any(|server| !server.contains(':')) {
             return Err(invalid_server());
         }
-        config.validate().map(|()| config)
+        url.defer(config.validate());
+        Ok(config)
     }
 
     /// Uses the application's client, instead of the servers, credentials and kubeconfig of this `Config`. The

@@ -177,7 +177,8 @@ impl Config {
             config.listens_through_pooler = listen;
         }
         config.read_connection(url)?;
-        config.validate().map(|()| config)
+        url.defer(config.validate());
+        Ok(config)
     }
 
     /// Takes all that is left in `url`.

@@ -407,7 +407,8 @@ fn read_node(url: &mut Url<'_>) -> Result<Option<NodeConfig>> {
         ("wait", None) => Join::Wait,
         (other, None) => return invalid(format!("join is {other:?}: give yes, wait or no")),
         (_, Some(old)) => {
-            return invalid(format!("replaces is {old} without join=yes: give both, or neither"));
+            url.defer(invalid(format!("replaces is {old} without join=yes: give both, or neither")));
+            Join::Replace(old)
         }
     };
     Ok(id.map(|_| node))

@@ -146,7 +146,8 @@ impl Config {
         };
         url.read_session(&mut config.session)?;
         url.read("root", &mut config.root)?;
-        config.validate().map(|()| config)
+        url.defer(config.validate());
+        Ok(config)
     }
 
     /// Uses one client that the application has connected. The servers are then not used, and [`user`](Self::user) only

@@ -247,12 +247,13 @@ pub fn node_parameter<T: Parameter>(
     node: Option<NodeId>,
     name: &'static str,
 ) -> Result<Option<T>> {
-    match url.take(name)? {
-        Some(_) if node.is_none() => invalid(format!(
+    let value = url.take(name)?;
+    if value.is_some() && node.is_none() {
+        url.defer(invalid(format!(
             "{name} is given without node: give node, this member's id, or take {name} out for a client"
-        )),
-        value => Ok(value),
+        )));
     }
+    Ok(value)
 }
 
 /// Retries errors that can be transient, especially after a reboot: the name does not resolve yet, the address is not

@@ -123,7 +123,7 @@ impl Syntax {
             given.push((name, value));
         }
         let is_tls = self.tls_scheme == Some(scheme);
-        Ok(Url { syntax: *self, text, is_tls, path, given, asked: Vec::new() })
+        Ok(Url { syntax: *self, text, is_tls, path, given, asked: Vec::new(), deferred: None })
     }
 }
 
@@ -142,6 +142,8 @@ pub struct Url<'a> {
     given: Vec<(&'a str, String)>,
     /// The names that the backend knows, for the message about an unknown one.
     asked: Vec<&'static str>,
+    /// The first error given to `defer`.
+    deferred: Option<Error>,
 }
 
 impl<'a> Url<'a> {
@@ -250,16 +252,28 @@ impl<'a> Url<'a> {
         Ok(())
     }
 
+    /// Makes parsing fail if `check` has failed, but reports an unknown parameter first: a setting that seems to be
+    /// missing may be misspelt.
+    pub fn defer(&mut self, check: Result<()>) {
+        self.deferred = self.deferred.take().or(check.err());
+    }
+
     fn finish(self) -> Result<()> {
+        if let Some((name, _)) = self.given.first() {
+            self.check_quotable(name)?;
+            let why = format!("unknown parameter {name:?}: known are {}", self.known());
+            return Err(Error::invalid_config(why));
+        }
+        if let Some(error) = self.deferred {
+            return Err(error);
+        }
         let path = self.path.trim_end_matches('/');
         if !path.is_empty() {
             let remedy =
                 if self.asked.contains(&"root") { format!("give ?root=/{path}") } else { "remove it".into() };
             return Err(Error::invalid_config(format!("the URL has the path /{path}: {remedy}")));
         }
-        let Some((name, _)) = self.given.first() else { return Ok(()) };
-        self.check_quotable(name)?;
-        Err(Error::invalid_config(format!("unknown parameter {name:?}: known are {}", self.known())))
+        Ok(())
     }
 }
 
