@@ -87,11 +87,3 @@ jobs:
       command: |
         micromamba create --yes --quiet --prefix "$PWD/target/deny" -c conda-forge cargo-deny
         target/deny/bin/cargo-deny check advisories
-
-  packages:
-    uses: ./.github/workflows/debian.yml
-    with:
-      command: |
-        apt-get update
-        apt-get install --yes protobuf-compiler libprotobuf-dev
-        cargo publish --workspace --all-features --locked --dry-run

@@ -72,6 +72,10 @@ pub(crate) enum Task {
     Sim(RunnerArguments),
     /// Build `elect` as a static program and as a Debian package, in target/package
     Package(PackageArguments),
+    /// Pack each published crate and build it from its package, without uploading it
+    ///
+    /// Runs `cargo publish --dry-run` with all features, and installs protoc for it. Commit your changes first.
+    Crates,
     /// Run the demo, and draw its output for the README: docs/demo.svg
     Picture,
     /// Type-check for macOS and Windows, or run the tests for Windows under Wine

@@ -55,6 +55,7 @@ fn perform(task: Task) -> Result<ExitCode> {
         Task::Report(arguments) => steps.run("report", || report::all(&arguments)),
         Task::Sim(arguments) => return Ok(runner::code(runner::sim(&arguments))),
         Task::Package(arguments) => steps.run("package", || package::all(&arguments)),
+        Task::Crates => steps.run("a dry run of publishing", package::crates),
         Task::Picture => steps.run("picture", picture::all),
         Task::Platforms(arguments) => platforms::all(&mut steps, &arguments),
         Task::Deny => steps.run("licences, bans, sources", check::deny),

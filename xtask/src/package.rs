@@ -1,4 +1,4 @@
-//! `cargo xtask package`: `elect` as a static program and as a Debian package.
+//! `cargo xtask package`: `elect` as a static program and as a Debian package. `cargo xtask crates`: the crates.
 
 use anyhow::{Result, ensure};
 
@@ -38,4 +38,9 @@ pub(crate) fn all(PackageArguments { profile, all_features }: &PackageArguments)
         return Ok(());
     }
     Run::new("elect/packaging/make-deb").args([program, folder]).succeed()
+}
+
+pub(crate) fn crates() -> Result<()> {
+    let dry_run = ["publish", "--dry-run", "--workspace", "--all-features", "--locked"];
+    machine::provide(machine::needs::BUILD)?.to(Run::cargo().args(dry_run)).succeed()
 }

@@ -307,6 +307,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("xtask sim", "many seeds of a simulated Raft group, or with `--backend paxos`"),
     ("xtask check --all", "clippy with each feature alone, rustdoc, and that the mutants compile"),
     ("xtask platforms", "type-checks for macOS and Windows; with `--wine`, the tests for Windows"),
+    ("xtask crates", "`cargo publish --dry-run`: each published crate builds from its package"),
     ("test", "the default features, and the errors for a backend that is not compiled in"),
 ];
 
