@@ -211,6 +211,7 @@ fn an_invalid_schedule_is_refused_with_a_remedy() {
         ("@every 0s", "whole number of seconds"),
         ("@every 1500ms", "whole number of seconds"),
         ("@every 9000years", "ten years"),
+        ("@every 18446744073709551615s1000ms", "ten years"),
         ("0 0 30 2 *", "never fires"),
         ("0 0 31 apr,jun *", "never fires"),
         ("CRON_TZ=Berlin 0 3 * * *", "IANA name"),
