@@ -11,6 +11,7 @@ use croner::{Cron, JobType};
 use jiff::tz::TimeZone;
 
 use super::tick::Tick;
+use crate::backend::url::duration;
 use crate::error::{Error, Result};
 
 /// With this limit, the schedule and the rest of the state fit into a checkpoint beside the longest cursor.
@@ -319,8 +320,11 @@ impl FromStr for Schedule {
     fn from_str(text: &str) -> Result<Self> {
         let text = text.trim();
         if let Some(period) = text.strip_prefix("@every") {
-            return Self::every(humantime::parse_duration(period.trim()).map_err(|error| {
-                Error::invalid_config(format!("the schedule {text:?} is invalid ({error}): {SYNTAX}"))
+            return Self::every(duration("the period", period.trim()).map_err(|_| {
+                Error::invalid_config(format!(
+                    "the schedule {text:?} is invalid: give a number and its unit, as in \"@every 90s\", and at most \
+                     ten years"
+                ))
             })?);
         }
         let zoned = text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ="));
