@@ -57,6 +57,8 @@ pub use election_embedded::{
     Admin, CandidateRecord, ElectionStatus, Embedded, GroupStatus, MemberStatus, Progress, Role,
 };
 pub use member::Member;
+#[doc(hidden)]
+pub use messages::{reencode_request, reencode_response};
 
 /// The README's Rust blocks are doc tests.
 #[cfg(doctest)]

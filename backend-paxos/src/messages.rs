@@ -168,6 +168,16 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     postcard::from_bytes(bytes).map_err(malformed)
 }
 
+/// For the fuzzer: decodes a request, and encodes it again.
+pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
+    encode(&decode::<Message>(bytes).ok()?).ok()
+}
+
+/// The same for a response.
+pub fn reencode_response(bytes: &[u8]) -> Option<Bytes> {
+    encode(&decode::<Reply>(bytes).ok()?).ok()
+}
+
 pub(crate) fn malformed(error: impl std::fmt::Display) -> Failure {
     Failure::Forbidden { why: format!("malformed Paxos message: {error}") }
 }

@@ -51,6 +51,8 @@ pub use election_embedded::{
 };
 pub use member::Member;
 pub use metrics::serve_metrics;
+#[doc(hidden)]
+pub use raft_messages::{reencode_request, reencode_response};
 
 /// The README's Rust blocks are doc tests.
 #[cfg(doctest)]

@@ -85,6 +85,16 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     postcard::from_bytes(bytes).map_err(malformed)
 }
 
+/// For the fuzzer: decodes a request, and encodes it again.
+pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
+    encode(&decode::<RaftRequest>(bytes).ok()?).ok()
+}
+
+/// The same for a response.
+pub fn reencode_response(bytes: &[u8]) -> Option<Bytes> {
+    encode(&decode::<RaftResponse>(bytes).ok()?).ok()
+}
+
 fn malformed(error: postcard::Error) -> Failure {
     Failure::Forbidden { why: format!("malformed Raft message: {error}") }
 }

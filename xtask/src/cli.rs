@@ -70,6 +70,11 @@ pub(crate) enum Task {
     /// `cargo xtask sim --help` lists the options and has examples.
     #[command(disable_help_flag = true)]
     Sim(RunnerArguments),
+    /// Fuzz the frames of the embedded protocol, the URLs and a job's record
+    ///
+    /// First installs cargo-fuzz into target/fuzz, and a C++ compiler if there is none. Each run continues from
+    /// target/fuzz/corpus. An input that fails is saved in target/fuzz/artifacts.
+    Fuzz(FuzzArguments),
     /// Build `elect` as a static program and as a Debian package, in target/package
     Package(PackageArguments),
     /// Pack each published crate and build it from its package, without uploading it
@@ -134,6 +139,17 @@ pub(crate) struct TestArguments {
     /// A filter, and options for the test binaries
     #[arg(last = true, value_name = "FILTER")]
     pub(crate) filter: Vec<String>,
+}
+
+/// What to fuzz.
+#[derive(Debug, Args)]
+pub(crate) struct FuzzArguments {
+    /// Only this fuzzer
+    #[arg(value_parser = crate::fuzz::TARGETS)]
+    pub(crate) target: Option<String>,
+    /// How long each fuzzer runs
+    #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) seconds: u32,
 }
 
 /// Which mutants to run.

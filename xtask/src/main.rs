@@ -6,6 +6,7 @@ mod binaries;
 mod check;
 mod cli;
 mod clock;
+mod fuzz;
 mod machine;
 mod metadata;
 mod mutants;
@@ -54,6 +55,7 @@ fn perform(task: Task) -> Result<ExitCode> {
         Task::Bench(arguments) => bench::all(&mut steps, &arguments)?,
         Task::Report(arguments) => steps.run("report", || report::all(&arguments)),
         Task::Sim(arguments) => return Ok(runner::code(runner::sim(&arguments))),
+        Task::Fuzz(arguments) => fuzz::all(&mut steps, &arguments),
         Task::Package(arguments) => steps.run("package", || package::all(&arguments)),
         Task::Crates => steps.run("a dry run of publishing", package::crates),
         Task::Picture => steps.run("picture", picture::all),

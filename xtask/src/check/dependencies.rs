@@ -32,6 +32,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("elect", &["election", "election-core"]),
     ("history", &["election-core"]),
     ("testkit", &["election", "election-core", "election-etcd", "election-zk", "election-raft", "history"]),
+    ("fuzz", &["election", "election-embedded"]),
     ("models", &[]),
     ("sim", &["election-core", "election-embedded", "election-paxos", "election-raft", "history"]),
     (

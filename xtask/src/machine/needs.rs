@@ -9,7 +9,7 @@ use super::{
     kubernetes::{self, API_SERVER, KUBECTL, PREVIOUS_API_SERVER},
     peers, protoc, zookeeper,
 };
-use crate::run::on_path;
+use crate::{fuzz, run::on_path};
 
 /// Something that is looked for and can be installed.
 #[derive(Clone, Copy, Debug)]
@@ -162,6 +162,18 @@ pub(crate) const GO_ETCD: &[Need] =
     &[Need::package("etcd's client in Go", &["golang-etcd-server-dev"], || {
         Path::new("/usr/share/gocode/src/go.etcd.io/etcd").is_dir()
     })];
+
+/// What `cargo xtask fuzz` needs. libFuzzer is written in C++.
+pub(crate) const FUZZ: &[Need] = &[
+    COMPILER,
+    PROTOC,
+    Need::program("c++", &["g++"]),
+    Need::download(
+        "cargo-fuzz",
+        || fuzz::cargo_fuzz().is_file(),
+        || fuzz::install_cargo_fuzz().map(|()| Vec::new()),
+    ),
+];
 
 /// What `cargo xtask platforms --wine` needs.
 pub(crate) const WINE: &[Need] = &[

@@ -305,6 +305,7 @@ const SUITES: &[Suite] = &[
 const COMMANDS: &[(&str, &str)] = &[
     ("xtask mutants", "that a test catches each planted defect; `mutants raft-` runs a part"),
     ("xtask sim", "many seeds of a simulated Raft group, or with `--backend paxos`"),
+    ("xtask fuzz", "fuzzes the embedded protocol, the URLs and a job's record, five minutes each"),
     ("xtask check --all", "clippy with each feature alone, rustdoc, and that the mutants compile"),
     ("xtask platforms", "type-checks for macOS and Windows; with `--wine`, the tests for Windows"),
     ("xtask crates", "`cargo publish --dry-run`: each published crate builds from its package"),

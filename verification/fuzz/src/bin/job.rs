@@ -1,0 +1,4 @@
+//! `cargo xtask fuzz job`
+#![cfg_attr(fuzzing, no_main)]
+
+fuzz::main!(job);
