@@ -3,7 +3,8 @@
 //!
 //! Another library's candidate is a small program (in `comparison/`) that acts as leader by printing the time every 5
 //! ms, for as long as its library reports leadership. This library's candidates are the cluster's workers, and their
-//! successful checks count as actions.
+//! successful checks count as actions. All read the time before they ask their library, so that a pause between the answer
+//! and the action, which no library can prevent, counts against none.
 
 mod document;
 mod leader_activity;

@@ -37,13 +37,16 @@ public final class Latch {
         input.start();
         boolean led = false;
         while (true) {
+            // CLOCK_MONOTONIC, as the other programs have it.
+            long at = System.nanoTime();
             boolean leads = latch.hasLeadership();
             if (leads && !led) {
                 System.out.println("leads");
+                led = true;
+                continue; // It may not have led yet at that time.
             }
             if (leads) {
-                // CLOCK_MONOTONIC, as the other programs have it.
-                System.out.println(System.nanoTime());
+                System.out.println(at);
             }
             led = leads;
             Thread.sleep(5);

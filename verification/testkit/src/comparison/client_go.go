@@ -63,8 +63,8 @@ func main() {
 
 func lead(ctx context.Context, elector *leaderelection.LeaderElector) {
 	fmt.Printf("leads\n%d\n", now())
-	for *acts && ctx.Err() == nil && elector.IsLeader() {
-		fmt.Println(now())
+	for at := now(); *acts && ctx.Err() == nil && elector.IsLeader(); at = now() {
+		fmt.Println(at)
 		time.Sleep(5 * time.Millisecond)
 	}
 }

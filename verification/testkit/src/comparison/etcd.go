@@ -77,17 +77,17 @@ func lead(stop context.Context, client *clientv3.Client, path, id string, ttl in
 		}
 	}()
 	fmt.Println("leads")
-	for ctx.Err() == nil {
-		act()
+	for at := now(); ctx.Err() == nil; at = now() {
+		fmt.Println(at)
 		time.Sleep(5 * time.Millisecond)
 	}
 	return election.Resign(client.Ctx())
 }
 
-func act() {
+func now() int64 {
 	var now unix.Timespec
 	if err := unix.ClockGettime(unix.CLOCK_MONOTONIC, &now); err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println(now.Nano())
+	return now.Nano()
 }

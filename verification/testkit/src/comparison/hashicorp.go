@@ -30,12 +30,15 @@ func main() {
 	signal.Notify(stop, os.Interrupt)
 	led := false
 	for len(stop) == 0 {
+		at := now()
 		leads := node.State() == raft.Leader
 		if leads && !led {
 			fmt.Println("leads")
+			led = true
+			continue // It may not have led yet at that time.
 		}
 		if leads {
-			act()
+			fmt.Println(at)
 		}
 		led = leads
 		time.Sleep(5 * time.Millisecond)
@@ -88,10 +91,10 @@ func (noState) Restore(snapshot io.ReadCloser) error { return snapshot.Close() }
 func (noState) Persist(sink raft.SnapshotSink) error { return sink.Close() }
 func (noState) Release()                             {}
 
-func act() {
+func now() int64 {
 	var now unix.Timespec
 	check(unix.ClockGettime(unix.CLOCK_MONOTONIC, &now))
-	fmt.Println(now.Nano())
+	return now.Nano()
 }
 
 func check(err error) {

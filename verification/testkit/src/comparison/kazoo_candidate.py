@@ -33,10 +33,12 @@ def hear(state):
 
 def lead():
     print("leads", flush=True)
+    at = time.monotonic_ns()
     while not stopped.is_set() and not lost.is_set():
         if connected.is_set():
-            print(time.monotonic_ns(), flush=True)
+            print(at, flush=True)
         time.sleep(0.005)
+        at = time.monotonic_ns()
 
 
 signal.signal(signal.SIGINT, lambda *_: stopped.set())
