@@ -372,3 +372,22 @@ impl fmt::Display for Worker {
         f.write_str(&self.id)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+    use crate::{Backend, cluster::Programs, worker::Args};
+
+    #[test]
+    fn members_are_steadfast_and_quiet_too() {
+        let programs = Programs { worker: "w".into(), raft_node: "r".into(), paxos_node: "p".into() };
+        let settings = Settings::new(Backend::Raft, programs, Path::new("folder"), 0);
+        let settings = Settings { steadfast: true, quiet: true, ..settings };
+        let args = arguments(&settings, "member-0", Mode::Lead, "url".into(), "election");
+        let args = Args::try_parse_from(["worker".to_owned()].into_iter().chain(args)).unwrap();
+        assert_eq!([args.resign, args.drop, args.cancel], [0.0; 3]);
+        assert_eq!(args.save_every, Duration::from_secs(24 * 3600));
+    }
+}
