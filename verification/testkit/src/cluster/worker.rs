@@ -112,7 +112,15 @@ pub(super) fn arguments(
     ];
     let shards = settings.shards.map(|shards| ("shards", shards.to_string()));
     let args = args.into_iter().chain(shards).flat_map(|(name, value)| [format!("--{name}"), value]);
-    args.chain(settings.jobs.then(|| "--jobs".to_owned())).collect()
+    let flags = [
+        (settings.jobs, "--jobs"),
+        (settings.quiet, "--save-every=1day"),
+        (settings.steadfast, "--resign=0"),
+        (settings.steadfast, "--drop=0"),
+        // A cancelled `lead` may have won by then.
+        (settings.steadfast, "--cancel=0"),
+    ];
+    args.chain(flags.into_iter().filter(|(is_set, _)| *is_set).map(|(_, flag)| flag.to_owned())).collect()
 }
 
 /// A process that campaigns or observes on its own host, and keeps its id across restarts.
@@ -244,16 +252,10 @@ impl Worker {
             Clock::Rate(rate) if rate < 1.0 => format!("{}&drift={:.2}", self.url, 1.0 - rate + 0.01),
             _ => self.url.clone(),
         };
-        let mut args = arguments(&self.settings, &self.id, self.mode, url, &self.election);
-        let option = |name: &str| args.extend([format!("--{name}"), "0".to_owned()]);
         // A worker with a faked clock must wait for its turn and then keep leading, or the fault would miss.
-        if self.settings.steadfast || clock != Clock::True {
-            // A cancelled `lead` may have won by then.
-            ["resign", "drop", "cancel"].into_iter().for_each(option);
-        }
-        if self.settings.quiet {
-            args.push("--save-every=1day".to_owned());
-        }
+        let steadfast = self.settings.steadfast || clock != Clock::True;
+        let settings = Settings { steadfast, ..Settings::clone(&self.settings) };
+        let args = arguments(&settings, &self.id, self.mode, url, &self.election);
         Ok(Launch {
             name: self.id.clone(),
             program: self.settings.programs.worker.clone(),
