@@ -101,6 +101,8 @@ pub struct Settings {
     pub family: Family,
     /// The servers' timeouts.
     pub tuning: Tuning,
+    /// Whether an embedded group has its default timings and an ordinary data folder, whatever the tuning.
+    pub default_group: bool,
     /// The sessions' TTL.
     pub ttl: Duration,
     /// The seed of the workers' choices.
@@ -128,6 +130,7 @@ impl Settings {
             shards: None,
             family,
             tuning,
+            default_group: false,
             ttl,
             seed,
         }
@@ -356,9 +359,14 @@ async fn start(
             let options = if settings.backend == Backend::Paxos {
                 hosts.iter().try_for_each(|host| host.unshare_memory())?;
                 RaftOptions::paxos(&settings.programs.paxos_node)
-                    .parameter("heartbeat", tuning.paxos_heartbeat())
             } else {
-                let options = RaftOptions::new(&settings.programs.raft_node);
+                RaftOptions::new(&settings.programs.raft_node)
+            };
+            let options = if settings.default_group {
+                options.profile("default")
+            } else if settings.backend == Backend::Paxos {
+                options.parameter("heartbeat", tuning.paxos_heartbeat())
+            } else {
                 let options = options.profile(tuning.raft_profile()).disk(DISK_MIB);
                 // Take snapshots often: each is a new file, so a member notices a full disk within seconds.
                 options.parameter("snapshot_every", "20").parameter("keep_entries", "10")

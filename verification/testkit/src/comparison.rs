@@ -347,7 +347,13 @@ async fn try_fault(
         bail!(why);
     }
     watch(&mut acts, NOTICES).await?;
-    Ok((acts.two_led(), acts.nobody_led(before.mono_ns)))
+    // A gap is measured only once it has ended. If it never does, the wait for its end counts.
+    let watched = Instant::now();
+    while acts.leaders_since(ago(QUIET)).is_empty() && watched.elapsed() < TAKES_EFFECT_WITHIN {
+        watch(&mut acts, POLL_EVERY).await?;
+    }
+    let waited = watched.elapsed();
+    Ok((acts.two_led(), acts.nobody_led(before.mono_ns).max(waited)))
 }
 
 /// Waits for another leader.

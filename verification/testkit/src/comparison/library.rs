@@ -11,6 +11,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use clap::ValueEnum;
+use election::{paxos, raft};
 use election_core::ElectionName;
 use history::Stamp;
 
@@ -125,8 +126,11 @@ impl Library {
     pub(super) async fn start(self, folder: &Path) -> Result<Cluster> {
         let settings = Settings::new(self.backend(), Programs::beside_us()?, folder, 0);
         let settings = Settings { observers: 0, steadfast: true, ..settings.with_tuning(Tuning::Usual) };
+        // The others send only renewals. A failed save would tell ours of a loss sooner.
+        let settings = Settings { quiet: true, default_group: true, ..settings };
         let settings = match self.backend() {
-            Backend::Raft | Backend::Paxos => settings,
+            Backend::Raft => Settings { ttl: raft::Profile::Default.ttl(), ..settings },
+            Backend::Paxos => Settings { ttl: paxos::Profile::Default.ttl(), ..settings },
             // client-go takes one address, so all get one API server.
             Backend::Kubernetes => Settings { ttl: ClientGo::DEFAULT_LEASE, servers: 1, ..settings },
             _ => Settings { ttl: SESSION, ..settings },
