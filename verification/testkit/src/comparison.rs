@@ -42,13 +42,16 @@ Examples:
   cargo xtask faults                                          everything (half an hour)
   cargo xtask faults --fault cut-leader --trials 3            one row
   cargo xtask faults --library curator --library ours-zk      two columns
-  cargo xtask faults --results FILE                           resumable
-  cargo xtask faults --update-docs                            everything, and write the tables of docs/faults.md
+  cargo xtask faults --results FILE --trials 2                a part: repeat it with more trials, or to resume
+  cargo xtask faults --results FILE --update-docs             the rest, and write the tables into the docs
 Exit codes:
   0  every trial was made
   1  some could not be made: the table has fewer, or none of them";
 
-const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/faults.md");
+const DOCUMENTS: [&str; 2] = [
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/faults.md"),
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../../README.md"),
+];
 
 const CANDIDATES: usize = 3;
 
@@ -92,7 +95,7 @@ pub struct Args {
     /// Resume from this results file, running only the missing trials
     #[arg(long, value_name = "FILE")]
     results: Option<PathBuf>,
-    /// Write the tables of docs/faults.md, between their markers. The results must have every cell of them
+    /// Write the tables of docs/faults.md and README.md, between their markers. The results must have every cell of them
     #[arg(long)]
     update_docs: bool,
 }
@@ -122,26 +125,44 @@ impl Row {
         ROWS.iter().find(|row| row.fault == name).with_context(|| format!("give one of {}", names()))
     }
 
-    /// An embedded group has no separate servers. hashicorp/raft also has no records or sessions, and its Raft leader is
-    /// the election's leader. On Kubernetes there is one API server, and client-go has no queue and no sessions.
-    /// Only this library is asked for a transfer. PostgreSQL does not replace its primary: an operator promotes a standby.
     fn applies_to(&self, library: Library) -> bool {
-        if !faults::find(self.fault).is_ok_and(|kind| kind.applies_to(library.backend())) {
-            return false;
-        }
-        if self.fault == "transfer" {
-            return library.name().starts_with("ours");
-        }
-        if library.backend() == Backend::Kubernetes {
-            return ["kill-leader", "pause-leader", "cut-leader", "cut-one-way"].contains(&self.fault);
-        }
-        match self.fault {
-            "cut-leaders-server" => !library.backend().is_embedded(),
-            "pause-server-leader" | "delete-leader" | "end-session" | "end-waiter" => {
-                library != Library::HashicorpRaft
+        self.why_not(library).is_none()
+    }
+
+    /// Why this fault is not injected into `library`, if it is not.
+    fn why_not(&self, library: Library) -> Option<&'static str> {
+        let (backend, is_hashicorp) = (library.backend(), library == Library::HashicorpRaft);
+        Some(match self.fault {
+            "failover" if backend != Backend::Postgres => "Only PostgreSQL has standbys",
+            "pause-server-leader" if backend == Backend::Postgres => {
+                "PostgreSQL does not replace its primary by itself"
             }
-            _ => true,
-        }
+            "cut-leaders-server" | "pause-server-leader" | "rolling-restart"
+                if backend == Backend::Kubernetes =>
+            {
+                "Kubernetes runs with one API server here, because client-go takes one address"
+            }
+            "cut-leaders-server" if backend.is_embedded() => "Embedded members are their own servers",
+            "pause-server-leader" if is_hashicorp => "In hashicorp/raft the leading server is the leader",
+            "delete-leader" | "end-session" | "end-waiter" if is_hashicorp => {
+                "hashicorp/raft has no records or sessions"
+            }
+            "end-session" | "end-waiter" if library.is_client_go() => "client-go has no sessions",
+            "transfer" if !library.is_ours() => {
+                "Of the other libraries only hashicorp/raft has transfers, and they were not tried"
+            }
+            _ => return None,
+        })
+    }
+
+    /// Whether an administrator overrides the election.
+    fn is_deletion(&self) -> bool {
+        matches!(self.fault, "delete-leader" | "end-session" | "end-waiter")
+    }
+
+    /// Whether it is a crash, pause, restart, failover or partition.
+    fn is_failure(&self) -> bool {
+        !self.is_deletion() && self.fault != "transfer"
     }
 }
 
@@ -176,7 +197,6 @@ pub async fn run(args: &Args) -> Result<()> {
     // An absolute path, because the candidates run in another directory.
     let results = path::absolute(args.results.as_deref().unwrap_or("target/faults/trials.jsonl".as_ref()))?;
     let logs = results.with_extension("logs");
-    let _ = fs::remove_dir_all(&logs);
     fs::create_dir_all(&logs)?;
     OpenOptions::new().create(true).write(true).truncate(args.results.is_none()).open(&results)?;
 
@@ -185,7 +205,7 @@ pub async fn run(args: &Args) -> Result<()> {
     let failed: Vec<anyhow::Error> = join_all(runs).await.into_iter().filter_map(Result::err).collect();
     progress.finish();
     let table = Table::read(&results)?;
-    println!("\n{table}\nVersions: {}.", Library::versions_of(&libraries)?);
+    println!("\n{table}");
     for error in &failed {
         eprintln!("error: {error:#}");
     }
@@ -196,8 +216,9 @@ pub async fn run(args: &Args) -> Result<()> {
         results.display()
     );
     if args.update_docs {
-        let updated = document::with_tables(&fs::read_to_string(DOCUMENT)?, &table, Library::versions_of)?;
-        fs::write(DOCUMENT, updated)?;
+        for path in DOCUMENTS {
+            fs::write(path, document::with_tables(&fs::read_to_string(path)?, &table)?)?;
+        }
     }
     Ok(())
 }
@@ -225,8 +246,9 @@ async fn try_library(
         return Ok(());
     }
     let logs = logs.join(&name);
+    let _ = fs::remove_dir_all(&logs);
     fs::create_dir_all(&logs)?;
-    let origin = origin();
+    let (origin, versions) = (origin(), library.versions()?);
     let cluster = library.start(&logs).await.with_context(|| name.clone())?;
     loop {
         let missing = |tally: &&mut Tally| tally.done < args.trials && tally.missed <= args.trials;
@@ -236,9 +258,11 @@ async fn try_library(
         match try_fault(&cluster, library, row, *done + *missed).await {
             Ok((two_led, nobody_led)) => {
                 let two_led = two_led.map(|time| time.as_secs_f64());
+                let (settings, versions) = (library.settings(&cluster), versions.clone());
                 let (library, fault) = (name.clone(), row.fault.to_owned());
                 let nobody_led = nobody_led.as_secs_f64();
-                let trial = Trial { library, fault, two_led, nobody_led, origin: origin.clone() };
+                let trial =
+                    Trial { library, fault, two_led, nobody_led, origin: origin.clone(), settings, versions };
                 let mut file = OpenOptions::new().append(true).open(results)?;
                 // A single write, because all libraries append to this file.
                 file.write_all(format!("{}\n", serde_json::to_string(&trial)?).as_bytes())?;
@@ -258,7 +282,7 @@ async fn try_library(
 }
 
 /// The result of one fault.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 struct Trial {
     library: String,
     fault: String,
@@ -269,6 +293,10 @@ struct Trial {
     nobody_led: f64,
     /// See [`origin`].
     origin: String,
+    /// See [`Library::settings`].
+    settings: String,
+    /// See [`Library::versions`].
+    versions: String,
 }
 
 /// Today's date and the commit: `on 2026-11-24 at 0123456789`.
@@ -316,6 +344,10 @@ async fn try_fault(
             _ => sleep(POLL_EVERY).await,
         }
     };
+    // client-go's leader takes an emptied Lease again if it is the first to see it. That trial counts in its favour.
+    let may_retake = library.is_client_go() && row.fault == "delete-leader";
+    let lenient = Row::new(row.fault, row.title).patience(10);
+    let row = if may_retake { &lenient } else { row };
     let kind = faults::find(row.fault)?;
     let mut rng = StdRng::seed_from_u64(number as u64);
     // Hit a random phase of the renewal interval.
@@ -343,8 +375,10 @@ async fn try_fault(
     }
     let exercise = fault.heal(cluster, Injected { before, after }).await?;
     injected?;
-    if let Exercise::Missed(why) | Exercise::Harmless(why) = exercise {
-        bail!(why);
+    match exercise {
+        Exercise::Done => {}
+        Exercise::Harmless(_) if may_retake => {}
+        Exercise::Missed(why) | Exercise::Harmless(why) => bail!(why),
     }
     watch(&mut acts, NOTICES).await?;
     // A gap is measured only once it has ended. If it never does, the wait for its end counts.

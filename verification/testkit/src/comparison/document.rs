@@ -1,44 +1,41 @@
-//! Writes the tables of `docs/faults.md`.
+//! Writes the tables of `docs/faults.md` and `README.md`.
 //!
-//! Each stands between `<!-- faults:begin KIND LIBRARY… -->` and `<!-- faults:end -->`. The kind is `two-leaders` or
-//! `no-leader`, and the libraries are the table's columns.
+//! Each stands between `<!-- faults:begin KIND LIBRARY… -->` and `<!-- faults:end -->`. [`content`] has the kinds. A marker
+//! that names no library stands for all.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ValueEnum;
 
 use super::{
-    Library, ROWS,
+    Library, ROWS, Row,
     table::{Table, nobody_led, two_led},
 };
 
 const BEGIN: &str = "<!-- faults:begin ";
 const END: &str = "<!-- faults:end -->";
 
-/// Returns `document` with the trials of `table`. `versions` names the versions of a table's libraries.
-pub(super) fn with_tables(
-    document: &str,
-    table: &Table,
-    versions: fn(&[Library]) -> Result<String>,
-) -> Result<String> {
+/// Returns `document` with the trials of `table`.
+pub(super) fn with_tables(document: &str, table: &Table) -> Result<String> {
     ensure!(document.contains(BEGIN), "the document has no marker {BEGIN:?}");
     let mut parts = document.split(BEGIN);
     let mut updated = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let (marker, rest) = part.split_once(" -->").context("a marker is not closed")?;
         let (_, after) = rest.split_once(END).with_context(|| format!("no {END} follows {marker:?}"))?;
-        let content = content(marker, table, versions).with_context(|| format!("the table {marker:?}"))?;
+        let content = content(marker, table).with_context(|| format!("the table {marker:?}"))?;
         updated += &format!("{BEGIN}{marker} -->\n\n{content}\n{END}{after}");
     }
     Ok(updated)
 }
 
-fn content(marker: &str, table: &Table, versions: fn(&[Library]) -> Result<String>) -> Result<String> {
+fn content(marker: &str, table: &Table) -> Result<String> {
     let mut words = marker.split_whitespace();
     let kind = words.next().unwrap_or_default();
     let libraries = words.map(|name| Library::from_str(name, false).map_err(|error| anyhow!(error)));
     let libraries: Vec<Library> = libraries.collect::<Result<_>>()?;
+    let libraries = if libraries.is_empty() { Library::value_variants().to_vec() } else { libraries };
     let mut origins = BTreeSet::new();
     for &library in &libraries {
         for row in ROWS.iter().filter(|row| row.applies_to(library)) {
@@ -48,16 +45,37 @@ fn content(marker: &str, table: &Table, versions: fn(&[Library]) -> Result<Strin
             origins.extend(trials.into_iter().map(|trial| trial.origin.as_str()));
         }
     }
+    let origins = Vec::from_iter(origins).join(" and ");
+    let summary = |faults: &str, counts: fn(&Row) -> bool| {
+        format!(
+            "{}\nTrials with two leaders under {faults}, and the longest overlap.\n\
+             The totals differ because not every fault applies to every library. Measured {origins}.\n",
+            table.summary(&libraries, counts)
+        )
+    };
     Ok(match kind {
-        "two-leaders" => format!(
-            "{}\nMeasured {}, with {}.\n",
-            table.markdown(&libraries, two_led),
-            Vec::from_iter(origins).join(" and "),
-            versions(&libraries)?
-        ),
+        "failures" => summary("crashes, pauses, restarts and partitions", Row::is_failure),
+        "deletions" => summary("an administrator's deletions", Row::is_deletion),
+        "two-leaders" => format!("{}\n{}", table.markdown(&libraries, two_led), dashes(&libraries)),
         "no-leader" => table.markdown(&libraries, nobody_led),
-        _ => bail!("its kind is {kind:?}: give two-leaders or no-leader"),
+        "setups" => table.setups(&libraries),
+        _ => bail!("its kind is {kind:?}: give failures, deletions, two-leaders, no-leader or setups"),
     })
+}
+
+/// The reasons for the dashes in a table of `libraries`, each with its faults.
+fn dashes(libraries: &[Library]) -> String {
+    let mut reasons = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for row in &ROWS {
+        for reason in libraries.iter().filter_map(|library| row.why_not(*library)) {
+            reasons.entry(reason).or_default().insert(row.title);
+        }
+    }
+    let mut text = "A dash means that the fault was not injected:\n\n".to_owned();
+    for (reason, titles) in reasons {
+        text += &format!("- {reason} (*{}*).\n", Vec::from_iter(titles).join("*; *"));
+    }
+    text
 }
 
 #[cfg(test)]
@@ -65,7 +83,7 @@ mod tests {
     use std::fs;
 
     use super::{
-        super::{DOCUMENT, Row, Trial},
+        super::{DOCUMENTS, Trial},
         *,
     };
 
@@ -78,35 +96,56 @@ mod tests {
                 two_led: None,
                 nobody_led: 1.5,
                 origin: "on a day at a commit".to_owned(),
+                settings: "a TTL".to_owned(),
+                versions: "a version".to_owned(),
             };
             ROWS.iter().filter(move |row| row.applies_to(library)).map(trial)
         });
         Table(trials.collect())
     }
 
-    fn updated(document: &str, table: &Table) -> Result<String> {
-        with_tables(document, table, |_| Ok("these versions".to_owned()))
+    #[test]
+    fn the_document_has_both_tables_and_the_setup_of_every_library() {
+        let document = with_tables(&fs::read_to_string(DOCUMENTS[0]).unwrap(), &complete()).unwrap();
+        for library in Library::value_variants() {
+            assert_eq!(document.matches(&format!("| {} |", library.title())).count(), 3, "{library:?}");
+        }
+        assert!(
+            document.contains("| PostgreSQL: ours | a TTL | a version | 11 on a day at a commit |"),
+            "{document}"
+        );
+        assert!(document.contains("- Only PostgreSQL has standbys (*A standby"), "{document}");
+        assert_eq!(with_tables(&document, &complete()).unwrap(), document);
     }
 
     #[test]
-    fn the_document_has_both_tables_of_every_library() {
-        let document = updated(&fs::read_to_string(DOCUMENT).unwrap(), &complete()).unwrap();
-        for library in Library::value_variants() {
-            assert_eq!(document.matches(&format!("| {} |", library.title())).count(), 2, "{library:?}");
+    fn the_readme_has_a_count_for_each_backend() {
+        let mut table = complete();
+        for trial in table.0.iter_mut().filter(|trial| trial.library == "ours-raft") {
+            trial.two_led = Some(0.5);
         }
-        assert!(document.contains("Measured on a day at a commit, with these versions."), "{document}");
-        assert_eq!(updated(&document, &complete()).unwrap(), document);
+        let readme = with_tables(&fs::read_to_string(DOCUMENTS[1]).unwrap(), &table).unwrap();
+        for row in [
+            "| PostgreSQL | 0 of 7 | none measured |",
+            "| etcd | 0 of 7 |",
+            "| ZooKeeper | 0 of 7 |",
+            "| Raft | **6 of 6**, 0.5 s | hashicorp/raft: 0 of 5 |",
+            "| Paxos | 0 of 6 |",
+            "| Kubernetes | 0 of 4 |",
+        ] {
+            assert!(readme.contains(row), "no {row} in {readme}");
+        }
     }
 
     #[test]
     fn only_a_table_with_all_its_trials_is_replaced() {
         let document = format!("before\n{BEGIN}no-leader ours-postgres -->\nstale\n{END}\nafter\n");
         let mut table = complete();
-        let new = updated(&document, &table).unwrap();
+        let new = with_tables(&document, &table).unwrap();
         assert!(new.starts_with("before\n") && new.ends_with("\nafter\n") && !new.contains("stale"), "{new}");
-        assert!(new.contains("keeps running | 1.5 s |") && !new.contains("Leading server"), "{new}");
+        assert!(new.contains("keeps running | 1.5 s |") && new.contains("is replaced | – |"), "{new}");
         table.0.retain(|trial| trial.fault != "failover");
-        let refusal = format!("{:#}", updated(&document, &table).unwrap_err());
+        let refusal = format!("{:#}", with_tables(&document, &table).unwrap_err());
         assert!(refusal.contains("no trial of failover on ours-postgres"), "{refusal}");
     }
 }

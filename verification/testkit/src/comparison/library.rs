@@ -42,6 +42,8 @@ const SESSION: Duration = Duration::from_secs(4);
 /// A library that elects leaders, on the service that it uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Library {
+    /// This project on PostgreSQL
+    OursPostgres,
     /// `concurrency.Election` of etcd's client in Go
     GoEtcd,
     /// This project on etcd
@@ -58,8 +60,6 @@ pub(super) enum Library {
     OursRaft,
     /// This project's embedded Paxos
     OursPaxos,
-    /// This project on PostgreSQL
-    OursPostgres,
     /// `leaderelection` of client-go, on Kubernetes
     ClientGo,
     /// The same with `ReleaseOnCancel`
@@ -73,7 +73,15 @@ impl Library {
         self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
     }
 
-    /// Its column heading.
+    pub(super) fn is_ours(self) -> bool {
+        self.name().starts_with("ours")
+    }
+
+    pub(super) fn is_client_go(self) -> bool {
+        matches!(self, Self::ClientGo | Self::ClientGoRelease)
+    }
+
+    /// Its column heading: the backend, a colon and the library.
     pub(super) fn title(self) -> &'static str {
         match self {
             Self::GoEtcd => "etcd: Go's `concurrency.Election`",
@@ -104,7 +112,7 @@ impl Library {
 
     /// How many records the election has when all candidates take part. Those of client-go wait without one.
     pub(super) fn records(self) -> usize {
-        if matches!(self, Self::ClientGo | Self::ClientGoRelease) { 1 } else { CANDIDATES }
+        if self.is_client_go() { 1 } else { CANDIDATES }
     }
 
     /// Compiles its program, if it has one of its own.
@@ -195,18 +203,20 @@ impl Library {
         })
     }
 
-    /// The versions of these libraries and of their servers, each once.
-    pub(super) fn versions_of(libraries: &[Self]) -> Result<String> {
-        let mut versions = Vec::new();
-        for library in libraries {
-            versions.extend(library.versions()?);
+    /// The settings with which it runs in `cluster`, in words.
+    pub(super) fn settings(self, cluster: &Cluster) -> String {
+        let (servers, ttl) = (cluster.servers().len(), cluster.ttl());
+        match self {
+            Self::HashicorpRaft => format!("{servers} members, `DefaultConfig`"),
+            Self::OursRaft | Self::OursPaxos => {
+                format!("{servers} members, the default profile, TTL {ttl:?}")
+            }
+            _ => format!("{servers} server{}, TTL {ttl:?}", if servers == 1 { "" } else { "s" }),
         }
-        versions.sort();
-        versions.dedup();
-        Ok(versions.join(", "))
     }
 
-    fn versions(self) -> Result<Vec<String>> {
+    /// Its version, and that of its servers.
+    pub(super) fn versions(self) -> Result<String> {
         let package = |package: &str| {
             let versions = fs::read_to_string(peers("versions")).context("start it by cargo xtask faults")?;
             let line = versions.lines().find(|line| line.split(' ').next() == Some(package));
@@ -245,9 +255,9 @@ impl Library {
                     String::from_utf8(output)?.split_whitespace().nth(2).unwrap_or_default()
                 )
             }
-            Backend::Raft | Backend::Paxos | Backend::Memory => return Ok(vec![library]),
+            Backend::Raft | Backend::Paxos | Backend::Memory => return Ok(library),
         };
-        Ok(vec![library, servers + " (servers)"])
+        Ok(format!("{library} on {servers}"))
     }
 }
 

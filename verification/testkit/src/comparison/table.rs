@@ -1,6 +1,6 @@
 //! [`Table`]: the results of all trials as Markdown.
 
-use std::{fmt, fs, path::Path};
+use std::{collections::BTreeMap, fmt, fs, path::Path};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -24,7 +24,8 @@ impl Table {
         self.0.iter().filter(fits).collect()
     }
 
-    /// A table with a column for each of `libraries`, and a row for each fault that they have trials of.
+    /// A table with a column for each of `libraries`, and a row for each fault that they have trials of, or that applies to
+    /// none of them.
     pub(super) fn markdown(&self, libraries: &[Library], cell: fn(&[&Trial]) -> String) -> String {
         let titles: Vec<&str> = libraries.iter().map(|library| library.title()).collect();
         let mut text =
@@ -32,8 +33,42 @@ impl Table {
         for row in &ROWS {
             let cells = libraries.iter().map(|library| cell(&self.trials(*library, row)));
             let cells: Vec<String> = cells.collect();
-            if cells.iter().any(|cell| cell != NONE) {
+            if cells.iter().any(|cell| cell != NONE) || !libraries.iter().any(|it| row.applies_to(*it)) {
                 text += &format!("| {} | {} |\n", row.title, cells.join(" | "));
+            }
+        }
+        text
+    }
+
+    /// A row for each backend, with each library's sum over the faults that `counts` accepts.
+    pub(super) fn summary(&self, libraries: &[Library], counts: fn(&Row) -> bool) -> String {
+        let title = |library: Library| library.title().split_once(": ").unwrap_or_default();
+        let sum = |library: Library| {
+            let rows = ROWS.iter().filter(|row| counts(row));
+            two_led(&rows.flat_map(|row| self.trials(library, row)).collect::<Vec<_>>())
+        };
+        let mut text = "| backend | this library | others |\n| --- | --- | --- |\n".to_owned();
+        for &ours in libraries.iter().filter(|library| library.is_ours()) {
+            let others =
+                libraries.iter().filter(|other| !other.is_ours() && other.backend() == ours.backend());
+            let others: Vec<String> =
+                others.map(|&other| format!("{}: {}", title(other).1, sum(other))).collect();
+            let others = if others.is_empty() { "none measured".to_owned() } else { others.join("<br>") };
+            text += &format!("| {} | {} | {others} |\n", title(ours).0, sum(ours));
+        }
+        text
+    }
+
+    /// What the trials ran with. A library has several rows if that changed between the parts of a run.
+    pub(super) fn setups(&self, libraries: &[Library]) -> String {
+        let mut text = format!("| library | settings | versions | trials |\n|{}\n", " --- |".repeat(4));
+        for library in libraries {
+            let mut counts = BTreeMap::new();
+            for trial in self.0.iter().filter(|trial| trial.library == library.name()) {
+                *counts.entry((&trial.settings, &trial.versions, &trial.origin)).or_insert(0) += 1;
+            }
+            for ((settings, versions, origin), count) in counts {
+                text += &format!("| {} | {settings} | {versions} | {count} {origin} |\n", library.title());
             }
         }
         text
@@ -75,7 +110,7 @@ impl fmt::Display for Table {
         writeln!(f, "Trials in which two processes led at the same time, and for how long at most:\n")?;
         f.write_str(&self.markdown(&libraries, two_led))?;
         writeln!(f, "\nThe longest time in which nobody led (median of the trials):\n")?;
-        f.write_str(&self.markdown(&libraries, nobody_led))
+        write!(f, "{}\n{}", self.markdown(&libraries, nobody_led), self.setups(&libraries))
     }
 }
 
@@ -90,7 +125,7 @@ mod tests {
             fault: "cut-leader".to_owned(),
             two_led,
             nobody_led,
-            origin: String::new(),
+            ..Trial::default()
         };
         let trials = vec![
             trial("curator", None, 3.0),
