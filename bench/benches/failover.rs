@@ -1,12 +1,12 @@
 //! The time from a failure of the leader's process until another process leads.
 //!
-//! One iteration is one failover, after which the process is replaced. The faults are spread evenly over the session's
-//! TTL, and so over the renewal interval and the servers' expiry scan. Under a supervisor the TTL plays no part.
+//! One iteration is one failover, after which the process is replaced. The faults are spread evenly over the
+//! renewal interval and the servers' expiry scan. Under a supervisor the TTL plays no part.
 
 use std::time::Duration;
 
 use bench::environment::{Setting, settings};
-use bench::suite::{Figure, Goal, Pace, Suite, run};
+use bench::suite::{Figure, Goal, Suite, run};
 use bench::supervised::{Supervised, Supervisor};
 use bench::takeover::{Candidates, Fault};
 use testkit::{Backend, Tuning};
@@ -29,9 +29,7 @@ fn supervised(suite: &mut Suite) {
         for supervisor in [Supervisor::Run, Supervisor::Revoke] {
             let goal = Goal::Percentiles(Duration::from_millis(20), Duration::from_millis(100));
             let mut figure = Figure::new(setting, supervisor, goal);
-            // Less time per sample than one takeover needs with its preparation, so no sample is a mean of several.
-            (figure.samples, figure.time) = (100, Duration::from_secs(10));
-            figure.has_cost = false;
+            (figure.samples, figure.is_slow, figure.has_cost) = (100, true, false);
             suite.measure_each(
                 &figure,
                 async || Supervised::start(environment.get().await?, supervisor, ELECT).await,
@@ -51,20 +49,13 @@ fn failover(suite: &mut Suite) {
             let Some(setting) = (if apart { setting.apart() } else { Some(setting) }) else { continue };
             // Fresh servers for each fault, so that one cannot affect the next.
             let environment = suite.environment(setting, false);
-            let ttl = setting.ttl().as_millis();
-            let ttl = if ttl < 1000 { format!("{ttl} ms") } else { format!("{} s", ttl / 1000) };
-            let case = format!("{fault}, ttl {ttl}");
-            let mut figure = Figure::new(setting, case, goal(setting, fault));
-            figure.has_cost = false;
-            if fault == Fault::Exit {
-                figure.time = Duration::from_secs(10);
-            } else {
-                // Budget half a TTL per sample. That is less than one takeover, so no sample is a mean of several.
-                figure.samples = if setting.ttl() < Duration::from_secs(1) { 15 } else { 10 };
-                figure.time = setting.ttl() / 2 * u32::try_from(figure.samples).unwrap_or(10);
+            let mut figure = Figure::new(setting, fault, goal(setting, fault));
+            (figure.is_slow, figure.has_cost) = (true, false);
+            if setting.ttl() > Duration::from_secs(10) {
+                figure.samples = 5;
             }
             #[cfg(feature = "kubernetes")]
-            bench::client_go::compare(suite, &environment, fault, Some(setting.ttl()));
+            bench::client_go::compare(suite, &environment, fault, setting.tuning.map(|_| setting.ttl()));
             suite.measure_each(
                 &figure,
                 async || Candidates::start(environment.get().await?, fault).await,
@@ -74,7 +65,7 @@ fn failover(suite: &mut Suite) {
     }
 }
 
-/// Every backend, with default and with tuned servers. A Raft group survives a member only if it has three or more.
+/// Every backend, with default settings and tuned. A Raft group survives a member only if it has three or more.
 fn matrix(suite: &Suite) -> Vec<Setting> {
     let mut matrix = Vec::new();
     for mut setting in settings(&suite.servers()) {
@@ -84,13 +75,8 @@ fn matrix(suite: &Suite) -> Vec<Setting> {
         if setting.is_embedded() {
             setting.servers = setting.servers.max(3);
         }
-        // A smoke run may be on a busy machine and uses default timeouts; a quick run uses the short ones.
-        let both = match suite.pace() {
-            Pace::Smoke => &[setting][..],
-            Pace::Quick => &[setting.fast()][..],
-            Pace::Full => &[setting, setting.fast()][..],
-        };
-        for setting in both {
+        let all = [setting.tuned(Tuning::Usual), setting, setting.tuned(Tuning::Fast)];
+        for setting in suite.cases(&all) {
             if !matrix.contains(setting) {
                 matrix.push(*setting);
             }
@@ -108,13 +94,14 @@ fn goal(setting: Setting, fault: Fault) -> Option<Goal> {
     }
     let (ttl, millis) = (setting.ttl(), Duration::from_millis);
     Some(match (setting.backend, setting.tuning) {
-        (Backend::Etcd, Tuning::Fast) => Goal::Within(millis(1200)),
+        (Backend::Etcd, Some(Tuning::Fast)) => Goal::Within(millis(1200)),
         (Backend::Etcd, _) => Goal::EachWithin(ttl + millis(700)),
-        (Backend::Zk, Tuning::Fast) => Goal::Within(millis(300)),
+        (Backend::Zk, Some(Tuning::Fast)) => Goal::Within(millis(300)),
         (Backend::Zk, _) => Goal::EachWithin(ttl.mul_f64(1.5) + millis(200)),
         (Backend::Postgres, _) => Goal::EachWithin(ttl.mul_f64(1.11) + millis(200)),
         (Backend::Kubernetes, _) => Goal::EachWithin(ttl.mul_f64(1.01) + millis(200)),
-        (_, Tuning::Fast) => Goal::EachWithin(millis(250)),
-        _ => Goal::EachWithin(millis(1000)),
+        (_, Some(Tuning::Fast)) => Goal::EachWithin(millis(250)),
+        (_, Some(_)) => Goal::EachWithin(millis(1000)),
+        (_, None) => return None,
     })
 }

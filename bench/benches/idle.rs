@@ -26,7 +26,7 @@ fn idle(suite: &mut Suite) {
     let (settle, samples) = match suite.pace() {
         Pace::Smoke => (0, vec![1]),
         Pace::Quick => (3, vec![5; 2]),
-        Pace::Full => (5, vec![5; 5]),
+        Pace::Full => (5, vec![5; 3]),
     };
     // More servers change nothing for a client.
     let servers = Vec::from_iter(suite.servers().pop());
@@ -110,8 +110,8 @@ impl Subject {
 
 /// A leader and a standby. In an embedded group: its members, which share an election, and a client that leads another.
 async fn under_elect(environment: &Environment, elect: &str, election: &str) -> Result<Vec<Subject>> {
-    let start = |case, member, election: &str| {
-        let url = environment.default_url(member)?;
+    let start = |case, member: Option<usize>, election: &str| {
+        let url = member.and_then(|i| environment.member_url(i)).map_or_else(|| environment.url(), Ok)?;
         let command = ["run", "--url", &url, election, "--", "sh", "-c", "echo leads; exec sleep 1d"];
         Subject::start(case, elect, &command)
     };
@@ -134,7 +134,7 @@ async fn under_elect(environment: &Environment, elect: &str, election: &str) -> 
 
 /// A leader and a standby that use the library.
 async fn with_library(environment: &Environment) -> Result<Vec<Subject>> {
-    let (url, backend) = (environment.default_url(None)?, environment.setting().backend.name());
+    let (url, backend) = (environment.url()?, environment.setting().backend.name());
     let mut subjects = Vec::new();
     for case in ["leads", "waits"] {
         let arguments = [backend, "candidate", "--election", "library", "--id", case, "--url", &url];
@@ -148,7 +148,7 @@ async fn with_library(environment: &Environment) -> Result<Vec<Subject>> {
 
 /// Waits until the election has `count` candidates. Its session is closed, so that it adds nothing to a member's work.
 async fn queued(environment: &Environment, election: &str, count: usize) -> Result<()> {
-    let coordinator = election::connect(&environment.default_url(None)?).await?;
+    let coordinator = election::connect(&environment.url()?).await?;
     let all = || async { Ok((coordinator.candidates(election).await?.len() == count).then_some(())) };
     until(format!("{count} candidates in {election}"), READY_WITHIN, all).await?;
     coordinator.close().await.context("closing the session that looked")

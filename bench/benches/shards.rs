@@ -103,8 +103,7 @@ fn joins(suite: &mut Suite, setting: Setting, size: Size) {
 
 fn crashes(suite: &mut Suite, setting: Setting, size: Size) {
     // A test may run on a busy machine, which would lose short sessions.
-    let setting =
-        if suite.pace() == Pace::Smoke { Setting { tuning: Tuning::Harsh, ..setting } } else { setting };
+    let setting = if suite.pace() == Pace::Smoke { setting.tuned(Tuning::Harsh) } else { setting };
     let environment = suite.environment(setting, false);
     let ttl = setting.ttl();
     let limit = match setting.backend {
@@ -115,7 +114,7 @@ fn crashes(suite: &mut Suite, setting: Setting, size: Size) {
     };
     compare_with_handovers(suite, &environment, size, first_to_last);
     let mut figure = size.figure(setting, "crash", Some(Goal::EachWithin(limit)));
-    figure.case += &format!(", ttl {ttl:?}");
+    (figure.samples, figure.is_slow) = (5, true);
     let start = async || Group::start(environment.get().await?, "crash", size).await;
     suite.measure_each(&figure, start, async |group| group.crash(environment.get().await?).await);
 }

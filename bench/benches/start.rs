@@ -24,8 +24,9 @@ fn start(suite: &mut Suite) {
             continue;
         }
         let mut figure = Figure::new(setting, "process to leader", goal(setting));
-        // On Paxos each takes five seconds, and they hardly differ.
-        figure.samples = if setting.backend == Backend::Paxos { 10 } else { 20 };
+        // On Paxos each takes seconds, and they hardly differ.
+        figure.samples = if setting.backend == Backend::Paxos { 3 } else { 20 };
+        figure.is_slow = setting.is_embedded();
         let environment = suite.environment(setting, false);
         if setting.backend == Backend::Etcd && has_competitor {
             let servers = environment.clone();
@@ -57,7 +58,10 @@ fn goal(setting: Setting) -> Option<Goal> {
     match (setting.backend, setting.servers) {
         (Backend::Etcd, _) => Some(Goal::AtLeastOfCompetitor(1.0)),
         (Backend::Raft, 1) => Some(Goal::Within(Duration::from_millis(50))),
-        (Backend::Raft, _) => Some(Goal::Within(Duration::from_millis(120 + 100))),
+        #[cfg(feature = "raft")]
+        (Backend::Raft, _) => Some(Goal::Within(
+            election::raft::Config::default().raft.election_max + Duration::from_millis(100),
+        )),
         _ => None,
     }
 }

@@ -16,17 +16,18 @@ use crate::{
 };
 
 /// Compares the next figure with the time from `fault` until client-go has another leader, if the figure is on Kubernetes
-/// and the fault is a crash or an exit. `lease` is client-go's lease duration; `None` for its default.
+/// and the fault is a crash, a pause or an exit. `lease` is client-go's lease duration; `None` for its default.
 pub fn compare(suite: &mut Suite, environment: &Rc<LazyEnvironment>, fault: Fault, lease: Option<Duration>) {
     let (setting, lease) = (environment.setting(), lease.unwrap_or(ClientGo::DEFAULT_LEASE));
     // A Lease has whole seconds.
-    let applies = matches!(fault, Fault::Crash | Fault::Exit) && lease.subsec_nanos() == 0;
+    let applies = matches!(fault, Fault::Crash | Fault::Pause | Fault::Exit) && lease.subsec_nanos() == 0;
     if setting.backend != Backend::Kubernetes || !applies || !need::has(Tool::ClientGo) {
         return;
     }
     let environment = environment.clone();
     let start = async move || Rivals::start(environment.get().await?.kubernetes()?, lease).await;
-    suite.compare_with(Some(format!("client-go-{}", setting.servers)), start, async move |rivals, iters| {
+    let name = setting.to_string().replace(setting.backend.name(), "client-go");
+    suite.compare_with(Some(name), start, async move |rivals, iters| {
         // One takeover lasts seconds, so it stands for all iterations of a sample.
         Ok(rivals.takeover(fault).await? * u32::try_from(iters)?)
     });
@@ -60,6 +61,7 @@ impl Rivals {
         let failed = clock::now_ns();
         match fault {
             Fault::Exit => leader.resign().await?,
+            // The next candidate sees only the Lease, so a crash stands for a pause too.
             _ => drop(leader),
         }
         let led = next.leads().await?;

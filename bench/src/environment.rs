@@ -72,8 +72,10 @@ impl Environment {
     pub async fn start(setting: Setting, driver: &Path) -> Result<Self> {
         let servers = match setting.backend {
             Backend::Memory => Running::Memory(memory::Service::default()),
-            Backend::Etcd => Running::Etcd(Etcd::start(setting.tuning.etcd().nodes(setting.servers)).await?),
-            Backend::Zk => Running::Zk(Zk::start(setting.tuning.zk().nodes(setting.servers)).await?),
+            Backend::Etcd => {
+                Running::Etcd(Etcd::start(setting.server_tuning().etcd().nodes(setting.servers)).await?)
+            }
+            Backend::Zk => Running::Zk(Zk::start(setting.server_tuning().zk().nodes(setting.servers)).await?),
             Backend::Postgres => {
                 let options = PostgresOptions::default().nodes(setting.servers);
                 let options = options.setting("fsync = on").setting("max_connections = 500");
@@ -135,7 +137,7 @@ impl Environment {
         self.ttl
     }
 
-    /// Uses a TTL long enough for a busy machine, for benches that do not measure session expiry.
+    /// Uses a TTL long enough for a busy machine, for tests that do not wait for session expiry.
     #[must_use]
     pub fn with_long_ttl(self) -> Self {
         // Five seconds are the longest that Paxos allows.
@@ -226,17 +228,6 @@ impl Environment {
     /// On memory, which has none.
     pub fn url(&self) -> Result<String> {
         self.url_at(&self.leader)
-    }
-
-    /// The URL of a client, or of that `member` of an embedded group, with default settings.
-    ///
-    /// # Errors
-    /// On memory, which has no URL.
-    pub fn default_url(&self, member: Option<usize>) -> Result<String> {
-        match &self.servers {
-            Running::Raft(group) => Ok(group.default_url(member)),
-            _ => Ok(election_core::backend::url::without(&self.url()?, "ttl")),
-        }
     }
 
     fn url_at(&self, server: &str) -> Result<String> {
@@ -359,8 +350,29 @@ impl Environment {
                 format!("embedded {engine} {}", env!("CARGO_PKG_VERSION"))
             }
         };
-        let (flags, settings) = (self.setting.flags(), self.setting.ours(self.ttl));
-        Ok(Servers { software, count: self.setting.servers, flags, settings })
+        let flags = self.flags().await?;
+        Ok(Servers { software, count: self.setting.servers, flags, ttl_ms: self.ttl.as_millis().try_into()? })
+    }
+
+    /// The servers' settings that bear on the figures.
+    async fn flags(&self) -> Result<String> {
+        Ok(match &self.servers {
+            Running::Memory(_) => String::new(),
+            Running::Etcd(_) => self.setting.server_tuning().etcd().describe(),
+            Running::Zk(_) => self.setting.server_tuning().zk().describe(),
+            Running::Postgres(postgres) => {
+                let query = "SELECT string_agg(name || '=' || current_setting(name), ' ' ORDER BY name) \
+                    FROM pg_settings \
+                    WHERE name IN ('fsync', 'max_connections', 'shared_buffers', 'synchronous_standby_names')";
+                postgres.sql(postgres.primary(), query).await?
+            }
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => kubernetes.flags.clone(),
+            Running::Raft(group) => {
+                let disk = if self.setting.diskless { ", data in memory (tmpfs)" } else { "" };
+                format!("{}, mutual TLS{disk}", group.describe(self.ttl)?)
+            }
+        })
     }
 
     /// The servers' client addresses, or the addresses of an embedded group's members.
@@ -407,8 +419,14 @@ impl Environment {
     #[must_use]
     pub fn driver_args(&self, verb: &str, i: usize, election: &str, endpoints: &[String]) -> Vec<String> {
         let (ttl, id) = (self.ttl.as_millis().to_string(), i.to_string());
-        let args = [self.setting.backend.name(), verb, "--election", election, "--id", &id, "--ttl-ms", &ttl];
+        let args = [self.setting.backend.name(), verb, "--election", election, "--id", &id];
         let mut args: Vec<String> = args.map(str::to_owned).into();
+        // Without a URL, a `driver` gives a member a tuned profile.
+        if let Some(url) = self.member_url(i).filter(|_| self.setting.tuning.is_none()) {
+            args.extend(["--url".into(), url]);
+            return args;
+        }
+        args.extend(["--ttl-ms".into(), ttl]);
         match &self.servers {
             Running::Memory(_) => {}
             Running::Etcd(_) | Running::Zk(_) | Running::Postgres(_) => {
@@ -432,10 +450,10 @@ pub struct Servers {
     pub software: String,
     /// The number of servers.
     pub count: usize,
-    /// The relevant server flags; all others have their defaults.
-    pub flags: &'static str,
-    /// This library's settings.
-    pub settings: String,
+    /// Their settings that bear on the figures.
+    pub flags: String,
+    /// The sessions' TTL.
+    pub ttl_ms: u64,
 }
 
 /// A coordinator, and its link to the service.

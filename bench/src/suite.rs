@@ -18,6 +18,8 @@ use anyhow::Result;
 use criterion::{
     Bencher, BenchmarkId, Criterion, PlottingBackend, SamplingMode, Throughput, measurement::WallTime,
 };
+use regex::Regex;
+use testkit::Tuning;
 use tokio::{runtime::Runtime, sync::OnceCell};
 
 use crate::{
@@ -220,11 +222,13 @@ impl Suite {
         self.pace
     }
 
-    /// Sets the servers for the following figures. With `long_ttl`, sessions outlast the stalls of a busy machine:
-    /// see [`Environment::with_long_ttl`].
+    /// Sets the servers for the following figures. With `long_ttl`, the sessions of a smoke run outlast the stalls of a busy
+    /// machine: see [`Environment::with_long_ttl`]. A run that measures always has the setting's TTL.
     #[must_use]
     pub fn environment(&mut self, setting: Setting, long_ttl: bool) -> Rc<LazyEnvironment> {
         let (driver, pace, running) = (self.driver.clone(), self.pace, OnceCell::new());
+        let long_ttl = long_ttl && pace == Pace::Smoke;
+        let setting = if long_ttl { setting.tuned(Tuning::Usual) } else { setting };
         let environment = Rc::new(LazyEnvironment { setting, driver, long_ttl, pace, running });
         self.environment = Rc::downgrade(&environment);
         environment
@@ -319,8 +323,7 @@ impl Suite {
         measure: impl Future<Output = Result<Vec<(Figure, Vec<Idle>)>>>,
     ) {
         let what = format!("{}/{setting}", self.name);
-        let filter = env::args().nth(1).filter(|first| !first.starts_with('-')).unwrap_or_default();
-        if env::args().any(|flag| flag == "--list") || !filter.split('|').any(|part| what.contains(part)) {
+        if !filter_selects(&what) {
             return;
         }
         let in_every_setting = Figure::new(setting, "leads under elect run", None);
@@ -347,7 +350,7 @@ impl Suite {
         }
     }
 
-    /// Runs a figure through criterion, if selected, and takes a matching sample of each comparison after every sample.
+    /// Samples a figure, if selected, and takes a matching sample of each comparison after every sample.
     fn sample<S>(
         &mut self,
         figure: &Figure,
@@ -367,12 +370,14 @@ impl Suite {
         // Flat sampling makes all samples equally long, so none is dominated by spawning its tasks.
         group.sampling_mode(SamplingMode::Flat).warm_up_time(Duration::from_secs(1));
         let (count, time) = match self.pace {
+            Pace::Quick if figure.is_slow => (2, figure.time),
             Pace::Quick => (10, figure.time / 3),
             Pace::Smoke | Pace::Full => (figure.samples, figure.time),
         };
-        group.sample_size(count).measurement_time(time);
+        group.sample_size(count.max(10)).measurement_time(time);
         group.throughput(Throughput::Elements(figure.elements));
-        let mut bench = |bencher: &mut Bencher<'_, WallTime>| {
+        let uses_criterion = !figure.is_slow || self.pace == Pace::Smoke;
+        let mut bench = |bencher: Option<&mut Bencher<'_, WallTime>>| {
             // Set up outside `iter_custom`, whose duration criterion uses to plan the samples.
             if state.is_none() {
                 let (started, figures) = &mut self.begun;
@@ -387,11 +392,16 @@ impl Suite {
                 or_panic(&what, run_step(runtime, running.reclaim_raft_leadership()));
             }
             let (before, mut each, mut taken) = (runtime.block_on(counters()), Vec::new(), None);
-            bencher.iter_custom(|iters| {
+            let mut take = |iters: u64| {
                 let time = or_panic(&what, run_step(runtime, routine(state, iters, &mut each)));
                 taken = Some((iters, time));
                 time
-            });
+            };
+            if let Some(bencher) = bencher {
+                bencher.iter_custom(take);
+            } else {
+                take(1);
+            }
             let after = runtime.block_on(counters());
             let Some((iters, time)) = taken else { return };
             if let Some((before, after)) = before.zip(after) {
@@ -405,7 +415,11 @@ impl Suite {
         let id = BenchmarkId::new(&figure.subject, &figure.case);
         // The panic hook has already printed the message.
         let measure = AssertUnwindSafe(|| {
-            group.bench_function(id, &mut bench);
+            if uses_criterion {
+                group.bench_function(id, |bencher| bench(Some(bencher)));
+            } else if filter_selects(&what) {
+                (0..count).for_each(|_| bench(None));
+            }
         });
         let failed = catch_unwind(measure).is_err();
         group.finish();
@@ -441,6 +455,12 @@ impl Suite {
             }
         }
     }
+}
+
+/// Whether the command line selects a figure that criterion does not run. The filter must be the first argument.
+fn filter_selects(name: &str) -> bool {
+    let filter = env::args().nth(1).filter(|first| !first.starts_with('-')).unwrap_or_default();
+    !env::args().any(|flag| flag == "--list") && Regex::new(&filter).is_ok_and(|filter| filter.is_match(name))
 }
 
 /// Runs a setup or a sample, with a timeout: a figure that hangs must not keep the others from being measured.

@@ -24,7 +24,7 @@ pub enum Fault {
     Crash,
     /// SIGKILL in an embedded group whose Raft leader is another member, so no Raft election is needed.
     CrashAside,
-    /// SIGSTOP: its connections stay open but silent.
+    /// SIGSTOP: its connections stay open but silent, as when its machine dies.
     Pause,
     /// Its links drop every byte in both directions, through a proxy. A member of an embedded group is cut off by
     /// firewall rules instead; the milliseconds needed to install them are included in the time.
@@ -186,7 +186,10 @@ impl Candidates {
         // hit the same phase of that period.
         self.faults += 1;
         let phase = (f64::from(self.faults) * GOLDEN).fract();
-        tokio::time::sleep(SETTLE + environment.ttl().mul_f64(phase)).await;
+        // A default TTL is so long that one of its three renewal intervals covers that period.
+        let setting = environment.setting();
+        let parts: u32 = if setting.tuning.is_none() && !setting.is_embedded() { 3 } else { 1 };
+        tokio::time::sleep(SETTLE + (environment.ttl() / parts).mul_f64(phase)).await;
         let mut leader = self.candidates.pop_front().context("no process")?;
         let lost = leader.driver.has_lost()?;
         let (id, failed) = (leader.id, clock::now_ns());

@@ -14,16 +14,19 @@ pub(super) struct ApiServers {
     pub(super) access: Access,
     /// The address of that server.
     pub(super) leader: String,
+    /// Their settings, for the report.
+    pub(super) flags: String,
     kubeconfig: PathBuf,
 }
 
 impl ApiServers {
     pub(super) async fn start(setting: Setting) -> Result<Self> {
         let etcd = testkit::etcd::EtcdOptions::new().nodes(setting.servers);
+        let flags = format!("RBAC, TLS, an etcd member each with {}", etcd.describe());
         let servers = Kubernetes::start(KubernetesOptions::new().nodes(setting.servers).etcd(etcd)).await?;
         let leader = servers.endpoints().swap_remove(servers.etcd().leader().await?);
         let access = servers.namespace().await?.at(&leader);
-        Ok(Self { kubeconfig: access.kubeconfig()?, servers, access, leader })
+        Ok(Self { kubeconfig: access.kubeconfig()?, servers, access, leader, flags })
     }
 
     pub(super) fn kubeconfig(&self) -> &Path {

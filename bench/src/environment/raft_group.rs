@@ -22,7 +22,7 @@ pub(super) struct Group {
     // Fields drop in order: the processes must end before their directories are removed.
     members: Mutex<Vec<Driver>>,
     backend: Backend,
-    tuning: Tuning,
+    tuning: Option<Tuning>,
     hosts: Vec<Arc<Host>>,
     ports: Vec<Port>,
     folder: WorkDir,
@@ -100,12 +100,6 @@ impl Group {
         format!("{}&{}", self.base(ttl), self.certificates.query("client"))
     }
 
-    /// The URL of a client or a member, with the default timings.
-    pub(super) fn default_url(&self, member: Option<usize>) -> String {
-        let own = member.map_or_else(|| self.certificates.query("client"), |i| self.member_query(i));
-        format!("{}&{own}", self.address())
-    }
-
     /// The URL of member `i`, counted from 0.
     pub(super) fn member_url(&self, i: usize, ttl: Duration) -> String {
         format!("{}&{}", self.base(ttl), self.member_query(i))
@@ -113,17 +107,41 @@ impl Group {
 
     /// The URL without a certificate.
     fn base(&self, ttl: Duration) -> String {
-        let timing = match self.backend {
-            Backend::Paxos => format!("heartbeat={}", self.tuning.paxos_heartbeat()),
-            _ => format!("profile={}", self.tuning.raft_profile()),
-        };
-        format!("{}&{timing}&ttl={}ms", self.address(), ttl.as_millis())
+        let scheme = if self.backend == Backend::Paxos { "paxos+tls" } else { "rafts" };
+        // Tests run on busy machines.
+        let timeout = if self.tuning.is_some() { "&timeout=30s" } else { "" };
+        format!(
+            "{scheme}://{}?{}&ttl={}ms{timeout}",
+            self.endpoints().join(","),
+            self.timing(),
+            ttl.as_millis()
+        )
     }
 
-    /// What all URLs begin with.
-    fn address(&self) -> String {
-        let scheme = if self.backend == Backend::Paxos { "paxos+tls" } else { "rafts" };
-        format!("{scheme}://{}?timeout=30s", self.endpoints().join(","))
+    /// The parameter that sets the group's timing.
+    fn timing(&self) -> String {
+        match (self.backend, self.tuning) {
+            (_, None) => "profile=default".to_owned(),
+            (Backend::Paxos, Some(tuning)) => format!("heartbeat={}", tuning.paxos_heartbeat()),
+            (_, Some(tuning)) => format!("profile={}", tuning.raft_profile()),
+        }
+    }
+
+    /// The group's timing, as the backend reads it from the URL.
+    pub(super) fn describe(&self, ttl: Duration) -> Result<String> {
+        let url = self.url(ttl);
+        #[cfg(feature = "paxos")]
+        if self.backend == Backend::Paxos {
+            return Ok(format!("heartbeat={:?}", url.parse::<election::paxos::Config>()?.heartbeat));
+        }
+        #[cfg(feature = "raft")]
+        {
+            let raft = url.parse::<election_raft::Config>()?.raft;
+            let (heartbeat, min, max) = (raft.heartbeat, raft.election_min, raft.election_max);
+            Ok(format!("{} (heartbeat {heartbeat:?}, election timeout {min:?} to {max:?})", self.timing()))
+        }
+        #[cfg(not(feature = "raft"))]
+        anyhow::bail!("the feature \"raft\" is off: {url} has no group")
     }
 
     /// The parameters that make a process member `i`.

@@ -7,15 +7,16 @@ use testkit::{
     need::{self, Tool},
 };
 
-/// A backend with its number of servers and their tuning. Displayed as `etcd-1` or `etcd-fast-3`.
+/// A backend with its number of servers and their tuning. Displayed as `etcd-1`, `etcd-short-3` or `etcd-fast-3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
     /// The backend.
     pub backend: Backend,
     /// How many servers (for Raft: members).
     pub servers: usize,
-    /// The servers' timeouts. Sessions use the shortest TTL that these allow.
-    pub tuning: Tuning,
+    /// The servers' timeouts. Sessions use the shortest TTL that these allow. With `None`, the servers and this
+    /// library have their default settings.
+    pub tuning: Option<Tuning>,
     /// Whether the data directories are in memory (tmpfs).
     pub diskless: bool,
     /// Whether each server has a network namespace of its own (a "host"), so that it can be partitioned.
@@ -23,10 +24,10 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// A setting with default tuning.
+    /// A setting for tests: default servers, and a short TTL.
     #[must_use]
     pub fn new(backend: Backend, servers: usize) -> Self {
-        Self { backend, servers, tuning: Tuning::Usual, diskless: false, apart: false }
+        Self { backend, servers, tuning: Some(Tuning::Usual), diskless: false, apart: false }
     }
 
     /// Whether the servers are embedded in the candidates' processes.
@@ -41,10 +42,15 @@ impl Setting {
         !matches!(self.backend, Backend::Memory | Backend::Paxos)
     }
 
-    /// The same, tuned for fast failovers.
+    /// The same with that tuning.
     #[must_use]
-    pub fn fast(self) -> Self {
-        Self { tuning: Tuning::Fast, ..self }
+    pub fn tuned(self, tuning: Tuning) -> Self {
+        Self { tuning: Some(tuning), ..self }
+    }
+
+    /// The tuning of etcd's and ZooKeeper's servers.
+    pub(super) fn server_tuning(self) -> Tuning {
+        self.tuning.unwrap_or(Tuning::Usual)
     }
 
     /// The same on tmpfs, which shows the cost of the disk. `None` unless the backend is Raft and tmpfs is
@@ -63,10 +69,25 @@ impl Setting {
         possible.then_some(Self { apart: true, ..self })
     }
 
-    /// The smallest TTL that such servers grant.
+    /// The backend's default TTL, or that of the tuning.
     #[must_use]
     pub fn ttl(self) -> Duration {
-        self.backend.ttl(self.tuning)
+        match (self.backend, self.tuning) {
+            #[cfg(feature = "etcd")]
+            (Backend::Etcd, None) => election::etcd::Config::default().session.ttl,
+            #[cfg(feature = "zk")]
+            (Backend::Zk, None) => election::zk::Config::default().session.ttl,
+            #[cfg(feature = "raft")]
+            (Backend::Raft, None) => election::raft::Config::default().session.ttl,
+            #[cfg(feature = "paxos")]
+            (Backend::Paxos, None) => election::paxos::Config::default().session.ttl,
+            #[cfg(feature = "postgres")]
+            (Backend::Postgres, None) => election::postgres::Config::default().session.ttl,
+            #[cfg(feature = "kubernetes")]
+            (Backend::Kubernetes, None) => election::kubernetes::Config::default().session.ttl,
+            (backend, Some(tuning)) => backend.ttl(tuning),
+            (backend, None) => backend.ttl(Tuning::Usual),
+        }
     }
 
     /// Whether that many elections or waiting candidates are measured. On Kubernetes each held election costs a write per
@@ -81,42 +102,15 @@ impl Setting {
     pub fn handover_goal(self) -> f64 {
         if self.backend == Backend::Kubernetes { 3.5 } else { 1.5 }
     }
-
-    /// The flags that the servers are started with.
-    pub(super) fn flags(self) -> &'static str {
-        match (self.backend, self.tuning == Tuning::Fast) {
-            (Backend::Memory, _) => "",
-            (Backend::Etcd, false) => "--heartbeat-interval=100 --election-timeout=1000 (the defaults)",
-            (Backend::Etcd, true) => "--heartbeat-interval=10 --election-timeout=50",
-            (Backend::Zk, false) => "tickTime=2000 initLimit=10 syncLimit=5 -Xmx1000m (the usual ones)",
-            (Backend::Zk, true) => "tickTime=100 initLimit=100 syncLimit=2 -Xmx1000m",
-            (Backend::Postgres, _) => "shared_buffers=32MB max_connections=500, all standbys synchronous",
-            (Backend::Kubernetes, _) => "RBAC, TLS, one etcd member with default flags for each API server",
-            (Backend::Raft, false) => "profile=fast",
-            (Backend::Raft, true) => "profile=lan",
-            (Backend::Paxos, false) => "heartbeat=30ms",
-            (Backend::Paxos, true) => "heartbeat=10ms",
-        }
-    }
-
-    /// This library's non-default settings, as in the URL.
-    pub(super) fn ours(self, ttl: Duration) -> String {
-        let ttl = format!("ttl={}ms", ttl.as_millis());
-        match self.backend {
-            Backend::Memory => String::new(),
-            Backend::Etcd | Backend::Zk | Backend::Postgres | Backend::Kubernetes => ttl,
-            Backend::Raft if self.diskless => ttl + ", mutual TLS, data in memory (tmpfs)",
-            Backend::Raft | Backend::Paxos => ttl + ", mutual TLS",
-        }
-    }
 }
 
 impl fmt::Display for Setting {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.backend, self.tuning) {
             (Backend::Memory, _) => f.write_str("memory"),
-            (backend, Tuning::Fast) => write!(f, "{backend}-fast-{}", self.servers),
-            (backend, _) => write!(f, "{backend}-{}", self.servers),
+            (backend, Some(Tuning::Fast)) => write!(f, "{backend}-fast-{}", self.servers),
+            (backend, Some(_)) => write!(f, "{backend}-short-{}", self.servers),
+            (backend, None) => write!(f, "{backend}-{}", self.servers),
         }
     }
 }
@@ -137,7 +131,7 @@ pub fn is_available(backend: Backend) -> bool {
     is_built && backend.is_installed()
 }
 
-/// Every backend that can run here, on each of these numbers of servers.
+/// Every backend that can run here, with default settings, on each of these numbers of servers.
 #[must_use]
 pub fn settings(servers: &[usize]) -> Vec<Setting> {
     let backends = [
@@ -154,7 +148,7 @@ pub fn settings(servers: &[usize]) -> Vec<Setting> {
     let on = |backend| {
         // The in-memory backend has no servers, so it gets one setting.
         let counts = if backend == Backend::Memory { &[1] } else { servers };
-        counts.iter().map(move |servers| Setting::new(backend, *servers))
+        counts.iter().map(move |servers| Setting { tuning: None, ..Setting::new(backend, *servers) })
     };
     backends.flat_map(on).collect()
 }

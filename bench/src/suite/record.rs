@@ -32,8 +32,10 @@ pub struct Figure {
     pub goal: Option<Goal>,
     /// How many elections, or candidates, one iteration serves.
     pub elements: u64,
-    /// How many samples are taken, at least 10.
+    /// How many samples are taken: at least 10, unless it is slow.
     pub samples: usize,
+    /// Whether an iteration mostly waits. Each sample is then one iteration, without criterion and its warm-up.
+    pub is_slow: bool,
     /// The approximate total sampling time.
     pub time: Duration,
     /// Whether the servers' counters are read around each sample. That can take longer than the sample.
@@ -45,7 +47,16 @@ impl Figure {
     #[must_use]
     pub fn new(subject: impl ToString, case: impl ToString, goal: impl Into<Option<Goal>>) -> Self {
         let (subject, case, goal) = (subject.to_string(), case.to_string(), goal.into());
-        Self { subject, case, goal, elements: 1, samples: 10, time: Duration::from_secs(3), has_cost: true }
+        Self {
+            subject,
+            case,
+            goal,
+            elements: 1,
+            samples: 10,
+            is_slow: false,
+            time: Duration::from_secs(3),
+            has_cost: true,
+        }
     }
 }
 
@@ -150,6 +161,14 @@ impl<'a> Record<'a> {
         let (times, Figure { subject, case, elements, .. }) = (samples.times(), figure);
         let raw = others.iter().position(Option::is_none);
         let other = others.iter().position(Option::is_some);
+        // Timers do not follow the machine's speed, so pairing slow samples would only add noise.
+        let ratio = |i| {
+            if figure.is_slow {
+                median(&times) / median(&samples.of_other(i).times())
+            } else {
+                samples.times_other(i)
+            }
+        };
         let mut record = Self {
             bench,
             subject,
@@ -163,9 +182,9 @@ impl<'a> Record<'a> {
             operations: samples.0.iter().map(|sample| sample.each.len()).sum(),
             p99_ns: samples.p99(),
             raw_ns: raw.map(|i| median(&samples.of_other(i).times())),
-            times_raw: raw.map(|i| samples.times_other(i)),
+            times_raw: raw.map(ratio),
             competitor: other.and_then(|i| others[i].as_deref()),
-            times_competitor: other.map(|i| samples.times_other(i)),
+            times_competitor: other.map(ratio),
             goal: None,
             quick: false,
             cost: None,

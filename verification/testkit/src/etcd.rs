@@ -101,6 +101,13 @@ impl EtcdOptions {
         self
     }
 
+    /// Its timing, as flags.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let (heartbeat, election) = (self.heartbeat.as_millis(), self.election.as_millis());
+        format!("--heartbeat-interval={heartbeat} --election-timeout={election}")
+    }
+
     /// The smallest TTL that a server with this timing grants: one and a half election timeouts, in whole seconds.
     #[must_use]
     pub fn minimum_ttl(&self) -> Duration {
