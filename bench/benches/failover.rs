@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use bench::competitor::HashicorpRaft;
 use bench::environment::{Setting, settings};
 use bench::suite::{Figure, Goal, Suite, run};
 use bench::supervised::{Supervised, Supervisor};
@@ -54,6 +55,11 @@ fn failover(suite: &mut Suite) {
             if setting.ttl() > Duration::from_secs(10) {
                 figure.samples = 5;
             }
+            if fault == Fault::Pause && setting.is_embedded() && setting.tuning.is_none() {
+                // More samples, because election timeouts are random.
+                (figure.samples, figure.goal) = (15, Some(Goal::AtLeastOfCompetitor(1.0)));
+                compare_with_hashicorp(suite, setting);
+            }
             #[cfg(feature = "kubernetes")]
             bench::client_go::compare(suite, &environment, fault, setting.tuning.map(|_| setting.ttl()));
             suite.measure_each(
@@ -62,6 +68,21 @@ fn failover(suite: &mut Suite) {
                 async |candidates| candidates.takeover(environment.get().await?).await,
             );
         }
+    }
+}
+
+/// For a slow figure, whose samples have one iteration.
+fn compare_with_hashicorp(suite: &mut Suite, setting: Setting) {
+    if HashicorpRaft::is_available() {
+        let name = HashicorpRaft::subject(setting);
+        suite.compare_with(
+            Some(name),
+            async || Ok(0),
+            async move |number: &mut u32, _| {
+                *number += 1;
+                HashicorpRaft::failover(setting, *number).await
+            },
+        );
     }
 }
 

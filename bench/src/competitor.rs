@@ -10,11 +10,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use futures::future::select_all;
 use testkit::{WorkDir, ports::Port};
 
 use crate::{
+    clock,
     driver_process::Driver,
     environment::{Environment, Setting},
+    takeover::GOLDEN,
 };
 
 /// Where Debian and Ubuntu keep the sources of Go packages.
@@ -114,7 +117,7 @@ impl GoEtcd {
     }
 }
 
-/// A hashicorp/raft cluster with one process per member. The first member leads.
+/// A hashicorp/raft cluster with one process per member.
 #[derive(Debug)]
 pub struct HashicorpRaft {
     // Fields drop in order: the processes must end before their directory is removed.
@@ -130,10 +133,10 @@ impl HashicorpRaft {
         RAFT.is_available()
     }
 
-    /// Its name in the results.
+    /// Its name in the results, when it is measured beside `setting`.
     #[must_use]
     pub fn subject(setting: Setting) -> String {
-        format!("hashicorp-raft-{}", setting.servers)
+        format!("hashicorp-{setting}")
     }
 
     /// Builds the program, starts the members and waits until the first leads. In a diskless setting they use the
@@ -142,6 +145,35 @@ impl HashicorpRaft {
     /// # Errors
     /// If the build or the start fails; the message has the output of the compiler or the member.
     pub async fn start(setting: Setting) -> Result<Self> {
+        let mut group = Self::spawn(setting, "rounds")?;
+        group.members[0].event("ready").await?;
+        Ok(group)
+    }
+
+    /// Starts a group with the default timeouts, pauses its leader, and returns the time until another member is elected.
+    /// That member has not committed anything yet. `number` counts the calls, to spread the pauses over the members' timers.
+    ///
+    /// # Errors
+    /// If the group does not start, or its leader changes before the pause.
+    pub async fn failover(setting: Setting, number: u32) -> Result<Duration> {
+        let mut group = Self::spawn(setting, "failover")?;
+        let first = group.next_leader().await?;
+        let mut leader = group.members.swap_remove(first);
+        tokio::time::sleep(Duration::from_secs_f64(0.5 + 2.0 * (f64::from(number) * GOLDEN).fract())).await;
+        ensure!(!leader.has_lost()?, "TIMING: hashicorp/raft lost its leader before the fault");
+        let paused = clock::now_ns();
+        leader.pause()?;
+        group.next_leader().await?;
+        Ok(clock::since(paused))
+    }
+
+    async fn next_leader(&mut self) -> Result<usize> {
+        let events = self.members.iter_mut().map(|member| Box::pin(member.event("leader")));
+        let (event, index, _) = select_all(events).await;
+        event.map(|_| index)
+    }
+
+    fn spawn(setting: Setting, mode: &str) -> Result<Self> {
         let members = setting.servers;
         let folder = WorkDir::new("competitor-")?;
         let program = RAFT.build(folder.path())?;
@@ -151,10 +183,9 @@ impl HashicorpRaft {
         let start = |i: usize| {
             let data = folder.path().join(i.to_string()).display().to_string();
             let data = if setting.diskless { "memory".to_owned() } else { data };
-            Driver::start(&program, &[vec![i.to_string(), data], addresses.clone()].concat())
+            Driver::start(&program, &[vec![mode.to_owned(), i.to_string(), data], addresses.clone()].concat())
         };
-        let mut members: Vec<Driver> = (0..members).map(start).collect::<Result<_>>()?;
-        members[0].event("ready").await?;
+        let members: Vec<Driver> = (0..members).map(start).collect::<Result<_>>()?;
         Ok(Self { members, _ports: ports, _folder: folder })
     }
 
@@ -172,6 +203,13 @@ impl HashicorpRaft {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_paused_leader_is_replaced() {
+        if HashicorpRaft::is_available() {
+            HashicorpRaft::failover(Setting::new(testkit::Backend::Raft, 3), 0).await.unwrap();
+        }
+    }
 
     #[tokio::test]
     async fn three_members_acquire_and_release() {

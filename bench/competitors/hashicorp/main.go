@@ -1,11 +1,12 @@
 // A member of a github.com/hashicorp/raft cluster with BoltDB, for comparison with this library. It does the same work
 // with a minimal state machine: a map from election name to holder.
 //
-//	peer ID FOLDER ADDRESS...     ID counts from 0; the member 0 becomes the leader of the group;
-//	                              FOLDER "memory" keeps the log in memory
+//	peer MODE ID FOLDER ADDRESS...     ID counts from 0; FOLDER "memory" keeps the log in memory
 //
-// The leader prints {"ev":"ready"} when it can take work. On the input line `rounds C N`, C goroutines each acquire and
-// release their own election N times; it then prints {"ev":"result","elapsed_ns":NS}.
+// In the MODE "rounds", member 0 leads, and prints {"ev":"ready"} when it can take work. On the input line `rounds C N`, C
+// goroutines each acquire and release their own election N times; it then prints {"ev":"result","elapsed_ns":NS}.
+//
+// In the MODE "failover", all members have the default timeouts, and print {"ev":"leader"} and {"ev":"lost"}.
 package main
 
 import (
@@ -60,9 +61,11 @@ func main() {
 }
 
 func run(args []string) error {
-	if len(args) < 3 {
-		return fmt.Errorf("usage: peer ID FOLDER ADDRESS...")
+	if len(args) < 4 {
+		return fmt.Errorf("usage: peer MODE ID FOLDER ADDRESS...")
 	}
+	failover := args[0] == "failover"
+	args = args[1:]
 	id, err := strconv.Atoi(args[0])
 	if err != nil || id < 0 || id >= len(args)-2 {
 		return fmt.Errorf("the id is %q: give a number below %d", args[0], len(args)-2)
@@ -72,7 +75,7 @@ func run(args []string) error {
 	config.LocalID = raft.ServerID(strconv.Itoa(id))
 	config.LogLevel = "ERROR"
 	config.SnapshotInterval, config.SnapshotThreshold = time.Hour, 1<<62
-	if id > 0 {
+	if id > 0 && !failover {
 		// Long timeouts ensure that member 0 is elected.
 		config.HeartbeatTimeout, config.ElectionTimeout = 20*time.Second, 20*time.Second
 	}
@@ -103,7 +106,17 @@ func run(args []string) error {
 	if err != nil {
 		return err
 	}
-	if id == 0 {
+	if failover {
+		go func() {
+			for leads := range node.LeaderCh() {
+				if leads {
+					fmt.Println(`{"ev":"leader"}`)
+				} else {
+					fmt.Println(`{"ev":"lost"}`)
+				}
+			}
+		}()
+	} else if id == 0 {
 		if !<-node.LeaderCh() {
 			return fmt.Errorf("the first member does not lead")
 		}
