@@ -12,52 +12,78 @@ use crate::{
     steps::Steps,
 };
 
-/// Criterion's filter for the figures of a bench that are published; `None` if none is. A figure's name is
-/// `bench/subject/case`. The subject `memory` is left out, because no chart has it.
-fn published(bench: &str) -> Option<&'static str> {
-    Some(match bench {
-        "burst" | "herd" => return None,
-        "check" => r"-1/",
-        "cycle" => r"-3/(1|64)( in a client)?$",
-        "failover" => r"-3/crash|^failover/[a-z]+-3/clean exit",
-        "handover" => r"-3/queued 30 ms ago",
-        "idle" => "idle/",
-        "many" => r"(etcd|zk|raft|paxos)-3/10000$|postgres-3/1000$|kubernetes-3/100$",
-        "observe" => r"-3/100$",
-        "raw" => r"^raw/",
-        _ => r"-\d/",
+/// The figures of a bench that are published; `None` if none is. A figure's name is `bench/subject/case`, and this is a
+/// pattern for what follows the backend in it.
+fn published(bench: &str, backend: &str) -> Option<&'static str> {
+    Some(match (bench, backend) {
+        ("checkpoint" | "idle" | "start" | "transfer", _) => "-3",
+        ("cycle", _) => "-3/(1|64)( in a client)?$",
+        ("failover", "raft" | "paxos") => "(-short|-fast)?-3/pause|-3/crash($| beside| under elect run)",
+        ("failover", _) => "(-fast)?-3/pause|-3/crash under elect run",
+        ("handover", _) => "-3/queued 30 ms ago",
+        ("shards", _) => "-3/(join|move|crash),",
+        _ => return None,
     })
 }
 
+/// The filter for the published figures of these backends.
+fn filter(bench: &str, backends: &[&str]) -> Option<String> {
+    if bench == "raw" {
+        return Some("^raw/".to_owned());
+    }
+    let patterns = backends.iter().map(|backend| Some(format!("/{backend}({})", published(bench, backend)?)));
+    Some(patterns.collect::<Option<Vec<_>>>()?.join("|"))
+}
+
 pub(crate) fn all(steps: &mut Steps, arguments: &BenchArguments) -> Result<()> {
-    for variable in ["BENCH_QUICK", "BENCH_SHARDS"] {
+    for variable in ["BENCH_QUICK", "BENCH_SHARDS", "BENCH_OTHER_ELECT"] {
         ensure!(env::var_os(variable).is_none(), "{variable} would change the published figures: unset it");
     }
+    let is_trial = !arguments.trial.is_empty();
+    let backends: Vec<&str> = if is_trial {
+        arguments.trial.iter().map(String::as_str).collect()
+    } else {
+        report::backends().to_vec()
+    };
     let provided = machine::provide(&needs::everything())?;
     let package = metadata::packages()?.into_iter().find(|package| package.name == "bench");
     let benches = package.context("the workspace has no package bench")?.benches;
-    let benches: Vec<_> = benches.iter().filter_map(|name| Some((name, published(name)?))).collect();
+    let benches: Vec<_> = benches.iter().filter_map(|name| Some((name, filter(name, &backends)?))).collect();
 
     let targets = benches.iter().flat_map(|(name, _)| ["--bench", name.as_str()]);
     cargo_bench(&provided).args(["--no-run"]).args(targets).succeed()?;
-    let results = run::target_dir().join("criterion");
+    let results = run::target_dir().join(if is_trial { "criterion-trial" } else { "criterion" });
     if !arguments.resume && results.exists() {
         fs::remove_dir_all(&results).with_context(|| format!("cannot remove {}", results.display()))?;
     }
     let measure = |name: &str, filter: &str| {
-        let cargo = cargo_bench(&provided).args(["--quiet", "--bench", name, "--", "--noplot", filter]);
+        let cargo = cargo_bench(&provided).args(["--quiet", "--bench", name, "--", filter, "--noplot"]);
+        let cargo = cargo.env("BENCH_QUICK", if is_trial { "1" } else { "0" });
         cargo.env("CRITERION_HOME", &results).env("BENCH_SERVERS", "3").env("BENCH_RESUME", "1").succeed()
     };
     for (number, (name, filter)) in (1..).zip(&benches) {
         steps.run(&format!("bench {number} of {}: {name}", benches.len()), || measure(name, filter));
+        // Stops a run early if its report would be refused.
+        if !is_trial {
+            report::ensure_publishable(&results)?;
+        }
     }
     for (name, filter) in &benches {
         steps.run(&format!("what is still missing of {name}"), || measure(name, filter));
     }
     steps.run("report", || {
-        report::all(&ReportArguments { update_docs: true, ..ReportArguments::default() })?;
+        report::all(&ReportArguments {
+            update_docs: !is_trial,
+            criterion: Some(results.clone()),
+            output: None,
+        })?;
         let gaps = report::gaps()?;
-        ensure!(gaps.is_empty(), "not measured; try cargo xtask bench --resume:\n  {}", gaps.join("\n  "));
+        let is_partial = backends.len() < report::backends().len();
+        ensure!(
+            gaps.is_empty() || is_partial,
+            "not measured; try cargo xtask bench --resume:\n  {}",
+            gaps.join("\n  ")
+        );
         Ok(())
     });
     Ok(())

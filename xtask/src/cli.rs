@@ -59,8 +59,8 @@ pub(crate) enum Task {
     Soak(RunnerArguments),
     /// Measure the figures that the docs publish, and write them into docs/choosing.md and docs/report
     ///
-    /// All six backends on three servers, beside other libraries. After the release build it takes about an hour, and needs a
-    /// quiet machine. It first installs what is missing, and removes earlier results. Each figure is saved as soon as it is
+    /// All six backends on three servers, beside other libraries. After the release build it takes under an hour, and needs a
+    /// quiet machine and committed sources. It first installs what is missing, and removes earlier results. Each figure is saved as soon as it is
     /// measured, and one that fails is tried again at the end.
     Bench(BenchArguments),
     /// Make a page of what `cargo bench -p bench` has measured: target/report/index.html
@@ -172,13 +172,17 @@ pub(crate) struct BenchArguments {
     /// Keep the results in target/criterion, and measure only the figures that they lack
     #[arg(long)]
     pub(crate) resume: bool,
+    /// Try the command with a few samples of these backends, as in raft,etcd. It writes target/criterion-trial and
+    /// target/report, and not the docs
+    #[arg(long, value_name = "BACKENDS", value_delimiter = ',', value_parser = crate::report::backends())]
+    pub(crate) trial: Vec<String>,
 }
 
 /// What to report.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ReportArguments {
-    /// Also write the short comparison into docs/choosing.md, between its markers, and the report into
-    /// docs/report
+    /// Also write docs/report, and what is between the markers of docs/choosing.md and README.md. The results must be of
+    /// one commit, without changes, and of one machine
     #[arg(long)]
     pub(crate) update_docs: bool,
     /// The folder that criterion has filled; target/criterion, if not given

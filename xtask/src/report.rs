@@ -1,5 +1,6 @@
 //! `cargo xtask report`: what the benches measured. `report/page.html` is the page, `report/comparison.md.jinja` the tables in
-//! `docs/choosing.md`; both are templates that ask for charts, tables and single numbers by bench, case and measure.
+//! `docs/choosing.md`, and `report/summary.md.jinja` the README's figures. These templates ask
+//! for charts, tables and single numbers by bench, case and measure.
 
 mod chart;
 mod figure;
@@ -8,12 +9,12 @@ mod run;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeSet, env, fs, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
 use anyhow::{Context, Result, ensure};
 use minijinja::{Environment, Value, context, value::Kwargs};
 
-use crate::cli::ReportArguments;
+use crate::{cli::ReportArguments, run::target_dir};
 use figure::{BACKENDS, Figure, Measure, read, short, show};
 
 /// Where `--update-docs` writes the page.
@@ -22,32 +23,58 @@ const PAGE: &str = "docs/report/index.html";
 /// Where it writes the README's chart.
 const OVERVIEW: &str = "docs/report/overview.svg";
 
-/// The document with the comparison, which stands between the two markers.
+/// The documents with the comparison and its summary, which stand between the two markers.
 const COMPARISON: &str = "docs/choosing.md";
+const SUMMARY: &str = "README.md";
 const BEGIN: &str = "<!-- report:begin (written by cargo xtask report --update-docs; do not edit) -->\n";
 const END: &str = "<!-- report:end -->";
 
+const NOT_MEASURED: &str = "not measured";
+
 pub(crate) fn all(arguments: &ReportArguments) -> Result<()> {
-    let target = PathBuf::from(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()));
-    let measured = read(&arguments.criterion.clone().unwrap_or_else(|| target.join("criterion")))?;
-    let overview = overview(&measured)?;
-    let (page, comparison) = render(measured)?;
-    let output = arguments.output.clone().unwrap_or_else(|| target.join("report")).join("index.html");
-    for path in [Some(output), arguments.update_docs.then(|| PAGE.into())].into_iter().flatten() {
-        fs::create_dir_all(path.parent().context("a page in no folder")?)?;
-        fs::write(&path, &page).with_context(|| format!("writing {}", path.display()))?;
+    let results = arguments.criterion.clone().unwrap_or_else(|| target_dir().join("criterion"));
+    let measured = read(&results)?;
+    let overview = overview(&measured)? + "\n";
+    let [page, comparison, summary] = render(measured)?;
+    let output = arguments.output.clone().unwrap_or_else(|| target_dir().join("report"));
+    fs::create_dir_all(&output)?;
+    for (name, text) in [
+        ("index.html", &page),
+        ("overview.svg", &overview),
+        ("comparison.md", &comparison),
+        ("summary.md", &summary),
+    ] {
+        let path = output.join(name);
+        fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
         println!("{}", path.display());
     }
     if arguments.update_docs {
-        fs::write(OVERVIEW, overview + "\n")?;
-        fs::write(COMPARISON, with_comparison(&fs::read_to_string(COMPARISON)?, &comparison)?)?;
+        ensure_publishable(&results)?;
+        fs::write(PAGE, page)?;
+        fs::write(OVERVIEW, overview)?;
+        for (path, text) in [(COMPARISON, comparison), (SUMMARY, summary)] {
+            fs::write(path, with_comparison(&fs::read_to_string(path)?, &text).context(path)?)?;
+        }
     }
     Ok(())
 }
 
-/// The rows of the published comparison, and the charts of the published page, that lack a figure.
+/// The backends, as the figures name them.
+pub(crate) fn backends() -> [&'static str; 6] {
+    BACKENDS.map(|(backend, _)| backend)
+}
+
+/// Fails unless the results are full measurements of one commit on one machine.
+pub(crate) fn ensure_publishable(results: &Path) -> Result<()> {
+    let flaws = run::describe(&read(results)?).flaws;
+    ensure!(flaws.is_empty(), "{} cannot be published. {}", results.display(), flaws.join(" "));
+    Ok(())
+}
+
+/// The rows and the charts in `target/report` that lack a figure.
 pub(crate) fn gaps() -> Result<Vec<String>> {
-    Ok(gaps_in(&fs::read_to_string(PAGE)?, &fs::read_to_string(COMPARISON)?))
+    let text = |name: &str| fs::read_to_string(target_dir().join("report").join(name));
+    Ok(gaps_in(&text("index.html")?, &text("comparison.md")?))
 }
 
 fn gaps_in(page: &str, comparison: &str) -> Vec<String> {
@@ -56,7 +83,7 @@ fn gaps_in(page: &str, comparison: &str) -> Vec<String> {
     rows.chain(charts).map(str::to_owned).collect()
 }
 
-/// Checks that the document has its markers, and a table between them.
+/// Checks that the documents have their markers, and the comparison a table between them.
 pub(crate) fn check() -> Result<()> {
     let text = fs::read_to_string(COMPARISON)?;
     let table = text.split_once(BEGIN).and_then(|(_, rest)| rest.split_once(END));
@@ -64,14 +91,15 @@ pub(crate) fn check() -> Result<()> {
         table.is_some_and(|(table, _)| table.contains("| --- |")),
         "{COMPARISON} has no table between its markers: run cargo xtask report --update-docs"
     );
-    with_comparison(&text, "").map(drop)
+    with_comparison(&text, "").context(COMPARISON)?;
+    with_comparison(&fs::read_to_string(SUMMARY)?, "").context(SUMMARY).map(drop)
 }
 
 fn with_comparison(document: &str, comparison: &str) -> Result<String> {
     let parts = document.split_once(BEGIN).and_then(|(before, rest)| Some((before, rest.split_once(END)?.1)));
     let (before, after) =
         parts.with_context(|| format!("one line {BEGIN:?} must stand above one {END:?}"))?;
-    ensure!(!after.contains(BEGIN) && !after.contains(END), "{COMPARISON} has its markers twice");
+    ensure!(!after.contains(BEGIN) && !after.contains(END), "it has its markers twice");
     Ok(format!("{before}{BEGIN}\n{}\n\n{END}{after}", comparison.trim()))
 }
 
@@ -80,14 +108,15 @@ fn overview(figures: &[Figure]) -> Result<String> {
     overview::draw(&usual, usual_servers(figures))
 }
 
-/// The page, and the comparison in Markdown.
-fn render(figures: Vec<Figure>) -> Result<(String, String)> {
+/// The page, and the comparison and its summary in Markdown.
+fn render(figures: Vec<Figure>) -> Result<[String; 3]> {
     let run = run::describe(&figures);
     let all = Arc::new(figures);
     let mut env = Environment::new();
     env.set_undefined_behavior(minijinja::UndefinedBehavior::Strict);
     env.add_template("page.html", include_str!("report/page.html"))?;
     env.add_template("comparison.md", include_str!("report/comparison.md.jinja"))?;
+    env.add_template("summary.md", include_str!("report/summary.md.jinja"))?;
     env.add_global("style", Value::from_safe_string(include_str!("report/style.css").to_owned()));
     env.add_global("run", Value::from_serialize(run));
     let figures = Arc::clone(&all);
@@ -103,8 +132,8 @@ fn render(figures: Vec<Figure>) -> Result<(String, String)> {
         Value::from_iter(charts.into_iter().filter(|chart| chart.get(1).is_some_and(has)))
     });
     let figures = Arc::clone(&all);
-    env.add_function("best", move |bench: &str, case: &str, measure: &str| {
-        best(&figures, bench, case, measure)
+    env.add_function("headline", move |bench: &str, case: &str, measure: &str| {
+        headline(&figures, bench, case, measure)
     });
     let figures = Arc::clone(&all);
     env.add_function("table", move |kind: &str, bench: &str| {
@@ -112,12 +141,13 @@ fn render(figures: Vec<Figure>) -> Result<(String, String)> {
     });
     let figures = Arc::clone(&all);
     env.add_function("cell", move |backend: &str, bench: &str, case: &str, what: &str, options: Kwargs| {
-        let tuned = options.get::<Option<bool>>("tuned")?.unwrap_or_default();
-        cell(&figures, backend, (bench, case), what, tuned)
+        let tuning = options.get::<Option<&str>>("tuning")?.unwrap_or_default();
+        cell(&figures, backend, (bench, case), what, tuning)
     });
     let context = context! { servers => usual_servers(&all), goals => goals(&all) };
     let render = |name| env.get_template(name)?.render(&context);
-    let rendered = render("page.html").and_then(|page| Ok((page, render("comparison.md")?)));
+    let rendered =
+        render("page.html").and_then(|page| Ok([page, render("comparison.md")?, render("summary.md")?]));
     rendered.context("a template of the report")
 }
 
@@ -143,42 +173,49 @@ fn is_usual(figures: &[Figure], figure: &Figure) -> bool {
         || figure.bench == "failover" && figure.is_embedded()
 }
 
-/// `etcd 1.70 ms, ZooKeeper 1.54 ms`: each backend at its best on the usual number of servers.
-fn best(figures: &[Figure], bench: &str, case: &str, measure: &str) -> Result<String, minijinja::Error> {
+/// `etcd 1.70 ms, ZooKeeper 1.54 ms`: each backend with default settings on the usual number of servers.
+fn headline(figures: &[Figure], bench: &str, case: &str, measure: &str) -> Result<String, minijinja::Error> {
     let measure: Measure = measure.parse()?;
     let selected = select(figures, bench, case, measure);
-    let best = |(backend, name): &(&str, &str)| {
-        let own = selected.iter().filter(|figure| figure.backend() == *backend && is_usual(figures, figure));
-        let values = own.filter_map(|figure| figure.value(measure));
-        let best = if measure == Measure::Rate { values.reduce(f64::max) } else { values.reduce(f64::min) };
-        Some(format!("{name} {}", show(measure, best?)))
+    let of = |(backend, name): &(&str, &str)| {
+        let own =
+            selected.iter().find(|it| it.backend() == *backend && !it.is_tuned() && is_usual(figures, it))?;
+        Some(format!("{name} {}", show(measure, own.value(measure)?)))
     };
-    Ok(BACKENDS.iter().filter_map(best).collect::<Vec<_>>().join(", "))
+    Ok(BACKENDS.iter().filter_map(of).collect::<Vec<_>>().join(", "))
 }
 
-/// One number of the comparison. `what` is a measure, the `ttl`, or the ratio to the `baseline` or the `competitor`.
+/// One cell of the comparison. `what` is a measure or one of the words below; after `their `, it is the competitor's.
 fn cell(
     figures: &[Figure],
     backend: &str,
     (bench, case): (&str, &str),
     what: &str,
-    tuned: bool,
+    tuning: &str,
 ) -> Result<String, minijinja::Error> {
-    let measure =
-        if matches!(what, "ttl" | "baseline" | "competitor") { Measure::Time } else { what.parse()? };
-    let fits = |figure: &&Figure| {
-        figure.backend() == backend && figure.is_tuned() == tuned && is_usual(figures, figure)
-    };
-    let Some(figure) = select(figures, bench, case, measure).into_iter().find(fits) else {
-        return Ok("not measured".to_owned());
-    };
+    let selected = select(figures, bench, case, Measure::Time);
+    let ours =
+        selected.iter().find(|it| it.backend() == backend && it.tuning() == tuning && is_usual(figures, it));
+    let competitor = ours.and_then(|ours| ours.competitor.as_deref());
+    let theirs = selected.iter().find(|it| Some(it.subject.as_str()) == competitor);
+    let (figure, what) = what.strip_prefix("their ").map_or((ours, what), |what| (theirs, what));
+    let Some(figure) = figure else { return Ok(NOT_MEASURED.to_owned()) };
     let text = match what {
-        "ttl" => figure.ttl().map(str::to_owned),
-        "baseline" => figure.times_raw.map(|times| figure.ratio(times)),
+        "ttl" => figure.servers.as_ref().map(figure::Servers::ttl),
+        "size" => figure.case.split_once(", ").map(|(_, size)| size.to_owned()),
+        "samples" => Some(figure.samples.to_string()),
+        "operations" => Some(figure.operations.to_string()),
+        "range" => Some(figure.spread()),
+        "baseline" => Some(figure.times_raw.map_or_else(|| "–".to_owned(), |times| figure.ratio(times))),
         "competitor" => figure.times_competitor.map(|times| figure.ratio(times)),
-        _ => figure.value(measure).map(|value| show(measure, value).replace("/s", "")),
+        "verdict" => theirs.and_then(|theirs| figure.verdict(theirs)),
+        "p99" if figure.value(Measure::P99).is_none() => Some("too few".to_owned()),
+        _ => {
+            let measure: Measure = what.parse()?;
+            figure.value(measure).map(|value| show(measure, value).replace("/s", ""))
+        }
     };
-    Ok(text.unwrap_or_else(|| "–".to_owned()))
+    Ok(text.unwrap_or_else(|| NOT_MEASURED.to_owned()))
 }
 
 /// The rows of a table: `figures` or `costs` of a bench, or what it costs to hold elections.
@@ -191,7 +228,7 @@ fn table(figures: &[Figure], kind: &str, bench: &str) -> Vec<Vec<String>> {
         let cells = match kind {
             "figures" => vec![
                 time(figure.median),
-                format!("{} – {}", time(figure.fastest), time(figure.slowest)),
+                figure.spread(),
                 figure.p99_ns.filter(|_| figure.operations >= 100).map(time).unwrap_or_default(),
                 format!("{} × {}", figure.samples, short(figure.iterations / figure.samples as f64)),
                 figure.raw_ns.map(time).unwrap_or_default(),

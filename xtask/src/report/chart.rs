@@ -112,7 +112,7 @@ fn bars<'a>(
     Ok(())
 }
 
-/// The subject, and the TTL if its case has one: `etcd, 3 servers, ttl 2 s`.
+/// The subject, and the TTL if the figure depends on it: `etcd, 3 servers, ttl 2 s`.
 fn label(figure: &Figure) -> String {
     let ttl = figure.ttl().map(|ttl| format!(", ttl {ttl}"));
     figure.title() + &ttl.unwrap_or_default()

@@ -96,7 +96,14 @@ pub(super) struct Servers {
     pub(super) software: String,
     pub(super) count: u64,
     pub(super) flags: String,
-    pub(super) settings: String,
+    ttl_ms: f64,
+}
+
+impl Servers {
+    /// `600 ms`, `2.5 s`.
+    pub(super) fn ttl(&self) -> String {
+        if self.ttl_ms < 1e3 { format!("{} ms", self.ttl_ms) } else { format!("{} s", self.ttl_ms / 1e3) }
+    }
 }
 
 #[derive(Debug, Clone, Deserialize)]
@@ -179,7 +186,7 @@ impl Figure {
         }
     }
 
-    /// Whether this figure belongs to `case`, ignoring what follows a comma: `crash` matches `crash, ttl 2 s`.
+    /// Whether this figure belongs to `case`, ignoring what follows a comma: `crash` matches `crash, 64 on 4`.
     pub(super) fn is_case(&self, case: &str) -> bool {
         self.case.strip_prefix(case).is_some_and(|rest| rest.is_empty() || rest.starts_with(','))
     }
@@ -188,8 +195,24 @@ impl Figure {
         without_setting(&self.subject)
     }
 
-    pub(super) fn ttl(&self) -> Option<&str> {
-        self.case.split_once("ttl ").map(|(_, ttl)| ttl)
+    /// The TTL, if the figure depends on it.
+    pub(super) fn ttl(&self) -> Option<String> {
+        let expires = ["crash", "crash beside the Raft leader", "pause", "cut link"]
+            .iter()
+            .any(|case| self.is_case(case));
+        self.servers.as_ref().filter(|_| expires).map(Servers::ttl)
+    }
+
+    /// The times of the fastest and the slowest sample.
+    pub(super) fn spread(&self) -> String {
+        format!("{} – {}", show(Measure::Time, self.fastest), show(Measure::Time, self.slowest))
+    }
+
+    /// How it compares with its competitor.
+    pub(super) fn verdict(&self, theirs: &Self) -> Option<String> {
+        let word = if self.times_competitor? < 1.0 { "faster" } else { "**slower**" };
+        let overlap = self.fastest <= theirs.slowest && theirs.fastest <= self.slowest;
+        Some(format!("{word}{}", if overlap { " (the samples overlap)" } else { "" }))
     }
 
     pub(super) fn is_embedded(&self) -> bool {
@@ -197,7 +220,12 @@ impl Figure {
     }
 
     pub(super) fn is_tuned(&self) -> bool {
-        self.subject.contains("-fast-")
+        !self.tuning().is_empty()
+    }
+
+    /// `short` for a short TTL, `fast` for the shortest on tuned servers, and empty for default settings.
+    pub(super) fn tuning(&self) -> &'static str {
+        ["short", "fast"].into_iter().find(|word| self.subject.contains(word)).unwrap_or_default()
     }
 
     /// How many servers or members.
@@ -250,7 +278,11 @@ impl Figure {
 
 /// `zk` for `zk-fast-3`.
 fn without_setting(subject: &str) -> &str {
-    subject.trim_end_matches(|c: char| c.is_ascii_digit()).trim_end_matches('-').trim_end_matches("-fast")
+    subject
+        .trim_end_matches(|c: char| c.is_ascii_digit())
+        .trim_end_matches('-')
+        .trim_end_matches("-fast")
+        .trim_end_matches("-short")
 }
 
 /// What a reader calls a subject: `bare campaigns on ZooKeeper` for `asking-zk-3`.
@@ -262,6 +294,7 @@ fn plain_name(subject: &str) -> String {
         Some(("other", backend)) => format!("another build on {}", plain_name(backend)),
         Some(("go", "etcd")) => "Go election on etcd".to_owned(),
         Some(("hashicorp", "raft")) => "hashicorp/raft".to_owned(),
+        Some(("hashicorp", "paxos")) => "hashicorp/raft (2nd series)".to_owned(),
         _ => BACKENDS.iter().find(|(own, _)| *own == id).map_or(id, |(_, name)| *name).to_owned(),
     }
 }

@@ -1,5 +1,7 @@
 //! The README's chart: the six backends side by side, in four of the report's figures.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result};
 use minijinja::{Value, context};
 
@@ -7,8 +9,8 @@ use super::figure::{BACKENDS, Figure, Measure, show};
 
 /// Title, what the number is, bench, case and measure.
 const PANELS: [(&str, &str, &str, &str, Measure); 4] = [
-    ("Takeover", "after a crash, short TTL", "failover", "crash", Measure::Time),
-    ("Takeover under elect", "after a crash, any TTL", "failover", "crash under elect run", Measure::Time),
+    ("Takeover", "after a machine dies", "failover", "pause", Measure::Time),
+    ("Takeover under elect", "after a process crashes", "failover", "crash under elect run", Measure::Time),
     ("Handover", "after a resignation", "handover", "queued 30 ms ago", Measure::Time),
     ("Throughput", "elections won and resigned", "cycle", "64", Measure::Rate),
 ];
@@ -22,13 +24,14 @@ pub(super) fn draw(figures: &[&Figure], servers: u32) -> Result<String> {
         };
         let found = BACKENDS.map(|(backend, _)| of(backend));
         let largest = found.iter().flatten().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
+        let samples: BTreeSet<usize> = found.iter().flatten().map(|(figure, _)| figure.samples).collect();
         let bars = found.map(|found| {
             let Some((figure, value)) = found else {
                 return context! { share => 0, text => "not measured", ttl => () };
             };
             context! { share => value / largest, text => show(measure, value), ttl => figure.ttl() }
         });
-        context! { title, what, bars, better => if measure == Measure::Rate { "longer" } else { "shorter" } }
+        context! { title, what, bars, samples, better => if measure == Measure::Rate { "longer" } else { "shorter" } }
     };
     let panels: Vec<Value> = PANELS.map(panel).into();
     let cores = figures.first().map(|figure| figure.context.cores);

@@ -7,7 +7,7 @@ use std::{
 
 use serde::Serialize;
 
-use super::figure::{Figure, Servers};
+use super::figure::Figure;
 
 #[derive(Serialize)]
 pub(super) struct Run {
@@ -18,8 +18,10 @@ pub(super) struct Run {
     /// The compiler, and the packages of the implementations that ours are compared with.
     software: String,
     busy: String,
-    /// One row per kind of server: its software, how many there were, the server's settings, and our client's settings.
-    servers: BTreeSet<[String; 4]>,
+    /// One row per kind of server: its software, how many there were, `default` or `tuned`, the TTL, and its settings.
+    servers: BTreeSet<[String; 5]>,
+    /// Why the figures cannot be published.
+    pub(super) flaws: Vec<String>,
     /// Caveats for the reader.
     warnings: Vec<String>,
 }
@@ -40,14 +42,17 @@ pub(super) fn describe(figures: &[Figure]) -> Run {
     let change = change(figures);
     #[expect(clippy::cast_precision_loss, reason = "a number of processors")]
     let is_busy = busy > cores as f64 * 0.2;
-    let warnings = [
-        (commits.len() > 1, "The figures are of several commits: they are not of one run.".to_owned()),
+    let flaws = [
+        (commits.len() > 1, format!("The figures are of several commits: {}.", join(&commits))),
+        (contexts().any(|at| at.commit.is_none()), "The commit is unknown.".into()),
         (
             commits.iter().any(|commit| commit.ends_with('+')),
             "The sources differed from the commit (marked +).".into(),
         ),
         (machines.len() > 1, "The figures are of several machines: do not compare them.".into()),
         (quick > 0, format!("{quick} of {} figures were measured with BENCH_QUICK.", figures.len())),
+    ];
+    let warnings = [
         (is_busy, format!("Other programs used {busy:.1} of {cores} processors when a bench began.")),
         (
             change > 1.5,
@@ -63,13 +68,22 @@ pub(super) fn describe(figures: &[Figure]) -> Run {
         commits: join(&commits),
         software: join(&contexts().flat_map(|at| at.software.clone()).collect()),
         busy: format!("{busy:.1}"),
-        servers: figures.iter().filter_map(|figure| figure.servers.clone()).map(row).collect(),
+        servers: figures.iter().filter_map(row).collect(),
+        flaws: flaws.into_iter().filter_map(|(holds, text)| holds.then_some(text)).collect(),
         warnings: warnings.into_iter().filter_map(|(holds, text)| holds.then_some(text)).collect(),
     }
 }
 
-fn row(Servers { software, count, flags, settings }: Servers) -> [String; 4] {
-    [software, count.to_string(), flags, settings]
+fn row(figure: &Figure) -> Option<[String; 5]> {
+    let servers = figure.servers.as_ref()?;
+    let tuning = if figure.is_tuned() { "tuned" } else { "default" };
+    Some([
+        servers.software.clone(),
+        servers.count.to_string(),
+        tuning.to_owned(),
+        servers.ttl(),
+        servers.flags.clone(),
+    ])
 }
 
 /// How much the machine's speed varied during the run: slowest time over fastest for identical work. That work is the

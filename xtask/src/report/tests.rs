@@ -5,15 +5,20 @@ use tempfile::TempDir;
 
 use super::{figure::read, render, with_comparison};
 
+fn servers(ttl_ms: u32) -> Value {
+    json!({ "software": "etcd 3.4.23", "count": 3, "flags": "--example", "ttl_ms": ttl_ms })
+}
+
+fn context(commit: Option<&str>) -> Value {
+    json!({ "started": 1_795_551_300, "commit": commit, "processor": "Example CPU", "cores": 2, "kernel": "6.1.0" })
+}
+
 /// A figure as the bench writes it, and what is special about it.
 fn write(folder: &TempDir, bench: &str, subject: &str, case: &str, special: Value) {
     let mut figure = json!({
         "bench": bench, "subject": subject, "case": case, "elements": 1, "median": 2e6, "fastest": 1.9e6,
         "slowest": 3e6, "samples": 10, "iterations": 100.0, "quick": false, "ended": 1_795_551_360,
-        "servers": { "software": "etcd 3.4.23", "count": 3, "flags": "--example", "settings": "ttl=2000ms" },
-        "context": {
-            "started": 1_795_551_300, "commit": "0123456789", "processor": "Example CPU", "cores": 2, "kernel": "6.1.0",
-        },
+        "servers": servers(2000), "context": context(Some("0123456789")),
     });
     figure.as_object_mut().unwrap().extend(special.as_object().unwrap().clone());
     let folder = folder.path().join(bench).join(subject).join(case);
@@ -32,8 +37,8 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         "queued 30 ms ago",
         json!({ "goal": goal, "raw_ns": 1e6, "times_raw": 2.0 }),
     );
-    write(&folder, "failover", "raft-fast-3", "crash, ttl 100 ms", json!({ "median": 1.5e8 }));
-    write(&folder, "failover", "paxos-fast-3", "crash, ttl 100 ms", json!({ "median": 1.1e8 }));
+    write(&folder, "failover", "raft-fast-3", "pause", json!({ "servers": servers(100), "median": 1.5e8 }));
+    write(&folder, "failover", "paxos-fast-3", "pause", json!({ "servers": servers(100), "median": 1.1e8 }));
     let held = json!({ "seconds": 10, "own_cpu_s": 0.1, "bytes_each": 1536, "tasks": 1, "threads": 0 });
     let cost = json!({ "operations": 10, "requests": 20, "own_cpu_s": 0.004, "held": held });
     write(&folder, "many", "etcd-3", "10000", json!({ "cost": cost }));
@@ -47,10 +52,16 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
     );
     write(&folder, "cycle", "asking-zk-3", "1", json!({}));
     let goal = json!({ "aim": "≥ 0.5 × the rate of handovers-etcd-3", "measured": "1.00", "reached": true });
-    write(&folder, "shards", "etcd-3", "move", json!({ "goal": goal, "competitor": "handovers-etcd-3" }));
+    write(
+        &folder,
+        "shards",
+        "etcd-3",
+        "join, 70 on 7",
+        json!({ "goal": goal, "competitor": "handovers-etcd-3" }),
+    );
     let idle = json!({ "idle": { "wakeups": 4.25, "resident": 7 << 20 } });
     write(&folder, "idle", "etcd-3", "leads under elect run", idle);
-    let (page, comparison) = render(read(folder.path()).unwrap()).unwrap();
+    let [page, comparison, _] = render(read(folder.path()).unwrap()).unwrap();
     for shown in [
         "etcd 4.25",
         "7.00 MiB",
@@ -65,7 +76,7 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         "1 of 2 goals",
         "1.50 KiB",
         "Processor time per second, 100 held",
-        "Not measured: 100 observers",
+        "Not measured: Saves",
         "0123456789",
         "Example CPU",
         "2026-11-24 20:15 UTC",
@@ -78,28 +89,31 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
     }
     assert!(!page.contains("<script") && !page.contains("https://"), "the page needs something else");
     for shown in [
-        "after a resignation | not measured | 2.00 ms | not measured |",
+        "| 2.00 ms (10) |",
+        "99th percentile | not measured | too few |",
         "| handover after a resignation | not measured | 2.00 | not measured |",
         "| elections, 1 candidate | not measured | not measured | – |",
-        "| hashicorp/raft | elections per second, 1 candidate | 2.00 |",
-        "| TTL | not measured | not measured | 100 ms | 100 ms |",
-        "| – | – | 150 ms | 110 ms | – | – |",
-        "| not measured | 1.50 KiB |",
+        "| hashicorp/raft | elections per second, 1 candidate | 500 | not measured | 10 | 2.00 |",
+        "| default TTL | not measured | not measured | not measured |",
+        "| tuned for idle hosts: TTL | not measured | not measured | 100 ms | 100 ms |",
+        "| 150 ms (10) | 110 ms (10) |",
+        "| (shards on workers) | 70 on 7 |",
+        "| etcd 3.4.23 | 3 | tuned | 100 ms | --example |",
     ] {
         assert!(comparison.contains(shown), "{comparison} lacks {shown}");
     }
     // A chart that is not published is no gap, and a question that has only such charts is left out.
     let gaps = super::gaps_in(&page, &comparison).join("\n");
-    assert!(gaps.contains("100 observers.") && gaps.contains("| checkpoints saved"), "{gaps}");
+    assert!(gaps.contains("Saves.") && gaps.contains("| checkpoints saved"), "{gaps}");
     assert!(!gaps.contains("1 observer") && !page.contains("a long queue"), "{gaps}");
 }
 
 #[test]
 fn the_chart_of_the_readme_has_bars_in_proportion_and_no_tuned_servers() {
     let folder = TempDir::new().unwrap();
-    write(&folder, "failover", "etcd-3", "crash, ttl 2 s", json!({ "median": 2e9 }));
-    write(&folder, "failover", "zk-3", "crash, ttl 4 s", json!({ "median": 5e9 }));
-    write(&folder, "failover", "raft-fast-3", "crash, ttl 100 ms", json!({ "median": 1e8 }));
+    write(&folder, "failover", "etcd-3", "pause", json!({ "median": 2e9 }));
+    write(&folder, "failover", "zk-3", "pause", json!({ "servers": servers(4000), "median": 5e9 }));
+    write(&folder, "failover", "raft-fast-3", "pause", json!({ "servers": servers(100), "median": 1e8 }));
     let svg = super::overview(&read(folder.path()).unwrap()).unwrap();
     assert!(svg.contains(">2.00 s <") && svg.contains("(TTL 4 s)") && !svg.contains("100 ms"), "{svg}");
     let svg = roxmltree::Document::parse(&svg).unwrap();
@@ -108,6 +122,49 @@ fn the_chart_of_the_readme_has_bars_in_proportion_and_no_tuned_servers() {
         bars.filter_map(|bar| bar.attribute("width")).take(3).collect::<Vec<_>>(),
         ["40.0", "100.0", "1"]
     );
+}
+
+#[test]
+fn a_loss_to_another_library_is_named() {
+    let folder = TempDir::new().unwrap();
+    for (subject, theirs) in [("raft-3", 1e6), ("paxos-3", 2.5e6)] {
+        let other = format!("hashicorp-{subject}");
+        write(
+            &folder,
+            "failover",
+            subject,
+            "pause",
+            json!({ "competitor": other, "times_competitor": 2e6 / theirs }),
+        );
+        write(
+            &folder,
+            "failover",
+            &other,
+            "pause",
+            json!({ "median": theirs, "fastest": theirs, "slowest": theirs }),
+        );
+    }
+    let [_, comparison, summary] = render(read(folder.path()).unwrap()).unwrap();
+    assert!(comparison.contains("| 10 | 2.00 | **slower** |"), "{comparison}");
+    assert!(summary.contains("| 2.00 ms | 1.00 ms | 10 | **slower** |"), "{summary}");
+    assert!(summary.contains("| 2.50 ms | 10 | faster (the samples overlap) |"), "{summary}");
+}
+
+#[test]
+fn only_full_measurements_of_one_unchanged_commit_are_published() {
+    let folder = TempDir::new().unwrap();
+    write(&folder, "cycle", "etcd-3", "1", json!({}));
+    super::ensure_publishable(folder.path()).unwrap();
+    for (special, reason) in [
+        (json!({ "context": context(Some("abcdef")) }), "several commits"),
+        (json!({ "context": context(Some("0123456789+")) }), "sources differed"),
+        (json!({ "context": context(None) }), "commit is unknown"),
+        (json!({ "quick": true }), "BENCH_QUICK"),
+    ] {
+        write(&folder, "cycle", "zk-3", "1", special);
+        let refusal = super::ensure_publishable(folder.path()).unwrap_err().to_string();
+        assert!(refusal.contains(reason), "{refusal}");
+    }
 }
 
 #[test]
