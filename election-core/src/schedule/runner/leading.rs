@@ -239,7 +239,7 @@ impl Runner<'_> {
             None | Some(Ending::Abandoned) => {}
             Some(Ending::Finished) => self.conclude(store, last, Ok(())).await?,
             Some(Ending::Stopped { has_advanced }) => {
-                last.stopped += 1;
+                last.stopped = last.stopped.saturating_add(1);
                 last.fruitless = if has_advanced { 0 } else { last.fruitless + 1 };
                 match self.job.verdict(last, false, Duration::ZERO) {
                     None => store.save(|state| state.record(last)).await?,
