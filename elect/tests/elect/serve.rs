@@ -266,6 +266,37 @@ async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
     Ok(())
 }
 
+on_backends!(an_election_that_fails_is_reported_and_stops_no_other: zk = Zk);
+async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Result<()> {
+    let (ours, private) = (site.election("ours"), site.election("private"));
+    // Bob joins second, so that only his record has his ACL, and not the election's znode.
+    let elector = election::connect(&site.url()).await?.elector(&private)?;
+    let first = elector.campaign(Candidate::new("first")?).await?;
+    let bob = election::connect(&site.url().replace("://", "://bob:secret@")).await?;
+    let elector = bob.elector(&private)?;
+    let unreadable = tokio::spawn(async move { elector.campaign(Candidate::new("bob")?).await });
+    until("Bob's record", PATIENCE, || async {
+        Ok((bob.candidates(&private).await?.len() == 2).then_some(()))
+    })
+    .await?;
+    first.resign().await?;
+    let unreadable = unreadable.await??;
+
+    let server = Server::start(&site, &["--campaign", &ours, &private]).await?;
+    let token = server.leader(200, "").await?["leader"]["token"].clone();
+    server.answers("/readyz", 503, &format!("{private}: failed")).await?;
+    server.answers(&format!("/leader/{private}"), 503, "unknown").await?;
+    server.answers("/metrics", 200, &format!("elect_ready{{election=\"{private}\"}} 0\n")).await?;
+    let report = Events::of(&server).await?.next(|report| report["failed"] == true).await?;
+    assert_eq!(report["election"], private);
+
+    unreadable.resign().await?;
+    server.answers(&format!("/leader/{private}"), 200, "").await?;
+    server.answers("/readyz", 200, "ready").await?;
+    assert_eq!(server.leader(200, "").await?["leader"]["token"], token);
+    Ok(())
+}
+
 #[tokio::test]
 async fn what_was_read_before_a_pause_is_not_reported_after_it() -> Result<()> {
     let site = Site::any().await?;
