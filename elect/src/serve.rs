@@ -9,7 +9,7 @@ use std::{convert::Infallible, sync::Arc, time::Duration};
 use anyhow::{Context, Result};
 use clap::Args;
 use election::{Coordinator, ElectionName};
-use futures::future::{FutureExt, TryFutureExt, join_all};
+use futures::future::{FutureExt, join_all};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use tokio::{net::TcpListener, sync::watch};
 
@@ -19,6 +19,9 @@ use crate::{
     options::{Global, Role, Shutdown, positive},
 };
 use tracker::Tracker;
+
+/// The wait before an election that has failed is tried again.
+const RETRY_AFTER: Duration = Duration::from_secs(5);
 
 /// Tells over HTTP who leads, and shows it on a live page
 ///
@@ -72,26 +75,36 @@ impl Serve {
         tracing::info!("listening on http://{}", listener.local_addr()?);
         tokio::spawn(connections::serve(listener, http::routes(trackers.clone(), metrics)));
         let work = async |coordinator: &Arc<dyn Coordinator>, shutdown: Shutdown| {
-            // A failure stops all elections as a shutdown does. Dropping them would resign while answers are still valid.
-            let failed = watch::Sender::new(false);
-            let fail = |_: &anyhow::Error| failed.send_modify(|failed| *failed = true);
-            let stop = || async {
-                let mut failed = failed.subscribe();
-                tokio::select! {
-                    () = shutdown.clone() => {}
-                    _ = failed.wait_for(|failed| *failed).map(drop) => {}
+            let all_failed = watch::Sender::new(false);
+            let stop = || shutdown_or(shutdown.clone(), &all_failed);
+            let serve = async |tracker: &Tracker| -> Result<()> {
+                while let Err(error) = tracker.run(coordinator, self.refresh, stop()).await {
+                    if trackers.iter().all(|tracker| tracker.has_failed()) {
+                        all_failed.send_replace(true);
+                        return Err(error);
+                    }
+                    let error = format!("{error:#}");
+                    tracing::error!(election = tracker.election(), %error, "the election has failed");
+                    if tokio::time::timeout(RETRY_AFTER, stop()).await.is_ok() {
+                        break;
+                    }
                 }
+                Ok(())
             };
-            let reads = trackers
-                .iter()
-                .map(|tracker| tracker.follow(coordinator, self.refresh, stop()).inspect_err(fail));
-            let campaigns =
-                trackers.iter().map(|tracker| tracker.take_part(&**coordinator, stop()).inspect_err(fail));
-            let (reads, campaigns) = tokio::join!(join_all(reads), join_all(campaigns));
-            reads.into_iter().chain(campaigns).collect()
+            // None is dropped: that would resign while answers are still valid.
+            join_all(trackers.iter().map(|tracker| serve(tracker.as_ref()))).await.into_iter().collect()
         };
         global.until_shutdown(if self.campaign { Role::Candidate } else { Role::Observer }, work).await?;
         Ok(exit::SUCCESS)
+    }
+}
+
+/// Waits for `shutdown`, or until `failed` is set.
+async fn shutdown_or(shutdown: impl Future<Output = ()>, failed: &watch::Sender<bool>) {
+    let mut failed = failed.subscribe();
+    tokio::select! {
+        () = shutdown => {}
+        () = failed.wait_for(|failed| *failed).map(drop) => {}
     }
 }
 

@@ -5,10 +5,11 @@ use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration}
 use anyhow::{Context, Result};
 use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle, clock, schedule::Counts};
 use election_core::backend::{check_held, log_due};
-use futures::{FutureExt, StreamExt, TryStreamExt, future::OptionFuture};
+use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::OptionFuture};
 use serde::Serialize;
 use tokio::{sync::watch, time::Instant};
 
+use super::shutdown_or;
 use crate::{
     clock::Timestamp,
     shares::{Shares, find_group},
@@ -50,6 +51,8 @@ struct Known {
     /// Until when a client may act on an answer of `/leader`.
     promised_until: Option<Instant>,
     stopping: bool,
+    /// Set from an error that is not retryable until a later run has confirmed a list.
+    failed: bool,
     /// The latest first.
     changes: VecDeque<Change>,
     since: Option<Since>,
@@ -71,6 +74,8 @@ pub(super) struct Report {
     pub(super) leading: bool,
     /// Whether the state is unknown only because the leader has not been seen alive yet.
     confirming: bool,
+    /// Whether the state is unknown because of an error that is not retryable.
+    failed: bool,
     /// Since when the leader leads.
     #[serde(skip_serializing_if = "Option::is_none")]
     since: Option<Since>,
@@ -123,8 +128,40 @@ impl Tracker {
         self.election.as_str()
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.known.borrow().failed
+    }
+
+    /// Follows the election and takes part in it, until `shutdown` or a failure of either.
+    pub(super) async fn run(
+        &self,
+        coordinator: &Arc<dyn Coordinator>,
+        refresh: Duration,
+        shutdown: impl Future<Output = ()> + Send,
+    ) -> Result<()> {
+        self.update(|known| known.stopping = false);
+        // A failure stops the campaign as a shutdown does. Dropping it would resign while answers are still valid.
+        let failed = watch::Sender::new(false);
+        let fail = |_: &anyhow::Error| {
+            failed.send_replace(true);
+            self.update(|known| {
+                known.failed = true;
+                known.read = Queue::default();
+                known.is_confirmed = false;
+                known.shares = None;
+            });
+        };
+        let shutdown = shutdown.boxed().shared();
+        let stop = || shutdown_or(shutdown.clone(), &failed);
+        let (read, campaign) = tokio::join!(
+            self.follow(coordinator, refresh, stop()).inspect_err(fail),
+            self.take_part(&**coordinator, stop()).inspect_err(fail),
+        );
+        read.and(campaign)
+    }
+
     /// Watches the queue, and reads the ticks and the shares every `refresh`, until `stop`.
-    pub(super) async fn follow(
+    async fn follow(
         &self,
         coordinator: &Arc<dyn Coordinator>,
         refresh: Duration,
@@ -132,6 +169,8 @@ impl Tracker {
     ) -> Result<()> {
         self.update(|known| known.backend = Some(coordinator.backend_name()));
         tokio::select! {
+            // First, so that no list hides a failure of the campaign.
+            biased;
             () = stop => Ok(()),
             failed = self.watch_queue(&**coordinator) => failed.map(drop),
             never = self.read_ticks(&**coordinator, refresh) => match never {},
@@ -194,6 +233,7 @@ impl Tracker {
                 known.shares.take_if(|_| !read.is_empty());
                 known.read = read;
                 known.is_confirmed = is_confirmed;
+                known.failed &= !is_confirmed;
             });
         }
     }
@@ -257,7 +297,7 @@ impl Tracker {
     }
 
     /// Campaigns, if this process is a candidate. Returns after `shutdown`, when it has resigned.
-    pub(super) async fn take_part(
+    async fn take_part(
         &self,
         coordinator: &dyn Coordinator,
         shutdown: impl Future<Output = ()> + Send,
@@ -322,6 +362,7 @@ impl Tracker {
             election: self.election.to_string(),
             backend: known.backend,
             confirming: state == State::Unknown && read.state.leader().is_some() && !known.is_confirmed,
+            failed: known.failed,
             queue: Queue { state, waiting },
             leading: left.is_some(),
             since,
@@ -338,7 +379,9 @@ impl Tracker {
             let leader = known.read.state.leader().map(|leader| &leader.candidate);
             leader.into_iter().chain(&known.read.waiting).any(|queued| queued.id == own.id().as_str())
         };
-        if known.stopping {
+        if known.failed {
+            Some("failed: see the log")
+        } else if known.stopping {
             Some("shutting down")
         } else if known.state().1.is_some() {
             None
