@@ -96,7 +96,9 @@
 //! # Limits
 //!
 //! - A process renews each Lease that it holds, because client-go looks at nothing else. If one cannot be renewed, all
-//!   its leaderships end. For a thousand elections, choose a TTL in which the API server commits ten thousand writes.
+//!   its leaderships end, because they share one deadline. That is so even if the server refuses only that Lease, as an
+//!   admission policy may. To isolate an election, give it a coordinator of its own.
+//! - For a thousand elections, choose a TTL in which the API server commits ten thousand writes.
 //! - Renewing and joining the queue write to the same Lease. If writes are slow, as behind an admission webhook, a join
 //!   that conflicts is retried after the leader's next renewal. A write must take less than a quarter of the TTL.
 //! - A process that waits needs room for one Lease in the namespace's quota. If the quota is full, it logs that, keeps its

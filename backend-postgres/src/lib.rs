@@ -97,6 +97,10 @@
 //!
 //! Unless you raise the epoch, tokens can repeat after any of these. They can also repeat if you restore a backup from
 //! an earlier epoch, restore one backup twice, or promote two standbys that share no WAL archive to the same timeline.
+//!
+//! **Never write a token by hand.** One that is too high looks like the remains of a restore, and so harms all elections
+//! of the schema. Until new tokens exceed it, each campaign begins a new epoch if it joins that row's queue, or if its
+//! process has seen the token. Delete the row, then restart the processes that log "was issued after the token".
 
 mod backend;
 mod campaign;
