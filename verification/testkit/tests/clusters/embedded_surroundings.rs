@@ -1,4 +1,4 @@
-//! Raft and Paxos groups behind a firewall that blocks one port, and under a CPU limit.
+//! Raft and Paxos groups behind a firewall that blocks one port, with members that stall, and under a CPU limit.
 
 use std::fmt::Display;
 use std::fs;
@@ -18,6 +18,8 @@ use testkit::{READY_WITHIN, WorkDir, until, within};
 use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(5);
+/// How long each member stands still.
+const STALL: Duration = Duration::from_secs(1);
 /// How long the members run under the CPU limit.
 const LIMITED_FOR: Duration = Duration::from_secs(20);
 
@@ -135,7 +137,7 @@ impl Drop for BusyPod {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_defaults_keep_one_leadership_under_a_cpu_limit() -> Result<()> {
+async fn the_defaults_keep_one_leadership_through_stalls_and_under_a_cpu_limit() -> Result<()> {
     if need::has(Tool::CpuCgroup) {
         tokio::try_join!(limit_the_members(raft()), limit_the_members(paxos()))?;
     }
@@ -168,6 +170,12 @@ async fn limit_the_members(options: RaftOptions) -> Result<()> {
         bail!("the observation has ended")
     };
     let first = within("a leader", READY_WITHIN, elected).await??;
+    for i in 0..group.nodes() {
+        group.node(i).pause()?;
+        sleep(STALL).await;
+        group.node(i).resume()?;
+        sleep(STALL).await;
+    }
     for i in 0..group.nodes() {
         pods.push(BusyPod::around(group.node(i).id().context("a member has ended")?)?);
     }
