@@ -31,7 +31,7 @@ fn a_profile_sets_the_timings_that_the_url_does_not_give() {
         let config = format!("paxos://[::1]:1?{query}").parse::<Config>().unwrap();
         (config.heartbeat.as_millis(), config.session.ttl.as_millis())
     };
-    assert_eq!(timings("cluster=c"), (200, 5000));
+    assert_eq!(timings("cluster=c"), (200, 2000));
     assert_eq!(timings("profile=fast"), (30, 600));
     assert_eq!(timings("ttl=1s&profile=fast"), (30, 1000));
 }
