@@ -1,4 +1,4 @@
-//! Faults in a three-server ensemble: a leader that crashes or pauses, and a follower that is partitioned from it.
+//! Faults in an ensemble: a leader that crashes or pauses, and followers that are partitioned from it or fall behind.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -235,4 +235,39 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
         drop((leader, successor, cut_off, other));
         mode(&zk.clients[0], "follower").await;
     }
+}
+
+/// Fails on ZooKeeper 3.9.3 (ZOOKEEPER-4925): a server does not pass on the transactions that it got while it caught up.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_save_reaches_a_server_through_another_that_had_missed_it_too() {
+    if !need::has(Tool::ZooKeeper) {
+        return;
+    }
+    let zk = Zk::start(ZkOptions::new().nodes(5)).await.unwrap();
+    let lead = async |server: usize, election| {
+        let coordinator = connect(&zk.endpoints()[server], 40_000).await;
+        campaign(&elector(&coordinator, election), "a").await
+    };
+    let save = async |server, election, value: &'static str| {
+        let leader = lead(server, election).await;
+        leader.save_checkpoint(value).await.unwrap();
+        leader.resign().await.unwrap();
+    };
+    let leading = zk.leader().await.unwrap();
+    // Of the servers that are up to date, the one with the highest number leads next.
+    let mut followers = (0..5).rev().filter(|server| *server != leading);
+    let (next, last) = (followers.next().unwrap(), followers.next().unwrap());
+    save(last, "e", "old").await;
+    zk.kill(last).unwrap();
+    save(next, "other", "").await;
+    zk.kill(next).unwrap();
+    save(leading, "e", "new").await;
+    zk.restart(next).await.unwrap();
+    let _other = lead(next, "other").await;
+    zk.kill(leading).unwrap();
+    assert_eq!(zk.leader().await.unwrap(), next, "TIMING: another server was elected");
+    zk.restart(last).await.unwrap();
+
+    let loaded = lead(last, "e").await.load_checkpoint().await.unwrap();
+    assert_eq!(loaded.value, "new");
 }

@@ -14,8 +14,8 @@ use super::apt;
 /// ZooKeeper.
 pub(crate) const FOLDER: &str = "target/zookeeper";
 
-/// The Debian release that has it.
-const RELEASE: &str = "trixie";
+/// The Debian release that has it. Debian 13 has 3.9.3, which loses transactions (ZOOKEEPER-4925).
+const RELEASE: &str = "forky";
 
 pub(super) fn is_here() -> bool {
     ["zookeeper.jar", "zookeeper-jute.jar"].iter().all(|jar| Path::new(FOLDER).join(jar).is_file())
@@ -25,8 +25,8 @@ pub(super) fn is_here() -> bool {
 pub(super) fn unpack() -> Result<()> {
     get().with_context(|| {
         format!(
-            "no ZooKeeper from Debian {RELEASE}; to go on, put zookeeper.jar and zookeeper-jute.jar of ZooKeeper 3.9 \
-             into {FOLDER}, under these names"
+            "no ZooKeeper from Debian {RELEASE}; to go on, put zookeeper.jar and zookeeper-jute.jar of ZooKeeper 3.9.4 \
+             or later into {FOLDER}, under these names"
         )
     })
 }
