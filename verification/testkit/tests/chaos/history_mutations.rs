@@ -40,9 +40,8 @@ const ALL: [Mutation; 10] = [
         }
     }),
     ("a token won twice", Law::S2, |history, _, marks| {
-        let is_win = |event: &Event| (event.op, event.phase) == (Op::Campaign, Phase::Ok);
         let (old, new) = (marks.old, marks.new);
-        let win = history.events.iter_mut().find(|event| is_win(event) && event.token == Some(new));
+        let win = history.events.iter_mut().find(|event| is_win(event, new));
         win.unwrap().token = Some(old);
     }),
     ("a row written by a stale leader", Law::S3, |_, metadata, _| {
@@ -73,10 +72,10 @@ const ALL: [Mutation; 10] = [
     ("an old leader at the beginning of an observation", Law::S6, |history, _, marks| {
         let wins = |token| move |event: &&Event| event.op == Op::Check && event.token == Some(token);
         let claimed = history.events.iter().find(wins(marks.new)).unwrap().mono_ns;
-        let seen = history.events.iter().find_map(|event| match &event.view {
-            Some(View::Elected { token, .. }) if *token == marks.old => event.view.clone(),
-            _ => None,
-        });
+        // Built from its campaign, because all observers may have skipped this leader.
+        let won = last(history, |event| is_win(event, marks.old));
+        let value = format!("{}/{}/{}", won.id, won.incarnation, won.number.unwrap());
+        let old = View::Elected { id: won.id.clone(), value, token: marks.old };
         // The observations that began after the new leader's claim. One of their items will show the old leader.
         let begun: HashSet<(String, Option<u64>)> = history
             .events
@@ -90,7 +89,7 @@ const ALL: [Mutation; 10] = [
             .events
             .iter_mut()
             .find(|event| event.view.is_some() && begun.contains(&(event.id.clone(), event.number)));
-        item.unwrap().view = seen;
+        item.unwrap().view = Some(old);
     }),
     ("a record that is left", Law::L3, |_, metadata, marks| {
         metadata.records = Some(vec![LeftoverRecord { token: marks.old, value: "lead-0/1/1".into() }]);
@@ -157,6 +156,10 @@ impl Marks {
         });
         pair.map(|pair| Self { old: pair[0].token, new: pair[1].token })
     }
+}
+
+fn is_win(event: &Event, token: u64) -> bool {
+    (event.op, event.phase, event.token) == (Op::Campaign, Phase::Ok, Some(token))
 }
 
 fn is_check(event: &Event, token: u64) -> bool {
