@@ -1,3 +1,5 @@
+use std::task::Poll;
+
 use super::*;
 
 /// lukas-krecan/ShedLock#6 and #870: hosts that start at different times each run a short job.
@@ -376,6 +378,27 @@ async fn a_tick_in_the_future_is_reported_and_can_be_rewound_while_the_hosts_run
     assert_eq!(rewound, Some(Rewound { from: at(86_400), to: at(100) }));
     world.until(180).await;
     assert_eq!((world.ticks(), world.state().await.cursor), (vec![86_400, 120, 180], "kept".into()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tick_in_the_future_does_not_fail_the_shutdown() {
+    let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let world = World::new();
+    let first = world.start(world.job(MINUTELY), succeed);
+    world.until(61).await;
+    first.stop().await;
+    // It comes between the leader's refusal and the end of its resignation.
+    let metrics = recorder.handle();
+    let shutdown = std::future::poll_fn(move |_| {
+        let has_refused = metrics.render().contains("election_job_tick_in_future_total{election=\"job\"} 1");
+        if has_refused { Poll::Ready(()) } else { Poll::Pending }
+    });
+    let job = world.job(MINUTELY);
+    job.clock.step_back(secs(180));
+    let behind = world.spawn(job, async move |job, _| job.lead_until(shutdown, candidate(), succeed).await);
+    behind.exit().await.unwrap();
+    assert_logged("lies in the future");
 }
 
 #[tokio::test(start_paused = true)]
