@@ -4,6 +4,7 @@
 mod clocks;
 mod config;
 mod deploy;
+mod dropped_connections;
 mod group;
 mod slow_links;
 mod two_groups;

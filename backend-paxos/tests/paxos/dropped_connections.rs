@@ -1,0 +1,32 @@
+//! Connections that end without a reset, as when a firewall or a NAT loses its state. New connections work.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use election_core::Candidate;
+use election_paxos::PaxosCoordinator;
+use futures::future::try_join_all;
+use testkit::proxy::{Proxy, Told};
+
+use crate::group::{Group, lead};
+
+/// Too short to wait for a connection's read timeout.
+const TTL: Duration = Duration::from_secs(2);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leadership_survives_the_silent_loss_of_its_connections() -> Result<()> {
+    let group = Group::founded(3).await?;
+    let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;
+    let mut config = group.config("")?;
+    config.servers = links.iter().map(Proxy::endpoint).collect();
+    config.session.ttl = TTL;
+    let client = PaxosCoordinator::connect(config).await?;
+    let leadership = lead(&client, "e", Candidate::new("a")?).await?;
+    for link in &links {
+        link.forget(Told::Nobody);
+    }
+    leadership.sleep(TTL).await.context("TIMING: no renewal passed on a new connection")?;
+    leadership.save_checkpoint("invoice 7").await?;
+    assert!(links.iter().any(|link| link.disturbed() > 0), "no connection was dropped");
+    Ok(())
+}
