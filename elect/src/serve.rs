@@ -75,28 +75,38 @@ impl Serve {
         tracing::info!("listening on http://{}", listener.local_addr()?);
         tokio::spawn(connections::serve(listener, http::routes(trackers.clone(), metrics)));
         let work = async |coordinator: &Arc<dyn Coordinator>, shutdown: Shutdown| {
-            let all_failed = watch::Sender::new(false);
-            let stop = || shutdown_or(shutdown.clone(), &all_failed);
-            let serve = async |tracker: &Tracker| -> Result<()> {
-                while let Err(error) = tracker.run(coordinator, self.refresh, stop()).await {
-                    if trackers.iter().all(|tracker| tracker.has_failed()) {
-                        all_failed.send_replace(true);
-                        return Err(error);
-                    }
-                    let error = format!("{error:#}");
-                    tracing::error!(election = tracker.election(), %error, "the election has failed");
-                    if tokio::time::timeout(RETRY_AFTER, stop()).await.is_ok() {
-                        break;
-                    }
-                }
-                Ok(())
-            };
-            // None is dropped: that would resign while answers are still valid.
-            join_all(trackers.iter().map(|tracker| serve(tracker.as_ref()))).await.into_iter().collect()
+            run_all(&trackers, coordinator, self.refresh, shutdown).await
         };
         global.until_shutdown(if self.campaign { Role::Candidate } else { Role::Observer }, work).await?;
         Ok(exit::SUCCESS)
     }
+}
+
+/// Runs the trackers until `shutdown`, or until all have failed.
+async fn run_all(
+    trackers: &[Arc<Tracker>],
+    coordinator: &Arc<dyn Coordinator>,
+    refresh: Duration,
+    shutdown: Shutdown,
+) -> Result<()> {
+    let all_failed = watch::Sender::new(false);
+    let stop = || shutdown_or(shutdown.clone(), &all_failed);
+    let serve = async |tracker: &Tracker| -> Result<()> {
+        while let Err(error) = tracker.run(coordinator, refresh, stop()).await {
+            if trackers.iter().all(|tracker| tracker.has_failed()) {
+                all_failed.send_replace(true);
+                return Err(error);
+            }
+            let error = format!("{error:#}");
+            tracing::error!(election = tracker.election(), %error, "the election has failed");
+            if tokio::time::timeout(RETRY_AFTER, stop()).await.is_ok() {
+                break;
+            }
+        }
+        Ok(())
+    };
+    // None is dropped: that would resign while answers are still valid.
+    join_all(trackers.iter().map(|tracker| serve(tracker.as_ref()))).await.into_iter().collect()
 }
 
 /// Waits for `shutdown`, or until `failed` is set.
