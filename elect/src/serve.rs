@@ -125,3 +125,40 @@ async fn keep_up(metrics: PrometheusHandle) -> Infallible {
         metrics.run_upkeep();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use election::{Candidate, Kind, memory::Service};
+    use futures::StreamExt;
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_loss_during_the_shutdown_is_an_error_also_with_several_elections() -> Result<()> {
+        let ttl = Duration::from_secs(5);
+        let service = Service::builder().ttl(ttl).build()?;
+        let memory = service.connect();
+        let coordinator: Arc<dyn Coordinator> = memory.clone();
+        let leader = Arc::new(Tracker::new("a".parse()?, Some(Candidate::new("own")?), ttl));
+        let trackers = [leader.clone(), Arc::new(Tracker::new("b".parse()?, None, ttl))];
+        let (stop, stopped) = oneshot::channel::<()>();
+        let lose = async {
+            let mut updates = leader.updates().boxed();
+            // This answer delays the resignation.
+            while !leader.answer().leading {
+                updates.next().await;
+            }
+            drop(stop);
+            while leader.obstacle() != Some("shutting down") {
+                updates.next().await;
+            }
+            assert!(memory.expire());
+        };
+        let shutdown = stopped.map(drop).boxed().shared();
+        let (served, ()) = tokio::join!(run_all(&trackers, &coordinator, ttl, shutdown), lose);
+        let error = served.err().context("the loss is not reported")?;
+        assert_eq!(error.downcast::<election::Error>()?.kind(), Kind::SessionLost);
+        Ok(())
+    }
+}

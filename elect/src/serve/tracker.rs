@@ -477,3 +477,25 @@ impl<F: FnMut()> Drop for OnDrop<F> {
         (self.0)();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use election::memory::Service;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_ends_the_failure_of_an_observer_but_not_of_a_candidate() -> Result<()> {
+        let service = Service::builder().build()?;
+        let coordinator: Arc<dyn Coordinator> = service.connect();
+        for candidate in [None, Some(Candidate::new("own")?)] {
+            let tracker = Tracker::new("e".parse()?, candidate, Duration::ZERO);
+            tracker.update(|known| known.failed = true);
+            let mut changes = tracker.known.subscribe();
+            let confirmed = changes.wait_for(|known| known.is_confirmed).map(drop);
+            tracker.follow(&coordinator, Duration::from_secs(1), confirmed).await?;
+            assert_eq!(tracker.has_failed(), tracker.candidate.is_some());
+        }
+        Ok(())
+    }
+}

@@ -269,7 +269,7 @@ async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
 on_backends!(an_election_that_fails_is_reported_and_stops_no_other: zk = Zk);
 async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Result<()> {
     let (ours, private) = (site.election("ours"), site.election("private"));
-    // Bob joins second, so that only his record has his ACL, and not the election's znode.
+    // The user `bob` joins second, so that its ACL is only on its record, and not on the election's znode.
     let elector = election::connect(&site.url()).await?.elector(&private)?;
     let first = elector.campaign(Candidate::new("first")?).await?;
     let bob = election::connect(&site.url().replace("://", "://bob:secret@")).await?;
@@ -284,7 +284,8 @@ async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Re
 
     let server = Server::start(&site, &["--campaign", &ours, &private]).await?;
     let token = server.leader(200, "").await?["leader"]["token"].clone();
-    server.answers("/readyz", 503, &format!("{private}: failed")).await?;
+    server.process.logs("the election has failed").await?;
+    server.answers("/readyz", 200, "ready").await?;
     server.answers(&format!("/leader/{private}"), 503, "unknown").await?;
     server.answers("/metrics", 200, &format!("elect_ready{{election=\"{private}\"}} 0\n")).await?;
     let report = Events::of(&server).await?.next(|report| report["failed"] == true).await?;
@@ -292,7 +293,7 @@ async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Re
 
     unreadable.resign().await?;
     server.answers(&format!("/leader/{private}"), 200, "").await?;
-    server.answers("/readyz", 200, "ready").await?;
+    server.answers("/metrics", 200, &format!("elect_ready{{election=\"{private}\"}} 1\n")).await?;
     assert_eq!(server.leader(200, "").await?["leader"]["token"], token);
     Ok(())
 }
