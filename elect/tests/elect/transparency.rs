@@ -124,6 +124,16 @@ async fn a_worker_under_a_shell_gets_sigterm_and_leads_until_it_has_shut_down() 
 }
 
 #[tokio::test]
+async fn a_short_ttl_does_not_shorten_the_grace_time_of_what_is_left_behind() -> Result<()> {
+    let site = Site::any().await?;
+    let url = format!("{}&ttl=4s", site.url());
+    let run = Running::start(&shell(&site, &["--url", &url], "sleep 60 &"))?;
+    let line = run.logs("has left processes behind").await?;
+    assert!(line.contains("500ms"), "{line}");
+    run.ended().await.map(drop)
+}
+
+#[tokio::test]
 async fn what_is_left_behind_is_killed_before_the_deadline_even_if_elect_is_paused() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
