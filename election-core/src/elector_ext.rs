@@ -245,7 +245,7 @@ where
             None => backoff.reset(),
             Some(error) => {
                 error.log(election);
-                if is_shutdown {
+                if is_shutdown && !error.is_declined() {
                     return Err(error.at_shutdown(election));
                 }
             }

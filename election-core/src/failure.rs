@@ -12,6 +12,18 @@ use crate::error::{Error, Kind, Operation};
 /// `Sync`, strings, and `anyhow::Error`.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
+/// Why a leader starts no work. It is logged and retried like any failure, but does not fail a shutdown.
+#[derive(Debug)]
+pub(crate) struct Declined(pub(crate) Error);
+
+impl fmt::Display for Declined {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl std::error::Error for Declined {}
+
 /// It is displayed in one line, with its causes.
 #[derive(Debug)]
 pub(crate) struct Failure(BoxError);
@@ -32,6 +44,10 @@ impl Failure {
     /// This compares text, because `anyhow`, `io::Error` and transparent wrappers hide the type of what they wrap.
     pub(crate) fn is_stop(&self) -> bool {
         self.to_string().contains(&Loss::Closed.to_string())
+    }
+
+    pub(crate) fn is_declined(&self) -> bool {
+        self.0.is::<Declined>()
     }
 
     pub(crate) fn log(&self, election: &ElectionName) {

@@ -13,7 +13,7 @@ use super::{Goal, Runner, STARTING};
 use crate::clock::rounded;
 use crate::deadline::Loss;
 use crate::error::{Kind, Result};
-use crate::failure::Failure;
+use crate::failure::{Declined, Failure};
 use crate::leadership::LeadershipHandle;
 use crate::schedule::outcome::{Gap, Reason};
 use crate::schedule::plan::Plan;
@@ -35,7 +35,7 @@ const WORTH_A_LINE: Duration = Duration::from_secs(10);
 
 impl Runner<'_> {
     /// The work of one leadership. After an error the process campaigns again, with backoff.
-    pub(super) async fn lead(&self, leadership: LeadershipHandle) -> Result<()> {
+    pub(super) async fn lead(&self, leadership: LeadershipHandle) -> Result<(), Declined> {
         let _leading = Leading::announce(&self.is_leading);
         let led = async {
             let store = Arc::new(self.load(leadership.clone()).await?);
@@ -48,7 +48,7 @@ impl Runner<'_> {
         match (led.await, self.goal) {
             (Ok(_), Goal::Every) if leadership.check().is_err() => {}
             // Resigning gives a process with a better clock its turn, or `rewind`.
-            (Ok(state), Goal::Every) => return self.refuse_future(&state),
+            (Ok(state), Goal::Every) => return self.refuse_future(&state).map_err(Declined),
             (Ok(state), Goal::One(tick)) => {
                 if let Some(end) = self.result(&state, tick) {
                     self.finish(end);
