@@ -100,6 +100,8 @@ impl SessionClient {
                 Some(answered) = attempts.next() => answered,
                 () = tokio::time::sleep(session.timing.attempt_timeout) => {
                     self.group.suspect_leader();
+                    // Leaves time to connect before the attempt after this one.
+                    self.group.replace_silent_connections(session.timing.attempt_timeout / 4);
                     attempts.push(attempt());
                     continue;
                 }

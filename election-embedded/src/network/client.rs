@@ -126,6 +126,31 @@ impl NodeClient {
         self.open_connection().is_some()
     }
 
+    /// Pings the node, and connects anew if nothing arrives `within` this time: a firewall or a NAT may have dropped the
+    /// connection without a reset. The node may also be slow, so the old connection stays in use until the new one is
+    /// ready, and is kept if anything arrives on it before that.
+    pub(super) fn replace_if_silent(&self, within: Duration) {
+        let Some(connection) = self.open_connection() else { return };
+        let Some(heard) = connection.ping() else { return };
+        let client = self.clone();
+        let connect = async move {
+            tokio::time::sleep(within).await;
+            client.connect().await
+        };
+        let replace = async move {
+            let is_replaced = tokio::select! {
+                biased;
+                _ = heard => false,
+                connected = connect => connected.is_ok(),
+            };
+            if is_replaced {
+                tokio::time::sleep(DRAIN_PERIOD).await;
+                connection.close("replaced because it was silent".into());
+            }
+        };
+        self.0.config.runtime.spawn(replace.boxed());
+    }
+
     fn open_connection(&self) -> Option<Arc<Connection>> {
         match &*self.0.state.borrow() {
             State::Ready(connection) if !connection.is_closed() => Some(connection.clone()),

@@ -48,6 +48,9 @@ struct Waiter {
 /// The pending requests by id or, once the connection is closed, the reason.
 type Pending = Mutex<Result<HashMap<u64, Waiter>, String>>;
 
+/// Set by [`Connection::ping`], and dropped when the next frame arrives or the connection ends.
+type Pinged = Mutex<Option<oneshot::Sender<()>>>;
+
 /// Fails all pending requests by dropping their senders. The first reason is kept.
 fn fail_all(pending: &Pending, why: String) {
     let mut pending = pending.lock();
@@ -60,6 +63,7 @@ fn fail_all(pending: &Pending, why: String) {
 pub(crate) struct Connection {
     frames: mpsc::Sender<Bytes>,
     pending: Arc<Pending>,
+    pinged: Arc<Pinged>,
     next_id: AtomicU64,
     stop: CancellationToken,
     runtime: Handle,
@@ -75,17 +79,22 @@ impl Connection {
         let stop = CancellationToken::new();
         let waiters = pending.clone();
         let stopped = stop.clone();
+        let pinged = Arc::new(Pinged::default());
+        let ping_waiter = pinged.clone();
         spawn(async move {
-            if let Some(result) = stopped.run_until_cancelled(read_responses(reader, &waiters)).await {
+            let reading = read_responses(reader, &waiters, &ping_waiter);
+            if let Some(result) = stopped.run_until_cancelled(reading).await {
                 let why = result.unwrap_or_else(|error| error.to_string());
                 tracing::debug!(why, "a connection ended");
                 fail_all(&waiters, why);
             }
+            *ping_waiter.lock() = None;
             writing.abort();
         });
         Ok(Arc::new(Self {
             frames,
             pending,
+            pinged,
             next_id: AtomicU64::default(),
             stop,
             runtime: Handle::current(),
@@ -100,6 +109,20 @@ impl Connection {
     pub(crate) fn close(&self, why: String) {
         fail_all(&self.pending, why);
         self.stop.cancel();
+    }
+
+    /// Sends a ping, unless nothing has arrived since the last call. The receiver completes when any frame arrives, or
+    /// the connection ends.
+    pub(crate) fn ping(&self) -> Option<oneshot::Receiver<()>> {
+        let mut pinged = self.pinged.lock();
+        if pinged.is_some() {
+            return None;
+        }
+        // If the queue is full, its requests serve as pings.
+        self.frames.try_send(frame::encode(&ClientMessage::Ping).ok()?).ok();
+        let (sender, receiver) = oneshot::channel();
+        *pinged = Some(sender);
+        Some(receiver)
     }
 
     fn closed_error(&self) -> CallError {
@@ -163,8 +186,9 @@ impl Drop for RequestGuard {
 }
 
 /// Dispatches responses and items to their waiters until the connection ends. Returns why it ended.
-async fn read_responses(mut reader: FrameReader, pending: &Pending) -> io::Result<String> {
+async fn read_responses(mut reader: FrameReader, pending: &Pending, pinged: &Pinged) -> io::Result<String> {
     while let Some(message) = reader.next::<ServerMessage>(READ_TIMEOUT).await? {
+        *pinged.lock() = None;
         let mut pending = pending.lock();
         let pending = match &mut *pending {
             Ok(pending) => pending,

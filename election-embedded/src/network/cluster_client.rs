@@ -348,6 +348,12 @@ impl ClusterClient {
         self.replace_guess(guess, self.members.after(guess));
     }
 
+    /// Replaces the connections that do not answer a ping `within` this time. It checks those to all members, because
+    /// a request may try any of them first.
+    pub(crate) fn replace_silent_connections(&self, within: Duration) {
+        self.members().values().for_each(|client| client.replace_if_silent(within));
+    }
+
     /// Raises the watermark (the highest log position seen) to a position that a stream or a read has reported.
     pub(crate) fn observe_position(&self, position: u64) {
         self.watermark.raise(position);
