@@ -34,7 +34,7 @@ Paths:
   /leader           200 if this process leads the first ELECTION, otherwise 503; both say who leads
   /leader/ELECTION  the same for another one
   /events           every change, as server-sent events
-  /readyz           200 if this process is able to lead, whether or not it does
+  /readyz           200 if this process is able to lead, whether or not it does; a failed ELECTION is left out
   /metrics          for Prometheus, with the ticks of scheduled jobs")]
 pub(crate) struct Serve {
     /// The names of elections or, without --campaign, of shard groups
@@ -97,8 +97,10 @@ async fn run_all(
                 all_failed.send_replace(true);
                 return Err(error);
             }
-            let error = format!("{error:#}");
-            tracing::error!(election = tracker.election(), %error, "the election has failed");
+            tracing::error!(election = tracker.election(), error = %format!("{error:#}"), "the election has failed");
+            if shutdown.peek().is_some() {
+                return Err(error);
+            }
             if tokio::time::timeout(RETRY_AFTER, stop()).await.is_ok() {
                 break;
             }

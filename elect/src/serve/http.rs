@@ -36,7 +36,7 @@ type Trackers = State<Arc<[Arc<Tracker>]>>;
 
 pub(super) fn routes(trackers: Vec<Arc<Tracker>>, recorder: PrometheusHandle) -> Router {
     describe_gauge!("elect_leading", "1 if this process leads the election");
-    describe_gauge!("elect_ready", "1 if this process is able to lead, as /readyz says");
+    describe_gauge!("elect_ready", "1 if this process is able to lead the election");
     describe_gauge!(
         "elect_candidates",
         "The candidates, with the leader, or a shard group's members; NaN while unknown"
@@ -75,8 +75,11 @@ async fn leader_of(trackers: Trackers, Path(election): Path<String>) -> Response
     (StatusCode::NOT_FOUND, Json(json!({ "error": error }))).into_response()
 }
 
+/// A failed election counts only if all have failed: a process that is not ready gets no requests for the others.
 async fn readiness(trackers: Trackers) -> (StatusCode, String) {
-    match trackers.iter().find_map(|tracker| Some((tracker.election(), tracker.obstacle()?))) {
+    let all_failed = trackers.iter().all(|tracker| tracker.has_failed());
+    let mut counted = trackers.iter().filter(|tracker| all_failed || !tracker.has_failed());
+    match counted.find_map(|tracker| Some((tracker.election(), tracker.obstacle()?))) {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some((election, obstacle)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{election}: {obstacle}\n")),
     }

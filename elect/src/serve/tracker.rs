@@ -51,7 +51,7 @@ struct Known {
     /// Until when a client may act on an answer of `/leader`.
     promised_until: Option<Instant>,
     stopping: bool,
-    /// Set from an error that is not retryable until a later run has confirmed a list.
+    /// Set from an error that is not retryable until a later run has confirmed a list and joined the queue.
     failed: bool,
     /// The latest first.
     changes: VecDeque<Change>,
@@ -233,7 +233,7 @@ impl Tracker {
                 known.shares.take_if(|_| !read.is_empty());
                 known.read = read;
                 known.is_confirmed = is_confirmed;
-                known.failed &= !is_confirmed;
+                known.failed &= !(is_confirmed && self.has_joined(&known.read));
             });
         }
     }
@@ -372,13 +372,17 @@ impl Tracker {
         }
     }
 
+    /// Whether this process is in `queue`, or only observes.
+    fn has_joined(&self, queue: &Queue) -> bool {
+        self.candidate.as_ref().is_none_or(|own| {
+            let leader = queue.state.leader().map(|leader| &leader.candidate);
+            leader.into_iter().chain(&queue.waiting).any(|queued| queued.id == own.id().as_str())
+        })
+    }
+
     /// Why this process could not lead now, if it were its turn.
     pub(super) fn obstacle(&self) -> Option<&'static str> {
         let known = self.known.borrow();
-        let is_queued = |own: &Candidate| {
-            let leader = known.read.state.leader().map(|leader| &leader.candidate);
-            leader.into_iter().chain(&known.read.waiting).any(|queued| queued.id == own.id().as_str())
-        };
         if known.failed {
             Some("failed: see the log")
         } else if known.stopping {
@@ -387,7 +391,7 @@ impl Tracker {
             None
         } else if known.fresh_read().state == State::Unknown {
             Some("the coordination service cannot be reached")
-        } else if !self.candidate.as_ref().is_none_or(is_queued) {
+        } else if !self.has_joined(&known.read) {
             Some("not in the queue: it is joining, or --health-cmd has failed")
         } else {
             None
