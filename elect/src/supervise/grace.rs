@@ -17,6 +17,9 @@ use super::watchdog::Stop;
 /// on ZooKeeper, the deadline is at times less than a third of the TTL away.
 const TTL_PER_GRACE: u32 = 5;
 
+/// The lowest default grace time after the end of COMMAND. Renewals go on then, so it need not fit into the TTL.
+const LOWEST_AFTER_END: Duration = Duration::from_millis(500);
+
 /// The lowest TTL that is chosen for a grace time. It is the backend's default.
 fn lowest_ttl(url: &str) -> Duration {
     Duration::from_secs(match url.split(':').next() {
@@ -47,6 +50,8 @@ pub(super) fn ttl_parameter(grace: Option<Duration>, url: &str, ttl: Option<&str
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grace {
     grace: Duration,
+    /// The grace time of the processes that COMMAND leaves behind.
+    after_end: Duration,
     /// The time that the kernel gets to end the processes.
     for_killing: Duration,
 }
@@ -59,11 +64,13 @@ impl Grace {
         if let Some(wanted) = wanted.filter(|wanted| *wanted > longest) {
             tracing::warn!("--grace is {wanted:?}, but the TTL of {:?} leaves only {longest:?}", timing.ttl);
         }
-        Self { grace: wanted.unwrap_or(timing.ttl / 10).min(longest), for_killing: timing.ttl / 50 }
+        let grace = wanted.unwrap_or(timing.ttl / 10).min(longest);
+        let after_end = if wanted.is_some() { grace } else { grace.max(LOWEST_AFTER_END) };
+        Self { grace, after_end, for_killing: timing.ttl / 50 }
     }
 
     pub(super) fn before(self, deadline: Instant) -> Stop {
-        Stop::new(deadline - self.for_killing, self.grace)
+        Stop::new(deadline - self.for_killing, self.grace, self.after_end)
     }
 
     /// The deadline whose grace time begins at `terminate_at`.

@@ -50,7 +50,8 @@ pub(crate) struct Supervision {
     /// The time from SIGTERM to SIGKILL, after a failed renewal or the end of COMMAND [default: a tenth of the TTL]
     ///
     /// It ends before the leadership's deadline, and may be at most a fifth of the TTL. If the URL has no ttl, the TTL
-    /// is raised to fit.
+    /// is raised to fit. With the 2s TTL of Raft and Paxos the default is 200ms, and --grace 1s makes the TTL 5s. After
+    /// the end of COMMAND the default is at least 500ms. For a transfer, see --stop-timeout.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
     /// How long COMMAND may take to end when elect asks it to, as for a transfer. Then the grace time begins

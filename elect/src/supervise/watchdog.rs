@@ -57,11 +57,12 @@ const LONGEST_DRAIN: Duration = Duration::from_secs(1);
 pub(crate) struct Stop {
     terminate_at: u64,
     kill_at: u64,
+    grace_after_end: Duration,
 }
 
 impl Stop {
-    pub(crate) fn new(kill_at: Instant, grace: Duration) -> Self {
-        Self { terminate_at: (kill_at - grace).as_nanos(), kill_at: kill_at.as_nanos() }
+    pub(crate) fn new(kill_at: Instant, grace: Duration, grace_after_end: Duration) -> Self {
+        Self { terminate_at: (kill_at - grace).as_nanos(), kill_at: kill_at.as_nanos(), grace_after_end }
     }
 
     pub(crate) fn terminate_at(self) -> Instant {
@@ -248,11 +249,11 @@ impl Watch<'_> {
         let code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
         if code.is_some() {
             let _ = rustix::io::write(&self.report, &[0]);
-            let drained = Instant::now() + self.stop.grace().min(LONGEST_DRAIN);
+            let drained = Instant::now() + self.stop.grace_after_end.min(LONGEST_DRAIN);
             self.wait(Children::all_ended, |stop| stop.terminate_at().min(drained)).await;
         }
         if self.children.any_left() && Instant::now() < self.stop.kill_at() {
-            let grace = self.stop.grace();
+            let grace = if code.is_some() { self.stop.grace_after_end } else { self.stop.grace() };
             let graced = Instant::now() + grace;
             // To all of them: a shell does not pass it on.
             let pids = self.children.signal_all(Signal::TERM);
