@@ -27,7 +27,8 @@ data:
   ids: "1 2 3"
   # The cluster's name, which is also the suffix of the names in its certificates.
   cluster: "election"
-  # Use "wan" between regions, and then in the URLs of your clients too.
+  # Use "wan" between regions. All members and clients need the same profile: put profile=wan in the URLs of your
+  # clients first, then change it here and restart all pods.
   profile: "default"
   # `raft.sh run` starts this pod's member, `raft.sh ready` is its readiness probe, and `raft.sh admin
   # COMMAND …` does what `raft-node COMMAND URL …` does: kubectl exec raft-0 -- sh /etc/raft/raft.sh admin status

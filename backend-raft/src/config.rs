@@ -380,8 +380,8 @@ impl RaftTiming {
         }
         if election_max < election_min.saturating_add(heartbeat) {
             return invalid(format!(
-                "election_max is {election_max:?} with an election_min of {election_min:?}: give twice \
-                 election_min, so that split votes are rare"
+                "election_max is {election_max:?} with an election_min of {election_min:?}: give at least \
+                 election_min plus the heartbeat of {heartbeat:?}, so that split votes are rare"
             ));
         }
         if election_max > MAX_ELECTION {

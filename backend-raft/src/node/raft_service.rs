@@ -137,7 +137,8 @@ impl RaftService {
                 if took > limit {
                     tracing::warn!(
                         "writing a vote to disk took {took:?}, but the candidate waits only {limit:?}: if this \
-                         continues, no Raft leader can be elected; give profile=wan, or use a faster disk"
+                         continues, no Raft leader can be elected; use a faster disk, or restart all clients and \
+                         then all members with a slower profile (wan is the slowest) and at least its ttl"
                     );
                 }
                 let granted = vote.vote_granted;
