@@ -73,7 +73,7 @@ impl RaftEngine {
         }
     }
 
-    async fn confirm_by_heartbeat(&self) -> Result<u64, Failure> {
+    async fn ask_quorum(&self) -> Result<u64, Failure> {
         loop {
             match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
                 Ok(read) => return Ok(read.read_log_id().index()),
@@ -95,7 +95,7 @@ impl Engine for RaftEngine {
     }
 
     fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>> {
-        let confirmed = timeout(self.timeout, self.confirm_by_heartbeat());
+        let confirmed = timeout(self.timeout, self.ask_quorum());
         confirmed.map(|confirmed| confirmed.unwrap_or(Err(Failure::NoQuorum))).boxed()
     }
 
