@@ -353,16 +353,16 @@ impl Context {
             let name = info.lines().find(|line| line.starts_with("model name"))?.split_once(':')?.1;
             Some(name.trim().to_owned())
         };
+        let packages = competitor::DEBIAN_PACKAGES.into_iter().filter_map(package_version);
+        #[cfg(feature = "kubernetes")]
+        let packages = packages.chain(testkit::kubernetes::ClientGo::version().ok());
         Self {
             started: clock::unix_seconds(),
             commit: testkit::commit(),
             processor: processor().unwrap_or_else(|| "unknown".into()),
             cores,
             kernel: line("/proc/sys/kernel/osrelease").unwrap_or_else(|| "unknown".into()),
-            software: output("rustc", &["--version"])
-                .into_iter()
-                .chain(competitor::DEBIAN_PACKAGES.into_iter().filter_map(package_version))
-                .collect(),
+            software: output("rustc", &["--version"]).into_iter().chain(packages).collect(),
             busy: busy(cores),
         }
     }
