@@ -22,7 +22,7 @@ pub(super) struct ApiServers {
 impl ApiServers {
     pub(super) async fn start(setting: Setting) -> Result<Self> {
         let etcd = testkit::etcd::EtcdOptions::new().nodes(setting.servers);
-        let flags = format!("RBAC, TLS, an etcd member each with {}", etcd.describe());
+        let flags = format!("RBAC, TLS, GOGC=300, an etcd member each with {}", etcd.describe());
         let servers = Kubernetes::start(KubernetesOptions::new().nodes(setting.servers).etcd(etcd)).await?;
         let leader = servers.endpoints().swap_remove(servers.etcd().leader().await?);
         let access = servers.namespace().await?.at(&leader);

@@ -215,7 +215,8 @@ impl Kubernetes {
             settings.push(("audit-log-path", path(self.audit_log(i))));
         }
         let flags = settings.into_iter().map(|(name, value)| format!("--{name}={value}"));
-        // Fewer garbage collections make the start cheaper. Without NO_PROXY, Go would use an HTTP proxy to reach etcd.
+        // Fewer garbage collections make the start cheaper; the benches name this value in their report.
+        // Without NO_PROXY, Go would use an HTTP proxy to reach etcd.
         let env = [("GOGC", "300"), ("NO_PROXY", "*")];
         Launch {
             name: format!("kube-apiserver-{i}"),
