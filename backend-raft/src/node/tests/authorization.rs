@@ -1,6 +1,7 @@
 //! Which requests a node accepts from clients, administrators and members.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_embedded::network::{
@@ -13,7 +14,7 @@ use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{BasicNode, ChangeMembers};
 
-use super::{TIMEOUT, ask, campaign, open, single_node, write, written};
+use super::{Disk, TIMEOUT, ask, campaign, open, single_node, start_serving, write, written};
 use crate::node::Node;
 use crate::raft_messages::{self, RaftRequest, SnapshotChunk, TransferLeader};
 use crate::types::{SnapshotMeta, Vote};
@@ -180,6 +181,25 @@ async fn the_request_limit_of_one_client_does_not_affect_others() {
         }
     };
     tokio::time::timeout(TIMEOUT, given_back).await.unwrap();
+    node.shutdown().await;
+}
+
+/// Otherwise the retries of clients would fill the leader's memory for as long as the disks hang.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_has_timed_out_keeps_its_permit_until_it_is_applied() {
+    let dir = tempfile::tempdir().unwrap();
+    let (store, disk) = Disk::open(dir.path());
+    let node = start_serving(store, dir.path()).await;
+    let caller = Arc::new(ConnectionInfo::new(Sender::Client, Principal::address([10, 0, 0, 1].into())));
+    let all = caller.quota.writes.available_permits();
+    disk.stalls.store(true, Ordering::SeqCst);
+    let opened = ask_as(&node, &caller, Request::Open { key: SessionKey::of(1), ttl_ms: 60_000 }).await;
+    let left = caller.quota.writes.available_permits();
+    disk.stalls.store(false, Ordering::SeqCst);
+    assert!(matches!(opened, Err(Failure::OutcomeUnknown)), "{opened:?}");
+    assert_eq!(left, all - 1);
+    let given_back = caller.quota.writes.acquire_many(u32::try_from(all).unwrap());
+    drop(tokio::time::timeout(TIMEOUT, given_back).await.unwrap().unwrap());
     node.shutdown().await;
 }
 
