@@ -14,7 +14,7 @@ use openraft::errors::{ClientWriteError, Fatal, LinearizableReadError, RaftError
 use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::mpsc;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::raft_adapter::Raft;
 use crate::types::{NodeId, TypeConfig};
@@ -47,8 +47,15 @@ impl RaftEngine {
         }
     }
 
+    /// Like [`Engine::write`], but gives up after the timeout.
+    pub(super) async fn try_write(&self, command: Command) -> Result<(u64, Outcome), Failure> {
+        timeout(self.timeout, self.write(command)).await.unwrap_or(Err(Failure::OutcomeUnknown))
+    }
+
+    /// The timeout limits only the retries. An entry that is in the log is awaited until it is applied or discarded.
     async fn propose(&self, command: Arc<Command>) -> Result<(u64, Outcome), Failure> {
-        loop {
+        let deadline = Instant::now() + self.timeout;
+        while Instant::now() < deadline {
             let (responder, result) = ProgressResponder::complete_only();
             // If the proposing task has ended, the responder is dropped and `result` fails.
             self.proposals.send((command.clone(), responder)).await.ok();
@@ -71,6 +78,7 @@ impl RaftEngine {
                 }
             }
         }
+        Err(Failure::OutcomeUnknown)
     }
 
     async fn ask_quorum(&self) -> Result<u64, Failure> {
@@ -90,8 +98,11 @@ impl RaftEngine {
 
 impl Engine for RaftEngine {
     fn write(&self, command: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>> {
-        let applied = timeout(self.timeout, self.propose(Arc::new(command)));
-        applied.map(|applied| applied.unwrap_or(Err(Failure::OutcomeUnknown))).boxed()
+        self.propose(Arc::new(command)).boxed()
+    }
+
+    fn write_timeout(&self) -> Option<Duration> {
+        Some(self.timeout)
     }
 
     fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>> {

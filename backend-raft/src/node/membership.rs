@@ -343,7 +343,7 @@ async fn enroll_new_node(ctx: &NodeContext, node: NodeId, address: &str) -> Resu
     }
     // This check comes last because it also records the incarnation, which must not happen for a refused node.
     check_directory(ctx, node, status.incarnation).await?;
-    match ctx.engine.write(Command::Enroll { node, incarnation: status.incarnation }).await?.1 {
+    match ctx.engine.try_write(Command::Enroll { node, incarnation: status.incarnation }).await?.1 {
         Outcome::Enrolled => {
             tracing::info!(node, address, "enrolled a new node");
             Ok(())
@@ -370,7 +370,7 @@ async fn enroll_members(ctx: &NodeContext) {
             };
             status.incarnation
         };
-        if let Err(error) = ctx.engine.write(Command::Enroll { node, incarnation }).await {
+        if let Err(error) = ctx.engine.try_write(Command::Enroll { node, incarnation }).await {
             tracing::debug!(%error, node, "cannot enroll a member yet");
         }
     }

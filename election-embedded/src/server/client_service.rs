@@ -246,11 +246,17 @@ impl ClientService {
         let engine = self.engine.clone();
         let quota = caller.quota.clone();
         let written = async move {
-            // Held until the write is done, so that a client cannot reset its quota by disconnecting.
+            // Held until the write is done, so that a client cannot reset its quota by disconnecting or timing out.
             let _held = (permits, quota);
             engine.write(command).await
         };
-        let (index, outcome) = SpawnOnDrop(Some(written.boxed())).await?;
+        let written = SpawnOnDrop(Some(written.boxed()));
+        let (index, outcome) = match self.engine.write_timeout() {
+            Some(limit) => {
+                tokio::time::timeout(limit, written).await.unwrap_or(Err(Failure::OutcomeUnknown))?
+            }
+            None => written.await?,
+        };
         if let Outcome::Refused(refusal) = outcome {
             metrics::refused(refusal.metric_label());
         }
