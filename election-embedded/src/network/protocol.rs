@@ -570,7 +570,7 @@ pub enum Failure {
         why: String,
     },
     /// The write may or may not have taken effect. It is safe to retry.
-    #[error("the group's leader changed while the write was in flight")]
+    #[error("the write was not confirmed: the group's leader changed, or a majority is slow to store it")]
     OutcomeUnknown,
     /// A node that has just started does not vote yet.
     #[error("the node has restarted and does not vote before one election timeout has passed")]
