@@ -240,7 +240,7 @@ impl Runner<'_> {
             Some(Ending::Finished) => self.conclude(store, last, Ok(())).await?,
             Some(Ending::Stopped { has_advanced }) => {
                 last.stopped = last.stopped.saturating_add(1);
-                last.fruitless = if has_advanced { 0 } else { last.fruitless + 1 };
+                last.fruitless = if has_advanced { 0 } else { last.fruitless.saturating_add(1) };
                 match self.job.verdict(last, false, Duration::ZERO) {
                     None => store.save(|state| state.record(last)).await?,
                     Some(reason) => self.conclude(store, last, Err(reason)).await?,
