@@ -36,9 +36,15 @@ pub(super) fn draw(title: &str, measure: Measure, figures: &[&Figure], widest: &
     })
 }
 
-/// The end of the axis: one slow sample, or a baseline far away, must not squeeze all bars.
+/// The end of the axis: one long bar, one slow sample, or a baseline far away must not squeeze all bars.
 fn largest(measure: Measure, figures: &[&Figure]) -> f64 {
-    let values = figures.iter().filter_map(|figure| figure.value(measure)).fold(0.0, f64::max);
+    let mut values: Vec<_> = figures.iter().filter_map(|figure| figure.value(measure)).collect();
+    values.sort_by(f64::total_cmp);
+    let values = match values[..] {
+        [.., second, first] if second > 0.0 && first > second * 50.0 => second * 1.4,
+        [.., first] => first,
+        [] => 0.0,
+    };
     let samples = figures.iter().filter_map(|figure| Some(figure.range(measure)?.1));
     let raw = figures.iter().filter_map(|figure| raw(figure, measure));
     samples.chain(raw).filter(|far| *far <= values * 1.4).fold(values, f64::max).max(f64::MIN_POSITIVE) * 1.03
@@ -86,7 +92,7 @@ fn bars<'a>(
         let bottom = || SegmentValue::Exact(i);
         let colour =
             VARIABLES.iter().find(|(_, name)| *name == figure.backend()).map_or(OTHER, |(colour, _)| *colour);
-        let mut bar = Rectangle::new([(0.0, top()), (value, bottom())], colour.mix(0.55).filled());
+        let mut bar = Rectangle::new([(0.0, top()), (value.min(end), bottom())], colour.mix(0.55).filled());
         bar.set_margin(6, 6, 0, 0);
         chart.draw_series([bar])?;
         let line = |ends: [(f64, SegmentValue<usize>); 2], width: u32| {
@@ -104,7 +110,11 @@ fn bars<'a>(
             let ends = [(goal, top()), (goal, bottom())];
             chart.draw_series(DashedLineSeries::new(ends, 4, 3, TEXT.stroke_width(2)))?;
         }
-        let (_, y) = chart.backend_coord(&(value, middle()));
+        let (x, y) = chart.backend_coord(&(end, middle()));
+        if value > end {
+            let style = font(13).pos(Pos::new(HPos::Right, VPos::Center));
+            root.draw(&Text::new("off the scale →", (x - 6, y), style))?;
+        }
         let style = font(14).pos(Pos::new(HPos::Left, VPos::Center));
         root.draw(&Text::new(show(measure, value), (622, y), style))?;
     }

@@ -210,8 +210,11 @@ impl Figure {
 
     /// How it compares with its competitor.
     pub(super) fn verdict(&self, theirs: &Self) -> Option<String> {
-        let word = if self.times_competitor? < 1.0 { "faster" } else { "**slower**" };
+        let times = self.times_competitor?;
+        let word = if times < 1.0 { "faster" } else { "**slower**" };
         let overlap = self.fastest <= theirs.slowest && theirs.fastest <= self.slowest;
+        // Two series of the same library have differed by a tenth.
+        let word = if overlap && (0.85..=1.15).contains(&times) { "about as fast" } else { word };
         Some(format!("{word}{}", if overlap { " (the samples overlap)" } else { "" }))
     }
 

@@ -127,7 +127,7 @@ fn the_chart_of_the_readme_has_bars_in_proportion_and_no_tuned_servers() {
 #[test]
 fn a_loss_to_another_library_is_named() {
     let folder = TempDir::new().unwrap();
-    for (subject, theirs) in [("raft-3", 1e6), ("paxos-3", 2.5e6)] {
+    for (subject, theirs) in [("raft-3", 1e6), ("paxos-3", 2.5e6), ("kubernetes-3", 2.2e6)] {
         let other = format!("hashicorp-{subject}");
         write(
             &folder,
@@ -148,6 +148,18 @@ fn a_loss_to_another_library_is_named() {
     assert!(comparison.contains("| 10 | 2.00 | **slower** |"), "{comparison}");
     assert!(summary.contains("| 2.00 ms | 1.00 ms | 10 | **slower** |"), "{summary}");
     assert!(summary.contains("| 2.50 ms | 10 | faster (the samples overlap) |"), "{summary}");
+    assert!(summary.contains("| 2.20 ms | 10 | about as fast (the samples overlap) |"), "{summary}");
+}
+
+#[test]
+fn a_bar_that_would_squeeze_all_others_is_cut_off() {
+    let folder = TempDir::new().unwrap();
+    write(&folder, "handover", "etcd-3", "queued 30 ms ago", json!({}));
+    for (median, cut) in [(2e7, 0), (2e9, 1)] {
+        write(&folder, "handover", "zk-3", "queued 30 ms ago", json!({ "median": median }));
+        let [page, ..] = render(read(folder.path()).unwrap()).unwrap();
+        assert_eq!(page.matches("off the scale").count(), cut);
+    }
 }
 
 #[test]
