@@ -63,8 +63,11 @@ func main() {
 
 func lead(ctx context.Context, elector *leaderelection.LeaderElector) {
 	fmt.Printf("leads\n%d\n", now())
-	for at := now(); *acts && ctx.Err() == nil && elector.IsLeader(); at = now() {
-		fmt.Println(at)
+	for at := now(); *acts && ctx.Err() == nil; at = now() {
+		// A leader that finds its Lease emptied takes it again, without another call of OnStartedLeading.
+		if elector.IsLeader() {
+			fmt.Println(at)
+		}
 		time.Sleep(5 * time.Millisecond)
 	}
 }
