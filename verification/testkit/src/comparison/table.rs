@@ -96,11 +96,14 @@ fn duration(seconds: f64) -> String {
     if seconds < 0.1 { format!("{:.0} ms", (seconds * 1e3).max(1.0)) } else { format!("{seconds:.1} s") }
 }
 
-/// The longest time in which nobody led, in the median trial.
+/// The median of the trials' longest times without a leader.
 pub(super) fn nobody_led(trials: &[&Trial]) -> String {
     let mut times: Vec<f64> = trials.iter().map(|trial| trial.nobody_led).collect();
     times.sort_by(f64::total_cmp);
-    times.get(times.len() / 2).map_or_else(|| NONE.to_owned(), |median| duration(*median))
+    match times.len() {
+        0 => NONE.to_owned(),
+        count => duration(times[(count - 1) / 2].midpoint(times[count / 2])),
+    }
 }
 
 impl fmt::Display for Table {
@@ -134,7 +137,7 @@ mod tests {
         ];
         let table = Table(trials).to_string();
         assert!(table.contains("| Leader's host cut off | **1 of 2**, 0.2 s | 0 of 1 |"), "{table}");
-        assert!(table.contains("| 3.0 s | 1.0 s |"), "{table}");
+        assert!(table.contains("| 1.5 s | 1.0 s |"), "{table}");
         assert!(!table.contains("kazoo") && !table.contains("killed"), "{table}");
     }
 }
