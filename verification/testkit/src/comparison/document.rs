@@ -36,17 +36,18 @@ fn content(marker: &str, table: &Table) -> Result<String> {
     let libraries = words.map(|name| Library::from_str(name, false).map_err(|error| anyhow!(error)));
     let libraries: Vec<Library> = libraries.collect::<Result<_>>()?;
     let libraries = if libraries.is_empty() { Library::value_variants().to_vec() } else { libraries };
-    let mut origins = BTreeSet::new();
+    let mut origins = Vec::new();
     for &library in &libraries {
         for row in ROWS.iter().filter(|row| row.applies_to(library)) {
             let (trials, name) = (table.trials(library, row), library.name());
             // Its cell would have a dash, which says that the fault does not apply.
             ensure!(!trials.is_empty(), "no trial of {} on {name}: add one with --results", row.fault);
-            origins.extend(trials.into_iter().map(|trial| trial.origin.as_str()));
+            origins.extend(trials.into_iter().map(|trial| (row, trial.origin.as_str())));
         }
     }
-    let origins = Vec::from_iter(origins).join(" and ");
     let summary = |faults: &str, counts: fn(&Row) -> bool| {
+        let counted = origins.iter().filter(|(row, _)| counts(row)).map(|(_, origin)| *origin);
+        let origins = Vec::from_iter(counted.collect::<BTreeSet<_>>()).join(" and ");
         format!(
             "{}\nTrials with two leaders under {faults}, and the longest overlap.\n\
              The totals differ because not every fault applies to every library. Measured {origins}.\n",
@@ -124,6 +125,9 @@ mod tests {
         for trial in table.0.iter_mut().filter(|trial| trial.library == "ours-raft") {
             trial.two_led = Some(0.5);
         }
+        for trial in table.0.iter_mut().filter(|trial| trial.fault == "delete-leader") {
+            trial.origin = "later".to_owned();
+        }
         let readme = with_tables(&fs::read_to_string(DOCUMENTS[1]).unwrap(), &table).unwrap();
         for row in [
             "| PostgreSQL | 0 of 7 | none measured |",
@@ -132,6 +136,7 @@ mod tests {
             "| Raft | **6 of 6**, 0.5 s | hashicorp/raft: 0 of 5 |",
             "| Paxos | 0 of 6 |",
             "| Kubernetes | 0 of 4 |",
+            "Measured on a day at a commit.",
         ] {
             assert!(readme.contains(row), "no {row} in {readme}");
         }
