@@ -145,13 +145,18 @@ struct Worker {
 /// Configures the workers without starting them.
 fn workers(service: Service<'_>, bank: &str, data: &Path) -> anyhow::Result<Vec<Worker>> {
     let members = examples::free_addresses(WORKERS)?;
-    let profile = if matches!(service, Service::Raft) { raft_profile(data)? } else { "" };
+    let timings = match service {
+        // A heartbeat of 10 ms is too short for Wine, and for Windows' default timer tick of 15.6 ms.
+        _ if cfg!(windows) => "profile=fast",
+        Service::Raft => raft_profile(data)?,
+        _ => "heartbeat=10ms&ttl=100ms",
+    };
     let worker = |number| {
         let url = match service {
             Service::Raft => {
-                format!("raft://{members}?node={number}&data={}/{number}&profile={profile}", data.display())
+                format!("raft://{members}?node={number}&data={}/{number}&{timings}", data.display())
             }
-            Service::Paxos => format!("paxos://{members}?node={number}&heartbeat=10ms&ttl=100ms"),
+            Service::Paxos => format!("paxos://{members}?node={number}&{timings}"),
             Service::At(url) => url.to_owned(),
         };
         Worker {
@@ -175,13 +180,13 @@ fn raft_profile(data: &Path) -> anyhow::Result<&'static str> {
     }
     let write = Instant::now().saturating_duration_since(began) / 5;
     if write < Duration::from_millis(4) {
-        return Ok("lan");
+        return Ok("profile=lan");
     }
     println!(
         "A write to this disk takes {} ms, so Raft runs with its slower profile=fast.",
         write.as_millis()
     );
-    Ok("fast")
+    Ok("profile=fast")
 }
 
 impl Worker {
