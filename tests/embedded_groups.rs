@@ -35,7 +35,7 @@ async fn each_leads_in_turn(members: Vec<Arc<impl Coordinator>>) -> Result<Fenci
                 won => break won?,
             }
         };
-        assert!(leadership.token() > last, "{} follows {last}", leadership.token());
+        assert!(leadership.token() > last, "SAFETY BROKEN: {} follows {last}", leadership.token());
         last = leadership.token();
         // A leadership that a stall has cost is released all the same.
         leadership.resign().await.ok();

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::config::MAX_TTL;
 use crate::messages::{
-    Answer, Ballot, Batch, Chosen, FoundingId, Index, MAX_BYTES, Proposal, Reply, Request, Seats,
+    Answer, Ballot, Batch, Chosen, Founders, FoundingId, Index, MAX_BYTES, Proposal, Reply, Request, Seats,
 };
 
 /// How many bytes of chosen batches are kept for acceptors that lag. One that lags further gets the whole state.
@@ -90,8 +90,9 @@ impl Acceptor {
                 leaderless: self.leader().is_none(),
                 silent: self.is_silent(now),
                 highest: self.highest,
+                seats: self.current.seats.clone(),
             },
-            Request::Found { founding, founder } => self.found(*founding, *founder, now),
+            Request::Found { founding, founder, founders } => self.found(*founding, *founder, founders, now),
             Request::Prepare { ballot, index } => self.prepare(*ballot, *index, now),
             Request::Accept(proposal, chosen) => self.accept(proposal.ballot, Some(proposal), chosen, now),
             Request::Heartbeat(ballot, chosen) => self.accept(*ballot, None, chosen, now),
@@ -235,13 +236,15 @@ impl Acceptor {
     }
 
     /// Leaves its group for a new one, if no leadership can still rest on its votes: see [`crate::founding`].
-    fn found(&mut self, founding: FoundingId, founder: NodeId, now: Instant) -> Answer {
+    fn found(&mut self, founding: FoundingId, founder: NodeId, founders: &Founders, now: Instant) -> Answer {
         if !self.is_silent(now) {
             return Answer::Refused;
         }
         if founding != self.current.promised.founding {
-            // Liveness only: let a rival founder finish.
-            if self.leader().is_some() {
+            // Let a rival founder finish. And keep a state that the founder has not seen: with it, the old group might
+            // be able to go on.
+            let own = (self.current.incarnation, self.current.index);
+            if self.leader().is_some() || founders.get(&self.id) != Some(&own) {
                 return Answer::Refused;
             }
             self.leave_for(founding);

@@ -10,13 +10,14 @@ use election_core::clock::Instant;
 use election_embedded::network::{
     self, BootInfo, CallError, Failure, Hello, NodeClient, NodeClientConfig, Response, Security, Sender,
 };
+use election_embedded::server::echoes;
 use election_embedded::state_machine::{NodeId, Replica};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use rand::RngExt;
 use serde::de::DeserializeOwned;
 use tokio::runtime::Handle;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::acceptor::Acceptor;
 use crate::clock::wall_micros;
@@ -136,10 +137,31 @@ impl Context {
         })
     }
 
-    /// Whether another member answers a poll, soon enough for a caller that waits for this result.
+    /// Whether `node` is still the proposer, after it has held the request for a while.
+    pub(crate) async fn follow(&self, node: NodeId) -> Option<bool> {
+        let request = network::Request::Peer(messages::encode(&Message::Follow).ok()?);
+        let Response::Peer(bytes) = self.peers.get(&node)?.long_poll(request, CALL_TIMEOUT).await.ok()?
+        else {
+            return None;
+        };
+        messages::decode(&bytes).ok()
+    }
+
+    /// The longest time that another member takes to answer.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.peers.values().map(NodeClient::round_trip).max().unwrap_or_default()
+    }
+
+    /// A timeout that the configuration implies, plus the two round trips that a step of the protocol can take. So a
+    /// group still works on a link that is slower than its heartbeat allows for.
+    pub(crate) fn with_round_trips(&self, timeout: Duration) -> Duration {
+        timeout + self.round_trip() * 2
+    }
+
+    /// Whether a large message passes to another member, and back.
     pub(crate) async fn reaches(&self, node: NodeId) -> bool {
-        let poll = Message::Paxos(Request::Poll);
-        matches!(timeout(CALL_TIMEOUT / 2, self.send::<Reply>(node, &poll)).await, Ok(Ok(_)))
+        let Some(peer) = self.peers.get(&node) else { return false };
+        echoes(peer).await
     }
 
     /// Sends a request to every acceptor, this member's included, again and again, until `decide` has a result.

@@ -1,4 +1,4 @@
-//! Founds a group: at the first start, and whenever a majority of the seats has lost its memory or its contact.
+//! Founds a group: at the first start, and whenever no majority of the seats is left that remembers the old one.
 //!
 //! The founders cannot know what an earlier group has promised. So they wait until it cannot matter:
 //!
@@ -32,7 +32,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::MAX_TTL;
 use crate::context::{Context, Replies, call};
-use crate::messages::{Answer, Ballot, Index, Message, Request, Seats, encode};
+use crate::messages::{Answer, Ballot, Founders, Index, Message, Request, Seats, encode};
 use crate::metrics;
 
 /// Wall clocks that differ by less cannot lower the tokens, because a founding takes longer. In microseconds.
@@ -43,7 +43,7 @@ const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const MISSING_CLOCKS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Tries to found a group. Returns the ballot under which this member should propose its first batch.
-pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
+pub(crate) async fn found(ctx: &Context, founders: Founders) -> Option<Ballot> {
     let mut started = Instant::now();
     let give_up = started + MISSING_CLOCKS_TIMEOUT;
     let clock = loop {
@@ -55,7 +55,7 @@ pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
         started = Instant::now();
     };
     let founding = rand::rng().random_range(1..=u64::MAX);
-    let request = Request::Found { founding, founder: ctx.id };
+    let request = Request::Found { founding, founder: ctx.id, founders };
     let own = ctx.handle(&request);
     (own.answer != Answer::Refused).then_some(())?;
     let decide = |replies: &Replies| {
@@ -71,12 +71,14 @@ pub(crate) async fn found(ctx: &Context) -> Option<Ballot> {
         let includes_itself = seats.get(&ctx.id) == Some(&own.incarnation);
         (includes_itself && ctx.is_majority(seats.len())).then_some((seats, index))
     };
-    let (seats, index) = timeout(ctx.config.quorum_timeout(), ctx.gather(request, decide)).await.ok()?;
+    let (seats, index) =
+        timeout(ctx.with_round_trips(ctx.config.quorum_timeout()), ctx.gather(request, decide)).await.ok()?;
     // After so long a pause, another group may have come and gone since the clocks were read.
     (Instant::now() < started + MAX_TTL).then_some(())?;
     let ballot = Ballot { founding, round: 1, node: ctx.id, incarnation: own.incarnation };
+    let founders: Vec<_> = seats.keys().copied().collect();
     ctx.acceptor().install(ballot, index, seats, State::default(), Instant::now()).then_some(())?;
-    tracing::info!(name: "paxos.founded", node = ctx.id, founding, index, "this member has founded a group");
+    tracing::info!(name: "paxos.founded", node = ctx.id, founding, ?founders, index, "this member has founded a group");
     metrics::count(metrics::FOUNDINGS);
     Some(ballot)
 }
@@ -90,7 +92,7 @@ fn differ(clocks: &[Index]) -> bool {
 /// answered.
 async fn read_clocks(ctx: &Context) -> Option<Vec<Index>> {
     let message = encode(&Message::Clock).ok()?;
-    let ask = |peer| timeout(CLOCK_TIMEOUT, call::<Index>(peer, message.clone()));
+    let ask = |peer| timeout(ctx.with_round_trips(CLOCK_TIMEOUT), call::<Index>(peer, message.clone()));
     let mut answers: FuturesUnordered<_> = ctx.peers.values().map(ask).collect();
     let mut clocks = vec![ctx.clock()];
     while (!ctx.is_majority(clocks.len()) || differ(&clocks))

@@ -20,6 +20,9 @@ pub(crate) type FoundingId = u64;
 /// number that a process draws whenever it starts from nothing. A quorum is a majority of all seats, vacant or not.
 pub(crate) type Seats = BTreeMap<NodeId, Incarnation>;
 
+/// The members that are to found a group, each with the incarnation and the index that a poll has shown.
+pub(crate) type Founders = BTreeMap<NodeId, (Incarnation, Option<Index>)>;
+
 /// The paper's proposal number. Ballots of different foundings are never compared.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ballot {
@@ -98,8 +101,8 @@ pub(crate) struct Chunk {
 pub(crate) enum Request {
     /// Asks whether a takeover or a founding could succeed. Changes nothing.
     Poll,
-    /// Asks the process to leave its group for a new one.
-    Found { founding: FoundingId, founder: NodeId },
+    /// Asks the process to leave its group for a new one, if it is among the `founders` and has not changed.
+    Found { founding: FoundingId, founder: NodeId, founders: Founders },
     /// Phase 1a, for the instance that starts at `index` and all later ones.
     Prepare { ballot: Ballot, index: Index },
     /// Phase 2a.
@@ -119,6 +122,8 @@ pub(crate) enum Answer {
         silent: bool,
         /// The highest index that it has heard of, in any founding.
         highest: Index,
+        /// The seats in its state.
+        seats: Seats,
     },
     /// To `Found`: it has left its group. The new one must not start below `floor`, which is above all
     /// indices that it knows of.
@@ -208,13 +213,13 @@ mod tests {
         ]);
         format.messages(&[
             Request::Poll,
-            Request::Found { founding: 1, founder: 3 },
+            Request::Found { founding: 1, founder: 3, founders: Founders::from([(3, (4, Some(7)))]) },
             Request::Prepare { ballot, index: 7 },
             Request::Accept(proposal.clone(), Chosen::default()),
             Request::Heartbeat(ballot, Chosen { index: 7, missed: vec![batch] }),
         ]);
         format.messages(&[
-            Answer::Polled { leaderless: true, silent: false, highest: 7 },
+            Answer::Polled { leaderless: true, silent: false, highest: 7, seats: Seats::from([(3, 4)]) },
             Answer::Joined { floor: 7 },
             Answer::Promised(Some(proposal)),
             Answer::Voted { through: 7 },

@@ -374,7 +374,7 @@ impl Proposer {
 
     /// How long it goes on without a majority.
     fn patience(&self) -> Duration {
-        self.ctx.config.quorum_timeout() + self.ctx.acceptor().batch_time()
+        self.ctx.with_round_trips(self.ctx.config.quorum_timeout()) + self.ctx.acceptor().batch_time()
     }
 
     /// This member's acceptor, unless it has promised another ballot since.

@@ -217,6 +217,10 @@ impl Handler for PaxosService {
         self.ctx.boot
     }
 
+    fn address_of(&self, member: NodeId) -> Option<String> {
+        self.ctx.peers.get(&member).map(|peer| peer.address().to_owned())
+    }
+
     async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer {
         match caller.sender {
             Sender::Member { id, boot } => Answer::Once(self.serve_member(id, boot, request).await),

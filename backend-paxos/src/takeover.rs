@@ -1,10 +1,10 @@
 //! Selects the proposer ("Paxos Made Simple", 2.4). Nothing here is needed for safety: a wrong suspicion costs a few
-//! round trips and no session, so a member may suspect early.
+//! round trips and no session, so a member may suspect early. A founding loses the state, so it is the last resort.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::log_due;
+use election_core::backend::{Mutex, log_due};
 use election_core::clock::Instant;
 use election_embedded::network::NodeClient;
 use election_embedded::server::{ConnectionLimiter, unreachable_by_majority};
@@ -17,13 +17,14 @@ use crate::address_check::Rivals;
 use crate::config::MAX_TTL;
 use crate::context::{Context, Replies, call};
 use crate::engine::{PaxosEngine, Role};
-use crate::messages::{Answer, Ballot, Message, Reply, Request, encode};
+use crate::messages::{Answer, Ballot, Founders, Message, Reply, Request, Seats, encode};
 use crate::{founding, metrics, proposer};
 
 /// What a majority would support.
-enum Plan {
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Plan {
     TakeOver(Ballot),
-    Found,
+    Found(Founders),
 }
 
 /// The life of a member: it follows a proposer, and when there is none it tries to become one. Never returns.
@@ -55,7 +56,7 @@ pub(crate) async fn run(
         engine.set_role(Role::Candidate);
         let ballot = match plan {
             Plan::TakeOver(ballot) => Some(ballot),
-            Plan::Found => founding::found(&ctx).await,
+            Plan::Found(founders) => founding::found(&ctx, founders).await,
         };
         let mut is_unreachable = false;
         if let Some(ballot) = ballot {
@@ -65,7 +66,7 @@ pub(crate) async fn run(
                 biased;
                 _ = rivals.wait_for(|rivals| !rivals.is_empty()) => {}
                 _ = proposer::run(&ctx, ballot, |proposer| engine.set_role(Role::Proposer(proposer))) => {}
-                () = unreachable_by_majority(limiter, others, ask_whether_it_reaches) => is_unreachable = true,
+                () = unreachable_by_majority(ctx.id, limiter, others, ask_whether_it_reaches) => is_unreachable = true,
             }
         }
         if ctx.replica.serving().is_some() {
@@ -88,15 +89,14 @@ pub(crate) async fn run(
     }
 }
 
-async fn ask_whether_it_reaches(member: NodeClient, other: NodeId) -> bool {
-    let Ok(message) = encode(&Message::Reaches(other)) else { return false };
-    call(&member, message).await.unwrap_or(false)
+async fn ask_whether_it_reaches(member: NodeClient, other: NodeId) -> Option<bool> {
+    call(&member, encode(&Message::Reaches(other)).ok()?).await.ok()
 }
 
 /// Completes when the proposer of `ballot` has stepped down, its connection has closed, or it has missed three
 /// heartbeats. A crashed process is noticed within a round trip, because its kernel closes the connection.
 async fn proposer_lost(ctx: &Context, ballot: Ballot) {
-    let gone = async { while ctx.send(ballot.node, &Message::Follow).await.unwrap_or(false) {} };
+    let gone = async { while ctx.follow(ballot.node).await == Some(true) {} };
     let silent = async {
         loop {
             let due = {
@@ -104,7 +104,8 @@ async fn proposer_lost(ctx: &Context, ballot: Ballot) {
                 // A new proposer sends the unfinished batch again, and so would the next one.
                 let is_sent_again = acceptor.accepted_under(ballot).is_none();
                 let sending = if is_sent_again { acceptor.batch_time() } else { Duration::ZERO };
-                acceptor.last_heard() + ctx.config.heartbeat * 3 + sending
+                let round_trip = ctx.peers.get(&ballot.node).map_or(Duration::ZERO, NodeClient::round_trip);
+                acceptor.last_heard() + ctx.config.heartbeat * 3 + round_trip * 2 + sending
             };
             match due.saturating_duration_since(Instant::now()) {
                 Duration::ZERO => return,
@@ -122,34 +123,40 @@ async fn proposer_lost(ctx: &Context, ballot: Ballot) {
 /// so a member that has merely lost its own link to the proposer does not depose it.
 async fn pre_vote(ctx: &Context) -> Plan {
     let started = Instant::now();
+    let majority_since = Mutex::new(None);
     let decide = |replies: &Replies| {
-        let plan = decide(ctx, replies);
-        if plan.is_none() && Instant::now() > started + MAX_TTL * 2 && log_due("paxos leaderless") {
+        let (now, mut since) = (Instant::now(), majority_since.lock());
+        *since = ctx.is_majority(replies.len()).then(|| since.unwrap_or(now));
+        let plan = decide(ctx, replies, now.saturating_duration_since(since.unwrap_or(now)));
+        if plan.is_none() && now > started + MAX_TTL * 2 && log_due("paxos leaderless") {
             let answering: Vec<_> = replies.keys().collect();
             let members = ctx.ids.len();
+            let ahead = replies.iter().max_by_key(|(_, reply)| reply.index).map(|(node, _)| node);
             tracing::warn!(
                 ?answering,
                 members,
-                "this member has no proposer: is a majority up and connected?"
+                ahead,
+                "this member has no proposer: is a majority up, and can the member that is ahead connect to it?"
             );
         }
         plan
     };
     let (plan, turn) = ctx.gather(Request::Poll, decide).await;
     if turn > 0 {
-        sleep(ctx.config.heartbeat / 2 * turn as u32).await;
+        sleep(ctx.with_round_trips(ctx.config.heartbeat / 2) * turn as u32).await;
     }
     plan
 }
 
-/// The plan that the replies allow, and how many of its supporters should try it first: those with lower ids.
-fn decide(ctx: &Context, replies: &Replies) -> Option<(Plan, usize)> {
+/// The plan that the replies allow, and how many of its supporters should try it first: those with lower ids. A
+/// majority has been answering for the time `in_contact`.
+pub(crate) fn decide(ctx: &Context, replies: &Replies, in_contact: Duration) -> Option<(Plan, usize)> {
     let mut own = ctx.acceptor();
     let mut supporters = Vec::<(_, &Reply)>::new();
-    let mut founders = Vec::new();
+    let mut founders = Founders::new();
     let founding = own.promised().founding;
     for (node, reply) in replies {
-        let Answer::Polled { leaderless, silent, highest } = reply.answer else { continue };
+        let Answer::Polled { leaderless, silent, highest, .. } = reply.answer else { continue };
         // So that tokens grow even if the only member that remembers them is not among the founders.
         own.raise_highest(highest);
         // One that is ahead would refuse. It is the better proposer, and is polling too.
@@ -158,7 +165,7 @@ fn decide(ctx: &Context, replies: &Replies) -> Option<(Plan, usize)> {
             supporters.push((*node, reply));
         }
         if leaderless && silent {
-            founders.push(*node);
+            founders.insert(*node, (reply.incarnation, reply.index));
         }
     }
     if own.is_seated() && ctx.is_majority(supporters.len()) {
@@ -168,6 +175,24 @@ fn decide(ctx: &Context, replies: &Replies) -> Option<(Plan, usize)> {
         let ahead = supporters.iter().filter(|(node, reply)| *node < ctx.id && reply.index == own.index());
         return Some((Plan::TakeOver(ballot), ahead.count()));
     }
-    let turn = founders.iter().position(|node| *node == ctx.id)?;
-    ctx.is_majority(founders.len()).then_some((Plan::Found, turn))
+    let turn = founders.keys().position(|node| *node == ctx.id)?;
+    // After a failure of the network the links do not all return at once, and a missing member may complete the old
+    // group's majority. This delays no founding after a restart: those members need as long to become silent.
+    let awaits_missing = in_contact < MAX_TTL
+        && replies.len() < ctx.ids.len()
+        && replies.values().any(|reply| reply.index.is_some());
+    (ctx.is_majority(founders.len()) && !awaits_missing && !can_go_on(ctx, replies))
+        .then_some((Plan::Found(founders), turn))
+}
+
+/// Whether a majority still has its seats in the state of one of them. Of these, the one that is furthest ahead can take
+/// over.
+fn can_go_on(ctx: &Context, replies: &Replies) -> bool {
+    let holds = |node: &NodeId, seats: &Seats| {
+        replies.get(node).is_some_and(|it| seats.get(node) == Some(&it.incarnation))
+    };
+    replies.iter().any(|(node, reply)| {
+        let Answer::Polled { seats, .. } = &reply.answer else { return false };
+        holds(node, seats) && ctx.is_majority(seats.keys().filter(|node| holds(node, seats)).count())
+    })
 }

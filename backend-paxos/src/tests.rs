@@ -14,16 +14,18 @@ use crate::acceptor::Acceptor;
 use crate::config::{Config, MAX_TTL, NodeConfig};
 use crate::context::Context;
 use crate::engine::PaxosEngine;
-use crate::messages::{Answer, Ballot, Batch, Chosen, FoundingId, Index, Proposal, Request, Seats};
+use crate::messages::{
+    Answer, Ballot, Batch, Chosen, Founders, FoundingId, Index, Proposal, Reply, Request, Seats,
+};
 use crate::proposer;
 use crate::service::PaxosService;
+use crate::takeover::{Plan, decide};
 
 const START: Instant = Instant::from_nanos(1_000_000_000);
 const MS: Duration = Duration::from_millis(1);
 const GROUP: FoundingId = 7;
 /// The group's first index. It is ahead of the wall clock.
 const FIRST: Index = 1 << 60;
-const FOUND: Request = Request::Found { founding: 8, founder: 3 };
 
 fn ballot(round: u64) -> Ballot {
     Ballot { founding: GROUP, round, node: 2, incarnation: 2 }
@@ -68,10 +70,16 @@ fn seated() -> Acceptor {
     acceptor
 }
 
+/// The request of a founder that has just polled `acceptor`.
+fn found(acceptor: &Acceptor) -> Request {
+    let founders = Founders::from([(1, (acceptor.incarnation(), acceptor.index()))]);
+    Request::Found { founding: 8, founder: 3, founders }
+}
+
 /// The floor that it reports if it joins a founding, after it has lost its proposer.
 fn join(acceptor: &mut Acceptor, now: Instant) -> Option<Index> {
     acceptor.suspect(acceptor.promised());
-    match acceptor.handle(&FOUND, now).answer {
+    match acceptor.handle(&found(acceptor), now).answer {
         Answer::Joined { floor } => Some(floor),
         _ => None,
     }
@@ -125,6 +133,37 @@ fn a_founding_starts_above_what_a_founder_has_accepted() {
     let mut acceptor = seated();
     acceptor.handle(&accept(1, batch(FIRST, 1)), START);
     assert!(join(&mut acceptor, START + MAX_TTL).unwrap() > FIRST + 1);
+}
+
+#[test]
+fn a_member_that_has_got_a_state_since_the_poll_keeps_it() {
+    let mut acceptor = fresh();
+    let late = found(&acceptor);
+    seat(&mut acceptor, START);
+    acceptor.suspect(acceptor.promised());
+    assert_eq!(acceptor.handle(&late, START + MAX_TTL).answer, Answer::Refused);
+}
+
+#[tokio::test]
+async fn no_group_is_founded_while_a_majority_has_its_seats_or_may_still_answer() {
+    let config = "paxos://127.0.0.1:1,127.0.0.1:2,127.0.0.1:3".parse::<Config>().unwrap();
+    let ctx = Context::new(config, &NodeConfig::new(1), &Security::Plaintext);
+    seat(&mut ctx.acceptor(), START);
+    let seats = Seats::from([(1, ctx.acceptor().incarnation()), (2, 2), (3, 3)]);
+    let polled = |incarnation, index: Option<Index>| {
+        let seats = index.map_or_else(Seats::new, |_| seats.clone());
+        let answer = Answer::Polled { leaderless: true, silent: true, highest: 0, seats };
+        Reply { answer, incarnation, promised: ballot(1), index }
+    };
+    let founds = |others: &[(u64, Reply)], in_contact| {
+        let replies = others.iter().cloned().chain([(1, polled(seats[&1], Some(FIRST)))]).collect();
+        matches!(decide(&ctx, &replies, in_contact), Some((Plan::Found(_), _)))
+    };
+    let (ahead, restarted) =
+        (|node: u64| (node, polled(node.into(), Some(FIRST + 1))), |node| (node, polled(9, None)));
+    assert!(!founds(&[ahead(2)], MAX_TTL) && !founds(&[restarted(2), ahead(3)], MAX_TTL));
+    assert!(!founds(&[restarted(2)], MAX_TTL - MS), "the third may be about to answer");
+    assert!(founds(&[restarted(2)], MAX_TTL) && founds(&[restarted(2), restarted(3)], Duration::ZERO));
 }
 
 #[test]

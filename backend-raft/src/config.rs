@@ -135,7 +135,8 @@ pub struct RaftTiming {
     /// Upper bound of the election timeout. It is also the length of the leader lease (a follower grants no vote for
     /// this long after a heartbeat or a restart), and how long a Raft leader keeps serving without a quorum. So a
     /// follower starts an election between `election_max + election_min` and `2 × election_max` after the last
-    /// heartbeat.
+    /// heartbeat, or at once when the leader's connections close. Each election that fails doubles the timeout, up to
+    /// 16 times its length.
     pub election_max: Duration,
 }
 
@@ -359,9 +360,9 @@ impl Config {
 }
 
 impl RaftTiming {
-    /// The longest time without a Raft leader after a crash: `election_max` for the leader lease, up to another for the
+    /// The longest time without a Raft leader after its machine has died: `election_max` for the leader lease, up to another for the
     /// election timeout, and one heartbeat for the new leader's first commit. A split vote adds up to one more
-    /// `election_max`.
+    /// `election_max`. If only its process has died, the next is elected at once.
     #[must_use]
     pub fn failover(&self) -> Duration {
         self.election_max.saturating_mul(2).saturating_add(self.heartbeat)

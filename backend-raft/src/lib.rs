@@ -17,16 +17,21 @@
 //!
 //! ```no_run
 //! # async fn doc() -> election_core::Result<()> {
-//! use election_core::{Candidate, Coordinator};
+//! use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
 //!
 //! // Members differ only in `node`, `data` and the certificate. Without `node` and `data` the process is a client.
 //! let url = "rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/billing\
 //!            &ca=/etc/billing/ca.pem&cert=/etc/billing/node-1.pem&key=/etc/billing/node-1.key";
 //! let coordinator = election_raft::RaftCoordinator::connect(url.parse()?).await?;
+//! let work = |leadership: LeadershipHandle| async move {
+//!     println!("leading with token {}", leadership.token()); // your work goes here
+//!     leadership.lost().await; // also completes at a shutdown
+//!     Ok::<_, election_core::Error>(())
+//! };
 //! let elector = coordinator.elector("billing")?;
-//! let leadership = elector.campaign(Candidate::new("worker-1")?).await?;
-//! println!("leading under token {}", leadership.token());
-//! # Ok(()) }
+//! elector.lead_until(shutdown_signal(), Candidate::new("worker-1")?, work).await?;
+//! coordinator.close().await
+//! # }
 //! ```
 
 mod backend;

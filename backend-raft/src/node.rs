@@ -10,8 +10,9 @@
 //! | [`bootstrap`] | forms a new group or joins an existing one |
 //! | [`membership`] | adds, replaces and removes members |
 //! | [`status`] | status reports, the readiness check, gauges |
-//! | [`reachability`] | replaces a Raft leader whose port cannot be reached |
+//! | [`reachability`] | replaces a Raft leader that cannot be reached, or cannot commit |
 //! | [`leader`] | duties of the Raft leader: the barrier, session expiry, leadership transfer |
+//! | [`election`] | when to campaign, and when to vote |
 //! | [`divergence`] | detects a Raft leader with another history |
 //! | [`context`] | the state that all of these share |
 //! | [`engine`] | proposals and quorum confirmation, on openraft |
@@ -19,6 +20,7 @@
 mod bootstrap;
 mod context;
 mod divergence;
+mod election;
 mod engine;
 mod health;
 mod leader;
@@ -139,11 +141,10 @@ impl Node {
 
         let changer = Arc::new(MembershipChanger::new(ctx.clone()));
         let service = Arc::new(RaftService::new(ctx.clone(), changer.clone(), security));
-        let limiter = ConnectionLimiter::new(ConnectionLimits::fitting());
-        spawn(status::report_gauges(ctx.clone(), snapshot, limiter.clone(), stop.clone()));
-        spawn(
-            stop.clone().run_until_cancelled_owned(reachability::run(ctx.clone(), limiter.clone())).map(drop),
-        );
+        spawn(status::report_gauges(ctx.clone(), snapshot, stop.clone()));
+        spawn(stop.clone().run_until_cancelled_owned(election::run(ctx.clone())).map(drop));
+        spawn(stop.clone().run_until_cancelled_owned(reachability::run(ctx.clone())).map(drop));
+        let limiter = ctx.limiter.clone();
         let context =
             Arc::new(ServerContext { handler: service.clone(), security: security.clone(), limiter });
         let server = spawn(serve(listener, context, stop.clone()));
@@ -278,25 +279,29 @@ async fn start_raft(
         peers,
         replica,
         log,
+        limiter: ConnectionLimiter::new(ConnectionLimits::fitting()),
         last_leader_contact: Mutex::default(),
+        cannot_commit_since: Mutex::default(),
         diverged: SetOnce::new(),
     })
 }
 
 fn openraft_config(config: &Config, own: &NodeConfig) -> Result<openraft::Config, NodeError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-    let RaftTiming { heartbeat, election_min, election_max } = config.raft;
+    let RaftTiming { heartbeat, election_max, .. } = config.raft;
+    // How old a quorum's acknowledgement may be for openraft to accept writes, and how long a transfer may take. It
+    // leaves room for round trips that are far longer than the profile expects.
+    let lease = millis(election_max * 4);
     let settings = openraft::Config {
         cluster_name: config.cluster.clone(),
         heartbeat_interval: millis(heartbeat),
-        election_timeout_min: millis(election_min),
-        election_timeout_max: millis(election_max),
-        // A node that returns from a partition must not depose a healthy leader.
+        // `election.rs` has the timer.
+        enable_elect: false,
+        election_timeout_min: lease - 1,
+        election_timeout_max: lease,
         enable_pre_vote: Some(true),
         // A restarted leader has forgotten the session renewals it granted, so it must not resume its old term.
         enable_leader_restore: Some(false),
-        // A leader without a quorum stops its heartbeats, so that the followers it still reaches can elect another.
-        quorum_loss_probe_interval: Some(millis(election_max * 2)),
         // Long, because a snapshot's last chunk is answered only once the snapshot is on disk. A broken connection is
         // detected without this timeout.
         install_snapshot_timeout: millis(Duration::from_secs(60)),

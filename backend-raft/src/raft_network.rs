@@ -30,10 +30,10 @@ use crate::types::{NodeId, Snapshot, TypeConfig, Vote};
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
-/// The timeout of `AppendEntries` with entries. Long, because the reply waits for the follower's fsync and possibly a
+/// The timeout of `AppendEntries`, and of a request for a vote. Long, because the reply waits for the follower's fsync and possibly a
 /// slow link. After a timeout the entries are sent again and queue behind their first copy, which stalls replication.
 /// A broken or silent connection ends the wait sooner.
-const APPEND_TIMEOUT: Duration = limits::WRITE_TIMEOUT;
+const REPLY_TIMEOUT: Duration = limits::WRITE_TIMEOUT;
 const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
 /// Short, so that a node that comes back gets its entries soon. The client has its own backoff for reconnecting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -47,6 +47,8 @@ pub(crate) struct Peers {
     clients: Arc<Mutex<BTreeMap<NodeId, [NodeClient; 3]>>>,
     /// The members that have answered [`RaftResponse::Diverged`].
     diverged: Arc<Mutex<BTreeSet<NodeId>>>,
+    /// See [`is_log_broken`](Self::is_log_broken).
+    broken_logs: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 pub(crate) struct PeersConfig {
@@ -73,7 +75,12 @@ enum Traffic {
 impl Peers {
     /// Starts with the listed members. Others are added when they are first called.
     pub(crate) fn new(config: PeersConfig) -> Self {
-        let peers = Self { config: Arc::new(config), clients: Arc::default(), diverged: Arc::default() };
+        let peers = Self {
+            config: Arc::new(config),
+            clients: Arc::default(),
+            diverged: Arc::default(),
+            broken_logs: Arc::default(),
+        };
         for (id, address) in peers.listed_others() {
             peers.client(*id, address);
         }
@@ -110,6 +117,11 @@ impl Peers {
     /// The members that have told this one that they have another history.
     pub(crate) fn diverged(&self) -> BTreeSet<NodeId> {
         self.diverged.lock().clone()
+    }
+
+    /// Whether the last entries that were sent to a member were lost with their connection.
+    pub(crate) fn is_log_broken(&self, id: NodeId) -> bool {
+        self.broken_logs.lock().contains(&id)
     }
 
     /// The member list that this process was given.
@@ -157,6 +169,7 @@ impl Peers {
             retry_interval,
             boots: self.boots().clone(),
             diverged: self.diverged.clone(),
+            broken_logs: self.broken_logs.clone(),
         }
     }
 }
@@ -178,6 +191,8 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
+        // What has failed in an earlier term says nothing about this one.
+        self.broken_logs.lock().remove(&target);
         self.peer(target, node, Traffic::Log)
     }
 
@@ -198,6 +213,7 @@ pub(crate) struct Peer {
     retry_interval: Duration,
     boots: Arc<CopyDetector>,
     diverged: Arc<Mutex<BTreeSet<NodeId>>>,
+    broken_logs: Arc<Mutex<BTreeSet<NodeId>>>,
 }
 
 impl Peer {
@@ -277,7 +293,14 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Rpc<AppendResult<TypeConfig>> {
-        match self.call(RPCTypes::AppendEntries, &RaftRequest::Append(rpc), option.hard_ttl()).await? {
+        let has_entries = !rpc.entries.is_empty();
+        let response = self.call(RPCTypes::AppendEntries, &RaftRequest::Append(rpc), option.hard_ttl()).await;
+        match response {
+            Err(RPCError::Unreachable(_)) if has_entries => drop(self.broken_logs.lock().insert(self.target)),
+            Ok(_) if has_entries => drop(self.broken_logs.lock().remove(&self.target)),
+            _ => {}
+        }
+        match response? {
             RaftResponse::Append(response, commits) => {
                 self.boots.record_commits(self.target, commits);
                 Ok(response.map_err(Into::into))
@@ -297,16 +320,11 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         // `option.hard_ttl()` is one heartbeat interval. Holding back a request that only advances the commit index for
         // that long delays nothing: heartbeats carry the commit index too, on their own connection.
         let input = coalesce(input, option.hard_ttl());
-        stream_append_sequential(self, input, RPCOption::new(APPEND_TIMEOUT))
+        stream_append_sequential(self, input, RPCOption::new(REPLY_TIMEOUT))
     }
 
-    async fn vote(
-        &mut self,
-        rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Rpc<VoteResponse<TypeConfig>> {
-        // Use the longer of openraft's two timeouts (`hard_ttl`), because the reply waits for the voter's fsync.
-        match self.call(RPCTypes::Vote, &RaftRequest::Vote(rpc), option.hard_ttl()).await? {
+    async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> Rpc<VoteResponse<TypeConfig>> {
+        match self.call(RPCTypes::Vote, &RaftRequest::Vote(rpc), REPLY_TIMEOUT).await? {
             RaftResponse::Vote(response, commits) => {
                 self.boots.record_commits(self.target, commits);
                 Ok(response)
@@ -318,9 +336,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     async fn pre_vote(
         &mut self,
         rpc: VoteRequest<TypeConfig>,
-        option: RPCOption,
+        _: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        match self.call(RPCTypes::Vote, &RaftRequest::PreVote(rpc), option.soft_ttl()).await? {
+        match self.call(RPCTypes::Vote, &RaftRequest::PreVote(rpc), REPLY_TIMEOUT).await? {
             RaftResponse::Vote(response, _) => Ok(response),
             _ => Err(self.unexpected()),
         }

@@ -46,11 +46,11 @@ async fn crash_with_the_raft_leader(profile: &str) {
     workers.remove(id as usize - 1).kill();
     let next = win(&successor, &format!("e{id}")).await;
     let token = next.token().get();
-    assert!(token > tokens[id as usize - 1]);
+    assert!(token > tokens[id as usize - 1], "SAFETY BROKEN: tokens out of order");
     // The killed member comes back with its data, and leads again.
     let restarted = start(id);
     next.resign().await.ok();
-    assert!(restarted.wins() > token);
+    assert!(restarted.wins() > token, "SAFETY BROKEN: tokens out of order");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -11,7 +11,7 @@
 //! | module | role |
 //! | --- | --- |
 //! | `cluster_client` | finds the leader among the `member_list`, and retries; checks that they are one group (`seed_reports`) |
-//! | `client` | talks to one node; reconnects (`connect`, `handshake`, `tls`) |
+//! | `client` | talks to one node, if need be through another; reconnects (`connect`, `handshake`, `tls`) |
 //! | `client_connection` | matches responses to requests on one socket |
 //! | `frame`, `protocol` | the bytes and the messages |
 //!
@@ -23,10 +23,11 @@
 mod client;
 pub(crate) mod client_connection;
 mod cluster_client;
-mod connect;
+pub(crate) mod connect;
 mod error;
 pub(crate) mod frame;
 pub(crate) mod handshake;
+mod latency;
 pub mod limits;
 mod member_list;
 mod principal;
@@ -37,6 +38,7 @@ pub(crate) mod tls;
 pub use client::{NodeClient, NodeClientConfig, VerifyPeer};
 pub use cluster_client::{ClusterClient, LocalNode};
 pub use error::{CallError, ClusterError, TlsError};
+pub use latency::Latency;
 pub use principal::{Identity, Principal};
 pub use protocol::{
     Answer, BootInfo, Failure, HandshakeError, Hello, Item, Lifecycle, MembershipChange, Request, Response,

@@ -8,7 +8,8 @@
 //! | `client_service` | authorises and serves the clients' requests |
 //! | `session_auth` | decides who owns a session |
 //! | `read_index` | proves renewals and reads, with one quorum round per batch |
-//! | `reachability` | notices that the others cannot reach the group leader's port |
+//! | `reachability` | notices that the group leader's port is blocked, or drops large packets |
+//! | `relay` | connects a client to a group leader that it cannot reach |
 //! | `expiry` | ends the sessions that were not renewed |
 
 mod client_service;
@@ -19,6 +20,7 @@ mod expiry;
 mod quota;
 mod reachability;
 mod read_index;
+mod relay;
 mod session_auth;
 #[cfg(test)]
 mod tests;
@@ -28,5 +30,5 @@ pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
 pub use connections::{ConnectionInfo, Handler, ServerContext, authenticate, serve};
 pub use copy_detector::CopyDetector;
 pub use expiry::expire_sessions;
-pub use reachability::unreachable_by_majority;
+pub use reachability::{echoes, unreachable_by_majority};
 pub use read_index::ReadIndex;

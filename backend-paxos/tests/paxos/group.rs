@@ -114,7 +114,7 @@ async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_i
     group.start(3).await?;
     let embedded = PaxosCoordinator::connect(group.config("&node=2")?).await?;
     let leadership = lead(&embedded, "e", Candidate::new("a")?).await?;
-    assert!(Instant::now() >= started + MAX_TTL);
+    assert!(Instant::now() >= started + MAX_TTL, "SAFETY BROKEN: founded before the longest TTL was over");
     until("readiness", PATIENCE, || async { Ok(embedded.backend().is_ready().await.then_some(())) }).await?;
     group.start(1).await?;
     group.ready().await?;
@@ -160,7 +160,7 @@ async fn five_members_survive_the_loss_of_two_proposers_with_their_leaderships()
         group.stop(proposer).await?;
     }
     let later = lead(&client, "other", Candidate::new("a")?).await?;
-    assert!(later.token() > leadership.check()?);
+    assert!(later.token() > leadership.check()?, "SAFETY BROKEN: tokens out of order");
     let admin = group.config("")?.admin().await?;
     assert_eq!(admin.elections().await?.len(), 2);
     Ok(())
@@ -181,8 +181,8 @@ async fn a_restart_of_a_majority_ends_every_leadership_before_the_next_begins() 
         group.start(id).await?;
     }
     let new = lead(&second, "e", Candidate::new("b")?).await?;
-    assert!(old.check().is_err());
-    assert!(new.token() > old.token());
+    assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
+    assert!(new.token() > old.token(), "SAFETY BROKEN: tokens out of order");
     group.ready().await.map(drop)
 }
 
@@ -321,7 +321,7 @@ async fn a_state_of_many_chunks_is_transferred_under_writes() -> Result<()> {
     group.stop(proposer).await?;
     let later = lead(&client, "other", Candidate::new("a")?).await?;
     for leadership in &leaderships {
-        assert!(later.token() > leadership.check()?);
+        assert!(later.token() > leadership.check()?, "SAFETY BROKEN: tokens out of order");
     }
     Ok(())
 }

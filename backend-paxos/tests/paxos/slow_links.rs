@@ -1,13 +1,15 @@
-//! Large values on links where they take longer than any timeout between the members.
+//! Links that are slow, drop large packets, or fail for longer than the silence before a founding.
+
+use std::time::Duration;
 
 use anyhow::Result;
 use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
-use election_paxos::{Config, Member, PaxosCoordinator};
+use election_paxos::{Config, MAX_TTL, Member, PaxosCoordinator};
 use futures::future::try_join_all;
 use testkit::proxy::{Direction, Proxy};
 use testkit::{until, within};
 
-use crate::group::{Group, PATIENCE, lead};
+use crate::group::{Group, PATIENCE, lead, logged};
 
 /// Three members that reach each other through proxies. Clients use the addresses of `group`.
 struct Proxied {
@@ -103,4 +105,74 @@ async fn a_proposer_whose_large_messages_never_arrive_is_replaced() -> Result<()
         replaced = replaced => replaced.map(drop),
         never = campaign => never,
     }
+}
+
+/// The value is never proposed, so the proposer has nothing that it fails to get chosen.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_proposer_that_receives_no_large_packets_is_replaced() -> Result<()> {
+    let mut proxied = Proxied::founded().await?;
+    proxied.start(3).await?;
+    let proposer = proxied.group.ready().await?;
+    let client = PaxosCoordinator::connect(proxied.config("")?).await?;
+    proxied.links[proposer as usize - 1].drop_above(Direction::ToServer, 1400);
+    lead(&client, "e", Candidate::new("a")?.with_value(vec![7; 2000])?).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_is_founded_and_fails_over_with_a_long_round_trip() -> Result<()> {
+    let group = Group::of(3)?;
+    let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;
+    for link in &links {
+        link.delay(Direction::ToServer, Duration::from_millis(150));
+        link.delay(Direction::ToClient, Duration::from_millis(150));
+    }
+    let mut proxied = Proxied { group, links };
+    for id in 1..=3 {
+        proxied.start(id).await?;
+    }
+    let proposer = proxied.group.ready().await?;
+    let client = PaxosCoordinator::connect(proxied.config("")?).await?;
+    lead(&client, "e", Candidate::new("a")?).await?.resign().await?;
+    logged("the round trip to another member").await?;
+    proxied.group.stop(proposer).await?;
+    lead(&client, "next", Candidate::new("a")?).await.map(drop)
+}
+
+/// When the network returns, all members are silent, and the one that lags is the first to hear of the others.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_checkpoint_outlasts_a_long_failure_of_the_network_although_a_member_has_missed_it() -> Result<()> {
+    let mut proxied = Proxied::founded().await?;
+    proxied.start(3).await?;
+    let proposer = proxied.group.ready().await?;
+    let lagging = &proxied.links[if proposer == 3 { 1 } else { 2 }];
+    let client = proxied.group.client().await?;
+    let leadership = lead(&client, "e", Candidate::new("a")?).await?;
+    lagging.cut().await?;
+    leadership.save_checkpoint("invoice 7").await?;
+    for link in &proxied.links {
+        link.cut().await?;
+    }
+    // The proposer goes on voting until it steps down.
+    tokio::time::sleep(MAX_TTL + MAX_TTL / 2).await;
+    proxied.links[proposer as usize - 1].heal().await?;
+    tokio::time::sleep(MAX_TTL / 5).await;
+    for link in &proxied.links {
+        link.heal().await?;
+    }
+    let saved = lead(&client, "e", Candidate::new("b")?).await?.load_checkpoint().await?;
+    assert_eq!(saved.value, "invoice 7");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leadership_goes_on_through_a_follower_when_its_link_to_the_proposer_fails() -> Result<()> {
+    let group = Group::founded(3).await?;
+    let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;
+    let proxied = Proxied { group, links };
+    let client = PaxosCoordinator::connect(proxied.config("")?).await?;
+    let leadership = lead(&client, "e", Candidate::new("a")?).await?;
+    proxied.links[proxied.group.ready().await? as usize - 1].sever();
+    leadership.sleep(MAX_TTL).await?;
+    leadership.save_checkpoint("invoice 7").await?;
+    Ok(())
 }

@@ -53,7 +53,7 @@ async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended()
         member.shutdown().await;
     }
     let _new = lead(&*five.client().await?, "e", Candidate::new("b")?).await?;
-    assert!(old.check().is_err());
+    assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
     Ok(())
 }
 

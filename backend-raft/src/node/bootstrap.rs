@@ -34,7 +34,8 @@ use crate::error::NodeError;
 use crate::raft_network::fetch_status;
 use crate::types::{Membership, NodeId, TypeConfig};
 
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// A connection that takes longer is still made, and serves the next probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 /// How often a node that is still waiting logs why.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -90,8 +91,8 @@ async fn form_group(ctx: Arc<NodeContext>, clients: Vec<(NodeId, NodeClient)>) -
         let waiting = match probe_all(&ctx, &clients).await? {
             Probed::Missing(missing) if missing.is_empty() => break,
             Probed::Missing(missing) => format!(
-                "waiting to form the group, which needs all listed members: node {} is not up, was started with join, \
-                 or already has data",
+                "waiting to form the group, which needs all listed members: node {} is not up, does not answer within \
+                 {PROBE_TIMEOUT:?}, was started with join, or already has data",
                 comma_separated(missing)
             ),
             Probed::Formed => "the group is already formed: waiting for its Raft leader".into(),
@@ -311,7 +312,8 @@ async fn diagnose_missing_leader(ctx: Arc<NodeContext>) {
             return;
         }
         for (_, client) in ctx.peers.anonymous_clients() {
-            let Ok(status) = fetch_status(&client, STATUS_TIMEOUT).await else { continue };
+            // Long, because it includes a new connection.
+            let Ok(status) = fetch_status(&client, LOG_INTERVAL).await else { continue };
             let Some(theirs) = expected_address(own, &status) else { continue };
             if status.leader.is_none() || !log_due("no Raft leader contacts this member") {
                 continue;

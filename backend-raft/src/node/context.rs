@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use election_core::backend::Mutex;
 use election_core::clock::Instant;
-use election_embedded::network::BootInfo;
-use election_embedded::server::ReadIndex;
+use election_embedded::network::{BootInfo, NodeClient};
+use election_embedded::server::{ConnectionLimiter, ReadIndex};
 use election_embedded::state_machine::{Incarnation, Member, MemberState, Replica};
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::SetOnce;
@@ -37,6 +37,10 @@ pub(super) struct NodeContext {
     pub(super) replica: Replica,
     pub(super) log: LogStore,
     pub(super) reads: ReadIndex,
+    /// Counts the connections to this node.
+    pub(super) limiter: Arc<ConnectionLimiter>,
+    /// While this node is the Raft leader, and has entries to commit: when it last made progress.
+    pub(super) cannot_commit_since: Mutex<Option<Instant>>,
     /// When this node last accepted an `AppendEntries` request.
     pub(super) last_leader_contact: Mutex<Option<Instant>>,
     /// Set when a Raft leader's log contradicts what this node has committed: what it has seen.
@@ -53,6 +57,20 @@ impl NodeContext {
     /// The members according to the applied state.
     pub(super) fn members(&self) -> Vec<Member> {
         self.replica.members().borrow().clone()
+    }
+
+    /// The other voters, each with the client for short messages.
+    pub(super) fn other_voters(&self) -> Vec<(NodeId, NodeClient)> {
+        let latest = self.latest_membership();
+        let voters =
+            latest.nodes().filter(|(id, _)| **id != self.id && latest.voter_ids().any(|it| it == **id));
+        voters.map(|(id, node)| (*id, self.peers.client(*id, &node.addr))).collect()
+    }
+
+    /// The voter that is slowest to answer, and how long it takes.
+    pub(super) fn longest_round_trip(&self) -> (NodeId, Duration) {
+        let all = self.other_voters().into_iter().map(|(id, client)| (id, client.round_trip()));
+        all.max_by_key(|(_, time)| *time).unwrap_or((self.id, Duration::ZERO))
     }
 
     /// The latest membership in the log, which may not be committed.

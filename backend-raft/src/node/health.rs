@@ -1,11 +1,12 @@
-//! Stops a node that cannot go on, and watches its disk.
+//! Stops a node that cannot go on, and watches its disk and its links.
 
 use std::collections::BTreeMap;
+use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::about;
-use election_core::clock::Instant;
+use election_core::backend::{about, log_due};
+use election_core::clock::{Instant, rounded};
 use election_embedded::network::HandshakeError;
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
@@ -15,7 +16,9 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::context::NodeContext;
+use super::election::SLOWER_PROFILE;
 use super::leader;
+use crate::config::RaftTiming;
 use crate::error::NodeError;
 use crate::raft_network::fetch_status;
 use crate::types::NodeId;
@@ -51,6 +54,7 @@ pub(super) async fn monitor(
         error = divergence(&ctx) => error,
         () = probe_members(&ctx) => return,
         () = step_down_while_disk_hangs(&ctx) => return,
+        () = warn_while_slow(&ctx) => return,
         () = limit_log_size(&ctx) => return,
     };
     tracing::error!(node = ctx.id, %error, "this node stops");
@@ -186,6 +190,32 @@ async fn step_down_while_disk_hangs(ctx: &NodeContext) {
 pub(super) fn disk_hangs_for(ctx: &NodeContext) -> Option<Duration> {
     let time = Instant::now().saturating_duration_since(ctx.log.writes_since()?);
     (time >= DISK_TIMEOUT).then_some(time)
+}
+
+/// Logs when the disk or a link has become slower than the timings expect. Never returns.
+async fn warn_while_slow(ctx: &NodeContext) {
+    let RaftTiming { heartbeat, election_min, .. } = ctx.timing;
+    let (mut disk_was_slow, mut link_was_slow) = (false, false);
+    loop {
+        sleep(about(PROBE_INTERVAL)).await;
+        // The candidate and then its voters flush within one election timeout.
+        let (flush, limit) = (rounded(ctx.log.flush_time()), election_min / 2);
+        if !replace(&mut disk_was_slow, flush > limit) && flush > limit && log_due("raft slow disk") {
+            tracing::warn!(
+                "a flush of the disk takes {flush:?}, and the timings expect at most {limit:?}: a change of the Raft \
+                 leader will be slow, and end leaderships; use a faster disk, or {SLOWER_PROFILE}"
+            );
+        }
+        let (node, round_trip) = ctx.longest_round_trip();
+        let is_slow = round_trip > heartbeat;
+        if !replace(&mut link_was_slow, is_slow) && is_slow && log_due("raft slow link") {
+            tracing::warn!(
+                "the round trip to node {node} takes {:?}, and the timings expect at most {heartbeat:?}: leaderships \
+                 may end needlessly; {SLOWER_PROFILE}",
+                rounded(round_trip)
+            );
+        }
+    }
 }
 
 /// Triggers a snapshot, and with it a log purge, when large entries take too much memory. Usually the number of entries

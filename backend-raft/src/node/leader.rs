@@ -7,7 +7,7 @@ use std::time::Duration;
 use election_core::backend::{about, at_most};
 use election_embedded::server::expire_sessions;
 use election_embedded::state_machine::{Command, SessionId};
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
 use openraft::async_runtime::WatchReceiver;
 use openraft::impls::ProgressResponder;
 use openraft::{ReadPolicy, ServerState};
@@ -58,8 +58,26 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
             stop_serving(&ctx);
         }
     };
-    stop.run_until_cancelled(serve).await;
+    stop.run_until_cancelled(join(serve, pause_heartbeats_without_quorum(&ctx))).await;
     stop_serving(&ctx);
+}
+
+/// A leader without a quorum sends its heartbeats only half of the time. In the pauses, the followers that it still
+/// reaches can help to elect another. Never returns.
+async fn pause_heartbeats_without_quorum(ctx: &NodeContext) {
+    let period = ctx.timing.election_max * 2;
+    let lacks_quorum = || leader_id(&ctx.raft).is_some() && !has_quorum(ctx);
+    let recovery = || timeout(period, wait_for(ctx, || (!lacks_quorum()).then_some(())));
+    loop {
+        let leader = wait_for(ctx, || leader_id(&ctx.raft)).await;
+        recovery().await.ok();
+        wait_for(ctx, || (leader_id(&ctx.raft) != Some(leader) || lacks_quorum()).then_some(())).await;
+        if leader_id(&ctx.raft) == Some(leader) {
+            ctx.raft.runtime_config().heartbeat(false);
+            recovery().await.ok();
+            ctx.raft.runtime_config().heartbeat(true);
+        }
+    }
 }
 
 fn stop_serving(ctx: &NodeContext) {
@@ -110,12 +128,17 @@ async fn wait_for<T>(ctx: &NodeContext, condition: impl Fn() -> Option<T>) -> T 
 }
 
 /// Whether a quorum has acknowledged this leader within the election timeout. If not, another may have been elected.
-fn has_quorum(ctx: &NodeContext) -> bool {
-    let metrics = ctx.raft.metrics();
-    let metrics = metrics.borrow_watched();
-    let only_voter = metrics.membership_config.membership().voter_ids().count() == 1;
-    only_voter
-        || metrics.last_quorum_acked.as_ref().is_some_and(|acked| acked.elapsed() < ctx.timing.election_max)
+///
+/// An acknowledgement counts from when its heartbeat was sent, and the next heartbeat waits for it. So on a slow link,
+/// the latest is up to two round trips old.
+pub(super) fn has_quorum(ctx: &NodeContext) -> bool {
+    let (is_alone, age) = {
+        let metrics = ctx.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let voters = metrics.membership_config.membership().voter_ids().count();
+        (voters == 1, metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed()))
+    };
+    is_alone || age.is_some_and(|age| age < ctx.timing.election_max + ctx.longest_round_trip().1 * 2)
 }
 
 /// Proposes to expire `sessions`, and returns whether the entry was applied. openraft accepts the proposal only while

@@ -38,6 +38,8 @@ const NEW_NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a learner may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// A learner that lags by this much would hold up the group as a voter.
+const LONGEST_ROUND: Duration = Duration::from_secs(3);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// `None` while the change runs; then the new members, or the failure.
@@ -277,7 +279,7 @@ impl ChangeSteps<'_> {
             None => Ok(()),
             Some(unknown) => not_now(format!(
                 "the group does not know yet which data directory node {unknown} has: start node {unknown} first, or \
-                 remove it, or replace it by the new node"
+                 retry if it is only slow; if it is gone for good, remove it, or replace it by the new node"
             )),
         }
     }
@@ -315,7 +317,8 @@ impl ChangeSteps<'_> {
                 let down = comma_separated(down);
                 return not_now(format!(
                     "of the members that would remain ({voters}) only {up} would be up, which is not a majority: start \
-                     node {down}, or remove or replace it first; with force the group would be unavailable until then"
+                     node {down}, or retry if it is only slow; if it is gone for good, remove or replace it first; \
+                     with force the group would be unavailable until then"
                 ));
             }
             sleep(leader::LIVENESS_INTERVAL).await;
@@ -393,13 +396,15 @@ async fn check_directory(ctx: &NodeContext, node: NodeId, incarnation: Incarnati
 }
 
 /// Waits until a learner has caught up (Raft thesis, 4.2.1). In each round the learner must reach what was the leader's
-/// last index when the round began. It has caught up once a round takes at most one election timeout. A limit on its
-/// lag in entries would not work: the leader's view of a distant node is always a round trip old.
+/// last index when the round began. It has caught up once a round takes at most one election timeout, or is no shorter
+/// than the one before: on a slow disk or link, that is as close as it gets. A limit on its lag in entries would not
+/// work: the leader's view of a distant node is always a round trip old.
 async fn wait_caught_up(ctx: &NodeContext, node: NodeId, address: &str) -> Result<(), Failure> {
     let mut metrics = ctx.raft.metrics();
     let mut progress = None;
     let mut progress_at = Instant::now();
     let mut round = None;
+    let mut last_round = Duration::MAX;
     loop {
         let (matched, last) = {
             let metrics = metrics.borrow_watched();
@@ -410,9 +415,11 @@ async fn wait_caught_up(ctx: &NodeContext, node: NodeId, address: &str) -> Resul
         let (goal, started) = *round.get_or_insert((last, now));
         // A dead learner keeps its match index, so liveness is checked too.
         if matched >= goal && leader::is_up(ctx, node) {
-            if now <= started + ctx.timing.election_max {
+            let took = now.saturating_duration_since(started);
+            if took <= ctx.timing.election_max || (last_round..LONGEST_ROUND).contains(&took) {
                 return Ok(());
             }
+            last_round = took;
             round = Some((last, now));
         }
         if matched > progress {

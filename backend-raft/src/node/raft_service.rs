@@ -7,29 +7,30 @@ use std::time::Duration;
 use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_embedded::network::{
-    Answer, BootInfo, Failure, HandshakeError, Hello, Lifecycle, LocalNode, Principal, Request, Response,
-    Security, Sender, VerifyPeer,
+    Answer, BootInfo, CallError, Failure, HandshakeError, Hello, Lifecycle, LocalNode, Principal, Request,
+    Response, Security, Sender, VerifyPeer,
 };
 use election_embedded::server::{ClientService, ConnectionInfo, CopyDetector, Handler, authenticate};
 use election_embedded::state_machine::{Incarnation, Replica};
 use futures::future::{BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
-use openraft::raft::{AppendError, TransferLeaderRequest};
+use openraft::raft::{AppendError, TransferLeaderRequest, VoteResponse};
 use tokio::runtime::Handle;
+use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use super::context::{NodeContext, owns_directory};
 use super::engine::fatal;
 use super::membership::MembershipChanger;
-use super::{divergence, reachability, status};
+use super::{divergence, election, reachability, status};
 use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
-use crate::raft_network::fetch_status;
 use crate::raft_network::snapshot_receiver::SnapshotReceiver;
 use crate::store::LogStore;
-use crate::types::{NodeId, Snapshot};
+use crate::types::{NodeId, Snapshot, TypeConfig};
 
-/// The timeout for calling a connecting member back. It must be below the two seconds that the handshake may take.
+/// How long a handshake waits for the connecting member to be called back. It must be below the two seconds that the
+/// handshake may take.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct RaftService {
@@ -109,7 +110,7 @@ impl RaftService {
             tracing::error!(why, "refused a Raft message");
             return Err(Failure::Forbidden { why });
         }
-        let NodeContext { raft, log, timing, last_leader_contact, diverged, .. } = &*self.ctx;
+        let NodeContext { raft, log, last_leader_contact, diverged, .. } = &*self.ctx;
         if let Some(seen) = divergence::find(&self.ctx, &request).await {
             diverged.set(seen).ok();
         }
@@ -125,29 +126,20 @@ impl RaftService {
                 Ok(RaftResponse::Append(response.map_err(Into::into), log.commits()))
             }
             RaftRequest::Vote(rpc) => {
-                // A leadership transfer is exempt from the delay after a restart: the leader itself asked for the vote.
                 let transfer = rpc.leadership_transfer_from.is_some();
-                if !transfer {
-                    self.check_may_vote()?;
-                }
-                let started = Instant::now();
-                let vote = raft.vote(rpc).await.map_err(fatal)?;
-                let took = Instant::now().saturating_duration_since(started);
-                let limit = timing.election_min;
-                if took > limit {
-                    tracing::warn!(
-                        "writing a vote to disk took {took:?}, but the candidate waits only {limit:?}: if this \
-                         continues, no Raft leader can be elected; use a faster disk, or restart all clients and \
-                         then all members with a slower profile (wan is the slowest) and at least its ttl"
-                    );
-                }
+                let vote = match self.refuse_vote(sender, transfer).await? {
+                    Some(refusal) => refusal,
+                    None => raft.vote(rpc).await.map_err(fatal)?,
+                };
                 let granted = vote.vote_granted;
                 tracing::debug!(name: "raft.vote_answered", granted, transfer, "answered a vote request");
                 Ok(RaftResponse::Vote(vote, log.commits()))
             }
             RaftRequest::PreVote(rpc) => {
-                self.check_may_vote()?;
-                let vote = raft.pre_vote(rpc).await.map_err(fatal)?;
+                let vote = match self.refuse_vote(sender, false).await? {
+                    Some(refusal) => refusal,
+                    None => raft.pre_vote(rpc).await.map_err(fatal)?,
+                };
                 Ok(RaftResponse::Vote(vote, log.commits()))
             }
             RaftRequest::Reaches { to, .. } => {
@@ -165,6 +157,20 @@ impl RaftService {
                 raft.handle_transfer_leader(request).await.map(RaftResponse::Transfer).map_err(fatal)
             }
         }
+    }
+
+    /// Returns the refusal of a vote or a pre-vote, if this node still relies on its leader. That does not stop a
+    /// `transfer`, for which the leader itself has asked.
+    async fn refuse_vote(
+        &self,
+        candidate: NodeId,
+        transfer: bool,
+    ) -> Result<Option<VoteResponse<TypeConfig>>, Failure> {
+        if transfer {
+            return Ok(None);
+        }
+        self.check_may_vote()?;
+        Ok(election::allow(&self.ctx, candidate).await.err().map(|own| VoteResponse::new(own, None, false)))
     }
 
     /// A restarted node does not vote for one election timeout. It has forgotten when it last heard from the leader,
@@ -201,11 +207,23 @@ impl RaftService {
         // An id without a known address is accepted with no callback. That member may have been added, and even
         // elected, while this node was behind. If this node refused it, this node could never catch up.
         let Some(address) = ctx.address_of(id) else { return Ok(()) };
-        match fetch_status(&ctx.peers.anonymous_client(id, &address), CALLBACK_TIMEOUT).await {
-            Ok(status) if status.nonce == boot.nonce => boots.register(id, boot),
-            Ok(_) => Err(HandshakeError::DuplicateProcess { id, address }),
-            Err(error) => Err(HandshakeError::Unreachable { id, address, why: error.to_string() }),
-        }
+        let unreachable = {
+            let address = address.clone();
+            move |error: CallError| HandshakeError::Unreachable { id, address, why: error.to_string() }
+        };
+        let (client, boots, boot) = (ctx.peers.anonymous_client(id, &address), boots.clone(), *boot);
+        // On a slow link the call outlasts this handshake. It goes on, so that the member's next attempt succeeds.
+        let callback = tokio::spawn(async move {
+            let found = client.identify().await?;
+            let is_same = found.nonce == boot.nonce;
+            Ok(if is_same {
+                boots.register(id, &boot)
+            } else {
+                Err(HandshakeError::DuplicateProcess { id, address })
+            })
+        });
+        let found = timeout(CALLBACK_TIMEOUT, callback).await.ok().and_then(Result::ok);
+        found.unwrap_or(Err(CallError::Timeout(CALLBACK_TIMEOUT))).map_err(unreachable)?
     }
 }
 
@@ -251,6 +269,11 @@ impl Handler for RaftService {
 
     fn boot(&self) -> BootInfo {
         self.ctx.boot
+    }
+
+    fn address_of(&self, member: NodeId) -> Option<String> {
+        let (_, client) = self.ctx.other_voters().into_iter().find(|(id, _)| *id == member)?;
+        Some(client.address().to_owned())
     }
 
     async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer {

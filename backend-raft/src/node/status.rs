@@ -6,13 +6,13 @@ use std::time::Duration;
 use election_core::backend::about;
 use election_core::clock::Instant;
 use election_embedded::network::{Failure, Request, Response, Status};
-use election_embedded::server::ConnectionLimiter;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::context::NodeContext;
 use super::engine::fatal;
+use super::health::{DISK_TIMEOUT, disk_hangs_for};
 use super::leader;
 use crate::metrics::{self, set};
 use crate::store::SnapshotFile;
@@ -59,7 +59,7 @@ pub(super) async fn confirm(ctx: &NodeContext) -> Result<u64, Failure> {
         return Err(Failure::Unconfirmed { why: seen.clone() });
     }
     // A confirmation needs no disk, so it would not show this.
-    if let Some(time) = super::health::disk_hangs_for(ctx) {
+    if let Some(time) = disk_hangs_for(ctx) {
         let why = format!("a write to the disk of node {} has hung for {} s", ctx.id, time.as_secs());
         return Err(Failure::Unconfirmed { why });
     }
@@ -105,7 +105,10 @@ async fn read_index(ctx: &NodeContext) -> Result<u64, String> {
     let leader = ctx.raft.metrics().borrow_watched().current_leader.ok_or("it knows no leader")?;
     if leader == ctx.id {
         let confirmed = confirm_leader(ctx).await;
-        return confirmed.map_err(|_| "it was the last leader, and has lost contact with the others".into());
+        return confirmed.map_err(|failure| match failure {
+            Failure::Unconfirmed { why } => why,
+            _ => "it was the last leader, and has lost contact with the others".into(),
+        });
     }
     let client = ctx.peers.client(leader, &ctx.address_of(leader).unwrap_or_default());
     match client.call(Request::Confirm, ctx.quorum_timeout).await {
@@ -118,6 +121,16 @@ async fn read_index(ctx: &NodeContext) -> Result<u64, String> {
 /// Has a quorum confirm this node as Raft leader. Returns the applied index.
 pub(super) async fn confirm_leader(ctx: &NodeContext) -> Result<u64, Failure> {
     ctx.reads.confirm().await?;
+    // Heartbeats confirm a leader also if no campaign can be committed.
+    let stuck = ctx.cannot_commit_since.lock().map(|since| Instant::now().saturating_duration_since(since));
+    if let Some(time) = stuck.filter(|time| *time >= DISK_TIMEOUT) {
+        let why = format!(
+            "the Raft leader, node {}, has committed nothing for {} s: check the members' disks and logs",
+            ctx.id,
+            time.as_secs()
+        );
+        return Err(Failure::Unconfirmed { why });
+    }
     Ok(index(ctx.raft.metrics().borrow_watched().last_applied))
 }
 
@@ -125,7 +138,6 @@ pub(super) async fn confirm_leader(ctx: &NodeContext) -> Result<u64, Failure> {
 pub(super) async fn report_gauges(
     ctx: Arc<NodeContext>,
     snapshot: Arc<SnapshotFile>,
-    limiter: Arc<ConnectionLimiter>,
     stop: CancellationToken,
 ) {
     metrics::describe(metrics::ALL);
@@ -145,7 +157,7 @@ pub(super) async fn report_gauges(
         if let Ok(bytes) = ctx.log.bytes_on_disk() {
             set(metrics::LOG_BYTES, bytes);
         }
-        set(metrics::CONNECTIONS, limiter.clients() as u64);
+        set(metrics::CONNECTIONS, ctx.limiter.clients() as u64);
         set_raft_gauges(&ctx);
         timeout(about(GAUGE_INTERVAL), stop.cancelled()).await.ok();
     }

@@ -4,6 +4,8 @@ mod authorization;
 mod bootstrap;
 mod divergence;
 #[cfg(target_os = "linux")]
+mod election;
+#[cfg(target_os = "linux")]
 mod membership;
 #[cfg(target_os = "linux")]
 mod supervisor;

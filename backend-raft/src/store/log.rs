@@ -6,10 +6,12 @@ use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use election_core::clock::Instant;
 use election_embedded::data_dir::Directory;
 use election_embedded::host::{BlockingWork, host};
+use election_embedded::network::Latency;
 use election_embedded::state_machine::Incarnation;
 use futures::stream;
 use openraft::storage::{IOFlushed, RaftLogStorage};
@@ -42,6 +44,7 @@ struct Memory {
     commits: u64,
     /// When the current write started.
     writes_since: Option<Instant>,
+    flush_time: Latency,
     /// Approximate bytes of entries appended since the store was opened.
     appended: u64,
 }
@@ -61,7 +64,13 @@ impl LogStore {
         failure: Arc<OnceLock<Failure>>,
     ) -> io::Result<Self> {
         let contents = wal.contents().clone();
-        let memory = Memory { contents, commits: wal.newest(), writes_since: None, appended: 0 };
+        let memory = Memory {
+            contents,
+            commits: wal.newest(),
+            writes_since: None,
+            flush_time: Latency::default(),
+            appended: 0,
+        };
         let memory = Arc::new(Mutex::new(memory));
         let jobs = start(Writer { wal, memory: memory.clone(), failure: failure.clone() })?;
         Ok(Self { memory, jobs, failure, directory })
@@ -85,6 +94,11 @@ impl LogStore {
     /// When the current write started, if there is one.
     pub(crate) fn writes_since(&self) -> Option<Instant> {
         self.lock().writes_since
+    }
+
+    /// How long a write takes, judged by the last ones.
+    pub(crate) fn flush_time(&self) -> Duration {
+        self.lock().flush_time.get()
     }
 
     /// The write error that stopped the log or the snapshot file, if any.
@@ -313,7 +327,8 @@ impl Writer {
         let begun = Instant::now();
         self.memory().writes_since = Some(begun);
         let committed = self.wal.commit(changes);
-        metrics::fsync(Instant::now().saturating_duration_since(begun), jobs);
+        let took = Instant::now().saturating_duration_since(begun);
+        metrics::fsync(took, jobs);
         if let Err(error) = committed {
             tracing::error!(%error, "cannot write the Raft log: this node stops");
             return Err(self.failure.get_or_init(|| (error.kind(), error.to_string())).clone());
@@ -321,6 +336,7 @@ impl Writer {
         let newest = self.wal.newest();
         let mut memory = self.memory();
         (memory.writes_since, memory.commits) = (None, newest);
+        memory.flush_time.record(took);
         Ok(())
     }
 

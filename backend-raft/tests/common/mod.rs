@@ -22,6 +22,7 @@ use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator, Elector, Leader, LeaderEvent, LeaderEvents, Leadership};
 use election_raft::{Config, Profile, RaftCoordinator};
 use futures::StreamExt;
+use futures::future::try_join_all;
 use rustix::process::Signal;
 use tempfile::TempDir;
 use testkit::ports::Port;
@@ -296,12 +297,19 @@ impl Cluster {
     /// Routes the nodes' connections to each other through throttled proxies. Returns the direct addresses, for
     /// clients, and the proxies.
     pub(crate) async fn throttle(&mut self, bytes_per_second: usize) -> (Vec<String>, Vec<Proxy>) {
-        let mut proxies = Vec::new();
-        for address in &self.members {
-            let proxy = Proxy::to(address).await.unwrap();
-            proxy.throttle(Direction::ToServer, bytes_per_second);
-            proxies.push(proxy);
-        }
+        let (direct, proxies) = self.behind_proxies().await;
+        proxies.iter().for_each(|proxy| proxy.throttle(Direction::ToServer, bytes_per_second));
+        (direct, proxies)
+    }
+
+    /// A proxy in front of each address.
+    pub(crate) async fn proxies(&self) -> Vec<Proxy> {
+        try_join_all(self.members.iter().map(|address| Proxy::to(address))).await.unwrap()
+    }
+
+    /// Like [`throttle`](Self::throttle), at full speed.
+    pub(crate) async fn behind_proxies(&mut self) -> (Vec<String>, Vec<Proxy>) {
+        let proxies = self.proxies().await;
         let own = std::mem::replace(&mut self.members, proxies.iter().map(Proxy::endpoint).collect());
         for (id, address) in (1..).zip(&own) {
             self.joined.insert(id, format!("{}&listen={address}", self.url(id, &self.data(id))));

@@ -21,7 +21,7 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection, RootCertStore};
 use election_embedded::testing::certificates::Files;
 
 pub(crate) const MAGIC: u32 = 0x454c_5246;
-pub(crate) const VERSION: u16 = 4;
+pub(crate) const VERSION: u16 = 5;
 
 #[derive(Debug, Clone, Copy, Serialize)]
 pub(crate) enum Sender {
@@ -36,11 +36,12 @@ pub(crate) struct Hello {
     pub(crate) cluster: String,
     pub(crate) sender: Sender,
     pub(crate) target: u64,
+    pub(crate) relay_to: Option<u64>,
 }
 
 impl Hello {
     pub(crate) fn new(sender: Sender, target: u64) -> Self {
-        Self { magic: MAGIC, version: VERSION, cluster: "election".into(), sender, target }
+        Self { magic: MAGIC, version: VERSION, cluster: "election".into(), sender, target, relay_to: None }
     }
 }
 

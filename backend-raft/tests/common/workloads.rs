@@ -94,11 +94,11 @@ impl Contenders {
                         Err(error) => panic!("{error}"),
                     };
                     if leadership.check().is_ok() {
-                        assert!(!held.swap(true, Ordering::SeqCst), "two lead at once");
+                        assert!(!held.swap(true, Ordering::SeqCst), "SAFETY BROKEN: two lead at once");
                         let token = leadership.token().get();
                         assert!(
                             last.swap(token, Ordering::SeqCst) < token,
-                            "a token is not larger than the last"
+                            "SAFETY BROKEN: a token is not larger than the last"
                         );
                         tokio::time::sleep(Duration::from_millis(1)).await;
                         held.store(false, Ordering::SeqCst);

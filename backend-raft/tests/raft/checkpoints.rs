@@ -34,20 +34,28 @@ async fn a_checkpoint_survives_snapshots_and_restarts_and_may_be_stale_in_a_new_
 
     (1..=3).for_each(|id| cluster.kill(id));
     (1..=3).for_each(|id| cluster.start_node(id));
-    assert_eq!(read(&client, "e").await, saved);
+    assert_eq!(read(&client, "e").await, saved, "SAFETY BROKEN: an acknowledged save was lost");
 
     (1..=3).for_each(|id| cluster.kill(id));
     cluster.add_parameter("epoch=1");
     let raised = Instant::now();
     (1..=3).for_each(|id| cluster.start_node(id));
-    assert_eq!(read(&client, "e").await.with_epoch_age(Duration::ZERO), saved.stale_if(true));
+    assert_eq!(
+        read(&client, "e").await.with_epoch_age(Duration::ZERO),
+        saved.stale_if(true),
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     sleep(Duration::from_millis(5)).await;
     let unused = read(&client, "unused").await;
     assert!(!unused.epoch_age.is_zero() && unused.epoch_age <= raised.elapsed(), "{unused:?}");
     assert_eq!(unused.with_epoch_age(Duration::ZERO), Checkpoint::default().stale_if(true));
     let next = win(&client, "e").await;
     next.save_checkpoint("invoice 8").await.unwrap();
-    assert_eq!(next.load_checkpoint().await.unwrap(), Checkpoint::new("invoice 8", next.token()));
+    assert_eq!(
+        next.load_checkpoint().await.unwrap(),
+        Checkpoint::new("invoice 8", next.token()),
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -60,7 +68,7 @@ async fn a_client_reads_and_saves_a_checkpoint_and_only_an_administrator_removes
     let refused = client.remove_checkpoint("e").await.unwrap_err();
     assert_eq!(refused.kind(), Kind::PermissionDenied, "{refused}");
     assert!(refused.to_string().contains("an administrator's"), "{refused}");
-    assert_eq!(read(&client, "e").await.value, "saved");
+    assert_eq!(read(&client, "e").await.value, "saved", "SAFETY BROKEN: an acknowledged save was lost");
 
     let files = cluster.authority().admin("ops", "election");
     let admin = RaftCoordinator::connect(secured(cluster.client_config(), &files)).await.unwrap();

@@ -133,7 +133,7 @@ async fn a_removed_record_and_an_ended_session_are_reported_precisely() {
     let session = client.session_id().unwrap();
     assert!(admin.end_session(session.parse().unwrap()).await.unwrap());
     assert_eq!(soon("to be lost", leader.lost()).await, Loss::SessionExpired);
-    assert!(win(&client, "e").await.token() > leader.token());
+    assert!(win(&client, "e").await.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     assert_ne!(client.session_id().unwrap(), session);
 }
 

@@ -2,6 +2,7 @@
 //! `failover`, `flood`, `many_elections` and `many_sessions`.
 #![cfg(target_os = "linux")]
 
+mod bad_links;
 mod bad_peers;
 mod certificate_rotation;
 mod checkpoints;

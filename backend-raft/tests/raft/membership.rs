@@ -150,7 +150,7 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     [4, 5, 6].into_iter().for_each(|id| cluster.start_node(id));
     [4, 5, 6].into_iter().for_each(|id| assert!([4, 5, 6].contains(&cluster.node(id).ready())));
     let again = win(&client, "again");
-    assert!(again.await.token() > leadership.token());
+    assert!(again.await.token() > leadership.token(), "SAFETY BROKEN: tokens out of order");
 
     // The three removed founders still have their disks, and would be a quorum of the membership that they remember.
     for id in [1, 2, 3] {
@@ -221,7 +221,7 @@ async fn five_members_survive_the_loss_of_two() {
     cluster.kill(leader);
     cluster.kill(other);
     let again = win(&client, "again");
-    assert!(again.await.token() > leadership.token());
+    assert!(again.await.token() > leadership.token(), "SAFETY BROKEN: tokens out of order");
     leadership.check().unwrap();
     // Remove the two dead members.
     let up = cluster.running();
@@ -245,7 +245,10 @@ async fn a_process_whose_member_was_removed_continues_as_a_client() {
     assert!(error.to_string().contains("was removed from the group"), "{error}");
     let token = leadership.check().unwrap();
     soon("resigned", leadership.resign()).await.unwrap();
-    assert!(soon("won", elector.campaign(candidate("c"))).await.unwrap().token() > token);
+    assert!(
+        soon("won", elector.campaign(candidate("c"))).await.unwrap().token() > token,
+        "SAFETY BROKEN: tokens out of order"
+    );
     soon("closed", process.close()).await.unwrap();
 }
 
@@ -303,7 +306,7 @@ async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
     cluster.form();
     // The first campaigns may still fail with the earlier error.
     let again = eventually("a leader", async || elector.campaign(candidate("again")).await.ok());
-    assert!(again.await.token() > led.token());
+    assert!(again.await.token() > led.token(), "SAFETY BROKEN: tokens out of order");
 }
 
 /// Two of three members lose their disks and are restarted repeatedly. Only the third knows the past tokens, and it is

@@ -63,7 +63,7 @@ async fn after_a_crash_of_everything_the_state_is_recovered_from_disk() {
     assert_eq!(next_leader(&mut events).await.token, token);
     drop(leadership);
     let next = win(&other, "e").await;
-    assert!(next.token() > token);
+    assert!(next.token() > token, "SAFETY BROKEN: tokens out of order");
 }
 
 /// A restarted member remembers the last Raft leader from its disk. That alone must not make it ready.
@@ -118,7 +118,7 @@ async fn snapshots_keep_the_disk_bounded_and_bring_a_late_node_up() {
     let other = (1..=3).find(|id| *id != cluster.raft_leader() && *id != late).unwrap();
     cluster.kill(other);
     let next = win(&client, "next").await;
-    assert!(next.token() > held.token());
+    assert!(next.token() > held.token(), "SAFETY BROKEN: tokens out of order");
     held.check().unwrap();
     assert!(cluster.data(late).join("snapshot").exists());
 }
@@ -190,7 +190,7 @@ async fn a_raft_leader_without_a_quorum_renews_nobody() {
     })
     .await;
     // The deadline never moved after the pause.
-    assert!(until <= paused + ttl);
+    assert!(until <= paused + ttl, "SAFETY BROKEN: renewed without a quorum");
     (1..=3).filter(|id| *id != raft_leader).for_each(|id| cluster.resume(id));
     win(&client, "alone").await.check().unwrap();
 }

@@ -67,10 +67,11 @@ async fn a_member_waits_for_its_name_and_its_address() {
 async fn members_and_clients_wait_until_their_clocks_are_set() {
     const LATER: Validity = Validity(10, 1800);
     let mut cluster = Cluster::prepare_secure("profile=wan");
+    // First, so that it does not become valid a second after the members' certificates.
+    let files = cluster.authority().issue("c", &["c.client.election"], LATER);
     for name in ["node-1.election", "node-2.election", "node-3.election"] {
         cluster.authority().issue(name, &[name], LATER);
     }
-    let files = cluster.authority().issue("c", &["c.client.election"], LATER);
     (1..=3).for_each(|id| cluster.start_node(id));
     cluster.node(1).logs("is the clock of this machine set?").await;
     let mut config = secured(cluster.client_config().with_ttl(TTL), &files);

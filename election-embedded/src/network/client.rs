@@ -9,19 +9,24 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::client_connection::{Connection, Reply};
 use super::connect;
 use super::error::CallError;
 use super::handshake::{self, Transport};
+use super::latency::Latency;
 use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response};
 use super::tls::{PeerCertificates, REVALIDATE_INTERVAL, Security, Verdict};
+use crate::host::Socket;
 use crate::spawn;
 use crate::state_machine::NodeId;
 
-/// How long connecting and the handshake may take, after name resolution.
+/// How long connecting may take after name resolution, and then the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a direct connection may take before a relay is tried too. It is also the least time between two such
+/// attempts, so that the clients of a dead leader do not flood the other members with handshakes.
+const RELAY_DELAY: Duration = Duration::from_millis(250);
 /// A connection error is cached for this long, so that a node that is down is not hammered.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Like `RETRY_DELAY`, for TLS errors and for refusals that will not pass soon. Each attempt costs the server a
@@ -49,6 +54,24 @@ pub struct NodeClientConfig {
     pub runtime: Handle,
 }
 
+impl NodeClientConfig {
+    async fn dial(&self) -> Result<Socket, CallError> {
+        connect::dial(&self.address, CONNECT_TIMEOUT).await
+    }
+
+    async fn handshake(&self, socket: Socket) -> Result<(Transport, BootInfo), CallError> {
+        let Self { hello, security, verify_peer, .. } = self;
+        let handshake = async {
+            let (transport, boot) = handshake::connect(socket, hello, security).await?;
+            if let Some(verify) = verify_peer {
+                verify(hello.target, boot).await.map_err(CallError::WrongDataDirectory)?;
+            }
+            Ok((transport, boot))
+        };
+        timeout(CONNECT_TIMEOUT, handshake).await.unwrap_or(Err(CallError::Timeout(CONNECT_TIMEOUT)))
+    }
+}
+
 enum State {
     Idle,
     Connecting,
@@ -62,6 +85,26 @@ struct Inner {
     refused: Mutex<Option<HandshakeError>>,
     /// The process at the other end of the latest connection.
     process: Mutex<Option<BootInfo>>,
+    round_trip: Mutex<Latency>,
+    relay: watch::Sender<Relay>,
+}
+
+/// Another member through which the node may be reached.
+#[derive(Default)]
+struct Relay {
+    /// Each offer is good for one attempt, until this time. Later that member may hang, and hold up a failover.
+    offered: Option<(NodeClientConfig, Instant)>,
+    last_tried: Option<Instant>,
+}
+
+impl Relay {
+    fn take(&mut self) -> Option<NodeClientConfig> {
+        let now = Instant::now();
+        let is_due = self.last_tried.is_none_or(|at| now >= at + RELAY_DELAY);
+        let (relay, _) = self.offered.take_if(|(_, until)| is_due && now < *until)?;
+        self.last_tried = Some(now);
+        Some(relay)
+    }
 }
 
 /// A client of one node. Clones share the connection.
@@ -71,8 +114,14 @@ pub struct NodeClient(Arc<Inner>);
 impl NodeClient {
     /// Creates a client without connecting.
     pub fn new(config: NodeClientConfig) -> Self {
-        let state = watch::Sender::new(State::Idle);
-        Self(Arc::new(Inner { config, state, refused: Mutex::default(), process: Mutex::default() }))
+        Self(Arc::new(Inner {
+            config,
+            state: watch::Sender::new(State::Idle),
+            refused: Mutex::default(),
+            process: Mutex::default(),
+            round_trip: Mutex::default(),
+            relay: watch::Sender::default(),
+        }))
     }
 
     /// The node's `host:port`.
@@ -89,6 +138,18 @@ impl NodeClient {
         *self.0.refused.lock() = refused.cloned();
     }
 
+    /// How long the node takes to answer, judged by the last requests. Zero without a connection.
+    pub fn round_trip(&self) -> Duration {
+        if self.is_connected() { self.0.round_trip.lock().get() } else { Duration::ZERO }
+    }
+
+    /// Lets the next connection go through `member` if no direct one can be made.
+    pub(super) fn offer_relay(&self, member: &Self) {
+        self.0.relay.send_modify(|relay| {
+            relay.offered = Some((member.0.config.clone(), Instant::now() + RELAY_DELAY * 2))
+        });
+    }
+
     /// Warms the DNS cache: see [`connect::resolve`].
     pub(super) fn prefetch_address(&self) {
         let client = self.clone();
@@ -100,10 +161,23 @@ impl NodeClient {
         Ok(self.send(request, within).await?.0)
     }
 
+    /// Like [`call`](Self::call), for a request that the node holds on purpose. It says nothing of the round trip.
+    pub async fn long_poll(&self, request: Request, within: Duration) -> Result<Response, CallError> {
+        Ok(self.exchange(request, within).await?.0.0)
+    }
+
     /// Like [`call`](Self::call), but also returns the stream that the request opens.
     pub(super) async fn send(&self, request: Request, within: Duration) -> Result<Reply, CallError> {
+        let (reply, took) = self.exchange(request, within).await?;
+        self.0.round_trip.lock().record(took);
+        Ok(reply)
+    }
+
+    /// Also returns how long the reply took, without connecting.
+    async fn exchange(&self, request: Request, within: Duration) -> Result<(Reply, Duration), CallError> {
         let send = async {
             let connection = self.connection().await?;
+            let sent = Instant::now();
             let reply = connection.send(request).await;
             // The node says that this process's member was removed from the group after it connected. Close the
             // connection, so that the next handshake confirms or refutes that.
@@ -111,7 +185,7 @@ impl NodeClient {
                 self.set_refused(Some(refused));
                 connection.close("the node refuses this process".into());
             }
-            reply
+            Ok((reply?, Instant::now().saturating_duration_since(sent)))
         };
         timeout(within, send).await.unwrap_or(Err(CallError::Timeout(within)))
     }
@@ -134,7 +208,7 @@ impl NodeClient {
         let Some(heard) = connection.ping() else { return };
         let client = self.clone();
         let connect = async move {
-            tokio::time::sleep(within).await;
+            sleep(within).await;
             client.connect().await
         };
         let replace = async move {
@@ -144,7 +218,7 @@ impl NodeClient {
                 connected = connect => connected.is_ok(),
             };
             if is_replaced {
-                tokio::time::sleep(DRAIN_PERIOD).await;
+                sleep(DRAIN_PERIOD).await;
                 connection.close("replaced because it was silent".into());
             }
         };
@@ -229,22 +303,60 @@ impl NodeClient {
         Ok(boot)
     }
 
-    /// Resolves the address, connects, and runs the handshake.
+    /// Connects and runs the handshake: directly or, if that fails or is slow, through a relay. An error is that of the
+    /// direct attempt.
     async fn open(&self) -> Result<(Transport, BootInfo), CallError> {
-        let NodeClientConfig { address, hello, security, verify_peer, .. } = &self.0.config;
-        let unreachable = |error: std::io::Error| CallError::Connection(error.to_string());
-        let addresses = connect::resolve(address).await.map_err(unreachable)?;
-        let attempt = async {
-            let socket = connect::connect(&addresses).await.map_err(unreachable)?;
-            let (transport, boot) = handshake::connect(socket, hello, security).await?;
-            if let Some(verify) = verify_peer {
-                verify(hello.target, boot).await.map_err(CallError::WrongDataDirectory)?;
+        let direct = async { self.0.config.handshake(self.0.config.dial().await?).await };
+        let relayed = async {
+            sleep(RELAY_DELAY).await;
+            let mut offers = self.0.relay.subscribe();
+            loop {
+                if let Some(opened) = self.open_through_relay().await {
+                    return opened;
+                }
+                offers.changed().await.ok();
             }
-            Ok((transport, boot))
         };
-        let result =
-            timeout(CONNECT_TIMEOUT, attempt).await.unwrap_or(Err(CallError::Timeout(CONNECT_TIMEOUT)));
-        result.inspect_err(|error| self.warn(error))
+        let error = tokio::select! {
+            biased;
+            direct = direct => match direct {
+                Ok(opened) => return Ok(opened),
+                Err(error) => error,
+            },
+            opened = relayed => return Ok(opened),
+        };
+        self.warn(&error);
+        match error {
+            CallError::Connection(_) | CallError::Timeout(_) => self.open_through_relay().await.ok_or(error),
+            refused => Err(refused),
+        }
+    }
+
+    /// Uses up the offer of a relay, if there is one.
+    async fn open_through_relay(&self) -> Option<(Transport, BootInfo)> {
+        let mut offered = None;
+        self.0.relay.send_if_modified(|relay| {
+            offered = relay.take();
+            false
+        });
+        let (mut relay, config) = (offered?, &self.0.config);
+        let (node, address, through) = (config.hello.target, &config.address, relay.hello.target);
+        relay.hello.relay_to = Some(node);
+        let open = async {
+            let (transport, _) = relay.handshake(relay.dial().await?).await?;
+            config.handshake(transport.into_socket()).await.inspect_err(|error| self.warn(error))
+        };
+        let opened =
+            open.await.inspect_err(|error| tracing::debug!(node, through, %error, "no relay")).ok()?;
+        if log_due(&format!("{address} relayed")) {
+            tracing::warn!(
+                node,
+                address,
+                through,
+                "the group's leader is reached only through another member: check the network to its address"
+            );
+        }
+        Some(opened)
     }
 
     /// Logs the connection errors that need an operator.
@@ -272,7 +384,7 @@ fn watch_certificates(
     // Boxed, because it is recursive through `connect`.
     Box::pin(async move {
         loop {
-            tokio::time::sleep(REVALIDATE_INTERVAL).await;
+            sleep(REVALIDATE_INTERVAL).await;
             let Some(client) = client.upgrade().map(NodeClient) else { return };
             let is_watched = |connection: &Arc<Connection>| Arc::as_ptr(connection) == watched.as_ptr();
             let Some(connection) = client.open_connection().filter(is_watched) else { return };
@@ -288,7 +400,7 @@ fn watch_certificates(
                             "reconnected to rotate a certificate"
                         );
                         drop(client);
-                        tokio::time::sleep(DRAIN_PERIOD).await;
+                        sleep(DRAIN_PERIOD).await;
                         return connection.close("replaced to rotate a certificate".into());
                     }
                     // Keep the old connection for as long as it is valid.

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use election_core::Backoff;
-use election_core::backend::{RequestLimiter, RequestPermit};
+use election_core::backend::{Mutex, RequestLimiter, RequestPermit};
 use election_core::clock::Instant;
 use futures::future::{self, BoxFuture};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -40,6 +40,8 @@ const _: () = assert!(2 * MAX_WRITES + MAX_READS < limits::MAX_IN_FLIGHT);
 const WATCH_MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first session waits for [`ClusterClient::verify_single_cluster`].
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(250);
+/// How many times its configured length the timeout of an attempt may become.
+const MAX_TIMEOUT_GROWTH: u32 = 8;
 /// Every n-th redirect is ignored in favour of a member that has not been tried.
 const IGNORE_EVERY_NTH_REDIRECT: u32 = 3;
 
@@ -66,8 +68,12 @@ pub trait LocalNode: Send + Sync {
 pub struct ClusterClient {
     members: MemberList,
     local: Option<(NodeId, Arc<dyn LocalNode>)>,
-    /// How long one member may take to respond before the next one is tried.
+    /// How long one member may take to respond before the next one is tried, at least.
     attempt_timeout: Duration,
+    /// How long the last attempt took until its answer or its timeout. The next may take twice as long, so that a group that is
+    /// always slow still answers. Writes have their own, because only they wait for disks.
+    last_write: Mutex<Duration>,
+    last_read: Mutex<Duration>,
     /// The member to try first. A wrong guess costs a round trip.
     leader_guess: AtomicU64,
     /// The member that last answered as leader.
@@ -100,6 +106,8 @@ impl ClusterClient {
             members: MemberList::new(cluster, seeds, security),
             local,
             attempt_timeout,
+            last_write: Mutex::default(),
+            last_read: Mutex::default(),
             leader_guess: AtomicU64::new(first),
             leader: watch::Sender::new(first),
             has_answered: AtomicBool::new(false),
@@ -290,8 +298,7 @@ impl ClusterClient {
         self.local.as_ref().filter(|(_, node)| node.is_running())
     }
 
-    /// Sends a request to one member. A local member that runs is called directly, which also saves a TLS handshake: a
-    /// process's first one takes tens of milliseconds.
+    /// Sends a request to one member, with a timeout that fits the last attempt.
     async fn attempt(
         &self,
         target: NodeId,
@@ -301,11 +308,37 @@ impl ClusterClient {
     ) -> Result<Reply, CallError> {
         // A large value may take long on a slow link. If it were sent again, the copy would queue behind it, and take
         // even longer. The session's renewals notice a member that hangs.
-        let within = if value_bytes(&request) > BYTES_PER_WRITE {
-            time_left
-        } else {
-            self.attempt_timeout.min(time_left)
-        };
+        if value_bytes(&request) > BYTES_PER_WRITE {
+            return self.send_to(target, client, request, time_left).await;
+        }
+        let is_write =
+            matches!(request, Request::Open { .. } | Request::Write { .. } | Request::Administer(_));
+        let last = if is_write { &self.last_write } else { &self.last_read };
+        let within =
+            (*last.lock() * 2).clamp(self.attempt_timeout, self.attempt_timeout * MAX_TIMEOUT_GROWTH);
+        let sent = Instant::now();
+        let reply = self.send_to(target, client, request, within.min(time_left)).await;
+        let is_local = self.running_member().is_some_and(|(own, _)| *own == target);
+        match reply {
+            Ok(_) => *last.lock() = Instant::now().saturating_duration_since(sent),
+            // A member without a connection is not slow, but gone.
+            Err(CallError::Timeout(waited)) if waited == within && (is_local || client.is_connected()) => {
+                *last.lock() = waited;
+            }
+            Err(_) => {}
+        }
+        reply
+    }
+
+    /// A local member that runs is called directly, which also saves a TLS handshake: a process's first one takes tens
+    /// of milliseconds.
+    async fn send_to(
+        &self,
+        target: NodeId,
+        client: &NodeClient,
+        request: Request,
+        within: Duration,
+    ) -> Result<Reply, CallError> {
         let Some((_, node)) = self.running_member().filter(|(own, _)| *own == target) else {
             return client.send(request, within).await;
         };
@@ -316,6 +349,7 @@ impl ClusterClient {
     }
 
     /// The member to try after `from` has redirected to `leader`. If `leader` is unknown, asks `from` for its address.
+    /// If it turns out to be out of reach, the connection goes through `from`.
     async fn follow_redirect(
         &self,
         from: NodeId,
@@ -329,7 +363,12 @@ impl ClusterClient {
         {
             self.update_members(&status.members);
         }
-        if self.members().contains_key(&leader) { leader } else { self.members.after(from) }
+        let Some(to_leader) = self.members().get(&leader).cloned() else { return self.members.after(from) };
+        // This process's own member has no other way to the leader than this client.
+        if self.running_member().is_none_or(|(own, _)| *own != from) {
+            to_leader.offer_relay(client);
+        }
+        leader
     }
 
     /// Changes the guess from `old` to `new`, unless another request has already changed it.

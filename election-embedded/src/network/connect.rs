@@ -13,6 +13,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::net::lookup_host;
 use tokio::time::timeout;
 
+use super::error::CallError;
 use crate::host::{Socket, host};
 
 /// The delay before a second connect attempt is started. It doubles for each further one.
@@ -35,6 +36,13 @@ struct CacheEntry {
 }
 
 type Lookup = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, String>>>;
+
+/// Resolves `host:port`, and then connects `within` this time.
+pub(crate) async fn dial(address: &str, within: Duration) -> Result<Socket, CallError> {
+    let unreachable = |error: io::Error| CallError::Connection(error.to_string());
+    let addresses = resolve(address).await.map_err(unreachable)?;
+    timeout(within, connect(&addresses)).await.map_err(|_| CallError::Timeout(within))?.map_err(unreachable)
+}
 
 /// Resolves `host:port`, falling back to the cached result if the lookup is slow. A new leader needs connections at
 /// once, and the name server may have failed together with the old leader. The handshake detects a stale address.
@@ -88,7 +96,7 @@ async fn update_cache(
 
 /// Connects to any of `addresses`. While attempts hang it starts more, round robin, and takes the first that succeeds.
 /// The kernel retransmits a SYN only after a second, which would prolong every short partition.
-pub(super) async fn connect(addresses: &[SocketAddr]) -> io::Result<Socket> {
+async fn connect(addresses: &[SocketAddr]) -> io::Result<Socket> {
     let mut left = VecDeque::from_iter(addresses.iter().copied());
     let mut attempts = FuturesUnordered::new();
     let mut pause = FIRST_RETRY_DELAY;

@@ -62,6 +62,11 @@ pub(crate) fn split(socket: Socket, max_length: usize) -> (FrameReader, FrameWri
     (FrameReader(FramedRead::new(read, codec)), FrameWriter(write))
 }
 
+/// Undoes [`split`]. What the reader has buffered is lost, so the peer must be waiting for this side.
+pub(crate) fn unsplit(reader: FrameReader, writer: FrameWriter) -> Socket {
+    reader.0.into_inner().unsplit(writer.0)
+}
+
 pub(crate) struct FrameReader(FramedRead<ReadHalf<Socket>, LengthDelimitedCodec>);
 
 impl FrameReader {

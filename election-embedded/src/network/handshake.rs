@@ -38,6 +38,11 @@ impl Transport {
         Self { reader, writer, certificates }
     }
 
+    /// The socket of a relay, whose bytes are no longer frames for this peer.
+    pub(crate) fn into_socket(self) -> Socket {
+        frame::unsplit(self.reader, self.writer)
+    }
+
     /// Completes the handshake on the server.
     pub(crate) async fn welcome(&mut self, boot: BootInfo) -> io::Result<()> {
         self.writer.write(&frame::encode(&HandshakeResult::Ok(Welcome { boot }))?).await
@@ -85,7 +90,9 @@ pub(crate) async fn connect(
     let response = tokio::select! {
         biased;
         response = transport.reader.next_frame(HANDSHAKE_TIMEOUT) => response?,
-        never = keep_pinging(&mut transport.writer, frame::encode(&ClientMessage::Ping)?) => match never {},
+        // A relay would pass the pings on.
+        never = keep_pinging(&mut transport.writer, frame::encode(&ClientMessage::Ping)?),
+            if hello.relay_to.is_none() => match never {},
     };
     let response = response.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
     let welcome = frame::decode::<HandshakeResult>(&response)??;

@@ -20,7 +20,7 @@ use crate::state_machine::{
 pub const MAGIC: u32 = 0x454c_5246;
 /// The protocol version; a node refuses any other. A release that raises it must also speak that of the release before,
 /// because members are upgraded one at a time.
-pub const VERSION: u16 = 4;
+pub const VERSION: u16 = 5;
 
 /// The role of the process that opens a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,12 +49,15 @@ pub struct Hello {
     pub sender: Sender,
     /// The id of the node that the sender expects at this address.
     pub target: NodeId,
+    /// Asks that node to connect to this member. After the [`Welcome`] it passes on all bytes in both directions, and
+    /// the sender begins a second handshake, with that member.
+    pub relay_to: Option<NodeId>,
 }
 
 impl Hello {
     /// A `Hello` of this version.
     pub fn new(cluster: &str, sender: Sender, target: NodeId) -> Self {
-        Self { magic: MAGIC, version: VERSION, cluster: cluster.into(), sender, target }
+        Self { magic: MAGIC, version: VERSION, cluster: cluster.into(), sender, target, relay_to: None }
     }
 }
 
@@ -191,6 +194,8 @@ pub enum Request {
     },
     /// Reads the node's [`Lifecycle`]. It needs no quorum.
     Lifecycle,
+    /// Asks for the same bytes back, to find out whether large packets pass. Only for members.
+    Echo(Bytes),
 }
 
 impl Request {
@@ -292,7 +297,7 @@ pub struct Status {
 /// The response to a [`Request`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Response {
-    /// To `Peer`.
+    /// To `Peer` and `Echo`.
     Peer(Bytes),
     /// To `Send`, and to a request that opens a stream.
     Done,
@@ -491,7 +496,7 @@ pub enum HandshakeError {
     /// The node called the connecting member back at that member's address, to check that the same process answers
     /// there, and could not reach it.
     #[error(
-        "the node cannot reach node {id} at {address}, which is its address for the other members ({why}): make it listen there; to move it to another address, replace it by a new member"
+        "the node cannot reach node {id} at {address}, which is its address for the other members ({why}): check that it listens there, and that the network between them works"
     )]
     Unreachable {
         /// The member's id.

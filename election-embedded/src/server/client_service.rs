@@ -157,7 +157,11 @@ impl ClientService {
                 return Ok(Answer::Stream(changes(self.replica.members()).map(Item::Members).boxed()));
             }
             Request::Lifecycle => Response::Lifecycle(*self.lifecycle.lock()),
-            Request::Status | Request::Confirm | Request::ChangeMembership(_) | Request::Peer(_) => {
+            Request::Status
+            | Request::Confirm
+            | Request::ChangeMembership(_)
+            | Request::Peer(_)
+            | Request::Echo(_) => {
                 return forbidden("it is for members of the group only");
             }
         };

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use election_core::backend::Mutex;
 use election_core::clock::Instant;
+use tokio::sync::Notify;
 
 use super::quota::Quota;
 use crate::metrics;
@@ -74,6 +75,9 @@ enum Class {
     Clients,
     Client(Principal),
     Member(NodeId),
+    /// Relays whose clients may still be in their handshakes with the other member.
+    NewRelays,
+    NewRelaysOf(Principal),
 }
 
 impl fmt::Display for Class {
@@ -83,6 +87,7 @@ impl fmt::Display for Class {
             Self::Clients => f.write_str("all clients"),
             Self::Client(principal) => principal.fmt(f),
             Self::Member(id) => write!(f, "node {id}"),
+            Self::NewRelays | Self::NewRelaysOf(_) => f.write_str("new relays"),
         }
     }
 }
@@ -91,6 +96,8 @@ impl fmt::Display for Class {
 pub struct ConnectionLimiter {
     limits: ConnectionLimits,
     state: Mutex<State>,
+    /// Notified when a member's last connection has closed.
+    member_left: Notify,
 }
 
 #[derive(Default)]
@@ -100,6 +107,8 @@ struct State {
     quotas: HashMap<Principal, Weak<Quota>>,
     /// When the current second began, and the warnings in it.
     warnings: Option<(Instant, usize)>,
+    /// See [`ConnectionLimiter::note_silent_connection`].
+    has_seen_silence: bool,
 }
 
 /// A connection's slot. Released on drop.
@@ -111,7 +120,7 @@ pub(super) struct ConnectionPermit {
 impl ConnectionLimiter {
     /// A limiter with no connections.
     pub fn new(limits: ConnectionLimits) -> Arc<Self> {
-        Arc::new(Self { limits, state: Mutex::default() })
+        Arc::new(Self { limits, state: Mutex::default(), member_left: Notify::new() })
     }
 
     /// The number of client connections.
@@ -120,8 +129,29 @@ impl ConnectionLimiter {
     }
 
     /// Whether member `id` has a connection to this one. A silent connection is closed within seconds.
-    pub(super) fn has_member(&self, id: NodeId) -> bool {
+    pub fn has_member(&self, id: NodeId) -> bool {
         self.state.lock().open.contains_key(&Class::Member(id))
+    }
+
+    /// Waits until member `id` has no connection to this one.
+    pub async fn member_disconnected(&self, id: NodeId) {
+        loop {
+            let left = self.member_left.notified();
+            if !self.has_member(id) {
+                return;
+            }
+            left.await;
+        }
+    }
+
+    /// Notes that a connection was closed because nothing arrived on it.
+    pub(super) fn note_silent_connection(&self) {
+        self.state.lock().has_seen_silence = true;
+    }
+
+    /// Whether that has happened since the last call.
+    pub(super) fn take_silent_connection(&self) -> bool {
+        std::mem::take(&mut self.state.lock().has_seen_silence)
     }
 
     /// Admits a new connection to the handshake. On `None` it must be closed without a response.
@@ -142,6 +172,23 @@ impl ConnectionLimiter {
             Sender::Member { id, .. } => vec![Class::Member(id)],
             Sender::Client => vec![Class::Clients, Class::Client(principal.clone())],
         };
+        self.acquire_or_refuse(classes)
+    }
+
+    /// Admits the second connection of a relay, which counts as one more of its client. Keep the second permit only for
+    /// as long as a handshake may take. The other member counts that handshake against this member's address, and must
+    /// have some left for this member's own connections.
+    pub(super) fn admit_relay(
+        self: &Arc<Self>,
+        client: &Principal,
+    ) -> Result<[ConnectionPermit; 2], HandshakeError> {
+        Ok([
+            self.admit(Sender::Client, client)?,
+            self.acquire_or_refuse(vec![Class::NewRelays, Class::NewRelaysOf(client.clone())])?,
+        ])
+    }
+
+    fn acquire_or_refuse(self: &Arc<Self>, classes: Vec<Class>) -> Result<ConnectionPermit, HandshakeError> {
         self.acquire(classes).map_err(|class| {
             metrics::refused("connections");
             HandshakeError::TooManyConnections {
@@ -155,6 +202,8 @@ impl ConnectionLimiter {
             Class::Handshakes => self.limits.handshakes,
             Class::BulkHandshakes => self.limits.handshakes / 4 * 3,
             Class::HandshakesOf(_) => self.limits.handshakes / 4,
+            Class::NewRelays => self.limits.handshakes / 8,
+            Class::NewRelaysOf(_) => self.limits.handshakes / 16,
             Class::Clients => self.limits.clients,
             Class::Client(_) => self.limits.clients / 2,
             Class::Member(_) => self.limits.per_member,
@@ -207,6 +256,9 @@ impl Drop for ConnectionPermit {
             match open.get_mut(class) {
                 Some(count @ 2..) => *count -= 1,
                 _ => drop(open.remove(class)),
+            }
+            if matches!(class, Class::Member(_)) && !open.contains_key(class) {
+                self.limiter.member_left.notify_waiters();
             }
         }
     }
@@ -266,6 +318,17 @@ mod tests {
         assert!(member(3).is_ok());
         drop(permits);
         assert!(limiter.state.lock().open.is_empty());
+    }
+
+    #[test]
+    fn new_relays_leave_some_for_other_clients_and_handshakes_for_the_relaying_member() {
+        let limiter = ConnectionLimiter::new(ConnectionLimits::default());
+        let flood = |last| {
+            Vec::from_iter(std::iter::from_fn(|| limiter.admit_relay(&Principal::address(ip(last))).ok()))
+        };
+        let permits = [1, 2, 3].map(flood);
+        assert_eq!(permits.each_ref().map(Vec::len), [64, 64, 0]);
+        assert!(128 < limiter.limit(&Class::HandshakesOf(Principal::address(ip(9)))));
     }
 
     #[test]

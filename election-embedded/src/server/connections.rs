@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,11 +13,12 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio::task::coop::consume_budget;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::connection_limits::{ConnectionLimiter, ConnectionPermit};
 use super::quota::{ChargedValue, Quota};
+use super::relay;
 use crate::host::{Listener, Socket};
 use crate::metrics;
 use crate::network::frame::{self, FrameReader};
@@ -49,6 +50,11 @@ pub trait Handler: Send + Sync + 'static {
 
     /// Identifies this process to its peers.
     fn boot(&self) -> BootInfo;
+
+    /// The address of another member of the group, to which a client may be relayed.
+    fn address_of(&self, _member: NodeId) -> Option<String> {
+        None
+    }
 
     /// Serves a request. The future is dropped if the connection closes.
     async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer;
@@ -136,7 +142,7 @@ pub async fn serve(mut listener: Listener, context: Arc<ServerContext>, stop: Ca
                     tracing::warn!(%error, "cannot accept a connection");
                 }
                 // Most likely out of file descriptors. Give other connections time to close.
-                tokio::time::sleep(Duration::from_millis(50)).await;
+                sleep(Duration::from_millis(50)).await;
                 continue;
             }
         };
@@ -172,9 +178,37 @@ pub(super) async fn serve_connection(
     context: &ServerContext,
 ) -> io::Result<()> {
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, "the handshake timed out");
-    let (Transport { mut reader, writer, certificates }, caller, _permit) =
+    let (transport, purpose, _permit) =
         timeout(limits::HANDSHAKE_TIMEOUT, admit(socket, from, context)).await.map_err(timed_out)??;
     drop(handshake_permit);
+    match purpose {
+        Purpose::Requests(caller) => serve_requests(transport, caller, context).await,
+        Purpose::Relay { member, permits: [_throughout, while_new] } => {
+            let mut relayed = pin!(relay::run(transport.into_socket(), member));
+            if let Ok(ended) = timeout(limits::HANDSHAKE_TIMEOUT, &mut relayed).await {
+                return ended;
+            }
+            drop(while_new);
+            relayed.await
+        }
+    }
+}
+
+/// What an admitted connection is for.
+enum Purpose {
+    Requests(Arc<ConnectionInfo>),
+    /// See [`ConnectionLimiter::admit_relay`] for the permits.
+    Relay {
+        member: Socket,
+        permits: [ConnectionPermit; 2],
+    },
+}
+
+async fn serve_requests(
+    Transport { mut reader, writer, certificates }: Transport,
+    caller: Arc<ConnectionInfo>,
+    context: &ServerContext,
+) -> io::Result<()> {
     reader.set_max_length(match caller.sender {
         Sender::Member { .. } => limits::MAX_MEMBER_FRAME,
         Sender::Client => limits::MAX_CLIENT_FRAME,
@@ -188,6 +222,9 @@ pub(super) async fn serve_connection(
         Some(written) = writing.join_next() => return written.map_err(io::Error::other)?,
     };
     if let Err(error) = &result {
+        if error.kind() == io::ErrorKind::TimedOut {
+            context.limiter.note_silent_connection();
+        }
         queue.try_send(&ServerMessage::Bye { why: error.to_string() })?;
     }
     drop(queue);
@@ -201,30 +238,38 @@ async fn admit(
     socket: Socket,
     from: IpAddr,
     ServerContext { handler, security, limiter }: &ServerContext,
-) -> io::Result<(Transport, Arc<ConnectionInfo>, ConnectionPermit)> {
+) -> io::Result<(Transport, Purpose, ConnectionPermit)> {
     let (mut transport, hello, principal) = handshake::accept(socket, from, security).await?;
     let sender = hello.sender;
-    let principal = handler.authenticate(&hello, &principal).await;
-    let (permit, principal) =
-        match principal.and_then(|principal| Ok((limiter.admit(sender, &principal)?, principal))) {
-            Ok(admitted) => admitted,
-            Err(error) => return Err(transport.reject(error).await),
+    let admitted = async {
+        let principal = handler.authenticate(&hello, &principal).await?;
+        let permit = limiter.admit(sender, &principal)?;
+        if let Some(to) = hello.relay_to {
+            let permits = limiter.admit_relay(&principal)?;
+            let member = relay::connect(to, handler.address_of(to)).await?;
+            return Ok((Purpose::Relay { member, permits }, permit));
+        }
+        let quota = match sender {
+            Sender::Client => limiter.quota(&principal),
+            // A member gets a quota of its own. Without TLS the principal is the IP address, so a shared quota would
+            // make the member wait behind the clients on its machine.
+            Sender::Member { .. } => Arc::default(),
         };
-    transport.welcome(handler.boot()).await?;
-    let quota = match sender {
-        Sender::Client => limiter.quota(&principal),
-        // A member gets a quota of its own. Without TLS the principal is the IP address, so a shared quota would make
-        // the member wait behind the clients on its machine.
-        Sender::Member { .. } => Arc::default(),
+        Ok((Purpose::Requests(Arc::new(ConnectionInfo { sender, principal, quota })), permit))
     };
-    Ok((transport, Arc::new(ConnectionInfo { sender, principal, quota }), permit))
+    match admitted.await {
+        Ok((purpose, permit)) => {
+            transport.welcome(handler.boot()).await.map(|()| (transport, purpose, permit))
+        }
+        Err(error) => Err(transport.reject(error).await),
+    }
 }
 
 /// Completes when the peer's certificate is no longer valid.
 async fn certificate_invalidated(certificates: Option<PeerCertificates>) -> io::Error {
     let Some(mut certificates) = certificates else { return std::future::pending().await };
     loop {
-        tokio::time::sleep(REVALIDATE_INTERVAL).await;
+        sleep(REVALIDATE_INTERVAL).await;
         if let Verdict::Invalid(why) = certificates.revalidate().await {
             let why = format!("the certificate of this connection is no longer accepted: {why}");
             return io::Error::new(io::ErrorKind::PermissionDenied, why);
@@ -390,6 +435,9 @@ async fn respond(
         _ => None,
     };
     let reply = move |result| queue.send(ServerMessage::Reply { id, result });
+    if let (Request::Echo(bytes), Sender::Member { .. }) = (&request, caller.sender) {
+        return reply(Ok(Response::Peer(bytes.clone()))).await;
+    }
     let mut items = match handler.handle(caller.clone(), request).await {
         Answer::Once(mut result) => {
             let charged = charge_value(caller, result.as_ref().ok().and_then(response_value));

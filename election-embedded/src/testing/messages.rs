@@ -147,6 +147,7 @@ pub fn requests() -> Vec<Request> {
         Request::Checkpoints { after: election.clone() },
         Request::Send { election, to: CANDIDACY, request: text("yield") },
         Request::Lifecycle,
+        Request::Echo(Bytes::from_static(b"large")),
     ];
     requests.extend(changes().into_iter().map(Request::ChangeMembership));
     requests.extend(commands().into_iter().map(|command| Request::Write { key, command }));

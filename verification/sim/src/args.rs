@@ -20,7 +20,7 @@ use crate::Backend;
 ///
 /// Paxos has no disks and no membership changes. Instead it gets killed majorities, rolling restarts, partitions that
 /// outlast the silence before a founding, and steps of the wall clock. Its members must choose the same batch at each
-/// index, and found a new group in time.
+/// index, and found a new group in time, but never with a majority that still has its seats.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask sim", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {

@@ -1,6 +1,7 @@
 //! [`PaxosChecker`]: compares what the members of a Paxos group apply, and follows who has a seat.
 //!
-//! Within one founding, every member applies the same batch at each index, and has the same state after it.
+//! Within one founding, every member applies the same batch at each index, and has the same state after it. The
+//! founders of a group never include a majority that had its seats in an earlier one: that group could have gone on.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -22,6 +23,8 @@ struct Inner {
     newest: (u64, State),
     /// The running members that have a seat, and know it.
     seated: BTreeMap<NodeId, Founding>,
+    /// The seats that members have given up for a founding: by that founding and the member, the group that it left.
+    given_up: BTreeMap<(Founding, NodeId), Founding>,
     leader: Option<NodeId>,
     leaderships: u64,
     foundings: u64,
@@ -48,9 +51,13 @@ impl PaxosChecker {
     /// Whether a majority has seats in one group, not counting the member `without`.
     pub(crate) fn has_majority(&self, without: Option<NodeId>) -> bool {
         let inner = self.lock();
-        let seated =
-            inner.seated.iter().filter(|(id, _)| Some(**id) != without).map(|(_, founding)| founding);
-        seated.clone().any(|one| seated.clone().filter(|other| *other == one).count() * 2 > self.size)
+        let seated = inner.seated.iter().filter(|(id, _)| Some(**id) != without);
+        self.is_majority_in_one(seated.map(|(_, founding)| founding))
+    }
+
+    /// Whether a majority of the members has one of these `seats` in the same group.
+    fn is_majority_in_one<'a>(&self, seats: impl Iterator<Item = &'a Founding> + Clone) -> bool {
+        seats.clone().any(|one| seats.clone().filter(|other| *other == one).count() * 2 > self.size)
     }
 
     pub(crate) fn is_seated(&self, member: NodeId) -> bool {
@@ -90,8 +97,16 @@ impl PaxosChecker {
         }
     }
 
-    pub(crate) fn on_founded(&self) {
-        self.lock().foundings += 1;
+    pub(crate) fn on_founded(&self, founding: &Founding, founders: &[NodeId]) {
+        let inner = &mut *self.lock();
+        inner.foundings += 1;
+        let left = founders.iter().filter_map(|id| inner.given_up.get(&(founding.clone(), *id)));
+        // A group that has chosen nothing has nothing to forget.
+        let left = left.filter(|group| inner.batches.keys().any(|(chose, _)| chose == *group));
+        if self.is_majority_in_one(left) {
+            let message = format!("the founders {founders:?} include a majority that still had its seats");
+            inner.violations.push(message);
+        }
     }
 
     pub(crate) fn on_seated(&self, member: NodeId, founding: Founding) {
@@ -100,7 +115,15 @@ impl PaxosChecker {
         inner.seated.insert(member, founding);
     }
 
-    /// The member's incarnation has ended, with its process or without.
+    /// The member has left its group for that of `founding`.
+    pub(crate) fn on_reincarnated(&self, member: NodeId, founding: Founding) {
+        let mut inner = self.lock();
+        if let Some(left) = inner.seated.remove(&member) {
+            inner.given_up.insert((founding, member), left);
+        }
+    }
+
+    /// The member's process has ended.
     pub(crate) fn on_left(&self, member: NodeId) {
         self.lock().seated.remove(&member);
     }

@@ -70,9 +70,11 @@ impl<S: Subscriber> Layer<S> for Checks {
                     &fields.bytes("state"),
                 );
             }
-            "paxos.founded" => paxos.on_founded(),
+            "paxos.founded" => {
+                paxos.on_founded(&fields.text("founding"), &fields.parse::<Vec<_>>("founders"))
+            }
             "paxos.seated" => paxos.on_seated(member, fields.text("founding")),
-            "paxos.reincarnated" => paxos.on_left(member),
+            "paxos.reincarnated" => paxos.on_reincarnated(member, fields.text("founding")),
             "paxos.leadership_started" => paxos.on_leadership(member),
             other => panic!("unknown event {other}"),
         }

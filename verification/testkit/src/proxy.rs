@@ -152,6 +152,11 @@ impl Proxy {
         self.change(direction, |flow| flow.rate = NonZeroUsize::new(bytes_per_second));
     }
 
+    /// Like a wrong MTU: a connection stalls in that direction at its first write of more than `bytes`.
+    pub fn drop_above(&self, direction: Direction, bytes: usize) {
+        self.change(direction, |flow| flow.largest = Some(bytes));
+    }
+
     fn change(&self, direction: Direction, change: impl FnOnce(&mut Flow)) {
         self.link.send_modify(|link| change(&mut link.flows[direction as usize]));
     }
@@ -281,6 +286,8 @@ struct Flow {
     jitter: Duration,
     /// Bytes a second.
     rate: Option<NonZeroUsize>,
+    /// The largest chunk that passes, in bytes.
+    largest: Option<usize>,
 }
 
 /// One connection over the link.
@@ -417,6 +424,8 @@ impl Connection {
         while let Some((due, bytes)) = chunks.recv().await {
             // A chunk that is due earlier than its predecessor still follows it, which preserves the order.
             sleep_until(due).await;
+            let fits = |link: &Link| link.flows[way as usize].largest.is_none_or(|most| bytes.len() <= most);
+            self.link.wait_for(fits).await.map_err(io::Error::other)?;
             let mut rest = bytes.as_slice();
             while !rest.is_empty() {
                 to.writable().await?;

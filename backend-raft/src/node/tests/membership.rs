@@ -168,7 +168,11 @@ async fn the_only_voter_and_a_dead_learner_can_be_replaced() {
     // The dead learner's data directory is not in the registry, so a new member could not verify it.
     match ask(&second, Request::ChangeMembership(add(4, &port.address().to_string(), None))).await {
         Err(Failure::ChangeNotPossibleNow { why }) => {
-            assert!(why.contains("start node 3 first, or remove it, or replace it by the new node"), "{why}");
+            assert!(
+                why.contains("start node 3 first")
+                    && why.contains("if it is gone for good, remove it, or replace it"),
+                "{why}"
+            );
         }
         other => panic!("{other:?}"),
     }

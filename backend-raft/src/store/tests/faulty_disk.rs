@@ -19,6 +19,8 @@ pub(crate) struct Disk {
     pub(crate) hangs: Arc<Mutex<()>>,
     /// While this is set, fsyncs of the log block.
     pub(crate) stalls: Arc<AtomicBool>,
+    /// How long each fsync of the log takes at least, in milliseconds.
+    pub(crate) sync_millis: Arc<AtomicU64>,
     /// The number of whole-file writes started.
     pub(crate) writes: Arc<AtomicU64>,
     /// The number of fsyncs of the log.
@@ -110,6 +112,7 @@ impl DataFile for FaultyFile {
         while self.disk.stalls.load(Ordering::SeqCst) {
             std::thread::sleep(Duration::from_millis(1));
         }
+        std::thread::sleep(Duration::from_millis(self.disk.sync_millis.load(Ordering::SeqCst)));
         self.file.sync()
     }
 }

@@ -1,0 +1,114 @@
+//! Links that are slow, drop large packets, or lead to some of the members only. Members have their default timings.
+
+use std::time::Duration;
+
+use election_core::{Coordinator, Kind};
+use election_raft::RaftCoordinator;
+use testkit::proxy::{Direction, Proxy};
+
+use crate::common::{
+    Cluster, TTL, WithTtl, candidate, config_of, elect, eventually, is_raft_leader, soon, win,
+};
+
+/// With TLS, a member needs four round trips to find out who has connected to it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_group_forms_and_fails_over_with_a_long_round_trip_and_says_so() {
+    for one_way in [100, 250].map(Duration::from_millis) {
+        let mut cluster = Cluster::prepare_secure("");
+        (1..=3).for_each(|id| drop(cluster.authority().node(id, "election")));
+        let (_, links) = cluster.behind_proxies().await;
+        for link in &links {
+            link.delay(Direction::ToServer, one_way);
+            link.delay(Direction::ToClient, one_way);
+        }
+        cluster.form();
+        let client = cluster.client(TTL).await;
+        let leadership = win(&client, "e").await;
+        cluster.logs_somewhere("the round trip to node").await;
+        let leaderships = cluster.count("this node is the Raft leader");
+        leadership.sleep(TTL).await.unwrap();
+        let again = cluster.count("this node is the Raft leader") - leaderships;
+        assert!(again == 0, "TIMING: a Raft leader has begun to serve {again} more times");
+        cluster.kill(cluster.raft_leader());
+        win(&client, "next").await.check().unwrap();
+        assert!(cluster.count("profile=wan") > 0 && cluster.count("new member") == 0);
+    }
+}
+
+/// As with a wrong MTU, heartbeats pass and the entry never does.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_raft_leader_whose_large_entries_never_arrive_steps_down() {
+    let mut cluster = Cluster::prepare("");
+    let (direct, links) = cluster.behind_proxies().await;
+    cluster.form();
+    let client = RaftCoordinator::connect(config_of(direct).with_ttl(TTL)).await.unwrap();
+    let leader = cluster.raft_leader();
+    for (_, link) in (1..).zip(&links).filter(|(id, _)| *id != leader) {
+        link.drop_above(Direction::ToServer, 1400);
+    }
+    let elector = client.elector("e").unwrap();
+    let campaign = elect(&*elector, candidate("c").with_value(vec![7; 2000]).unwrap());
+    let others = || (1..=3).filter(|id| *id != leader);
+    let replaced = async || others().find(|id| is_raft_leader(&cluster.log_path(*id)));
+    tokio::select! {
+        _ = eventually("another Raft leader", replaced) => {}
+        won = campaign => panic!("{won:?}"),
+    }
+    cluster.logs_somewhere("MTU").await;
+}
+
+/// Nobody else could be elected, so it stays and keeps renewing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_raft_leader_that_cannot_commit_and_has_no_successor_is_not_ready() {
+    let mut cluster = Cluster::prepare("");
+    let (direct, links) = cluster.behind_proxies().await;
+    cluster.form();
+    let config = config_of(direct).with_ttl(TTL);
+    let client = RaftCoordinator::connect(config.clone()).await.unwrap();
+    let leadership = win(&client, "e").await;
+    let leader = cluster.raft_leader();
+    cluster.kill(cluster.follower());
+    for (_, link) in (1..).zip(&links).filter(|(id, _)| *id != leader) {
+        link.drop_above(Direction::ToServer, 1400);
+    }
+    leadership.save_checkpoint(vec![7; 2000]).await.unwrap_err();
+    let admin = config.admin().await.unwrap();
+    let is_healthy = async || {
+        let status = admin.status().await;
+        status.is_healthy() || status.is_ready(leader)
+    };
+    eventually("a failing status", async || (!is_healthy().await).then_some(())).await;
+    leadership.check().unwrap();
+}
+
+/// The entry is never proposed, so the leader has nothing that it fails to commit.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_raft_leader_that_receives_no_large_packets_steps_down() {
+    let mut cluster = Cluster::prepare("");
+    let (_, links) = cluster.behind_proxies().await;
+    cluster.form();
+    let client = cluster.client(TTL).await;
+    links[cluster.raft_leader() as usize - 1].drop_above(Direction::ToServer, 1400);
+    let large = candidate("c").with_value(vec![7; 2000]).unwrap();
+    elect(&*client.elector("e").unwrap(), large).await.check().unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_reaches_only_a_follower_is_served_with_its_own_rights() {
+    let cluster = Cluster::start_secure("profile=wan");
+    let (leader, follower) = (cluster.raft_leader(), cluster.follower());
+    let links = cluster.proxies().await;
+    let mut config = cluster.client_config().with_ttl(TTL);
+    config.servers = links.iter().map(Proxy::endpoint).collect();
+    // One link drops the packets, and the other refuses them.
+    for (id, link) in (1..).zip(&links).filter(|(id, _)| *id != follower) {
+        if id == leader { link.sever() } else { link.cut().await.unwrap() }
+    }
+    let client = soon("a client", RaftCoordinator::connect(config.clone())).await.unwrap();
+    let leadership = win(&client, "e").await;
+    leadership.save_checkpoint("invoice 7").await.unwrap();
+    // The follower's own certificate would be allowed to.
+    let refused = config.admin().await.unwrap().end_session(1).await.unwrap_err();
+    assert_eq!(refused.kind(), Kind::PermissionDenied, "{refused}");
+    leadership.resign().await.unwrap();
+}
