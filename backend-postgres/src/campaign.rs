@@ -1,11 +1,12 @@
 //! [`Record`]: a row of `candidates`. It joins the queue, waits to be first, and is removed at the end.
 
+use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter, log_waiting};
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
@@ -13,7 +14,7 @@ use tokio::sync::watch;
 
 use crate::database::{Row, bytea};
 use crate::session_row::Session;
-use crate::watches::{Status, Subject, WatchGuard};
+use crate::watches::{Ahead, Status, Subject, WatchGuard};
 use crate::{checkpoint, mailbox};
 
 /// A candidate's row.
@@ -25,6 +26,7 @@ pub struct Record {
     serial: u64,
     watch: WatchGuard,
     mailbox: Mailbox,
+    predecessor: watch::Sender<Ahead>,
     /// Whether the join has not been answered, so that it may still take effect.
     join_pending: AtomicBool,
     /// Whether an earlier attempt may have removed the row.
@@ -49,6 +51,7 @@ impl Record {
             serial,
             watch: session.watches.guard(election.as_str(), serial),
             mailbox: Mailbox::default(),
+            predecessor: watch::Sender::default(),
             join_pending: true.into(),
             withdrawn: false.into(),
             version: 0.into(),
@@ -69,9 +72,25 @@ impl Record {
         }
         session.known.token.fetch_max(token.get(), Ordering::SeqCst);
         let status = if joined.flag(1)? { Status::Leading } else { Status::Waiting };
-        let subject = Subject::Candidate { token: token.get(), mailbox: self.mailbox.clone(), delivered: 0 };
+        let (mailbox, predecessor) = (self.mailbox.clone(), self.predecessor.clone());
+        let subject = Subject::Candidate { token: token.get(), mailbox, delivered: 0, predecessor };
         let polls = session.watches.add(election.as_str(), *serial, subject, status);
         Ok(if status == Status::Leading { Joined::First(token) } else { Joined::Behind((token, polls)) })
+    }
+
+    async fn log_predecessors(&self) -> Infallible {
+        let mut predecessor = self.predecessor.subscribe();
+        loop {
+            let ahead = predecessor.borrow_and_update().clone();
+            let changed = predecessor.changed();
+            // The sender lives as long as self.
+            let _ = match ahead {
+                Some((token, id)) => {
+                    log_waiting(self.election.as_str(), &id, FencingToken::new(token), changed).await
+                }
+                None => changed.await,
+            };
+        }
     }
 }
 
@@ -85,9 +104,13 @@ impl CandidateRecord for Record {
     }
 
     async fn wait(&self, (token, mut polls): Self::Position) -> Result<FencingToken> {
-        match polls.wait_for(|status| *status != Status::Waiting).await.as_deref() {
-            Ok(Status::Leading) => Ok(token),
-            _ => Err(Loss::Deposed.during(Operation::Campaign)),
+        tokio::select! {
+            biased;
+            status = polls.wait_for(|status| *status != Status::Waiting) => match status.as_deref() {
+                Ok(Status::Leading) => Ok(token),
+                _ => Err(Loss::Deposed.during(Operation::Campaign)),
+            },
+            never = self.log_predecessors() => match never {},
         }
     }
 
@@ -129,7 +152,7 @@ impl CandidateRecord for Record {
         match response.and_then(|rows| Row::only(rows)?.get::<String>(0)).as_deref() {
             Ok("fenced") => ControlFlow::Continue(error(
                 Kind::Timeout,
-                "a fenced transaction is still open: the next leader is elected when it ends",
+                "a fenced transaction is still open: the next leader is elected when it ends, or has been ended",
             )),
             Ok("absent") if !is_retry => ControlFlow::Break(Err(gone())),
             Ok(_) => ControlFlow::Break(Ok(())),

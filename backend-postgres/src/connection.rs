@@ -1,15 +1,15 @@
 //! [`Connection`]: a connection to the current primary, replaced when it fails.
 
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use election_core::backend::ServerList;
 use election_core::backend::url::Address;
+use election_core::backend::{ServerList, log_due};
 use election_core::clock::rounded;
 use election_core::{Error, Kind, Operation, Result};
-use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{Mutex, broadcast};
 use tokio::task::AbortHandle;
@@ -35,12 +35,19 @@ impl TimeLimit {
         Self { operation, timeout, deadline: Instant::now() + timeout }
     }
 
+    /// The same limit, but at least `timeout` from now.
+    fn at_least(self, timeout: Duration) -> Self {
+        if timeout > self.timeout { Self::start(self.operation, timeout) } else { self }
+    }
+
     /// Awaits one step of the request, and translates its error.
     pub(crate) async fn wait<T>(self, step: impl Future<Output = Result<T, ClientError>>) -> Result<T> {
         let outcome = timeout_at(self.deadline, step).await.map_err(|_| {
             Error::new(Kind::Timeout, self.operation).with_message(format!(
-                "no answer within {:?}: check that the primary and its synchronous standbys are reachable",
-                rounded(self.timeout)
+                "no answer within {:?}: check that the primary and its synchronous standbys are reachable; if they are \
+                 only slow, raise {}",
+                rounded(self.timeout),
+                if self.operation == Operation::Renew { "ttl" } else { "timeout" }
             ))
         })?;
         outcome.map_err(|error| from_client(error, self.operation))
@@ -57,6 +64,9 @@ pub(crate) struct Connection {
     /// Whether the last connection got no `LISTEN`, because it leads to a pooler.
     is_pooled: AtomicBool,
     current: Mutex<Option<Arc<Open>>>,
+    /// How long the last connection took to open. With TLS and a password that is some nine round trips, which on a slow
+    /// link is more than a renewal's time limit.
+    open_millis: AtomicU32,
 }
 
 struct Open {
@@ -77,7 +87,14 @@ impl Drop for Open {
 impl Connection {
     pub(crate) fn new(connector: Arc<Connector>, notifications: Option<broadcast::Sender<String>>) -> Self {
         let servers = ServerList::new(connector.addresses.clone());
-        Self { connector, servers, notifications, is_pooled: false.into(), current: Mutex::default() }
+        Self {
+            connector,
+            servers,
+            notifications,
+            is_pooled: false.into(),
+            current: Mutex::default(),
+            open_millis: 0.into(),
+        }
     }
 
     /// Whether notifications may arrive.
@@ -86,6 +103,13 @@ impl Connection {
     }
 
     pub(crate) async fn run(&self, sql: &str, limit: TimeLimit) -> Result<Rows> {
+        let is_open =
+            self.current.try_lock().is_ok_and(|it| it.as_ref().is_some_and(|it| !it.client.is_closed()));
+        let limit = if is_open {
+            limit
+        } else {
+            limit.at_least(Duration::from_millis(self.open_millis.load(Ordering::Relaxed).into()) * 2)
+        };
         let open = self.get(limit).await?;
         let mut response = limit.wait(open.client.run(sql)).await;
         if open.unreplicated.load(Ordering::SeqCst) {
@@ -117,16 +141,34 @@ impl Connection {
 
     /// Asks every server which cluster it belongs to. Fails if two differ, or if one rejects us and no primary answers.
     pub(crate) async fn check_servers(&self) -> Result<()> {
-        let limit = TimeLimit::start(Operation::Connect, self.connector.config.session.timeout / 4);
+        let timeout = self.connector.config.session.timeout;
+        let (began, limit) = (Instant::now(), TimeLimit::start(Operation::Connect, timeout));
         let identify = |server| async move {
             let sql = "SELECT system_identifier, pg_is_in_recovery() FROM pg_control_system()";
             Ok(self.open(server, TargetSessionAttrs::Any, limit).await?.client.run(sql).await?.concat())
         };
-        let answers = (0..self.servers.len()).map(|server| limit.wait(identify(server)));
+        let mut asked: FuturesUnordered<_> = (0..self.servers.len())
+            .map(async |server| (server, limit.wait(identify(server)).await))
+            .collect();
+        // A silent server must not hold up the start for long. How long is enough shows in the first answer.
+        let mut answers = BTreeMap::new();
+        let mut deadline = limit.deadline;
+        while let Ok(Some((server, answer))) = timeout_at(deadline, asked.next()).await {
+            if answer.is_ok() {
+                deadline = deadline.min(began + (began.elapsed() * 2).max(timeout / 4));
+            }
+            answers.insert(server, answer);
+        }
+        for server in (0..self.servers.len()).filter(|server| !answers.get(server).is_some_and(Result::is_ok))
+        {
+            if log_due(&format!("unchecked {}", self.servers[server])) {
+                tracing::warn!(server = %self.servers[server], "cannot check that this server is of the same cluster");
+            }
+        }
         let mut first = None;
         let mut has_primary = false;
         let mut rejection = None;
-        for (server, answer) in join_all(answers).await.into_iter().enumerate() {
+        for (server, answer) in answers {
             match answer.as_deref() {
                 Ok([system, in_recovery]) => {
                     let (other, others_system) = first.get_or_insert((server, system.clone()));
@@ -167,8 +209,14 @@ impl Connection {
             if turn > 0 {
                 sleep(stagger * turn).await;
             }
-            let server = (first + i) % count;
-            (server, limit.wait(self.open(server, TargetSessionAttrs::ReadWrite, limit)).await)
+            let (server, began) = ((first + i) % count, Instant::now());
+            let opened = limit.wait(self.open(server, TargetSessionAttrs::ReadWrite, limit)).await;
+            (
+                server,
+                opened.inspect(|_| {
+                    self.open_millis.store(began.elapsed().as_millis() as u32, Ordering::Relaxed)
+                }),
+            )
         };
         let mut attempts: FuturesUnordered<_> = (0..count).zip(0..).map(attempt).collect();
         let mut errors = Vec::new();

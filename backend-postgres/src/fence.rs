@@ -27,10 +27,12 @@ use crate::error::{ClientError, from_client};
 ///
 /// - The data must be in the same database as the election.
 /// - Make it the first statement. Rolling back to a savepoint that was set before it releases the lock.
-/// - An open transaction delays the next leader. The fence lowers `idle_in_transaction_session_timeout` to the TTL
-///   for this transaction, so the server ends it if the leader hangs between statements. A statement that is running,
-///   or was only partly sent, is not covered: set `statement_timeout` and `tcp_user_timeout` too. A prepared
-///   transaction (two-phase commit) holds the lock until it is finished.
+/// - An open transaction delays the next leader, so it is ended: when the leader's session has expired, half a TTL after
+///   a resignation, or when it has been idle for a TTL. That closes its connection. To let its statements run for as
+///   long as they take, see [`uninterrupted`](Self::uninterrupted).
+/// - A role may end its own transactions. If the elections use another role than the data, they need
+///   `GRANT pg_signal_backend`, and only a superuser ends a superuser's. A prepared transaction (two-phase commit) is
+///   never ended. The waiting candidates' logs and `elect status` name a transaction that is left.
 /// - Only the database decides. The fence still succeeds after [`check`](LeadershipHandle::check) has begun to fail,
 ///   until the resignation or the expiry is committed.
 /// - [`save_checkpoint`](Self::save_checkpoint) puts the election's checkpoint into the transaction too.
@@ -52,6 +54,18 @@ impl RecordFence {
         let schema = leader_record::<Postgres>(leadership)?.session.database.schema.clone();
         let sql = format!("SELECT {schema}.fence('{}', {})", leadership.election(), leadership.token());
         Ok(Self { leadership: leadership.clone(), schema, sql })
+    }
+
+    /// Lets the transactions of this fence outlast the leadership, as a long migration may want to. The next leader
+    /// waits for them, even if this process has died. A transaction that is idle for a TTL is still ended.
+    ///
+    /// This holds from [`lock`](Self::lock) or [`sql`](Self::sql) on. A save by itself does not ask for it.
+    #[must_use]
+    pub fn uninterrupted(self) -> Self {
+        let Self { leadership, schema, .. } = &self;
+        let sql =
+            format!("SELECT {schema}.fence('{}', {}, false)", leadership.election(), leadership.token());
+        Self { sql, ..self }
     }
 
     /// Returns the fence as a statement for any client: `SELECT "election".fence('billing', 17592186044417)`. It fails

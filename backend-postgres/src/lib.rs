@@ -16,15 +16,19 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::{Candidate, Coordinator};
+//! use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
 //! use election_postgres::PostgresCoordinator;
 //!
 //! let config = "postgres://app:secret@h1,h2/shop?ttl=5s&create=yes".parse()?;
 //! let coordinator = PostgresCoordinator::connect(config).await?;
-//! let leadership = coordinator.elector("billing")?.campaign(Candidate::new("worker-1")?).await?;
-//! leadership.check()?;
-//! leadership.resign().await?;
-//! # Ok(())
+//! let work = |leadership: LeadershipHandle| async move {
+//!     println!("leading with token {}", leadership.token()); // your work goes here
+//!     leadership.lost().await; // also completes at a shutdown
+//!     Ok::<_, election_core::Error>(())
+//! };
+//! let elector = coordinator.elector("billing")?;
+//! elector.lead_until(shutdown_signal(), Candidate::new("worker-1")?, work).await?;
+//! coordinator.close().await
 //! # }
 //! ```
 //!
@@ -54,7 +58,7 @@
 //! The last grant is needed if `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one of the
 //! routines is a procedure. A role that is subject to row-level security on these tables is refused.
 //!
-//! The schema has format 4. Both the library and the migration refuse a schema of another format, and leave it unchanged.
+//! The schema has format 5. Both the library and the migration refuse a schema of another format, and leave it unchanged.
 //!
 //! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. To raise that limit to
 //! 50 s, at any time: `UPDATE election.cluster SET max_ttl_ms = 50000`. Let the change reach the standbys before you use it.

@@ -83,7 +83,12 @@ pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<V
         read(session, election.as_str(), Scope::Queue, session.database.config.session.timeout).await?;
     let place = |row: &Row| Ok(Place { token: row.get(0)?, version: row.get(1)?, leads: row.flag(2)? });
     session.watches.saw_queue(election.as_str(), &rows.iter().map(place).collect::<Result<Vec<_>>>()?);
-    rows.iter().map(candidate).collect()
+    let mut queue = rows.iter().map(candidate).collect::<Result<Vec<_>>>()?;
+    if let Some(next) = queue.first_mut().filter(|first| first.token.is_none()) {
+        let why = session.call_limited(Operation::Observe, "blocked_by", &format!("'{election}'")).await?;
+        next.blocked_by = Row::only(why)?.optional(0)?;
+    }
+    Ok(queue)
 }
 
 pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {

@@ -114,7 +114,7 @@ impl Poller<'_> {
             let ahead = row.optional(3)?;
             session.known.token.fetch_max(ahead.unwrap_or(0), Ordering::SeqCst);
             if let Some((key, token)) = row.get::<usize>(0)?.checked_sub(1).and_then(|i| watches.get(i))
-                && session.watches.update(key, status(row, token.is_some())?, ahead)
+                && session.watches.update(key, status(row, token.is_some())?, ahead.zip(row.optional(9)?))
             {
                 overtaken = Some(&key.0);
             }
@@ -148,8 +148,8 @@ impl Poller<'_> {
         let watches = &self.session.watches;
         let mut found: HashMap<String, Vec<&Row>> = HashMap::new();
         for row in rows {
-            let Some(election) = row.optional::<String>(9)? else { continue };
-            match row.optional::<String>(10)? {
+            let Some(election) = row.optional::<String>(10)? else { continue };
+            match row.optional::<String>(11)? {
                 Some(request) => {
                     // One that was written by hand may have no number.
                     if let Ok(number) = row.get(4) {
@@ -204,7 +204,11 @@ impl Poller<'_> {
         let session = self.session;
         let expire = |(other, renewals)| async move {
             let arguments = format!("{other}, {}", literal(renewals));
-            Row::only(session.call(Operation::Observe, "expire", &arguments).await?)?.flag(0)
+            let expired = Row::only(session.call(Operation::Observe, "expire", &arguments).await?)?;
+            if let Some(why) = expired.optional::<String>(1)?.filter(|why| log_due(why)) {
+                tracing::warn!("no leader can be elected in {why}");
+            }
+            expired.flag(0)
         };
         // A few at a time, so that they do not take all connections of a pool.
         let deleted: Vec<bool> = stream::iter(dead).map(expire).buffer_unordered(2).try_collect().await?;

@@ -1,4 +1,4 @@
--- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 4.
+-- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 5.
 -- Run this in one transaction. It creates the schema. If its owner runs it again, it restores the routines and keeps the data.
 -- The database's clock never decides who leads.
 
@@ -13,8 +13,8 @@ BEGIN
             RAISE 'only the owner of the tables of the schema @schema@ can repair it' USING ERRCODE = 'EL007';
         END IF;
         SELECT coalesce(to_jsonb(c) ->> 'format', 'unknown') INTO _format FROM @schema@.cluster c;
-        IF _format <> '4' THEN
-            RAISE 'the schema has format %, and this script needs format 4', _format
+        IF _format <> '5' THEN
+            RAISE 'the schema has format %, and this script needs format 5', _format
             USING ERRCODE = 'EL004', HINT = 'Use the version of the library that created the schema.';
         END IF;
         RETURN;
@@ -27,7 +27,7 @@ BEGIN
     -- One row. The epoch is epoch_offset + timeline. After restoring a backup, raise epoch_offset.
     CREATE TABLE @schema@.cluster (
         singleton    boolean PRIMARY KEY DEFAULT true CHECK (singleton),
-        format       int NOT NULL DEFAULT 4,
+        format       int NOT NULL DEFAULT 5,
         system_id    bigint NOT NULL,  -- system_id and timeline: as of the last session that was opened
         timeline     bigint NOT NULL,
         epoch_offset bigint NOT NULL,
@@ -70,6 +70,7 @@ BEGIN
         value    bytea,
         version  bigint NOT NULL DEFAULT 0,  -- of the value
         ended    boolean NOT NULL DEFAULT false,
+        ended_at timestamptz,  -- of a withdrawal that a fence has held up: see end_fences()
         attributes text,
         request  text,    -- the latest request to yield
         requests bigint,  -- their number, so that one that repeats the last is delivered too
@@ -294,6 +295,66 @@ BEGIN
     WHERE s.id = _session;
 END $$;
 
+-- The key of the advisory lock by which pg_locks shows who holds a token's fence. A transaction that must not be ended
+-- has that key with the lowest bit flipped.
+CREATE OR REPLACE FUNCTION @schema@.fence_key(_election text, _token bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
+    SELECT hashtextextended('@schema@.' || _election, _token)
+$$;
+
+-- The transactions that hold a token's fence. A prepared one has no pid.
+CREATE OR REPLACE FUNCTION @schema@.fence_holders(_election text, _token bigint) RETURNS TABLE (pid int, may_end boolean)
+LANGUAGE sql AS $$
+    SELECT l.pid, l.pid IS NOT NULL AND bool_and(k.key = @schema@.fence_key(_election, _token))
+    FROM pg_locks l, LATERAL (SELECT l.classid::bigint << 32 | l.objid::bigint) k (key)
+    WHERE l.locktype = 'advisory' AND l.objsubid = 1 AND l.granted AND k.key | 1 = @schema@.fence_key(_election, _token) | 1
+      AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())
+    GROUP BY l.pid
+$$;
+
+-- Ends a server process. Returns NULL, or why this role may not.
+CREATE OR REPLACE FUNCTION @schema@.terminate(_pid int) RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM pg_terminate_backend(_pid);
+    RETURN NULL;
+EXCEPTION WHEN insufficient_privilege THEN
+    RETURN format('the role %s may not end it (%s)', current_user, SQLERRM);
+END $$;
+
+-- Ends the fenced transactions of a session's leaderships that have ended: at once if the session has ended too, and
+-- otherwise half a TTL after the resignation, so that they can still commit. It is always safe to abort one. Returns
+-- what is left, and the remedy.
+CREATE OR REPLACE FUNCTION @schema@.end_fences(_target bigint) RETURNS TABLE (election text, blocked_by text)
+LANGUAGE plpgsql AS $$
+DECLARE
+    _token bigint;
+BEGIN
+    FOR election, _token IN
+        SELECT c.election, c.token FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
+        WHERE s.id = _target AND c.token IS NOT NULL AND (s.ended OR @schema@.is_overdue(c.ended_at, s.ttl_ms / 2))
+    LOOP
+        -- One statement finds the processes and ends them: behind a pooler, a pid serves others a moment later.
+        WITH tried AS MATERIALIZED (
+            SELECT h.pid, CASE WHEN h.may_end THEN @schema@.terminate(h.pid) ELSE 'has asked not to be ended' END AS why
+            FROM @schema@.fence_holders(election, _token) h)
+        SELECT min(format('a transaction of the last leader (token %s) still holds the fence', _token) || CASE
+            WHEN t.pid IS NULL THEN ', and is prepared: find it in pg_prepared_xacts, and commit it or roll it back'
+            ELSE format(' in server process %1$s, and %2$s: wait for it, or run `SELECT pg_terminate_backend(%1$s)`',
+                        t.pid, t.why) END)
+        INTO blocked_by FROM tried t WHERE t.why IS NOT NULL;
+        IF blocked_by IS NOT NULL THEN RETURN NEXT; END IF;
+    END LOOP;
+END $$;
+
+-- The same for the first row of an election's queue. Returns NULL unless a transaction is left.
+CREATE OR REPLACE FUNCTION @schema@.blocked_by(_session bigint, _epoch bigint, _election text) RETURNS text
+LANGUAGE plpgsql AS $$
+BEGIN
+    PERFORM @schema@.enter(_session, _epoch);
+    RETURN (SELECT f.blocked_by FROM @schema@.end_fences(
+        (SELECT c.session FROM @schema@.candidates c WHERE c.election = _election ORDER BY c.token LIMIT 1)) f
+        WHERE f.election = _election LIMIT 1);
+END $$;
+
 -- Deletes what has ended of a session, and returns whether any candidate was deleted. It skips the rows that a
 -- fence has locked, and so never waits: `ended` is committed, no new fence succeeds, and a later call deletes them.
 CREATE OR REPLACE FUNCTION @schema@.purge(_target bigint) RETURNS boolean LANGUAGE plpgsql AS $$
@@ -314,14 +375,16 @@ BEGIN
 END $$;
 
 -- Ends another session if it belongs to an earlier epoch, or if its counter is still _renewals, which the caller
--- has timed for that session's TTL, or for what was left of it.
-CREATE OR REPLACE FUNCTION @schema@.expire(_session bigint, _epoch bigint, _target bigint, _renewals bigint) RETURNS boolean
+-- has timed for that session's TTL, or for what was left of it. Returns the results of purge() and end_fences().
+CREATE OR REPLACE FUNCTION @schema@.expire(_session bigint, _epoch bigint, _target bigint, _renewals bigint,
+                                OUT deleted boolean, OUT blocked_by text)
 LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     UPDATE @schema@.sessions s SET ended = true
     WHERE s.id = _target AND NOT s.ended AND (s.renewals = _renewals OR s.epoch < _epoch);
-    RETURN @schema@.purge(_target);
+    deleted := @schema@.purge(_target);
+    blocked_by := (SELECT string_agg(f.election || ': ' || f.blocked_by, '; ') FROM @schema@.end_fences(_target) f);
 END $$;
 
 CREATE OR REPLACE FUNCTION @schema@.close_session(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
@@ -390,8 +453,10 @@ BEGIN
             DELETE FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial;
             RETURN 'removed';
         END IF;
-        UPDATE @schema@.candidates c SET ended = true WHERE c.session = _session AND c.serial = _serial AND NOT c.ended;
+        UPDATE @schema@.candidates c SET ended = true, ended_at = now()
+        WHERE c.session = _session AND c.serial = _serial AND c.ended_at IS NULL;
     END LOOP;
+    PERFORM @schema@.end_fences(_session);
     PERFORM FROM @schema@.candidates c WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL;
     RETURN CASE WHEN FOUND THEN 'fenced' ELSE 'absent' END;
 END $$;
@@ -448,7 +513,7 @@ END $$;
 -- ttl_ms is what is left of a session's TTL, as far as is known.
 CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int)
 RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
-               session bigint, renewals bigint, ttl_ms bigint, ended boolean) LANGUAGE plpgsql AS $$
+               session bigint, renewals bigint, ttl_ms bigint, ended boolean, id text) LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     RETURN QUERY
@@ -458,18 +523,18 @@ BEGIN
                AND (SELECT count(*) = 1 FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended),
            (SELECT @schema@.epoch_is_open(_epoch)),
            a.token, a.version, s.id, s.renewals, CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END,
-           a.ended OR s.ended OR s.epoch < _epoch
+           a.ended OR s.ended OR s.epoch < _epoch, a.id
     FROM unnest(_elections, _tokens) WITH ORDINALITY w (election, token, n)
     LEFT JOIN LATERAL (
-        (SELECT c.token, c.version, c.session, c.ended FROM @schema@.candidates c
+        (SELECT c.token, c.version, c.session, c.ended, c.id FROM @schema@.candidates c
          WHERE c.election = w.election AND c.token < w.token ORDER BY c.token DESC LIMIT 1)
         UNION ALL
-        (SELECT c.token, c.version, c.session, c.ended FROM @schema@.candidates c
+        (SELECT c.token, c.version, c.session, c.ended, c.id FROM @schema@.candidates c
          WHERE c.election = w.election AND w.token IS NULL ORDER BY c.token LIMIT 1)) a ON true
     LEFT JOIN LATERAL (SELECT * FROM @schema@.sessions s WHERE s.id = a.session LIMIT 1) s ON true
     UNION ALL
     (SELECT 0, false, false, NULL, NULL, s.id, s.renewals,
-            CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END, s.ended OR s.epoch < _epoch
+            CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END, s.ended OR s.epoch < _epoch, NULL
      FROM ((SELECT * FROM @schema@.sessions s WHERE s.id > _session ORDER BY s.id LIMIT _neighbours)
            UNION ALL
            (SELECT * FROM @schema@.sessions s WHERE s.id < _session ORDER BY s.id LIMIT _neighbours)) s
@@ -481,7 +546,7 @@ END $$;
 CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int,
                               _queues text[])
 RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
-               session bigint, renewals bigint, ttl_ms bigint, ended boolean, election text, request text)
+               session bigint, renewals bigint, ttl_ms bigint, ended boolean, id text, election text, request text)
 LANGUAGE plpgsql AS $$
 BEGIN
     RETURN QUERY SELECT p.*, NULL::text, NULL::text FROM @schema@.poll(_session, _epoch, _elections, _tokens, _neighbours) p;
@@ -489,19 +554,21 @@ BEGIN
         RETURN QUERY
         SELECT 0::bigint, false, (SELECT @schema@.epoch_is_open(_epoch)), c.token, c.version, s.id, s.renewals,
                CASE WHEN s.timed_renewals = s.renewals THEN s.left_ms ELSE s.ttl_ms END,
-               c.ended OR s.ended OR s.epoch < _epoch, c.election, NULL::text
+               c.ended OR s.ended OR s.epoch < _epoch, NULL::text, c.election, NULL::text
         FROM @schema@.candidates c JOIN LATERAL (SELECT * FROM @schema@.sessions s WHERE s.id = c.session LIMIT 1) s ON true
         WHERE c.election = ANY (_queues) ORDER BY c.token;
     END IF;
     RETURN QUERY
-    SELECT 0::bigint, false, false, c.token, c.requests, NULL::bigint, NULL::bigint, NULL::bigint, false, c.election, c.request
+    SELECT 0::bigint, false, false, c.token, c.requests, NULL::bigint, NULL::bigint, NULL::bigint, false, NULL::text,
+           c.election, c.request
     FROM @schema@.candidates c WHERE c.session = _session AND c.request IS NOT NULL;
 END $$;
 
 -- Call this first in each transaction of a leader. It fails, which aborts the transaction, unless the candidate with
 -- this token leads. Otherwise it locks the candidate's row, and no successor is elected until the transaction ends.
-CREATE OR REPLACE FUNCTION @schema@.fence(_election text, _token bigint) RETURNS void LANGUAGE plpgsql
-SET enable_seqscan = off SET jit = off SET row_security = off AS $$
+-- With _may_end, the transaction is ended soon after the leadership is: see end_fences().
+CREATE OR REPLACE FUNCTION @schema@.fence(_election text, _token bigint, _may_end boolean DEFAULT true) RETURNS void
+LANGUAGE plpgsql SET enable_seqscan = off SET jit = off SET row_security = off AS $$
 DECLARE
     _idle interval := current_setting('idle_in_transaction_session_timeout');
     _ttl_ms bigint;
@@ -515,6 +582,7 @@ BEGIN
     IF NOT FOUND THEN
         RAISE 'token % does not lead the election %', _token, _election USING ERRCODE = 'EL003';
     END IF;
+    PERFORM pg_try_advisory_xact_lock_shared(@schema@.fence_key(_election, _token) # (NOT _may_end)::int);
     -- A leader that is paused or cut off inside its transaction must not block its successor for ever.
     IF _idle = '0' OR _idle > _ttl_ms * interval '1 ms' THEN
         PERFORM set_config('idle_in_transaction_session_timeout', _ttl_ms::text, true);

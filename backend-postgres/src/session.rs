@@ -41,7 +41,7 @@ use crate::session_row::Session;
 use crate::timers::Timers;
 
 /// The format of `schema.sql`. A schema of another format refuses the session.
-const FORMAT: u32 = 4;
+const FORMAT: u32 = 5;
 
 impl Postgres {
     async fn try_open(&self) -> Result<Session> {

@@ -13,6 +13,9 @@ use tokio::sync::{Notify, watch};
 /// An election, and the serial number of a watch on it.
 pub(crate) type Key = (String, u64);
 
+/// The token and the candidate's id of the row that is ahead.
+pub(crate) type Ahead = Option<(u64, String)>;
+
 /// What a poll says about a watch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
@@ -57,6 +60,7 @@ pub(crate) enum Subject {
         token: u64,
         mailbox: Mailbox,
         delivered: u64,
+        predecessor: watch::Sender<Ahead>,
     },
     Leader,
     /// The leader and the rest of the queue, with a hash of what was last seen of it.
@@ -165,7 +169,7 @@ impl Watches {
     /// Delivers the request with this number to the candidate with the token `to`, unless an earlier poll has.
     pub(crate) fn deliver(&self, election: &str, to: u64, number: u64, request: &str) {
         for (_, entry) in self.state.lock().entries.range_mut(of(election)) {
-            if let Subject::Candidate { token, mailbox, delivered } = &mut entry.subject
+            if let Subject::Candidate { token, mailbox, delivered, .. } = &mut entry.subject
                 && *token == to
                 && mem::replace(delivered, number) != number
             {
@@ -176,10 +180,15 @@ impl Watches {
 
     /// Publishes the result of a poll. Returns whether it shows a leader as waiting, which the protocol rules out. That
     /// leadership ends.
-    pub(crate) fn update(&self, key: &Key, status: Status, ahead: Option<u64>) -> bool {
+    pub(crate) fn update(&self, key: &Key, status: Status, ahead: Ahead) -> bool {
         let mut state = self.state.lock();
         let Some(entry) = state.entries.get_mut(key) else { return false };
-        entry.ahead = ahead;
+        let token = ahead.as_ref().map(|(token, _)| *token);
+        if mem::replace(&mut entry.ahead, token) != token
+            && let Subject::Candidate { predecessor, .. } = &entry.subject
+        {
+            predecessor.send_replace(ahead);
+        }
         let before = *entry.status.borrow();
         let is_overtaken = before == Status::Leading && status == Status::Waiting;
         let status = if is_overtaken || before == Status::Gone { Status::Gone } else { status };

@@ -333,6 +333,9 @@ pub struct CandidateStatus {
     pub priority: u64,
     /// Whether it [preempts](Candidate::with_preemption) a leader with a lower priority.
     pub preempts: bool,
+    /// If the election has no leader and this candidate is next: what keeps it from leading, and the remedy. So far that
+    /// is a fenced transaction of the last leader on PostgreSQL, which could not be ended.
+    pub blocked_by: Option<String>,
     /// The address for requests to yield, if it takes any.
     pub(crate) key: Option<String>,
 }
@@ -341,7 +344,15 @@ impl CandidateStatus {
     /// Creates an entry, for backends and tests.
     #[must_use]
     pub fn new(id: impl Into<String>, value: impl Into<Bytes>, token: Option<FencingToken>) -> Self {
-        Self { id: id.into(), value: value.into(), token, priority: 0, preempts: false, key: None }
+        Self {
+            id: id.into(),
+            value: value.into(),
+            token,
+            priority: 0,
+            preempts: false,
+            blocked_by: None,
+            key: None,
+        }
     }
 
     /// For backends: marks the candidate as one that [takes part in transfers and priorities](Self::yields). Pass the

@@ -53,13 +53,19 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     // So does that of one which a save in a transaction has overtaken.
     postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"overtaking")?).await?;
     ensure!(postgres.sql(0, &saves[1]).await? == "t");
-    ensure!(leader.load_checkpoint().await?.value == "overtaking");
+    ensure!(
+        leader.load_checkpoint().await?.value == "overtaking",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
 
     leader.resign().await?;
     let successor = lead(&coordinator, "e").await?;
     successor.save_checkpoint("third").await?;
     ensure!(postgres.sql(0, &saves[1]).await.is_err(), "SAFETY BROKEN: a past leader's save was accepted");
-    ensure!(successor.load_checkpoint().await?.value == "third");
+    ensure!(
+        successor.load_checkpoint().await?.value == "third",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
 
     successor.resign().await?;
     coordinator.remove_checkpoint("e").await?;
@@ -88,7 +94,10 @@ async fn a_late_removal_spares_a_newer_save() -> Result<()> {
     for removal in removals {
         ensure!(postgres.sql(0, &removal).await? == "f", "SAFETY BROKEN: {removal} removed a newer save");
     }
-    ensure!(coordinator.checkpoint("e").await?.value == "newer");
+    ensure!(
+        coordinator.checkpoint("e").await?.value == "newer",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     Ok(())
 }
 
@@ -115,11 +124,13 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
     let (earlier, later) = (fence.save_checkpoint_sql(b"earlier")?, fence.save_checkpoint_sql(b"later")?);
     postgres.sql(0, &later).await?;
     for save in [earlier, later] {
-        let error =
-            connection.batch_execute(&format!("INSERT INTO writes VALUES (0); {save}")).await.unwrap_err();
+        let error = connection
+            .batch_execute(&format!("INSERT INTO writes VALUES (0); {save}"))
+            .await
+            .expect_err("SAFETY BROKEN: a superseded save was accepted");
         ensure!(error.code().is_some_and(|code| code.code() == "EL008"), "{error:?}");
     }
-    ensure!(leader.load_checkpoint().await?.value == "later");
+    ensure!(leader.load_checkpoint().await?.value == "later", "SAFETY BROKEN: an acknowledged save was lost");
 
     let mut waiting = Campaign::queued(&coordinator, "e").await?;
     let transaction = connection.transaction().await?;
@@ -134,7 +145,7 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
     transaction.commit().await?;
     let successor = waiting.wins().await?;
     ensure!(postgres.sql(0, &late).await.is_err(), "SAFETY BROKEN: a past leader has saved");
-    ensure!(successor.load_checkpoint().await?.value == "1");
+    ensure!(successor.load_checkpoint().await?.value == "1", "SAFETY BROKEN: an acknowledged save was lost");
     shows(&postgres, "SELECT n FROM writes", "1").await
 }
 
@@ -185,7 +196,10 @@ async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()>
     }
     transaction.commit().await?;
     save.await?;
-    ensure!(leader.load_checkpoint().await?.value == "second");
+    ensure!(
+        leader.load_checkpoint().await?.value == "second",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     Ok(())
 }
 
@@ -221,7 +235,10 @@ async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Resul
     ensure!(loaded.value == "replicated" && loaded.may_be_stale, "{loaded:?}");
     ensure!(!loaded.epoch_age.is_zero() && loaded.epoch_age <= opens.elapsed(), "{loaded:?}");
     successor.save_checkpoint("new").await?;
-    ensure!(successor.load_checkpoint().await? == Checkpoint::new("new", successor.token()));
+    ensure!(
+        successor.load_checkpoint().await? == Checkpoint::new("new", successor.token()),
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     let absent = second.checkpoint("other").await?;
     ensure!(absent.token.is_none() && absent.may_be_stale, "{absent:?}");
     Ok(())

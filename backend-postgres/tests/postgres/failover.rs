@@ -124,7 +124,7 @@ async fn an_asynchronous_primary_that_keeps_running_keeps_its_own_leader() -> Re
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
     postgres.promote(1).await?;
     let new = lead(&connect(&servers[1..], "").await?, "e").await?;
-    ensure!(new.check()? > old.check()?);
+    ensure!(new.check()? > old.check()?, "SAFETY BROKEN: tokens out of order");
     Ok(())
 }
 

@@ -2,18 +2,21 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
-use election_core::{Kind, LeadershipHandle};
+use anyhow::{Context, Result, ensure};
+use election_core::{Coordinator, Kind, LeadershipHandle};
 use election_postgres::RecordFence;
 use futures::future::try_join_all;
 use testkit::postgres::Postgres;
 use testkit::proxy::Proxy;
+use testkit::{until, within};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::sleep;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, IsolationLevel};
 
-use crate::support::{Campaign, LONG, client, connect, lead, shows, start, ttl};
+use crate::schema::grant_as_documented;
+use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, shows, start, ttl};
 
 const MOMENT: Duration = Duration::from_millis(400);
 
@@ -58,14 +61,14 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
         shows(&postgres, "SELECT count(*) FROM election.candidates WHERE ended", "1").await?;
         waiting.keeps_waiting(MOMENT).await?;
         let refused = postgres.sql(0, &format!("{}; {}", fence.sql(), write(&handle))).await;
-        ensure!(refused.unwrap_err().to_string().contains("does not lead"), "{level:?}");
+        ensure!(refused.expect_err("SAFETY BROKEN").to_string().contains("does not lead"), "{level:?}");
         transaction.batch_execute(&write(&handle)).await?;
         transaction.commit().await?;
         resigned.await??;
         let successor = waiting.wins().await?;
 
         // The failure aborts the transaction, so it writes nothing even if the caller ignores the error.
-        let error = fence.lock(&stale).await.unwrap_err();
+        let error = fence.lock(&stale).await.expect_err("SAFETY BROKEN");
         let kind =
             if matches!(level, IsolationLevel::ReadCommitted) { Kind::NotLeader } else { Kind::Timeout };
         ensure!(error.kind() == kind, "{level:?}: {error}");
@@ -97,9 +100,9 @@ async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
     sqlx::raw_sql(sqlx::AssertSqlSafe(write(&handle))).execute(&mut *transaction).await?;
     transaction.commit().await?;
     let _successor = waiting.wins().await?;
-    let error = fence.lock_sqlx(&mut pool.begin().await?).await.unwrap_err();
+    let error = fence.lock_sqlx(&mut pool.begin().await?).await.expect_err("SAFETY BROKEN");
     ensure!(error.kind() == Kind::NotLeader, "{error}");
-    ensure!(writes_of(&postgres, &handle).await? == 1);
+    ensure!(writes_of(&postgres, &handle).await? == 1, "SAFETY BROKEN");
     Ok(())
 }
 
@@ -132,9 +135,79 @@ async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothin
     Ok(())
 }
 
-/// Writes with a leadership, ignoring `check`, until the fence refuses. Each transaction lasts for `busy`.
+/// Begins a fenced transaction whose statement outlasts the test, and returns the server's error for it.
+async fn slow_statement(postgres: &Postgres, url: &str, fence: &str) -> Result<JoinHandle<Option<SqlState>>> {
+    let connection = client(url).await?;
+    connection.batch_execute(&format!("BEGIN; {fence}")).await?;
+    let sleep = async move { connection.batch_execute("SELECT pg_sleep(300)").await.err()?.code().cloned() };
+    let sleep = tokio::spawn(sleep);
+    shows(postgres, "SELECT count(*) > 0 FROM pg_stat_activity WHERE wait_event = 'PgSleep'", "t").await?;
+    Ok(sleep)
+}
+
+#[tokio::test]
+async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let link = Proxy::to(&postgres.endpoints()[0]).await?;
+    let (first, second) =
+        (connect(&[link.endpoint()], "").await?, connect(&postgres.endpoints(), LONG).await?);
+    // This one has the same name and the same token, in another schema.
+    let elsewhere =
+        lead(&connect(&postgres.endpoints(), &format!("{LONG}&schema=other")).await?, "e").await?;
+    let mut bystander = client(&postgres.url()).await?;
+    let bystander = bystander.transaction().await?;
+    RecordFence::new(&elsewhere)?.lock(&bystander).await?;
+
+    // The session lives on, as when the watchdog fires. Nobody waits, so the leader's own process must end it.
+    let leader = lead(&first, "e").await?;
+    ensure!(leader.token() == elsewhere.token());
+    let statement = slow_statement(&postgres, &postgres.url(), RecordFence::new(&leader)?.sql()).await?;
+    drop(leader);
+    ensure!(within("the statement's end", HANG, statement).await?? == Some(SqlState::ADMIN_SHUTDOWN));
+
+    // The session expires, as after SIGKILL.
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    let statement = slow_statement(&postgres, &postgres.url(), RecordFence::new(&leader)?.sql()).await?;
+    link.sever();
+    let _successor = waiting.succeeds(&leader).await?;
+    ensure!(statement.await? == Some(SqlState::ADMIN_SHUTDOWN));
+    Ok(bystander.commit().await?)
+}
+
+#[tokio::test]
+async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    connect(&postgres.endpoints(), "").await?.close().await?;
+    postgres.sql(0, "CREATE ROLE app LOGIN").await?;
+    grant_as_documented(&postgres).await?;
+    let url = postgres.url().replace("postgres@", "app@");
+    let first = connect_to(&format!("{url}?ttl={}ms", ttl().as_millis())).await?;
+    let second = connect_to(&format!("{url}?{LONG}")).await?;
+    for why in ["has asked not to be ended", "the role app may not end it"] {
+        let leader = lead(&first, "e").await?;
+        let mut waiting = Campaign::queued(&second, "e").await?;
+        let fence = RecordFence::new(&leader)?;
+        let fence = if why.contains("asked") { fence.uninterrupted() } else { fence };
+        // A save takes the ordinary fence too.
+        let sql = format!("{}; {}", fence.sql(), fence.save_checkpoint_sql(b"7")?);
+        let statement = slow_statement(&postgres, &postgres.url(), &sql).await?;
+        drop(leader);
+        let blocked_by = || async { Ok(second.candidates("e").await?.remove(0).blocked_by) };
+        let said = until("what blocks the election", HANG, blocked_by).await?;
+        ensure!(said.contains(why), "{said}");
+        waiting.keeps_waiting(MOMENT).await?;
+        postgres.sql(0, said.split('`').nth(1).context("no remedy")?).await?;
+        ensure!(statement.await? == Some(SqlState::ADMIN_SHUTDOWN));
+        waiting.wins().await?.resign().await?;
+    }
+    Ok(())
+}
+
+/// Writes with a leadership, ignoring `check`, until the fence refuses. Each transaction lasts for `busy`, and is not
+/// interrupted.
 async fn write_until_fenced(connection: &Client, leader: &LeadershipHandle, busy: Duration) -> Result<()> {
-    let fence = format!("SELECT election.fence('{}', {})", leader.election(), leader.token());
+    let fence = format!("SELECT election.fence('{}', {}, false)", leader.election(), leader.token());
     let seconds = busy.as_secs_f64();
     loop {
         match connection

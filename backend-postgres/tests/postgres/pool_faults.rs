@@ -34,7 +34,7 @@ async fn leader_and_queue_on_pools_survive_a_crash_of_the_server() -> Result<()>
     waiting.waits_behind(&leader, ttl() / 3).await?;
     let token = leader.check()?;
     leader.resign().await?;
-    ensure!(waiting.wins().await?.token() > token);
+    ensure!(waiting.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
     Ok(())
 }
 

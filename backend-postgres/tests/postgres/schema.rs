@@ -20,7 +20,7 @@ const OUTLINE: &str = r#"
         FROM pg_proc WHERE pronamespace = 'election'::regnamespace
     ) lines (line)"#;
 
-async fn grant_as_documented(postgres: &Postgres) -> Result<()> {
+pub(crate) async fn grant_as_documented(postgres: &Postgres) -> Result<()> {
     for grant in include_str!("../../src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! GRANT")) {
         postgres.sql(0, &format!("GRANT {grant}")).await?;
     }
@@ -33,7 +33,7 @@ async fn the_schema_matches_the_fixture_of_its_format() -> Result<()> {
     postgres.sql(0, &Config::default().migration()?).await?;
     let outline: String = client(&postgres.url()).await?.query_one(OUTLINE, &[]).await?.get(0);
     ensure!(
-        outline == include_str!("../fixtures/schema-4.txt"),
+        outline == include_str!("../fixtures/schema-5.txt"),
         "the schema has changed: raise its format if that was released, and make this its fixture:\n{outline}"
     );
     Ok(())
@@ -48,11 +48,11 @@ async fn a_schema_of_another_format_is_refused_and_left_unchanged() -> Result<()
     // A routine that is replaced gets a new xmin.
     let state = "SELECT concat(c, (SELECT count(*) FROM election.sessions), p.xmin) \
                  FROM election.cluster c, pg_proc p WHERE p.proname = 'open_session'";
-    for format in [3, 5] {
+    for format in [4, 6] {
         postgres.sql(0, &format!("UPDATE election.cluster SET format = {format}")).await?;
         let before = postgres.sql(0, state).await?;
         let names_both =
-            |why: &str| why.contains(&format!("has format {format},")) && why.contains("needs format 4");
+            |why: &str| why.contains(&format!("has format {format},")) && why.contains("needs format 5");
         let error = connect_to(&url).await.unwrap_err();
         let why = error.to_string();
         ensure!(

@@ -19,9 +19,12 @@ use crate::error::{Error, Kind, Operation, Result};
 ///
 /// # Postgres
 /// The fence works at every isolation level. Its row stays locked until the transaction ends, so a successor waits for
-/// a write in progress. A leader that is paused or partitioned inside its transaction keeps that lock, by default for
-/// hours: set `idle_in_transaction_session_timeout` to about the session TTL on the leaders' connections. Above READ
-/// COMMITTED, the successor may get a serialization failure ([`Kind::Timeout`]) and must retry its transaction.
+/// a write in progress. `check_token` ends the transactions of earlier leaders once they are five seconds old, and
+/// closes their connections. If its role may not, it fails with [`Kind::Timeout`], and the cause names the server process. A
+/// transaction that must not be ended, such as a long migration's, executes [`CHECK_TOKEN`](Self::CHECK_TOKEN) itself.
+///
+/// Above READ COMMITTED, the successor may get a serialization failure ([`Kind::Timeout`]) and must retry its
+/// transaction.
 ///
 /// # MySQL
 /// MySQL is not supported or tested, but a fence can be written by hand:
@@ -48,6 +51,16 @@ impl SqlFence<()> {
 }
 
 const HIGHEST: &str = "SELECT token FROM election_fence WHERE election = $1";
+
+/// The statement for Postgres that comes before [`SqlFence::CHECK_TOKEN`]. It shows the transaction's token in `pg_locks`,
+/// as two advisory locks. If the token is new, it also waits for the transactions with lower ones, and then ends them.
+#[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
+fn end_earlier_leaders(election: &ElectionName, token: i64) -> String {
+    // Both values are safe as literals.
+    include_str!("end_earlier_leaders.sql")
+        .replace("@election@", election.as_str())
+        .replace("@token@", &token.to_string())
+}
 
 impl<T> SqlFence<T> {
     /// Creates a fence on a transaction.
@@ -161,6 +174,7 @@ mod tokio_postgres {
         /// Roll back if you drop the future.
         pub async fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
+            self.tx.batch_execute(&end_earlier_leaders(election, column)).await.map_err(failed)?;
             if self.tx.execute(SqlFence::CHECK_TOKEN, &[&election.as_str(), &column]).await.map_err(failed)?
                 > 0
             {
@@ -192,7 +206,7 @@ mod tokio_postgres {
 mod sqlx {
     use ::sqlx::{
         AssertSqlSafe, ColumnIndex, Database, Decode, Encode, Error as SqlxError, Executor, IntoArguments,
-        Transaction, Type, query_scalar,
+        Transaction, Type, query_scalar, raw_sql,
     };
 
     use super::*;
@@ -215,6 +229,10 @@ mod sqlx {
         /// Roll back if you drop the future.
         pub async fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
+            if DB::NAME == "PostgreSQL" {
+                let sql = raw_sql(AssertSqlSafe(end_earlier_leaders(election, column)));
+                (&mut **self.tx).execute(sql).await.map_err(failed)?;
+            }
             // `RETURNING`, because sqlx has no database-independent count of affected rows.
             let upsert = AssertSqlSafe(format!("{} RETURNING token", SqlFence::CHECK_TOKEN));
             let upsert = query_scalar::<_, i64>(upsert).bind(election.as_str()).bind(column);

@@ -194,3 +194,34 @@ fn the_docs_show_this_fence() {
         assert!(page.contains(&statement), "{statement}");
     }
 }
+
+#[tokio::test]
+async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_other() -> Result<()> {
+    if !need::has(Tool::Postgres) {
+        return Ok(());
+    }
+    let postgres = Postgres::start().await?;
+    postgres.sql(0, SqlFence::CREATE_TABLE).await?;
+    postgres.sql(0, "CREATE ROLE app LOGIN; GRANT ALL ON election_fence TO app").await?;
+    let (billing, other) = (ElectionName::new("billing")?, ElectionName::new("other")?);
+    // The low half of the later token is the lower.
+    let [old_token, new_token] = [u64::from(u32::MAX), 1 << 44].map(FencingToken::new);
+    let (mut old, mut bystander) = (connect(&postgres).await?, connect(&postgres).await?);
+    let (old, bystander) = (old.transaction().await?, bystander.transaction().await?);
+    SqlFence::new(&old).check_token(&billing, old_token).await?;
+    SqlFence::new(&bystander).check_token(&other, old_token).await?;
+    let succeed = async |url: String| {
+        let mut new = PgPool::connect(&url).await?.begin().await?;
+        anyhow::Ok(SqlFence::new(&mut new).check_token(&billing, new_token).await)
+    };
+    let successors = async {
+        let refused = succeed(postgres.url().replace("postgres@", "app@")).await?.unwrap_err();
+        let cause = format!("{refused:?}");
+        ensure!(refused.kind() == Kind::Timeout && cause.contains("in server process"), "{cause}");
+        anyhow::Ok(succeed(postgres.url()).await??)
+    };
+    let (slow, succeeded) = tokio::join!(old.batch_execute("SELECT pg_sleep(60)"), successors);
+    succeeded?;
+    ensure!(slow.unwrap_err().code() == Some(&SqlState::ADMIN_SHUTDOWN));
+    Ok(bystander.commit().await?)
+}
