@@ -25,12 +25,15 @@ pub(crate) struct Member {
     pub(crate) shards: Vec<u32>,
     /// Those of its shards whose work keeps failing.
     pub(crate) failing: Vec<u32>,
+    /// Those whose work should have stopped long ago.
+    pub(crate) overdue: Vec<u32>,
 }
 
 impl Shares {
     /// Whether every shard has a working owner.
     pub(crate) fn is_healthy(&self) -> bool {
-        self.vacant.is_empty() && self.members.iter().all(|member| member.failing.is_empty())
+        self.vacant.is_empty()
+            && self.members.iter().all(|member| member.failing.is_empty() && member.overdue.is_empty())
     }
 
     /// The shards of an owner that has left the group count as vacant. It is stopping them or is dead, and PostgreSQL and
@@ -49,6 +52,7 @@ impl Shares {
                     quota: member.quota,
                     shards: member.shards,
                     failing: member.failing,
+                    overdue: member.overdue,
                 });
             }
         }

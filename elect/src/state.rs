@@ -83,6 +83,9 @@ pub(crate) struct Queue {
     #[serde(flatten)]
     pub(crate) state: State,
     pub(crate) waiting: Vec<Candidate>,
+    /// Why the first of them does not lead, if a person has to act or wait.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) blocked_by: Option<String>,
 }
 
 impl Queue {
@@ -94,8 +97,9 @@ impl Queue {
 
 impl From<Vec<CandidateStatus>> for Queue {
     fn from(candidates: Vec<CandidateStatus>) -> Self {
-        let mut queue = Self { state: State::Vacant, waiting: Vec::new() };
+        let mut queue = Self { state: State::Vacant, ..Self::default() };
         for status in candidates {
+            queue.blocked_by = queue.blocked_by.or(status.blocked_by);
             let candidate =
                 Candidate { priority: status.priority, ..Candidate::new(&status.id, &status.value) };
             match status.token {

@@ -32,9 +32,10 @@ const WIDEST: usize = 256;
 
 /// Prints who leads and who waits, the ticks of scheduled jobs, and the shares in shard groups
 ///
-/// The exit code is 1 if an ELECTION that you name has no leader, or is a shard group in which a shard is vacant or its
-/// work keeps failing. For a scheduled job it is 1 if the latest tick has failed, was interrupted or skipped, or the next
-/// is overdue; one that runs with --once needs no leader between its ticks. This command does not campaign.
+/// The exit code is 1 if an ELECTION that you name has no leader, or is a shard group in which a shard is vacant, or its
+/// work keeps failing or does not stop. For a scheduled job it is 1 if the latest tick has failed, was interrupted or
+/// skipped, or the next is overdue; one that runs with --once needs no leader between its ticks. This command does not
+/// campaign.
 ///
 /// On PostgreSQL and Kubernetes it waits to see the leader renew: up to a third of the TTL, or all of it if the leader is
 /// dead.
@@ -161,11 +162,15 @@ fn queues(reports: &[Report<'_>]) -> Vec<String> {
             None if queue.state == State::Unknown => {
                 [election, "unknown", "-", "-", "-", ""].map(str::to_owned)
             }
+            None if queue.blocked_by.is_some() => [election, "blocked", "-", "-", "-", ""].map(str::to_owned),
             None => [election, "vacant", "-", "-", "-", ""].map(str::to_owned),
         });
         rows.extend(queue.waiting.iter().map(|candidate| row("waits", candidate, "-")));
     }
-    table(&rows)
+    let blocked = reports.iter().filter_map(|Report { election, queue, .. }| {
+        Some(output::printable(&format!("{election}: {}", queue.blocked_by.as_ref()?)))
+    });
+    table(&rows).into_iter().chain(blocked).collect()
 }
 
 /// `None` unless an election has a schedule.
@@ -208,8 +213,10 @@ fn shares(groups: &[GroupReport]) -> Option<Vec<String>> {
         for member in &group.members {
             rows.push(row(&member.state, &member.id, &member.quota.to_string(), &member.shards));
         }
-        for member in group.members.iter().filter(|member| !member.failing.is_empty()) {
-            rows.push(row("failing", &member.id, "-", &member.failing));
+        for member in &group.members {
+            for (state, shards) in [("failing", &member.failing), ("overdue", &member.overdue)] {
+                rows.extend((!shards.is_empty()).then(|| row(state, &member.id, "-", shards)));
+            }
         }
         if !group.vacant.is_empty() {
             rows.push(row("vacant", "-", "-", &group.vacant));

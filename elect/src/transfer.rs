@@ -17,15 +17,16 @@ use crate::{
 /// Asks the leader to step down, and prints who leads afterwards
 ///
 /// The leader stops its work as at a shutdown, resigns, and joins the queue again, so two never lead at once. If the
-/// target is unknown, ambiguous or dead, or a candidate before it does not yield, the leader is left alone.
+/// target is unknown, ambiguous or dead, or a candidate before it does not yield, the leader is left alone. Without --to,
+/// a dead candidate is passed over once its session has expired.
 ///
 /// The exit code is 0 once the new leader has answered; for one of another library, its record must do. It is 1 if the
-/// transfer is refused or the target dies meanwhile, and 75 if it has not completed in time.
+/// transfer is refused or the named target dies meanwhile, and 75 if it has not completed in time.
 #[derive(Debug, Args)]
 pub(crate) struct Transfer {
     /// The election
     election: ElectionName,
-    /// The waiting candidate that is to lead [default: the next in the queue]
+    /// The waiting candidate that is to lead [default: the next in the queue that is alive]
     #[arg(long, value_name = "ID")]
     to: Option<CandidateId>,
     /// How long to wait for the new leader. The old one's work must stop within this time

@@ -49,15 +49,15 @@
 //! a row the shard is [*failing*](MemberSummary::failing). It has recovered when the work returns `Ok`, or has run for
 //! twice as long as it took to fail (at least 10 s, at most 3 minutes).
 //!
-//! - If at least three quarters of a member's shards are failing, the member is *suspended*: it gives up as many as
-//!   the others have room for. This happens only if another member has room and is not mostly failing too, so a failure
-//!   that affects all members does not keep shards moving.
-//! - After 30 s, a suspended member is put on *probation*: it gets one shard. If that shard's work runs well, the
+//! - A member with failing shards is *suspended*: it gives up as many of them as the others have room for, and keeps
+//!   its other shards. This happens only if another member has room and is not mostly failing too, so a failure that
+//!   affects all members does not keep shards moving.
+//! - After 30 s, a suspended member is put on *probation*: it gets one more shard. If that shard's work runs well, the
 //!   member gets its quota back. Otherwise it is suspended for twice as long, up to 10 minutes. These times are longer
 //!   if the work takes long to fail, or if many members are suspended.
 //! - If a shard fails on two members, and one of them runs other shards successfully, the fault is assumed to be the
-//!   shard's. Such a *poisoned* shard does not count towards a suspension until its work has returned `Ok` or run for 3
-//!   minutes.
+//!   shard's. Such a *poisoned* shard stays where it is, and does not count towards a suspension until its work has
+//!   returned `Ok` or run for 3 minutes.
 
 mod announcement;
 mod breaker;

@@ -353,6 +353,7 @@ impl Tracker {
         // If the read disagrees about the leader, its queue is out of date too.
         let read = known.fresh_read();
         let waiting = if state == read.state { read.waiting.clone() } else { Vec::new() };
+        let blocked_by = read.blocked_by.clone().filter(|_| state == read.state);
         let is_group = known.is_group && read.state.leader().is_none() && read.waiting.is_empty();
         let ticks = known.ticks.clone().filter(|_| read.state != State::Unknown);
         let shares = known.shares.clone().filter(|_| state == State::Group);
@@ -363,7 +364,7 @@ impl Tracker {
             backend: known.backend,
             confirming: state == State::Unknown && read.state.leader().is_some() && !known.is_confirmed,
             failed: known.failed,
-            queue: Queue { state, waiting },
+            queue: Queue { state, waiting, blocked_by },
             leading: left.is_some(),
             since,
             changes: known.changes.clone(),
@@ -415,7 +416,7 @@ impl Tracker {
 
 impl Known {
     fn fresh_read(&self) -> &Queue {
-        static UNKNOWN: Queue = Queue { state: State::Unknown, waiting: Vec::new() };
+        static UNKNOWN: Queue = Queue { state: State::Unknown, waiting: Vec::new(), blocked_by: None };
         if self.read_expires.is_some_and(|expires| clock::Instant::now() < expires) {
             &self.read
         } else {

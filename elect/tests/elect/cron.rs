@@ -87,7 +87,10 @@ async fn ticks_go_on_in_order_through_a_transfer_a_crash_and_ctrl_c() -> Result<
 
     let ran = lines(&site, "ran");
     let column = |n| ran.iter().filter_map(move |line| line.split(' ').nth(n));
-    assert!(column(0).is_sorted_by(|earlier, later| earlier < later), "{ran:?}");
+    assert!(
+        column(0).is_sorted_by(|earlier, later| earlier < later),
+        "SAFETY BROKEN: a tick ran twice or out of order: {ran:?}"
+    );
     assert!(column(2).zip(column(2).skip(1)).all(|(earlier, later)| earlier != later), "{ran:?}");
     Ok(())
 }

@@ -51,8 +51,12 @@ async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
     second.prints("second charges an invoice").await?;
     let before = first.stdout();
     site.assert_no_stall();
-    assert_eq!(first.ended().await?.stdout, before, "the old leader worked after the new one had started");
-    assert!(tokens(&before)[0] < tokens(&second.stdout())[0]);
+    assert_eq!(
+        first.ended().await?.stdout,
+        before,
+        "SAFETY BROKEN: the old leader worked after the new one had started"
+    );
+    assert!(tokens(&before)[0] < tokens(&second.stdout())[0], "SAFETY BROKEN: tokens out of order");
 
     // Without `elect run`'s signals, its own check stops it.
     let expired = site.folder.path().join("deadline");
@@ -229,6 +233,6 @@ async fn the_deployment_runs_its_worker_in_one_of_its_pods() -> Result<()> {
     second.prints("billing-b charges").await?;
     assert!(first.stdout().ends_with("stopped between two invoices\n"), "{}", first.stdout());
     assert_eq!(first.ended().await?.code, Some(0));
-    assert!(tokens(&first.stdout())[0] < tokens(&second.stdout())[0]);
+    assert!(tokens(&first.stdout())[0] < tokens(&second.stdout())[0], "SAFETY BROKEN: tokens out of order");
     Ok(())
 }

@@ -94,7 +94,7 @@ async fn as_an_entry_point_it_kills_the_orphans_and_ends_the_session(site: Site)
     send(leader.pids[0], Signal::KILL)?;
     assert_says(&first.ended().await?, 137, "ended the session");
     assert_eq!(site.records(&election).await?.len(), 1);
-    ensure_dead(&[orphan(&site)?])?;
+    ensure_dead(&[orphan(&site)?]).context("SAFETY BROKEN")?;
     assert_eq!(claiming(&site, leader.token).await?.id, "b");
     Ok(())
 }
@@ -209,7 +209,7 @@ async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_servic
     let (before, linger) = (Instant::now(), slowed(Duration::from_secs(1)));
     let options = format!("--linger {}ms", linger.as_millis());
     assert_says(&with_mount("cgroup2", &options).await?, 0, "the session has ended");
-    assert!(Instant::now() >= before + linger);
+    assert!(Instant::now() >= before + linger, "SAFETY BROKEN: it did not wait for --linger");
     assert!(site.records(&site.election("e")).await?.is_empty());
     Ok(())
 }

@@ -56,7 +56,7 @@ async fn a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead(
     send(child_of(child_of(first.id())?)?, Signal::KILL)?;
     let ended = first.ended().await?;
     assert_eq!(ended.code, Some(137), "{ended:?}");
-    ensure_dead(&leader.pids)?;
+    ensure_dead(&leader.pids).context("SAFETY BROKEN")?;
     assert_eq!(site.records(&election).await?.len(), 1);
     assert_eq!(ticking(&site, leader.token).await?.id, "b");
     Ok(())
@@ -113,7 +113,7 @@ async fn when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_sessio
     let watchdog = child_of(first.id())?;
     first.kill()?;
     death_of(&[watchdog]).await?;
-    ensure_dead(&leader.pids)?;
+    ensure_dead(&leader.pids).context("SAFETY BROKEN")?;
     assert_eq!(site.records(&election).await?.len(), 1, "{}", first.stderr());
     assert_eq!(ticking(&site, leader.token).await?.id, "b");
     Ok(())
@@ -195,7 +195,7 @@ async fn a_deposed_command_gets_no_grace_time() -> Result<()> {
     assert!(ended.code == Some(75) && ended.stderr.contains("record was deleted"), "{ended:?}");
     assert!(ended.stderr.contains("sent SIGKILL"), "{ended:?}");
     assert!(lines(&site, "terminated").is_empty());
-    ensure_dead(&leader.pids)
+    ensure_dead(&leader.pids).context("SAFETY BROKEN")
 }
 
 #[tokio::test]
@@ -396,7 +396,11 @@ async fn check_fails_as_soon_as_the_loss_is_known() -> Result<()> {
     assert_eq!(finish(&check).await?.code, Some(0));
     site.service.delete(&election.parse()?, &site.candidates(&election, 1).await?[0]).await?;
     run.logs("the command was stopped").await?;
-    assert_eq!(finish(&check).await?.code, Some(1));
+    assert_eq!(
+        finish(&check).await?.code,
+        Some(1),
+        "SAFETY BROKEN: the check of an ended leadership succeeds"
+    );
     Ok(())
 }
 
@@ -408,7 +412,7 @@ async fn linger_delays_the_successor() -> Result<()> {
         Running::start(&shell(&site, &["--linger", &format!("{}ms", delay.as_millis())], "echo started"))?;
     first.prints("started").await?;
     assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
-    assert!(Instant::now() >= before + delay);
+    assert!(Instant::now() >= before + delay, "SAFETY BROKEN: the successor did not wait for --linger");
     assert_eq!(first.ended().await?.code, Some(0));
     Ok(())
 }

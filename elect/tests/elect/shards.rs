@@ -90,8 +90,7 @@ async fn status_shows_a_group_as_one_entry(site: Site) -> Result<()> {
     let full = status(&site, &["--json", &group], r#""vacant":[]"#).await?;
     leaderships[0].check()?;
     let report: Value = serde_json::from_str(&full.stdout)?;
-    let first =
-        json!({ "id": id, "state": "settled", "quota": 10, "shards": Vec::from_iter(0..10), "failing": [] });
+    let first = json!({ "id": id, "state": "settled", "quota": 10, "shards": Vec::from_iter(0..10), "failing": [], "overdue": [] });
     let shares = json!({ "shards": 16, "members": [first, report["group"]["members"][1]], "vacant": [] });
     assert_eq!(
         (full.code, report),
@@ -130,11 +129,28 @@ async fn a_group_with_failing_shards_is_not_healthy() -> Result<()> {
     };
     assert_eq!(Events::of(&server).await?.next(is_failing).await?["healthy"], false);
 
-    let named = status(&site, &["--json", &group], r#""failing":[3,4]}],"vacant":[]"#).await?;
+    let named = status(&site, &["--json", &group], r#""failing":[3,4],"overdue":[]}],"vacant":[]"#).await?;
     assert_eq!(named.code, Some(1));
     let named = status(&site, &[&group], "16/16  16").await?;
     let table = rows(&site, &named);
     assert_eq!(table[1..], [[group.as_str(), "failing", table[0][2], "2/16", "-", "3-4"]], "{named:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_group_with_work_that_does_not_stop_is_not_healthy() -> Result<()> {
+    let site = Site::any().await?;
+    let name = site.election("billing");
+    let group = election::connect(&site.lasting_url()).await?.shard_group(&name, 16)?;
+    let group = group.with_settling_time(Duration::ZERO).with_watchdog(Duration::from_secs(10));
+    let hang = |_, _| pending::<election::Result<()>>();
+    let candidate = Candidate::new("deadlocked")?;
+    let _first =
+        JoinSet::from_iter([async move { group.lead_until(pending::<()>(), candidate, hang).await }]);
+    assert_eq!(status(&site, &[&name], "16/16  16").await?.code, Some(0));
+    let _second = join(&site.lasting_url(), &name, "second", 16).await?;
+    let named = status(&site, &[&name], "8/16   -").await?;
+    assert!(named.code == Some(1) && named.stdout.contains("overdue"), "{named:?}");
     Ok(())
 }
 

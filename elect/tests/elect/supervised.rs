@@ -129,7 +129,7 @@ pub(crate) fn ensure_dead_in_time(site: &Site, pids: &[u32]) -> Result<()> {
 }
 
 pub(crate) async fn death_of(pids: &[u32]) -> Result<()> {
-    // A survivor is not reported as a timeout, which `cargo xtask test` would repeat.
+    // No stall explains a survivor.
     let died = until("their death", PATIENCE, || async { Ok(ensure_dead(pids).ok()) }).await;
-    died.or_else(|_| ensure_dead(pids))
+    died.or_else(|_| ensure_dead(pids)).context("LEFT BEHIND")
 }

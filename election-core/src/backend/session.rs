@@ -16,6 +16,7 @@ use crate::clock::rounded;
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::log_throttle::log_due;
+use crate::mutex::Mutex;
 use crate::runtime::Process;
 use crate::session_file::SessionFile;
 use crate::shutdown::Shutdowns;
@@ -276,7 +277,8 @@ impl<S: SessionService> SessionTask<S> {
             stored = Some(*state.timing());
             tracing::debug!(backend = S::BACKEND, session = S::id(&session), ttl = ?state.timing().ttl, "session opened");
             self.phase.send_replace(Phase::Open(session.clone()));
-            let ended = self.maintain(&session).await;
+            let last_answer = Mutex::new(state.clock().now().saturating_duration_since(state.opened()));
+            let ended = self.maintain(&session, &last_answer).await;
             let loss = state.valid().err();
             if self.is_closing() {
                 state.end(Loss::Closed);
@@ -286,7 +288,19 @@ impl<S: SessionService> SessionTask<S> {
                 break;
             }
             if let Ended::Lost = ended {
-                tracing::warn!(backend = S::BACKEND, ?loss, "the session has ended");
+                let (took, ttl) = (rounded(*last_answer.lock()), state.timing().ttl);
+                let advice = (took > ttl / 8).then(|| {
+                    format!(
+                        "; its last renewal took {took:?}: if the network or the service's disk is always that slow, \
+                         raise ttl, which is {ttl:?}"
+                    )
+                });
+                tracing::warn!(
+                    backend = S::BACKEND,
+                    ?loss,
+                    "the session has ended{}",
+                    advice.unwrap_or_default()
+                );
                 self.phase.send_replace(Phase::Opening(None));
             }
             state.end(Loss::SessionExpired);
@@ -359,12 +373,12 @@ impl<S: SessionService> SessionTask<S> {
         }
     }
 
-    /// Renews the session until it ends.
-    async fn maintain(&self, session: &Arc<S::Session>) -> Ended {
+    /// Renews the session until it ends, and notes in `last_answer` how long each renewal takes.
+    async fn maintain(&self, session: &Arc<S::Session>, last_answer: &Mutex<Duration>) -> Ended {
         let mut closing = self.closing.clone();
         let renewals = async {
             tokio::select! {
-                () = self.renew(session) => {}
+                () = self.renew(session, last_answer) => {}
                 () = self.service.watch(session) => pending().await,
             }
         };
@@ -387,7 +401,7 @@ impl<S: SessionService> SessionTask<S> {
     }
 
     /// Renews the session periodically. Returns only if it is unused and [`SessionService::ENDS_UNUSED`] is set.
-    async fn renew(&self, session: &Arc<S::Session>) {
+    async fn renew(&self, session: &Arc<S::Session>, last_answer: &Mutex<Duration>) {
         let state = state::<S>(session);
         let clock = state.clock();
         let timing = state.timing();
@@ -409,6 +423,7 @@ impl<S: SessionService> SessionTask<S> {
             match self.service.renew(session).await {
                 Ok(()) => {
                     sent = begun;
+                    *last_answer.lock() = clock.now().saturating_duration_since(begun);
                     backoff.reset();
                     // Also repairs a file that could not be written, or that was removed or replaced.
                     if let Some(file) = &self.file {

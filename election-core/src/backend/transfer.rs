@@ -29,6 +29,7 @@ pub(super) async fn transfer<B: Backend>(
 ) -> Result<Leader> {
     let mut progress = Progress {
         lock: None,
+        old: None,
         obstacle: "it has not begun: the service is slow, or a killed requester's transfer has yet to expire"
             .into(),
     };
@@ -61,11 +62,14 @@ pub(super) async fn transfer<B: Backend>(
 /// What outlives an attempt that times out.
 struct Progress {
     lock: Option<Leadership>,
+    /// The leader that the first attempt has found.
+    old: Option<Leader>,
     /// What it waits for.
     obstacle: String,
 }
 
-/// Transfers without a time limit. Returns `None` if the target has joined the queue anew, and must be chosen again.
+/// Transfers without a time limit. Returns `None` if the target must be chosen again: it has joined the queue anew, or
+/// none was named and the chosen one is gone.
 async fn attempt<B: Backend>(
     coordinator: &GenericCoordinator<B>,
     election: &ElectionName,
@@ -85,9 +89,26 @@ async fn attempt<B: Backend>(
         )));
     }
     let Some(leader) = queue.first().and_then(CandidateStatus::as_leader) else {
+        if let (Some(_), Some(next)) = (&progress.old, queue.first()) {
+            // The next candidate waits for a fence, or on Kubernetes leads a moment after the last has gone.
+            if let Some(why) = &next.blocked_by {
+                progress.obstacle.clone_from(why);
+            }
+            sleep(shared.backend.options().ttl / 20).await;
+            return Ok(None);
+        }
         return Err(refused("the election has no leader: check its name, and that its candidates run"));
     };
-    let place = find_target(&queue, to)?;
+    let place = match (to, &progress.old) {
+        // The old leader has stepped down for a candidate that is gone by now, and another has followed that.
+        (None, Some(old)) if leader.id != old.id => 0,
+        // It leads again, or nobody else is left.
+        (None, Some(old)) if leader.token != old.token || queue.len() == 1 => {
+            return Err(refused(&progress.obstacle));
+        }
+        _ => find_target(&queue, to)?,
+    };
+    progress.old.get_or_insert_with(|| leader.clone());
     // A successor that can ask for itself shows that it is alive.
     let is_asked = to.is_some() || queue[place].yields();
     if place > 0 {
@@ -104,20 +125,24 @@ async fn attempt<B: Backend>(
     };
     let lock = &*progress.lock.insert(lock);
     let obstacle = &mut progress.obstacle;
-    if place == 0 {
-        return confirm(shared, election, lock, &queue[0], obstacle).await.map(Some);
-    }
-    *obstacle = goal.obstacle(&queue);
-    match goal.pursue(shared, election, lock, obstacle).await {
-        Ok(elected) if elected.yields() => {
-            confirm(shared, election, lock, &elected, obstacle).await.map(Some)
+    let elect = async {
+        if place == 0 {
+            return confirm(shared, election, lock, &queue[0], obstacle).await;
         }
-        Ok(elected) => confirm_foreign(shared, election, &elected, obstacle).await.map(Some),
+        *obstacle = goal.obstacle(&queue);
+        match goal.pursue(shared, election, lock, obstacle).await? {
+            elected if elected.yields() => confirm(shared, election, lock, &elected, obstacle).await,
+            elected => confirm_foreign(shared, election, &elected, obstacle).await,
+        }
+    };
+    match elect.await {
         Err(gone) if gone.kind() == Kind::Refused => {
             *obstacle = gone.reason();
-            if rejoins(shared, election, &queue[place], &leader).await { Ok(None) } else { Err(gone) }
+            let is_needed = place > 0 && (to.is_some() || queue.len() == 2);
+            let has_rejoined = is_needed && rejoins(shared, election, &queue[place], &leader).await;
+            if has_rejoined || to.is_none() { Ok(None) } else { Err(gone) }
         }
-        Err(error) => Err(error),
+        outcome => outcome.map(Some),
     }
 }
 

@@ -52,7 +52,7 @@ pub async fn a_second_candidate_waits_until_the_first_resigns(fixture: &dyn Fixt
     let successor = waiting.wins(fixture.prompt()).await;
     assert_eq!(handle.check(), Err(Loss::Closed));
     successor.check().expect("it leads");
-    assert!(successor.token() > token);
+    assert!(successor.token() > token, "SAFETY BROKEN: tokens out of order");
     records(fixture, &election, 1, fixture.prompt()).await;
 }
 
@@ -75,7 +75,9 @@ pub async fn candidates_lead_in_the_order_of_arrival(fixture: &dyn Fixture) {
         assert_eq!(place, turn % CANDIDATES + 1, "elected out of turn");
         assert!(Some(leader.token()) > last, "SAFETY BROKEN: {} after {last:?}", leader.token());
         last = Some(leader.token());
-        assert!(queue.iter().all(|(_, waiting)| !waiting.is_finished()), "another campaign has ended too");
+        for (_, waiting) in queue.iter_mut().filter(|(_, waiting)| waiting.is_finished()) {
+            waiting.keeps_waiting(&leader).await;
+        }
         // Rejoin at the end of the queue, before the current leadership ends.
         let process = &*processes[place - 1];
         queue.push_back((place, Campaign::queued(fixture, process, &election, CANDIDATES + 1).await));
@@ -124,6 +126,7 @@ pub async fn one_of_two_attempts_with_the_same_id_wins(fixture: &dyn Fixture) {
         let attempts = join_all([&one, &other].map(|elector| elector.try_campaign(candidate("same"))));
         let attempts = within(HANG_TIMEOUT, "two attempts", attempts).await;
         let mut won: Vec<_> = attempts.into_iter().filter_map(|attempt| attempt.expect("no fault")).collect();
+        assert!(won.len() < 2 || won.iter().any(|it| it.check().is_err()), "SAFETY BROKEN: {won:?}");
         assert_eq!(won.len(), 1, "{won:?}");
         records(fixture, &election, 1, fixture.prompt()).await;
         won.remove(0).resign().await.expect("confirmed");

@@ -37,16 +37,24 @@ pub async fn a_successor_loads_the_last_save(fixture: &dyn Fixture) {
     for (value, process) in values.into_iter().zip([&first, &second].into_iter().cycle()) {
         let leader = lead(&**process, &election).await;
         // The first may be stale, with an age that grows.
-        assert_eq!(load(&leader).await.with_epoch_age(saved.epoch_age), saved);
+        assert_eq!(
+            load(&leader).await.with_epoch_age(saved.epoch_age),
+            saved,
+            "SAFETY BROKEN: an acknowledged save was lost"
+        );
         saved = save(&leader, value).await;
-        assert_eq!(read(&*watching, &election).await, saved);
-        assert_eq!(load(&leader).await, saved);
+        assert_eq!(read(&*watching, &election).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
+        assert_eq!(load(&leader).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
         leader.resign().await.expect("confirmed");
     }
     // A leader need not load before it saves.
     let leader = lead(&*first, &election).await;
-    assert_eq!(save(&leader, b"unread").await, read(&*watching, &election).await);
-    assert_eq!(load(&other).await, others);
+    assert_eq!(
+        save(&leader, b"unread").await,
+        read(&*watching, &election).await,
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
+    assert_eq!(load(&other).await, others, "SAFETY BROKEN: an acknowledged save was lost");
 }
 
 /// C1: the checkpoint belongs to no session.
@@ -57,7 +65,7 @@ pub async fn a_save_outlives_a_crash(fixture: &dyn Fixture) {
     let saved = save(&leader, b"before the crash").await;
     first.crash();
     let next = waiting.wins(fixture.takeover_bound()).await;
-    assert_eq!(load(&next).await, saved);
+    assert_eq!(load(&next).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
 }
 
 /// C1 for the save that matters most: the one after `check` has begun to fail.
@@ -92,13 +100,26 @@ pub async fn a_deposed_leader_saves_nothing(fixture: &dyn Fixture) {
     let late = tokio::spawn(async move { handle.save_checkpoint("late").await });
     fixture.delete_record(&election, old.token()).await;
     let next = waiting.wins(fixture.takeover_bound()).await;
-    assert_eq!(load(&next).await, saved);
+    assert_eq!(load(&next).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
     first.heal().await;
-    within(HANG_TIMEOUT, "the late save", late).await.expect("no panic").expect_err("refused");
+    within(HANG_TIMEOUT, "the late save", late)
+        .await
+        .expect("no panic")
+        .expect_err("SAFETY BROKEN: a past leader's write was accepted");
     // The delayed request may arrive now.
     renewed(&next).await;
-    assert_eq!(load(&next).await, saved, "a save of the old leader took effect after its successor's load");
-    assert_eq!(old.save_checkpoint("later").await.expect_err("deposed").kind(), Kind::NotLeader);
+    assert_eq!(
+        load(&next).await,
+        saved,
+        "SAFETY BROKEN: a save of the old leader took effect after its successor's load"
+    );
+    assert_eq!(
+        old.save_checkpoint("later")
+            .await
+            .expect_err("SAFETY BROKEN: a past leader's write was accepted")
+            .kind(),
+        Kind::NotLeader
+    );
     assert_eq!(old.load_checkpoint().await.expect_err("deposed").kind(), Kind::NotLeader);
 }
 
@@ -108,7 +129,11 @@ pub async fn a_dropped_save_never_undoes_a_later_one(fixture: &dyn Fixture) {
     let leader = lead(&*process, &election).await;
     for polls in 0..MAX_POLLS {
         let outcome = drop_at_poll(leader.save_checkpoint("dropped"), polls, HANG_TIMEOUT).await;
-        assert_eq!(save(&leader, polls.to_string().as_bytes()).await, read(&*watching, &election).await);
+        assert_eq!(
+            save(&leader, polls.to_string().as_bytes()).await,
+            read(&*watching, &election).await,
+            "SAFETY BROKEN: an acknowledged save was lost"
+        );
         if let PollOutcome::Done(saved) = outcome {
             saved.expect("saved");
             break;
@@ -122,7 +147,7 @@ pub async fn a_dropped_save_never_undoes_a_later_one(fixture: &dyn Fixture) {
     let saved = save(&leader, b"last").await;
     // The delayed request may arrive now.
     renewed(&leader).await;
-    assert_eq!(read(&*watching, &election).await, saved);
+    assert_eq!(read(&*watching, &election).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
 }
 
 /// C3 for concurrent calls. Saves without a pause hold up neither renewals nor a candidate that joins.
@@ -131,7 +156,7 @@ pub async fn saves_keep_their_order_and_hold_up_nothing(fixture: &dyn Fixture) {
     let leader = lead(&*process, &election).await;
     let saves = join_all((0..20).map(|n| leader.save_checkpoint(n.to_string())));
     assert!(within(HANG_TIMEOUT, "concurrent saves", saves).await.iter().all(Result::is_ok));
-    assert_eq!(load(&leader).await.value, "19");
+    assert_eq!(load(&leader).await.value, "19", "SAFETY BROKEN: saves out of order");
     let saving = async {
         loop {
             save(&leader, b"again").await;
@@ -158,7 +183,7 @@ pub async fn an_oversized_checkpoint_is_refused(fixture: &dyn Fixture) {
     let error = leader.save_checkpoint(vec![7; MAX_CHECKPOINT_BYTES + 1]).await.expect_err("too large");
     assert_eq!(error.kind(), Kind::InvalidConfig);
     assert!(error.to_string().contains("4097 bytes, the limit is 4096"), "{error}");
-    assert_eq!(load(&leader).await, saved);
+    assert_eq!(load(&leader).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
 }
 
 /// A checkpoint can be removed only while its election has no candidates, and the election can be used afterwards.
@@ -171,11 +196,15 @@ pub async fn only_a_retired_election_loses_its_checkpoint(fixture: &dyn Fixture)
     let leader = lead(&*process, &election).await;
     let saved = save(&leader, b"kept").await;
     assert_eq!(remove().await.expect_err("it has a candidate").kind(), Kind::Refused);
-    assert_eq!(load(&leader).await, saved);
+    assert_eq!(load(&leader).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
     leader.resign().await.expect("confirmed");
     records(fixture, &election, 0, fixture.prompt()).await;
     remove().await.expect("removed");
     let leader = lead_retrying(&*process, &election).await;
     assert_eq!(load(&leader).await.token, None);
-    assert_eq!(save(&leader, b"anew").await, read(&*administrator, &election).await);
+    assert_eq!(
+        save(&leader, b"anew").await,
+        read(&*administrator, &election).await,
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
 }

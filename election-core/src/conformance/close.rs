@@ -45,7 +45,7 @@ pub async fn close_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     first.sever();
     let (start, coordinator) = (Instant::now(), first.coordinator().clone());
     let closed = tokio::spawn(async move { coordinator.close().await });
-    let lasted = claim.at(fixture.prompt()).await.saturating_duration_since(start);
+    let lasted = claim.at(HANG_TIMEOUT).await.saturating_duration_since(start);
     assert!(lasted < fixture.prompt(), "it claimed for {lasted:?} after close was called");
     // The service cannot confirm it, so it must fail, and in time.
     let closed = within(fixture.unreachable_bound(), "close in a partition", closed).await;

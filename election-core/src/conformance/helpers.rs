@@ -56,11 +56,11 @@ pub(super) async fn within<T>(bound: Duration, what: &str, future: impl Future<O
     }
 }
 
-/// Waits for a loss that the deadline enforces. A busy machine cannot delay that, so this does not say "timed out".
+/// Waits for a loss that the deadline enforces. A busy machine cannot delay that, so a failure is final.
 pub(super) async fn expires(bound: Duration, leadership: &LeadershipHandle) -> Loss {
     timeout(bound, leadership.lost())
         .await
-        .unwrap_or_else(|_| panic!("not lost after {bound:?}: {leadership:?}"))
+        .unwrap_or_else(|_| panic!("SAFETY BROKEN: not lost after {bound:?}: {leadership:?}"))
 }
 
 /// Polls `condition` until it holds, and panics with `what` if that takes longer than `bound`.
@@ -313,7 +313,7 @@ impl LastClaim {
     /// Waits until the leadership ends, and returns a time just before its last successful check.
     pub(super) async fn at(self, bound: Duration) -> Instant {
         let Ok(last) = timeout(bound, self.0).await else {
-            assert!(self.1.check().is_err(), "its check still succeeds after {bound:?}");
+            assert!(self.1.check().is_err(), "SAFETY BROKEN: its check still succeeds after {bound:?}");
             panic!("timed out after {bound:?} waiting for the thread that checks a leadership");
         };
         last.expect("the thread sends its result")

@@ -36,7 +36,10 @@ impl WorkProbe {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(WorkState { leadership, led }) = seen {
             assert_eq!(led, Some(true), "dropped after {polls} polls: the work outlived the leadership");
-            assert!(leadership.check().is_err(), "dropped after {polls} polls: the claim outlived lead");
+            assert!(
+                leadership.check().is_err(),
+                "SAFETY BROKEN: dropped after {polls} polls: the claim outlived lead"
+            );
         }
     }
 }
@@ -111,7 +114,7 @@ pub async fn lead_drops_the_work_on_loss_and_leaves_nothing(fixture: &dyn Fixtur
         let outcome = drop_at_poll(&mut leading, polls, HANG_TIMEOUT).await;
         assert!(
             stopped.try_recv() == Err(oneshot::error::TryRecvError::Closed),
-            "the work outlived the leadership"
+            "SAFETY BROKEN: the work outlived the leadership"
         );
         drop(leading);
         records(fixture, &election, 0, fixture.prompt()).await;

@@ -55,7 +55,11 @@ pub async fn a_list_is_never_older_than_a_claim_before_it(fixture: &dyn Fixture)
             let listed = list(&*watching, &election).await;
             leader.check().expect("it leads on");
             let tokens: Vec<_> = listed.iter().map(|candidate| candidate.token).collect();
-            assert_eq!(tokens, [Some(leader.token())]);
+            assert_eq!(
+                tokens,
+                [Some(leader.token())],
+                "SAFETY BROKEN: the list does not show the valid leader"
+            );
             leader.resign().await.expect("confirmed");
             assert_eq!(list(&*watching, &election).await, []);
         }

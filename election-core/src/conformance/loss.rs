@@ -33,8 +33,8 @@ pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn F
     assert_eq!((leader.check(), late), (Err(loss), loss), "the first reason is kept");
     // A new session and a new leadership of the same process do not revive the old one.
     let again = lead_retrying(&*process, &election).await;
-    assert!(again.token() > leader.token());
-    assert_eq!(leader.check(), Err(loss));
+    assert!(again.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_eq!(leader.check(), Err(loss), "SAFETY BROKEN: the check of an ended leadership succeeds");
     assert_eq!(leader.valid_until(), Err(loss));
 }
 
@@ -50,11 +50,11 @@ pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     let loss = expires(fixture.ttl() * 2, &leader).await;
     assert_eq!(leader.check(), Err(loss));
     let lasted = claim.at(HANG_TIMEOUT).await.saturating_duration_since(severed);
-    assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the partition began");
+    assert!(lasted < fixture.ttl(), "SAFETY BROKEN: it claimed for {lasted:?} after the partition began");
     process.heal().await;
     let again = lead_retrying(&*process, &election).await;
-    assert!(again.token() > leader.token());
-    assert_eq!(leader.check(), Err(loss));
+    assert!(again.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_eq!(leader.check(), Err(loss), "SAFETY BROKEN: the check of an ended leadership succeeds");
 }
 
 /// Deleting a leader's record deposes it within a watch round trip, and the next candidate leads.
@@ -68,7 +68,7 @@ pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
     assert_eq!(loss, Loss::Deposed);
     assert_eq!(leader.check(), Err(Loss::Deposed));
     let successor = waiting.wins(fixture.prompt()).await;
-    assert!(successor.token() > leader.token());
+    assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     // The session and its other leaderships are unaffected.
     elsewhere.check().expect("it leads");
     drop(leader);
@@ -90,9 +90,12 @@ pub async fn a_deposed_leader_in_a_partition_stops_at_its_deadline(fixture: &dyn
     let severed = Instant::now();
     fixture.delete_record(&election, leader.token()).await;
     let lasted = claim.at(fixture.ttl() * 2).await.saturating_duration_since(severed);
-    assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the partition began");
+    assert!(lasted < fixture.ttl(), "SAFETY BROKEN: it claimed for {lasted:?} after the partition began");
     process.heal().await;
-    assert!(lead_retrying(&*process, &election).await.token() > leader.token());
+    assert!(
+        lead_retrying(&*process, &election).await.token() > leader.token(),
+        "SAFETY BROKEN: tokens out of order"
+    );
 }
 
 /// When the watchdog fires, the leadership ends and the next candidate leads, although the session is alive and nothing
@@ -109,13 +112,16 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     let claim = LastClaim::watch(leader.handle());
     let successor = waiting.wins(timeout + fixture.prompt()).await;
     let claimed = Instant::now();
-    assert!(claim.at(HANG_TIMEOUT).await < claimed, "its claim overlapped with its successor's");
+    assert!(
+        claim.at(HANG_TIMEOUT).await < claimed,
+        "SAFETY BROKEN: its claim overlapped with its successor's"
+    );
     assert_eq!(leader.check(), Err(Loss::Stalled));
-    assert!(successor.token() > leader.token());
+    assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     // The session and its other leaderships are unaffected.
     elsewhere.check().expect("it leads");
     leader.restart_watchdog(timeout);
-    assert_eq!(leader.check(), Err(Loss::Stalled), "a late restart revives nothing");
+    assert_eq!(leader.check(), Err(Loss::Stalled), "SAFETY BROKEN: a late restart has revived it");
     drop(leader);
     successor.check().expect("it leads");
 }

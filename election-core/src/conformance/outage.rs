@@ -28,7 +28,7 @@ pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
     let token = leader.token();
     drop(leader);
     let next = lead_retrying(&*process, &election).await;
-    assert!(next.token() > token);
+    assert!(next.token() > token, "SAFETY BROKEN: tokens out of order");
     observer.sees(next.token()).await;
     late.sees(next.token()).await;
     next.resign().await.expect("confirmed");
@@ -67,10 +67,10 @@ pub async fn claims_end_and_tokens_increase_over_a_restart(fixture: &dyn Fixture
     fixture.stop_service().await;
     let stopped = Instant::now();
     let lasted = claim.at(fixture.ttl() * 2).await.saturating_duration_since(stopped);
-    assert!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the service had stopped");
+    assert!(lasted < fixture.ttl(), "SAFETY BROKEN: it claimed for {lasted:?} after the service had stopped");
     fixture.start_service().await;
     let next = lead_retrying(&*process, &election).await;
-    assert!(next.token() > leader.token());
+    assert!(next.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     drop(leader);
     next.check().expect("it leads");
     records(fixture, &election, 1, fixture.takeover_bound()).await;

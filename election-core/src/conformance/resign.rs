@@ -50,7 +50,7 @@ pub async fn dropping_a_leadership_resigns(fixture: &dyn Fixture) {
     std::thread::spawn(move || drop(leader)).join().expect("a drop never panics");
     assert_eq!(handle.check(), Err(Loss::Closed));
     let successor = waiting.wins(fixture.prompt()).await;
-    assert!(successor.token() > handle.token());
+    assert!(successor.token() > handle.token(), "SAFETY BROKEN: tokens out of order");
     records(fixture, &election, 1, fixture.prompt()).await;
 }
 
@@ -78,7 +78,7 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
     fixture.delete_record(&election, stale.token()).await;
     within(HANG_TIMEOUT, "the loss of a deposed leadership", stale.lost()).await;
     let present = lead(&*process, &election).await;
-    assert!(present.token() > stale.token());
+    assert!(present.token() > stale.token(), "SAFETY BROKEN: tokens out of order");
     let error = within(HANG_TIMEOUT, "a stale resign", stale.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), Kind::NotLeader, "{error}");
     // A deposed leader's removal is sent after the margin. A round trip later, it would have taken effect.

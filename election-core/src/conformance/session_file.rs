@@ -46,7 +46,7 @@ pub async fn ending_a_stored_session_elects_the_successor_at_once(fixture: &dyn 
         let stored = file.read().await;
         fixture.end_session(&stored.session).await;
         let successor = waiting.wins(fixture.prompt()).await;
-        assert!(successor.token() > leader.token());
+        assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
         fixture.end_session(&stored.session).await;
         renewed(&successor).await;
         successor.resign().await.expect("confirmed");

@@ -62,7 +62,7 @@ pub async fn a_join_and_a_crash_move_only_the_shards_that_they_must(fixture: &dy
     };
     let assert_starts = |count: usize, after_a_stop: usize| {
         let starts = starts.lock();
-        assert!(starts.iter().all(|start| !start.overlaps), "a shard had two owners");
+        assert!(starts.iter().all(|start| !start.overlaps), "SAFETY BROKEN: a shard had two owners");
         let found = (starts.len(), starts.iter().filter(|start| start.follows_a_stop).count());
         // A session that a busy machine loses moves more.
         assert!(found.0 <= count, "TIMING: work has started {} times instead of {count}", found.0);

@@ -144,6 +144,7 @@ macro_rules! conformance_tests {
                 a_transfer_elects_the_named_candidate
                 a_failed_transfer_leaves_the_leader_alone
                 a_transfer_never_reports_a_dead_leader
+                a_transfer_without_a_target_passes_over_dead_candidates
                 a_request_ends_nothing_by_itself
                 the_queue_is_sorted_by_priority
                 a_higher_priority_preempts_if_it_wants_to

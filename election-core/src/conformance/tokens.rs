@@ -35,10 +35,13 @@ pub async fn tokens_increase_over_a_loss(fixture: &dyn Fixture) {
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     first.crash();
     let successor = waiting.wins(fixture.takeover_bound()).await;
-    assert!(successor.token() > crashed.token());
+    assert!(successor.token() > crashed.token(), "SAFETY BROKEN: tokens out of order");
     second.expire().await;
     expires(fixture.takeover_bound(), &successor).await;
-    assert!(lead_retrying(&*second, &election).await.token() > successor.token());
+    assert!(
+        lead_retrying(&*second, &election).await.token() > successor.token(),
+        "SAFETY BROKEN: tokens out of order"
+    );
 }
 
 /// Tokens increase even if the election is completely removed from the service.
@@ -64,7 +67,7 @@ pub async fn a_removed_election_can_be_used_again(fixture: &dyn Fixture) {
     fixture.remove_election(&election).await;
     within(fixture.prompt(), "the loss of a leadership that was removed", leader.lost()).await;
     let successor = lead(&*second, &election).await;
-    assert!(successor.token() > leader.token());
+    assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     drop(leader);
     let next = Campaign::queued(fixture, &*first, &election, 2).await;
     successor.resign().await.expect("confirmed");

@@ -155,7 +155,7 @@ pub async fn a_deposed_leader_changes_no_value(fixture: &dyn Fixture) {
     // The leader may not have noticed the deletion yet.
     let changed = within(HANG_TIMEOUT, "a change without a record", leader.set_value("deposed")).await;
     assert_eq!(Kind::from(loss_of(changed)), Kind::SessionLost);
-    assert!(leader.check().is_err(), "set_value reported the loss, but check still succeeds");
+    assert!(leader.check().is_err(), "SAFETY BROKEN: set_value reported the loss, but check still succeeds");
     let successor = waiting.wins(fixture.prompt()).await;
     assert_value(&*second, &election, &successor, b"").await;
     let handle = successor.handle();

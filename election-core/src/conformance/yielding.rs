@@ -3,6 +3,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use futures::FutureExt;
 use futures::future::join_all;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -43,7 +44,11 @@ impl<'a> Workers<'a> {
         };
         let queued = self.fixture.records(&self.election).await + 1;
         self.tasks.spawn(async move { elector.lead_until(pending::<()>(), candidate, work).await });
-        records(self.fixture, &self.election, queued, HANG_TIMEOUT).await;
+        // After a stall, workers whose sessions had expired join again too.
+        eventually(HANG_TIMEOUT, "its record", || async {
+            self.fixture.records(&self.election).await >= queued
+        })
+        .await;
     }
 
     /// Waits for the next leadership, which must be that of `id`.
@@ -113,6 +118,26 @@ pub async fn a_failed_transfer_leaves_the_leader_alone(fixture: &dyn Fixture) {
     renewed(&leader).await;
     assert_eq!(leader.step_down(), None);
     assert_eq!(ids(&*operator, &election).await, ["a", "low", "twin", "twin", "last"]);
+}
+
+/// A transfer that names no target ends with a live leader, whether the next candidate was dead before it began, or dies
+/// while the old leader stops.
+pub async fn a_transfer_without_a_target_passes_over_dead_candidates(fixture: &dyn Fixture) {
+    let ([living, dead, dying, operator], election) = setup(fixture).await;
+    let old = Campaign::of(&*living, &election, candidate("a")).wins(HANG_TIMEOUT).await;
+    let mut workers = Workers::new(fixture, &election);
+    workers.start(&*dead, candidate("dead")).await;
+    workers.start(&*dying, candidate("dying")).await;
+    workers.start(&*living, candidate("live")).await;
+    dead.crash();
+    let crash = async {
+        within(HANG_TIMEOUT, "the request", old.step_down_requested()).await;
+        dying.crash();
+        old.resign().await.expect("it has led until now");
+    };
+    let (leader, ()) =
+        tokio::try_join!(transfer(&*operator, &election, None), crash.map(Ok)).expect("transferred");
+    assert_eq!(leader, Leader::new("live", "", workers.leads("live").await.token()));
 }
 
 /// A transfer fails if its target dies while the old leader stops, or leads already and is dead.

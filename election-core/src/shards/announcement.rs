@@ -32,12 +32,18 @@ pub(super) struct Announcement {
     /// It has ended a cold start: this member and those ahead of it have settled too, even if they do not say so yet.
     pub(super) last_founder: Option<String>,
     pub(super) standing: Standing,
+    /// How many shards it keeps while it is suspended: those that have not failed, and the poisoned ones.
+    pub(super) keeps: u32,
+    /// Its shards whose work was told to stop long ago, and has not returned.
+    pub(super) overdue: BTreeSet<u32>,
     /// Its shards whose work keeps failing.
     pub(super) failing: BTreeSet<u32>,
+    /// The shards that it gives up during a suspension, or has given up before, because they have failed only there.
+    pub(super) avoids: BTreeSet<u32>,
 }
 
 impl Announcement {
-    /// Lists as many failing shards as fit into `max_bytes`.
+    /// Lists as many shards as fit into `max_bytes`.
     pub(super) fn encode(&self, max_bytes: usize) -> Bytes {
         let fields = [
             Some(format!("shards={}&limit={}", self.shards, self.limit)),
@@ -45,21 +51,31 @@ impl Announcement {
             self.is_leaving.then(|| "leaving=true".to_owned()),
             self.last_founder.as_ref().map(|id| format!("last_founder={id}")),
             STANDINGS.iter().find(|(it, _)| *it == self.standing).map(|(_, name)| format!("standing={name}")),
+            (self.keeps > 0).then(|| format!("keeps={}", self.keeps)),
         ];
         let mut value = fields.into_iter().flatten().collect::<Vec<_>>().join("&");
-        let mut separator = "&failing=";
-        for range in Vec::from_iter(&self.failing).chunk_by(|shard, next| **shard + 1 == **next) {
-            let range = match range {
-                [first, .., last] => format!("{separator}{first}-{last}"),
-                _ => format!("{separator}{}", range[0]),
-            };
-            if value.len() + range.len() > max_bytes {
-                break;
+        for (name, shards) in
+            [("overdue", &self.overdue), ("failing", &self.failing), ("avoids", &self.avoids)]
+        {
+            let mut separator = format!("&{name}=");
+            for range in Vec::from_iter(shards).chunk_by(|shard, next| **shard + 1 == **next) {
+                let range = match range {
+                    [first, .., last] => format!("{separator}{first}-{last}"),
+                    _ => format!("{separator}{}", range[0]),
+                };
+                if value.len() + range.len() > max_bytes {
+                    break;
+                }
+                value += &range;
+                separator = ",".into();
             }
-            value += &range;
-            separator = ",";
         }
         value.into()
+    }
+
+    /// Whether the member wants to be rid of this shard.
+    pub(super) fn gives_up(&self, shard: u32) -> bool {
+        self.standing == Standing::Suspended && self.failing.contains(&shard) && self.avoids.contains(&shard)
     }
 
     /// Skips unknown fields, which a later version may add.
@@ -76,7 +92,10 @@ impl Announcement {
                     let known = STANDINGS.iter().find(|(_, name)| *name == value);
                     announcement.standing = known.map_or(Standing::Suspect, |(standing, _)| *standing);
                 }
+                ("keeps", value) => announcement.keeps = value.parse().ok()?,
+                ("overdue", value) => announcement.overdue = decode_ranges(&value)?,
                 ("failing", value) => announcement.failing = decode_ranges(&value)?,
+                ("avoids", value) => announcement.avoids = decode_ranges(&value)?,
                 _ => {}
             }
         }
@@ -100,7 +119,8 @@ mod tests {
 
     #[test]
     fn the_format_of_an_announcement_is_fixed_and_unknown_fields_are_skipped() {
-        let stored = "shards=64&limit=1000&rank=7&leaving=true&last_founder=a&standing=suspect&failing=1,3-5";
+        let stored = "shards=64&limit=1000&rank=7&leaving=true&last_founder=a&standing=suspect&keeps=2\
+                      &overdue=0&failing=1,3-5&avoids=1,3-5";
         let announcement = Announcement::decode(format!("{stored}&zone=eu").as_bytes()).unwrap();
         assert_eq!(announcement.encode(stored.len()), stored);
         assert_eq!(announcement.encode(stored.len() - 1), stored.trim_end_matches(",3-5"));

@@ -3,10 +3,10 @@
 //! The fault may be the member's, the shard's or everyone's, and only in the first case does it help to move shards:
 //!
 //! - A shard that fails on two members, on one of which others work, is *poisoned*. It does not count until it has worked.
-//! - A member on which more shards fail than work is *suspect*. In a failure that all share, all are.
-//! - If three quarters fail, it is *suspended*, provided that a member in good standing has room. Not only if all do, because
-//!   a shard that has nothing to do does not fail.
-//! - After a time that doubles, it is on *probation* with one shard, until that works.
+//! - A member on which more shards fail than work is *suspect*. If the failure is everyone's, every member is suspect.
+//! - A member on which shards fail is *suspended*, provided that a member in good standing has room. It gives up those
+//!   shards, and keeps the rest.
+//! - After a time that doubles, it is on *probation* with one more shard, until that works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -79,6 +79,10 @@ pub(super) struct Breaker {
     /// The shards that the member works on, or is about to start again.
     shards: BTreeMap<u32, Runs>,
     standing: Standing,
+    /// How many shards it keeps during a suspension, and had at the start of a probation.
+    keeps: u32,
+    /// The shards that it has given up, and that have neither worked here since nor turned out to be poisoned.
+    avoids: BTreeSet<u32>,
     /// The longest among the shards that have been failing since the member was last in good standing.
     time_to_fail: Duration,
     /// Whether work has failed since the last review.
@@ -146,6 +150,14 @@ impl Breaker {
         self.shards.iter().filter(|(_, runs)| runs.is_failing()).map(|(shard, _)| *shard).collect()
     }
 
+    pub(super) fn avoids(&self) -> BTreeSet<u32> {
+        self.avoids.clone()
+    }
+
+    pub(super) fn keeps(&self) -> u32 {
+        self.keeps
+    }
+
     /// Returns the length of the latest suspension.
     pub(super) fn suspension(&self) -> Duration {
         self.suspension.map_or(Duration::ZERO, |(_, length)| length)
@@ -155,7 +167,7 @@ impl Breaker {
     pub(super) fn review(&mut self, roster: &Roster, id: &str) -> Standing {
         let Tally { working, failing, unproven } = self.tally();
         let is_suspect = failing > working;
-        let is_replaceable = is_suspect && failing >= 3 * working && roster.has_room_beside(id);
+        let is_replaceable = failing > 0 && roster.has_room_beside(id);
         self.replaceable_since = is_replaceable.then(|| self.replaceable_since.unwrap_or_else(Instant::now));
         let patience = match self.standing {
             Standing::Probation => Duration::ZERO,
@@ -163,8 +175,16 @@ impl Breaker {
         };
         // Only right after a failure: when one that all share has ended, a member may just not have tried again yet.
         let gives_up = std::mem::take(&mut self.has_failed)
-            && failing >= 3 * (working + unproven)
             && self.replaceable_since.is_some_and(|since| since.elapsed() >= patience);
+        let count = self.shards.len() as u32;
+        if gives_up {
+            // During a suspension it may hold more than it keeps, because no other member has room.
+            let most = if self.standing == Standing::Suspended { self.keeps } else { count };
+            self.keeps = most.min(count - failing);
+            self.avoids.extend(self.failing());
+        }
+        let is_cleared = |runs: &Runs| runs.is_poisoned || runs.works(self.time_to_fail);
+        self.avoids.retain(|shard| !self.shards.get(shard).is_some_and(is_cleared));
         self.standing = match self.standing {
             Standing::Suspended => {
                 self.known_failures.extend(roster.failing());
@@ -172,13 +192,17 @@ impl Breaker {
                 if lasts { Standing::Suspended } else { Standing::Probation }
             }
             _ if gives_up => self.suspend(roster),
-            Standing::Probation if self.shards.is_empty() && !self.may_stand_by(roster, id) => {
+            Standing::Probation if count <= self.keeps && !self.may_stand_by(roster, id) => {
                 Standing::Probation
             }
+            Standing::Probation if unproven > 0 && count - unproven <= self.keeps => Standing::Probation,
             Standing::Probation if failing + unproven > working => Standing::Probation,
             _ if is_suspect => Standing::Suspect,
             _ => Standing::Good,
         };
+        if matches!(self.standing, Standing::Good | Standing::Suspect) {
+            self.keeps = 0;
+        }
         self.standing
     }
 
@@ -208,7 +232,7 @@ impl Breaker {
         let is_announced = roster.member(id).is_some_and(|own| own.announced.standing == Standing::Probation);
         let failing = roster.failing();
         is_announced
-            && roster.quota(id) == 0
+            && roster.quota(id) <= self.keeps
             && (failing.is_empty() || !failing.is_subset(&self.known_failures))
     }
 

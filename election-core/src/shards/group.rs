@@ -108,7 +108,8 @@ impl ShardGroup {
     /// Sets how long the application's runtime may hang before this process gives up its shards and leaves the group: two
     /// TTLs by default. A hang is noticed up to a quarter of that time later. It joins again when the runtime recovers.
     ///
-    /// To notice that the work of one shard hangs, use
+    /// Work that takes longer than this to stop, and longer than 10 s, is shown as
+    /// [overdue](super::MemberSummary::overdue). It keeps its shard. To end the work of one shard that hangs, use
     /// [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
     #[must_use]
     pub fn with_watchdog(self, timeout: Duration) -> Self {

@@ -36,6 +36,9 @@ const CONCURRENT_REQUESTS: usize = 32;
 /// How often a member whose work fails reviews its standing. Each change costs every member a read of the queue.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Work that was told to stop is overdue after the group's watchdog timeout, but no sooner than this.
+const MIN_STOP_TIME: Duration = Duration::from_secs(10);
+
 /// A shard that was won, for the application to work on.
 pub(super) struct Assignment {
     pub(super) shard: u32,
@@ -54,6 +57,8 @@ struct Owned {
     /// `None` once the work was told to stop.
     stop: Option<oneshot::Sender<()>>,
     succeeded: oneshot::Receiver<()>,
+    /// The timer for [`Event::Overdue`], while the shard moves.
+    overdue: Option<Cancel>,
 }
 
 impl Owned {
@@ -82,6 +87,8 @@ enum Event {
     },
     Campaigned(u32, Arc<dyn Elector>, Result<Leadership>),
     Asked(u32),
+    /// The work has not returned in time after it was told to stop.
+    Overdue(u32),
     Ended(u32, Loss),
 }
 
@@ -99,6 +106,8 @@ pub(super) struct Member {
     /// The candidate for shards. Its id is unique to this member.
     candidate: Candidate,
     ttl: Duration,
+    /// How long work may take to stop before it is announced as overdue.
+    stop_time: Duration,
     max_value_bytes: usize,
     assignments: mpsc::UnboundedSender<Assignment>,
 
@@ -142,6 +151,7 @@ impl Member {
         group: Arc<ShardGroup>,
         candidate: Candidate,
         profile: &Profile,
+        watchdog: Duration,
         assignments: mpsc::UnboundedSender<Assignment>,
     ) -> Self {
         let (ttl, max_value_bytes) = (profile.ttl, profile.max_waiting_value_bytes);
@@ -151,6 +161,7 @@ impl Member {
         Self {
             candidate,
             ttl,
+            stop_time: watchdog.max(MIN_STOP_TIME),
             max_value_bytes,
             assignments,
             values: watch::Sender::new(announcement.encode(max_value_bytes)),
@@ -344,11 +355,12 @@ impl Member {
                 tracing::warn!(
                     group,
                     ?retry_in,
-                    "the work keeps failing in this member: giving up the quota"
+                    keeps = self.breaker.keeps(),
+                    "the work keeps failing in this member: giving up the quota for the shards that fail"
                 );
             }
             (_, Standing::Probation) => {
-                tracing::info!(group, "on probation: trying the work with one shard");
+                tracing::info!(group, "on probation: trying the work with one more shard");
                 // The last, so that it displaces no member if there are more members than shards.
                 if self.announcement.rank.is_some() && !self.announcement.is_leaving {
                     self.announcement.rank = Some(self.roster.next_rank(self.id()));
@@ -359,7 +371,9 @@ impl Member {
             }
             _ => {}
         }
+        self.announcement.keeps = self.breaker.keeps();
         self.announcement.failing = self.breaker.failing();
+        self.announcement.avoids = self.breaker.avoids();
         self.announce();
         let is_restarting = self.breaker.len() > self.active as usize;
         let is_well = standing == Standing::Good && self.announcement.failing.is_empty() && !is_restarting;
@@ -435,6 +449,10 @@ impl Member {
                 }
                 self.watch(shard);
             }
+            Some(Event::Overdue(shard)) => {
+                self.announcement.overdue.insert(shard);
+                self.announce();
+            }
             Some(Event::Ended(shard, loss)) => self.ended(shard, loss)?,
         }
         Ok(())
@@ -509,7 +527,7 @@ impl Member {
         leadership.mark_as_shard();
         let (stop, stopped) = oneshot::channel();
         let (succeed, succeeded) = oneshot::channel();
-        let owned = Owned { leadership: leadership.handle(), stop: Some(stop), succeeded };
+        let owned = Owned { leadership: leadership.handle(), stop: Some(stop), succeeded, overdue: None };
         self.owned.insert(shard, owned);
         self.active += 1;
         self.has_won |= !self.breaker.contains(shard);
@@ -540,7 +558,9 @@ impl Member {
     }
 
     fn step_down(&mut self, shard: u32) {
+        let overdue = self.start(sleep(self.stop_time).map(move |()| Event::Overdue(shard)));
         if let Some(owned) = self.owned.get_mut(&shard).filter(|owned| owned.stop.is_some()) {
+            owned.overdue = Some(overdue);
             owned.leadership.grant_rebalance();
             owned.stop();
             self.active -= 1;
@@ -552,6 +572,9 @@ impl Member {
     fn ended(&mut self, shard: u32, loss: Loss) -> Result<()> {
         let Some(mut owned) = self.owned.remove(&shard) else { return Ok(()) };
         self.owned_gauge.decrement(1);
+        if self.announcement.overdue.remove(&shard) {
+            self.announce();
+        }
         if owned.stop.is_none() {
             return Ok(());
         }

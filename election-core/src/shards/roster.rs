@@ -84,10 +84,18 @@ impl Roster {
     pub(super) fn part(&self, id: &str, owners: &[Option<&str>]) -> BTreeSet<u32> {
         let mut room: HashMap<&str, u32> = self.quotas.iter().map(|(id, quota)| (&**id, *quota)).collect();
         let mut spare = Vec::new();
-        // Failing shards move last, so that a probation is not decided by a shard's own fault.
+        // Shards that their owner gives up move first. Other failing shards move last, so that a probation is not
+        // decided by a shard's own fault. So do those that a member has given up before, or they would fail there again.
         let failing = self.failing();
+        let avoided: BTreeSet<_> = self.members.iter().flat_map(|it| &it.announced.avoids).collect();
+        let is_given_up = |shard: u32, owner: Option<&str>| {
+            failing.contains(&shard)
+                && owner.and_then(|id| self.member(id)).is_some_and(|owner| owner.announced.gives_up(shard))
+        };
         let mut shards: Vec<_> = (0..).zip(owners).collect();
-        shards.sort_by_key(|(shard, _)| !failing.contains(shard));
+        shards.sort_by_cached_key(|(shard, owner)| {
+            (is_given_up(*shard, **owner), !failing.contains(shard), !avoided.contains(shard))
+        });
         for (shard, owner) in shards {
             match owner.and_then(|owner| room.get_mut(owner)) {
                 Some(room) if *room > 0 => *room -= 1,
@@ -147,8 +155,8 @@ fn quotas(shards: u32, members: &[Entry]) -> Vec<(String, u32)> {
     let mut left = shards;
     deal(&mut left, &mut ranked, |member| match member.standing {
         Standing::Good | Standing::Suspect => member.limit,
-        Standing::Probation => member.limit.min(1),
-        Standing::Suspended => 0,
+        Standing::Probation => member.limit.min(member.keeps.saturating_add(1)),
+        Standing::Suspended => member.limit.min(member.keeps),
     });
     // Unless it is a cold start, what is left over goes to newcomers. The oldest is first, so that a join takes from none.
     let mut newcomers = Vec::new();

@@ -1,6 +1,6 @@
 //! [`Summary`]: a group as one entry, for status pages.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::announcement::Standing;
@@ -42,6 +42,10 @@ pub struct MemberSummary {
     /// The shards that it owns whose work [keeps failing](crate::shards#work-that-fails), in ascending order. On
     /// Kubernetes the list must fit in a 256-byte record, so it is truncated if it has dozens of separate ranges.
     pub failing: Vec<u32>,
+    /// The shards that it owns whose work was told to stop, and has not returned within the group's
+    /// [watchdog](ShardGroup::with_watchdog) timeout, at least 10 s. They cannot move until it has. In ascending order,
+    /// and truncated in the same way.
+    pub overdue: Vec<u32>,
 }
 
 /// The state of a member of a shard group.
@@ -52,9 +56,10 @@ pub enum MemberState {
     Settling,
     /// It gets its full share of the shards. This is the normal state.
     Settled,
-    /// Its work has failed on most of its shards. For a time it gets only those for which no other member has room.
+    /// Its work has failed on some of its shards. For a time it keeps only the rest, and those for which no other member
+    /// has room.
     Suspended,
-    /// It was suspended, and now gets one shard to test whether it has recovered.
+    /// It was suspended, and now gets one more shard to test whether it has recovered.
     Probation,
     /// It is shutting down or unfit, and hands over its shards.
     Leaving,
@@ -106,11 +111,14 @@ impl ShardGroup {
                 Standing::Probation => MemberState::Probation,
             };
             let shards = shares.remove(&*member.id).unwrap_or_default();
+            let among =
+                |some: &BTreeSet<u32>| shards.iter().copied().filter(|it| some.contains(it)).collect();
             members.push(MemberSummary {
                 id: member.id.clone(),
                 state,
                 quota: roster.quota(&member.id),
-                failing: shards.iter().copied().filter(|it| member.announced.failing.contains(it)).collect(),
+                failing: among(&member.announced.failing),
+                overdue: among(&member.announced.overdue),
                 shards,
             });
         }
@@ -121,6 +129,7 @@ impl ShardGroup {
                 quota: 0,
                 shards,
                 failing: Vec::new(),
+                overdue: Vec::new(),
             });
         }
         Ok(Summary { members, owners })

@@ -164,7 +164,8 @@ async fn the_metrics_and_the_summary_show_a_failing_shard_without_a_break() {
         world
             .defects
             .send_modify(|it| (it.shards, it.delay) = (failing.iter().copied().collect(), MOMENT * delay));
-        sleep(MOMENT * 80).await;
+        // The shard is first tried on the other member.
+        sleep(MOMENT * (80 + 8 * delay)).await;
         for _ in 0..60 {
             let page = recorder.handle().render();
             assert!(page.contains("election_shards{group=\"billing\"} 4\n"), "{page}");

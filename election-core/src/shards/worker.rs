@@ -41,8 +41,8 @@ impl ShardGroup {
     ///
     /// If the work returns, fails or panics at any other time, or its [watchdog](LeadershipHandle::restart_watchdog)
     /// fires, this process resigns the shard and takes it again, after a delay that grows to 30 s with repeated
-    /// failures. If the work keeps failing on most of its shards, the process
-    /// [gives them up](crate::shards#work-that-fails) to the other members.
+    /// failures. If the work keeps failing, the process
+    /// [gives the shard up](crate::shards#work-that-fails) to another member.
     ///
     /// Observers of a shard see the value of its owner's `candidate`. The process stays out of the group while it is
     /// [unfit](Candidate::with_health). If it loses its session, it rejoins as a new member. A shard cannot be
@@ -220,7 +220,7 @@ impl Supervisor {
     fn member(&self) -> Result<Member> {
         let id = format!("{}.{:08x}", self.candidate.id(), rand::random::<u32>());
         let candidate = Candidate::new(id)?.with_value(self.candidate.value().clone())?;
-        Ok(Member::new(self.group.clone(), candidate, &self.profile, self.assign.clone()))
+        Ok(Member::new(self.group.clone(), candidate, &self.profile, self.watchdog, self.assign.clone()))
     }
 
     async fn ready(&self) {

@@ -241,7 +241,7 @@ async fn a_transfer_without_a_name_does_not_make_way_for_a_dead_candidate() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_transfer_fails_if_its_target_dies_or_hangs_while_the_leader_stops() {
+async fn a_target_that_dies_or_hangs_while_the_leader_stops_fails_a_transfer_only_if_it_was_named() {
     for (to, dies) in [(Some("b"), true), (None, true), (Some("b"), false), (None, false)] {
         let mut world = World::new();
         let old = world.operator.elector("e").unwrap().campaign(candidate("a", 0)).await.unwrap();
@@ -262,6 +262,10 @@ async fn a_transfer_fails_if_its_target_dies_or_hangs_while_the_leader_stops() {
             old.resign().await.unwrap();
         };
         let (outcome, ()) = tokio::join!(world.operator.transfer("e", to, TTL * 3), step_down);
+        if to.is_none() {
+            assert_eq!(outcome.unwrap().id, "c");
+            continue;
+        }
         let error = outcome.unwrap_err();
         assert_eq!(error.kind(), Kind::Refused, "{error}");
         assert!(error.reason().contains("\"b\" was not seen to lead"), "{error}");

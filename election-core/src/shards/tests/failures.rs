@@ -72,6 +72,55 @@ fn broken_members_give_up_their_shards_and_get_them_back_when_mended() {
 }
 
 #[test]
+fn shards_that_fail_on_one_member_only_are_worked_on_by_the_others() {
+    for_some_seeds(async |seed| {
+        let (mut world, _) = group(seed).await;
+        let delay = draw_delay(&mut world);
+        let broken = world.worker_of(0).unwrap();
+        let every = world.draw(2..=12) as usize;
+        let pairs = (0..world.shards).step_by(every).map(|shard| (broken, shard));
+        world.defects.send_modify(|defects| defects.pairs.extend(pairs));
+        let is_sound =
+            |shard| world.worker_of(shard).is_some_and(|it| it != broken || shard % every as u32 != 0);
+        until(MOMENT * 30 + delay * 10, || (0..world.shards).all(is_sound)).await;
+        assert_recovers(&world).await;
+    });
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shard_that_has_failed_on_a_member_does_not_return_to_it() {
+    for shard in 0..12 {
+        let world = World::balanced(0, 12, 3).await;
+        let broken = world.worker_of(shard).unwrap();
+        world.defects.send_modify(|defects| defects.pairs.extend([(broken, shard)]));
+        sleep(MINUTE * 5).await;
+        world.assert_balanced_and_silent().await;
+        assert_eq!(world.take_moves(), 2);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_poisoned_shard_is_tried_on_a_second_member_and_stays_there() {
+    let world = World::balanced(0, 12, 3).await;
+    let group = ShardGroup::new(world.service.connect(), "billing", 12).unwrap();
+    let first = group.owner(0).await.unwrap().unwrap().id;
+    world.defects.send_modify(|defects| defects.shards.extend([0]));
+    sleep(MINUTE * 5).await;
+    // The first member has taken another in its place.
+    assert_eq!(world.take_moves(), 2);
+    let second = group.owner(0).await.unwrap().unwrap().id;
+    assert_ne!(first, second);
+    // It stays also when that member gives up another shard.
+    let members = group.summary().await.unwrap().members;
+    let beside = members.iter().find(|member| member.id == second).unwrap().shards[1];
+    let process = world.worker_of(beside).unwrap();
+    world.defects.send_modify(|defects| defects.pairs.extend([(process, beside)]));
+    until(MINUTE, || world.worker_of(beside).is_some_and(|it| it != process)).await;
+    sleep(MINUTE * 30).await;
+    assert_eq!(group.owner(0).await.unwrap().unwrap().id, second);
+}
+
+#[test]
 fn poisoned_shards_or_a_failure_that_all_share_do_not_keep_shards_moving() {
     for_some_seeds(async |seed| {
         let (mut world, _) = group(seed).await;

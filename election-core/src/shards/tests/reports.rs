@@ -5,6 +5,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use super::world::{MOMENT, SETTLING, TTL, World};
+use crate::shards::ShardGroup;
 
 /// vmware-archive/vmware-go-kcl#109: of 160 shards on 20 workers, some had 16 and some 1.
 #[tokio::test(start_paused = true)]
@@ -109,6 +110,8 @@ async fn a_shard_that_never_stops_holds_up_no_other() {
     sleep(SETTLING + TTL * 3).await;
     assert_eq!(world.shares(), [5, 3]);
     assert!(world.leadership_of(0).check().is_ok());
+    let summary = ShardGroup::new(world.service.connect(), "billing", 8).unwrap().summary().await.unwrap();
+    assert_eq!(Vec::from_iter(summary.members.into_iter().map(|it| it.overdue)), [vec![7], vec![]]);
     world.stop(0);
     sleep(TTL / 3 + MOMENT).await;
     assert_eq!(world.shares(), [1, 7]);

@@ -44,6 +44,8 @@ pub(super) struct Process {
 pub(super) struct Defects {
     pub(super) processes: BTreeSet<usize>,
     pub(super) shards: BTreeSet<u32>,
+    /// Shards that fail in one process only, with that process.
+    pub(super) pairs: BTreeSet<(usize, u32)>,
     /// A shard that has nothing to do, and so never fails.
     pub(super) idle: Option<u32>,
     /// How long it takes to fail: 60 to 100% of this, depending on the shard.
@@ -319,7 +321,8 @@ impl Worker {
 
     async fn failure(&self, shard: u32) {
         let applies = |it: &Defects| {
-            it.idle != Some(shard) && (it.processes.contains(&self.process) || it.shards.contains(&shard))
+            let is_broken = it.processes.contains(&self.process) || it.pairs.contains(&(self.process, shard));
+            it.idle != Some(shard) && (is_broken || it.shards.contains(&shard))
         };
         let delay = self.defects.subscribe().wait_for(applies).await.unwrap().delay;
         sleep(delay * (6 + shard % 5) / 10).await;
