@@ -234,7 +234,8 @@ impl Servers {
             _ => "could serve the request",
         };
         error.with_message(format!(
-            "none of {self} {what} within {:?}: is the cluster up and does it have a quorum?",
+            "none of {self} {what} within {:?}: is the cluster up and does it have a quorum? If it is only slow, \
+             raise timeout and ttl",
             rounded(total)
         ))
     }

@@ -49,7 +49,10 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
     let start = Instant::now();
     coordinator.close().await?;
     println!("closed in {:?}", start.elapsed());
-    assert!(held.iter().all(|leadership| leadership.check().is_err()));
+    assert!(
+        held.iter().all(|leadership| leadership.check().is_err()),
+        "SAFETY BROKEN: the check of an ended leadership succeeds"
+    );
     records(&etcd, "/election/", 0).await?;
     Ok(())
 }

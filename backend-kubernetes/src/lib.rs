@@ -15,14 +15,18 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::{Candidate, Coordinator};
+//! use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
 //! use election_kubernetes::KubernetesCoordinator;
 //!
 //! let coordinator = KubernetesCoordinator::connect("kubernetes://?namespace=jobs&ttl=15s".parse()?).await?;
-//! let leadership = coordinator.elector("billing")?.campaign(Candidate::new("worker-1")?).await?;
-//! leadership.check()?;
-//! leadership.resign().await?;
-//! # Ok(())
+//! let work = |leadership: LeadershipHandle| async move {
+//!     println!("leading with token {}", leadership.token()); // your work goes here
+//!     leadership.lost().await; // also completes at a shutdown
+//!     Ok::<_, election_core::Error>(())
+//! };
+//! let elector = coordinator.elector("billing")?;
+//! elector.lead_until(shutdown_signal(), Candidate::new("worker-1")?, work).await?;
+//! coordinator.close().await
 //! # }
 //! ```
 //!

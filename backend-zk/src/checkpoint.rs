@@ -256,9 +256,15 @@ mod tests {
         let node = CheckpointNode::new(&session, "/election", "e");
         // The requests of the first two saves.
         for version in [None, Some(0)] {
-            node.write(&own.path, version, b"1 1\nlate").await.unwrap_err();
+            node.write(&own.path, version, b"1 1\nlate")
+                .await
+                .expect_err("SAFETY BROKEN: a late save was accepted");
         }
-        assert_eq!(leadership.load_checkpoint().await?.value, "third");
+        assert_eq!(
+            leadership.load_checkpoint().await?.value,
+            "third",
+            "SAFETY BROKEN: an acknowledged save was lost"
+        );
 
         // The same removal is attempted before and after a leader saves and resigns.
         let first_seen = OnceLock::new();
@@ -266,7 +272,11 @@ mod tests {
         leadership.save_checkpoint("fourth").await?;
         leadership.resign().await?;
         assert!(!node.remove("/election/e", &first_seen).await?);
-        assert_eq!(coordinator.checkpoint("e").await?.value, "fourth");
+        assert_eq!(
+            coordinator.checkpoint("e").await?.value,
+            "fourth",
+            "SAFETY BROKEN: an acknowledged save was lost"
+        );
         Ok(())
     }
 

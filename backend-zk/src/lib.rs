@@ -26,15 +26,18 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::{Candidate, Coordinator};
+//! use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
 //! use election_zk::ZkCoordinator;
 //!
 //! let coordinator = ZkCoordinator::connect("zk://h1:2181,h2:2181,h3:2181?ttl=6s".parse()?).await?;
+//! let work = |leadership: LeadershipHandle| async move {
+//!     println!("leading with token {}", leadership.token()); // your work goes here
+//!     leadership.lost().await; // also completes at a shutdown
+//!     Ok::<_, election_core::Error>(())
+//! };
 //! let elector = coordinator.elector("billing")?;
-//! let leadership = elector.campaign(Candidate::new("worker-1")?).await?;
-//! leadership.check()?;
-//! leadership.resign().await?;
-//! # Ok(())
+//! elector.lead_until(shutdown_signal(), Candidate::new("worker-1")?, work).await?;
+//! coordinator.close().await
 //! # }
 //! ```
 //!

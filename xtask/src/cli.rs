@@ -27,8 +27,9 @@ pub(crate) enum Task {
     /// tests are skipped. The servers listen on free loopback ports, keep their data in temporary folders and end with the
     /// tests. It shows progress, the output of failed tests and a summary; the whole output is in target/test.log.
     ///
-    /// A test whose failure is known to be about time or set-up (a wait that timed out, a session lost in a stall, a server
-    /// that did not start) is repeated by itself: if it passes then, it is listed as flaky. Any other failure is final.
+    /// A failed test is repeated by itself if the machine stood still during it, or if the failure is about speed or set-up
+    /// (a wait that timed out, a server that did not start). If it passes then, it is listed as flaky. Any other failure is
+    /// final, and so is every breach of safety.
     #[command(after_help = TEST_EXAMPLES)]
     Test(TestArguments),
     /// Plant known defects, one at a time, and check that a test catches each

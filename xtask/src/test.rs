@@ -276,7 +276,7 @@ fn repeat(tally: &mut Tally, test: &str, mut try_again: impl FnMut() -> Result<T
             tally.excuse(test);
             break;
         }
-        counted += usize::from(!again.stalled);
+        counted += usize::from(!again.has_stalled());
         if again.is_final() || counted == REPEATS || tries == MAX_REPEATS {
             tally.condemn(test, again);
             break;
@@ -320,25 +320,26 @@ mod tests {
         failed(&[("x", "timed out")])
     }
 
-    fn stalled(mut tally: Tally) -> Tally {
-        tally.stalled = true;
-        tally
+    fn in_a_stall() -> Tally {
+        stalled(&[("x", "it leads: Unproven")])
     }
 
     #[test]
     fn a_test_is_repeated_twice_and_a_stall_does_not_count() {
         assert!(passes([late(), tally(PASSED, true)]));
         assert!(!passes([late(), late()]));
-        assert!(passes([stalled(late()), late(), stalled(late()), tally(PASSED, true)]));
-        assert!(!passes((0..MAX_REPEATS).map(|_| stalled(late()))));
+        assert!(passes([in_a_stall(), late(), in_a_stall(), tally(PASSED, true)]));
+        assert!(!passes((0..MAX_REPEATS).map(|_| in_a_stall())));
     }
 
     #[test]
     fn two_leaders_are_not_taken_back() {
-        for error in ["two leaders", &format!("timed out\n{SAFETY_BROKEN}")] {
+        let marked = format!("timed out\n{SAFETY_BROKEN}");
+        for error in ["two leaders", &marked] {
             assert!(failed(&[("late", "timed out"), ("x", error)]).is_final());
-            assert!(!passes([stalled(failed(&[("x", error)]))]));
+            assert!(!passes([failed(&[("x", error)])]));
         }
+        assert!(!passes([stalled(&[("x", &marked)])]));
     }
 
     #[test]

@@ -63,7 +63,11 @@ async fn a_checkpoint_with_a_higher_token_is_loaded_and_replaced() -> Result<()>
     let copied = coordinator.checkpoint("billing").await?;
     assert!(copied.value == "copied" && !copied.may_be_stale, "{copied:?}");
     leadership.save_checkpoint("new").await?;
-    assert_eq!(leadership.load_checkpoint().await?, Checkpoint::new("new", leadership.token()));
+    assert_eq!(
+        leadership.load_checkpoint().await?,
+        Checkpoint::new("new", leadership.token()),
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     Ok(())
 }
 

@@ -93,10 +93,15 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     let txn = election_etcd::etcd_client::Txn::new().when([fence.compare()]).and_then(write("two"));
     let url = format!("http://{}", etcd.endpoints()[0]);
     let mut client = election_etcd::etcd_client::Client::connect([url], None).await?;
-    assert!(!client.txn(txn).await?.succeeded());
-    assert_eq!(admin.records("ledger").await?[0].value, b"one");
+    assert!(!client.txn(txn).await?.succeeded(), "SAFETY BROKEN: a past leader's write was accepted");
+    assert_eq!(
+        admin.records("ledger").await?[0].value,
+        b"one",
+        "SAFETY BROKEN: a past leader's write was accepted"
+    );
     loss(&leadership).await?;
-    let refused = fence.commit(write("three")).await.unwrap_err();
+    let refused =
+        fence.commit(write("three")).await.expect_err("SAFETY BROKEN: a past leader's write was accepted");
     assert_eq!(refused.kind(), Kind::NotLeader);
     assert_eq!(RecordFence::new(&leadership).unwrap_err().kind(), Kind::NotLeader);
     Ok(())

@@ -141,7 +141,7 @@ async fn an_elector_reuses_its_key() -> Result<()> {
         let token = leadership.token();
         leadership.resign().await?;
         leadership = within(waiter).await???;
-        assert!(leadership.token() > token);
+        assert!(leadership.token() > token, "SAFETY BROKEN: tokens out of order");
         leadership.check().unwrap();
     }
     assert_eq!(names.len(), 2, "{names:?}");

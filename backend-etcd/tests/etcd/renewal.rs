@@ -22,7 +22,7 @@ async fn a_renewal_moves_the_record_to_a_new_lease() -> Result<()> {
     let before = records(&etcd, "/election/billing/", 1).await?[0].session;
     renewed(&leadership).await?;
     let after = records(&etcd, "/election/billing/", 1).await?[0].session;
-    assert_ne!(after, before, "the deadline has moved without a new lease");
+    assert_ne!(after, before, "SAFETY BROKEN: the deadline has moved without a new lease");
     Ok(())
 }
 
@@ -84,7 +84,7 @@ async fn a_ttl_raised_by_the_server_is_not_relied_on() -> Result<()> {
         // A busy machine may lose a session with a TTL of one second.
         let Ok(until) = leadership.valid_until() else { break };
         let left = until.saturating_duration_since(BootClock.now());
-        assert!(left < Duration::from_secs(1), "{left:?}");
+        assert!(left < Duration::from_secs(1), "SAFETY BROKEN: valid for {left:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())

@@ -306,7 +306,11 @@ async fn the_permission_for_one_election_suffices_to_campaign_and_errors_name_th
 
     follow_advice(&etcd, &leadership.save_checkpoint("7").await.unwrap_err())?;
     leadership.save_checkpoint("7").await?;
-    assert_eq!(leadership.load_checkpoint().await?.value, "7");
+    assert_eq!(
+        leadership.load_checkpoint().await?.value,
+        "7",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     leadership.resign().await?;
 
     testkit::until("a record that names no mailbox", TIMEOUT, || async {

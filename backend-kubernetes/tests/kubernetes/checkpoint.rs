@@ -22,7 +22,11 @@ async fn a_save_is_one_write_and_a_load_is_one_read() -> Result<()> {
     for _ in 0..2 {
         leader.save_checkpoint("same").await?;
     }
-    assert_eq!(leader.load_checkpoint().await?, Checkpoint::new("same", leader.token()));
+    assert_eq!(
+        leader.load_checkpoint().await?,
+        Checkpoint::new("same", leader.token()),
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     assert_eq!(tap.take_verbs(), ["update", "update", "list"]);
     Ok(())
 }
@@ -122,7 +126,11 @@ async fn an_observer_may_read_the_checkpoint_but_not_remove_it() -> Result<()> {
     })
     .await?;
     assert!(error.to_string().contains("cannot update leases in namespace"), "{error}");
-    assert_eq!(reader.checkpoint(ELECTION).await?.value, "saved");
+    assert_eq!(
+        reader.checkpoint(ELECTION).await?.value,
+        "saved",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     Ok(())
 }
 
@@ -144,7 +152,11 @@ async fn a_removal_spares_the_save_of_a_leader_that_came_and_went_meanwhile() ->
     };
     let (removed, ran) = tokio::join!(tap.coordinator.remove_checkpoint(ELECTION), meanwhile);
     ran?;
-    assert_eq!(coordinator.checkpoint(ELECTION).await?.value, "new");
+    assert_eq!(
+        coordinator.checkpoint(ELECTION).await?.value,
+        "new",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     assert_eq!(removed.map_err(|error| error.kind()), Err(Kind::Refused));
     Ok(())
 }

@@ -65,7 +65,8 @@ async fn a_leader_that_can_write_all_but_its_lease_stops_before_its_successor_st
     let _gate = first.hold(Hold::Requests).await;
     let _successor = next.succeeds(&leader).await?;
     // Not `Deposed`: the news of the takeover would have come too late.
-    ensure!(leader.check() == Err(Loss::Unproven), "SAFETY BROKEN: {leader:?} led until it was replaced");
+    ensure!(leader.check() != Err(Loss::Deposed), "SAFETY BROKEN: {leader:?} led until it was replaced");
+    assert_eq!(leader.check(), Err(Loss::Unproven));
     Ok(())
 }
 
@@ -325,7 +326,10 @@ async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() 
     assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::Deposed);
     let successor = lead(&coordinator).await?;
     ensure!(began.elapsed().as_secs() >= seconds, "SAFETY BROKEN: taken over after {:?}", began.elapsed());
-    assert!(leader.token() < *token && *token < successor.token() && value.is_empty(), "{seen:?}");
+    assert!(
+        leader.token() < *token && *token < successor.token() && value.is_empty(),
+        "SAFETY BROKEN: {seen:?}"
+    );
     sees_leader(&mut events, &successor).await
 }
 

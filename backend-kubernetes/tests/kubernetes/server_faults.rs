@@ -103,7 +103,7 @@ async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Resul
     next.waits_behind(&leader)?;
     let token = leader.token();
     leader.resign().await?;
-    assert!(next.wins().await?.token() > token);
+    assert!(next.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
     Ok(())
 }
 

@@ -180,7 +180,7 @@ async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
     tokio::pin!(resigning);
     // The leadership ends at the call, without waiting for the confirmation.
     assert!(futures::poll!(&mut resigning).is_pending());
-    assert!(handle.check().is_err());
+    assert!(handle.check().is_err(), "SAFETY BROKEN: the check of an ended leadership succeeds");
     let error = within("the resignation", resigning).await.unwrap_err();
     assert!(matches!(error.kind(), Kind::Timeout | Kind::Unavailable), "{error}");
     assert!(began.elapsed() < Duration::from_secs(7), "TIMING: {:?}", began.elapsed());

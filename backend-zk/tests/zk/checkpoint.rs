@@ -74,7 +74,11 @@ async fn saves_go_on_after_a_lost_response_and_after_a_deletion() {
 
     admin.delete_all(CHECKPOINTS).await.unwrap();
     leader.save_checkpoint("third").await.unwrap();
-    assert_eq!(coordinator.checkpoint("e").await.unwrap(), Checkpoint::new("third", leader.token()));
+    assert_eq!(
+        coordinator.checkpoint("e").await.unwrap(),
+        Checkpoint::new("third", leader.token()),
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     // ZooKeeper cannot know that it has forgotten a save.
     admin.delete(&path).await.unwrap();
     assert_eq!(leader.load_checkpoint().await.unwrap(), Checkpoint::default());
@@ -109,7 +113,11 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
     assert_eq!(leader.load_checkpoint().await.unwrap_err().kind(), Kind::PermissionDenied);
     assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), Kind::PermissionDenied);
     admin.client().set_acl(&path, &Acls::anyone_all(), None).await.unwrap();
-    assert_eq!(leader.load_checkpoint().await.unwrap().value, "first");
+    assert_eq!(
+        leader.load_checkpoint().await.unwrap().value,
+        "first",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -123,7 +131,11 @@ async fn checkpoints_are_as_open_as_their_root() {
         let coordinator = open(&format!("zk://{user}:secret@{}?ttl=20s&root={root}", zk.authority())).await;
         let leader = campaign(&elector(&coordinator, user), "a").await;
         leader.save_checkpoint(user.to_owned()).await.unwrap();
-        assert_eq!(leader.load_checkpoint().await.unwrap().value, user);
+        assert_eq!(
+            leader.load_checkpoint().await.unwrap().value,
+            user,
+            "SAFETY BROKEN: an acknowledged save was lost"
+        );
         coordinator
     };
     stranger.create(ROOT, b"").await.unwrap();

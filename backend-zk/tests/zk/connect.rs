@@ -225,7 +225,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
         }
     })
     .await;
-    assert!(second.token() > leader.token());
+    assert!(second.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     within("the observer", async {
         while crate::common::next_leader(&mut events).await.token != second.token() {}
     })
@@ -320,7 +320,7 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
         }
     })
     .await;
-    assert!(second.token() > first.token());
+    assert!(second.token() > first.token(), "SAFETY BROKEN: tokens out of order");
 }
 
 /// Servers grant at most 20 ticks. After the margin, that must still cover two renewals.

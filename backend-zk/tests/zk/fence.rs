@@ -31,9 +31,12 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
 
     // The servers reject the write even before the leader has noticed the deletion.
     admin.delete(record.path()).await.unwrap();
-    let refused = record.commit(|write| write.add_set_data("/app", b"3", None)).await.unwrap_err();
+    let refused = record
+        .commit(|write| write.add_set_data("/app", b"3", None))
+        .await
+        .expect_err("SAFETY BROKEN: a past leader's write was accepted");
     assert_eq!(refused.kind(), Kind::NotLeader, "{refused}");
-    assert_eq!(read().await, b"1");
+    assert_eq!(read().await, b"1", "SAFETY BROKEN: a past leader's write was accepted");
     assert_eq!(within("the loss", leader.lost()).await, Loss::Deposed);
     assert_eq!(RecordFence::new(&leader).unwrap_err().kind(), Kind::NotLeader);
 }

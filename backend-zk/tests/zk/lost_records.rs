@@ -29,7 +29,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     assert_eq!(within("the loss", first.lost()).await, Loss::Deposed);
     assert_eq!(first.check(), Err(Loss::Deposed));
     let second = within("the successor", waiting).await.unwrap();
-    assert!(second.token() > first.token());
+    assert!(second.token() > first.token(), "SAFETY BROKEN: tokens out of order");
     assert!(admin.delete(&queue[1].key).await.unwrap());
     assert_eq!(within("the loss", second.lost()).await, Loss::Deposed);
     // The watch must have detected it: renewals are 10 s apart.
@@ -112,7 +112,7 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
         // The successor has won, so the old leadership must already be invalid.
         assert!(leader.check().is_err(), "SAFETY BROKEN: two leaders");
         assert_eq!(leader.check(), Err(Loss::Unproven));
-        assert!(token > leader.token());
+        assert!(token > leader.token(), "SAFETY BROKEN: tokens out of order");
         proxy.heal().await.unwrap();
         drop((leader, successor));
     }
@@ -132,7 +132,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
     let mut token = None;
     for round in 0..3 {
         let leader = campaign(&elector, "a").await;
-        assert!(Some(leader.token()) > token);
+        assert!(Some(leader.token()) > token, "SAFETY BROKEN: tokens out of order");
         token = Some(leader.token());
         let seen = crate::common::next_leader(&mut events).await;
         assert_eq!(Some(seen.token), token);
@@ -149,7 +149,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
             // The records are deleted one by one: the waiter may have led in between.
             Ok(brief) => {
                 assert_eq!(within("the waiter's loss", brief.lost()).await, Loss::Deposed);
-                assert!(Some(brief.token()) > token);
+                assert!(Some(brief.token()) > token, "SAFETY BROKEN: tokens out of order");
                 token = Some(brief.token());
             }
         }
@@ -161,7 +161,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
     }
     // Deleting the root also deleted the heartbeat znode. Renewals recreate it.
     let leader = campaign(&elector, "a").await;
-    assert!(Some(leader.token()) > token);
+    assert!(Some(leader.token()) > token, "SAFETY BROKEN: tokens out of order");
     tokio::time::timeout(Duration::from_secs(9), leader.lost()).await.expect_err("it leads on");
 }
 

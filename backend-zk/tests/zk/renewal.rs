@@ -30,5 +30,5 @@ async fn a_renewal_is_a_committed_write() {
     }
     let after = admin.client().check_stat(&heartbeat).await.unwrap().map(|stat| stat.mzxid);
     leader.check().unwrap();
-    assert!(after > before, "the deadline has moved without a write");
+    assert!(after > before, "SAFETY BROKEN: the deadline has moved without a write");
 }

@@ -100,7 +100,7 @@ async fn the_controller_runs_as_its_manifests_say() -> Result<()> {
     assert_eq!(reconciled(&admin, "second").await?, first_token);
     old.program.end(Signal::TERM).await;
     routed_to(&admin, "new").await?;
-    assert!(reconciled(&admin, "third").await? > first_token);
+    assert!(reconciled(&admin, "third").await? > first_token, "SAFETY BROKEN: tokens out of order");
     assert_eq!(new.status("/").await, Some(200));
     new.program.end(Signal::TERM).await;
 

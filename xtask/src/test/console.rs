@@ -24,11 +24,11 @@ use crate::{
 /// Without a terminal, a running command is reported this often.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
 
-/// How often the live line of a silent command is drawn.
-const TICK: Duration = Duration::from_millis(250);
+/// How often the runner wakes while a command is silent, to draw its live line and to notice a stall.
+const TICK: Duration = Duration::from_millis(50);
 
-/// If a tick takes this long, the machine has stood still.
-const STALL: Duration = Duration::from_secs(1);
+/// If a tick takes this long, the machine has stood still. A shorter stall ends no session of a test.
+const STALL: Duration = Duration::from_millis(200);
 
 /// Of a long output, so many lines are shown at each end. A server's log can have thousands.
 const EXCERPT: usize = 20;
@@ -98,7 +98,9 @@ impl Console {
         let (mut reported, mut advanced, mut ticked) = (watch, watch, watch);
         let hangs = loop {
             let received = output.recv_timeout(TICK);
-            tally.stalled |= mem::replace(&mut ticked, Stopwatch::start()).elapsed() >= STALL;
+            if mem::replace(&mut ticked, Stopwatch::start()).elapsed() >= STALL {
+                tally.note_stall();
+            }
             match received {
                 Ok(line) => {
                     if !tally::is_json(&line) {
@@ -178,7 +180,7 @@ mod tests {
             "printf 'test %s has been running for over 60 seconds\n' slow hangs; echo test slow ... ok
                       while sleep 0.1; do echo a line of its log; done";
         let tally = console.run("core", Run::new("sh").args(["-c", script]), Duration::from_secs(1))?;
-        anyhow::ensure!(!tally.stalled, "TIMING: the machine stood still");
+        anyhow::ensure!(!tally.has_stalled(), "TIMING: the machine stood still");
         let problem = &tally.problems()[0];
         assert_eq!((&*problem.tests, &*problem.reason), ("hangs", "killed after 1s without progress"));
         Ok(())

@@ -1,8 +1,11 @@
-//! Which failures of a test a busy machine can cause. Only those are repeated; an unknown failure is final.
+//! Which failures of a test are repeated.
 //!
-//! A failure is judged by its messages (each panic, and the error that the test returned), not by its logs. To have a
-//! new assertion about speed repeated, begin its message with `TIMING`. Never do that for one about a token, an overlap
-//! or a check that succeeded too long.
+//! - A breach of safety never is. Every assertion about two leaders, the order of tokens or a check that succeeded too
+//!   long must print [`SAFETY_BROKEN`].
+//! - Any other is, if the runner has measured that the machine stood still during the test.
+//! - Without such a stall, only one that is about speed or set-up is: a busy machine causes those without standing
+//!   still. That is judged by the messages (each panic, and the error that the test returned), not by the logs. To have
+//!   a new assertion about speed repeated, begin its message with `TIMING`. A lost leadership is not among them.
 
 /// Printed by a test that saw a safety violation, such as two leaders.
 pub(crate) const SAFETY_BROKEN: &str = "SAFETY BROKEN";
@@ -10,7 +13,7 @@ pub(crate) const SAFETY_BROKEN: &str = "SAFETY BROKEN";
 /// Printed by a test that found a record long after its candidate had gone.
 const LEFT_BEHIND: &str = "LEFT BEHIND";
 
-/// How a message, or an error that it quotes, begins if it is about time or set-up.
+/// How a message, or an error that it quotes, begins if it is about speed or set-up.
 const KNOWN: &[&str] = &[
     // The tests' own words: a bound on speed or cost, a server that did not start, a fault that missed.
     "TIMING",
@@ -21,32 +24,22 @@ const KNOWN: &[&str] = &[
     // tokio's `Elapsed`. Here and below, `unwrap` prints the first form and `?` the second.
     "Elapsed(())",
     "deadline has elapsed",
-    // The retryable kinds of `Error`.
+    // A request that was not answered in time.
     "Error { kind: Timeout",
     "Error { kind: Unavailable",
     "unavailable",
-    "Error { kind: SessionLost",
-    "session lost",
-    // The losses that a stall causes. A leadership that ends early is safe.
-    "Unproven",
-    "the deadline passed without a proven renewal",
-    "SessionExpired",
-    "the service ended the session",
     // The tests' own clients of ZooKeeper and etcd.
     "ConnectionLoss",
     "connection to server has lost",
     "request timed out",
     "leader changed",
-    // Their client of PostgreSQL, when a stall has made a fenced transaction outlast its limit.
-    "connection closed",
-    "terminating connection due to idle",
     // Another process has taken a port.
     "Os { code: 98",
     "Address already in use",
 ];
 
-/// What a stall puts on the left of an `assert_eq!` that expects another loss or another kind of error.
-const KNOWN_LEFT: &[&str] = &["Unproven", "Err(Unproven)", "Timeout", "Unavailable", "SessionLost"];
+/// What a busy machine puts on the left of an `assert_eq!` that expects another kind of error.
+const KNOWN_LEFT: &[&str] = &["Timeout", "Unavailable"];
 
 /// What stands before a quoted error: the text of `expect` or a context, and the two forms of tokio's `JoinError`.
 const QUOTES: &[&str] = &[": ", "), \"", "panicked with message \""];
@@ -103,16 +96,22 @@ impl Failure {
         self.marked
     }
 
-    /// Why the test must not be repeated; `None` if it may be.
-    pub(super) fn why_final(&self) -> Option<String> {
+    /// Why the test must not be repeated; `None` if it may be. `stalled` says whether the machine stood still during it.
+    pub(super) fn why_final(&self, stalled: bool) -> Option<String> {
         if self.marked {
             return Some(format!("its output says {SAFETY_BROKEN} or {LEFT_BEHIND}"));
+        }
+        if stalled {
+            return None;
         }
         if self.messages.is_empty() {
             return Some("it left no message to judge".to_owned());
         }
         let unknown = self.messages.iter().find(|message| !message.is_known())?;
-        Some(format!("`{}` is not known to be about time or set-up", unknown.first_line()))
+        Some(format!(
+            "`{}` is not about speed or set-up, and the machine did not stall",
+            unknown.first_line()
+        ))
     }
 
     /// The first line of its first message.
@@ -180,16 +179,8 @@ fn is_known(line: &str) -> bool {
     let mut starts = quoted.map(|(at, quote)| at + quote.len()).chain([0]);
     starts.any(|start| {
         let error = &line[start..];
-        KNOWN.iter().any(|known| error.starts_with(known)) || is_lost_in_a_stall(error)
+        KNOWN.iter().any(|known| error.starts_with(known))
     })
-}
-
-/// Whether an operation has failed because its leadership had ended early. `unwrap` prints the loss last.
-fn is_lost_in_a_stall(error: &str) -> bool {
-    error.starts_with("Error { kind: NotLeader")
-        && ["source: Some(Unproven) }", "source: Some(SessionExpired) }"]
-            .iter()
-            .any(|loss| error.ends_with(loss))
 }
 
 #[cfg(test)]
@@ -202,7 +193,7 @@ mod tests {
     fn why_final(output: &str) -> Option<String> {
         let mut failure = Failure::default();
         output.lines().for_each(|line| failure.add(line));
-        failure.why_final()
+        failure.why_final(false)
     }
 
     fn panic_is_repeated(message: &str) -> bool {
@@ -210,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_token_an_overlap_and_a_check_that_succeeded_too_long_are_final() {
+    fn without_a_stall_a_wrong_token_an_overlap_and_a_lost_leadership_are_final() {
         for message in [
             "assertion failed: token > leader.token()",
             "assertion failed: Some(leader.token()) > token",
@@ -229,6 +220,10 @@ mod tests {
             "2026-01-01T00:00:00Z  WARN election: renew: timed out: retry",
             &format!("{UNWRAP}: Deposed"),
             "confirmed: Error { kind: NotLeader, operation: Resign, source: Some(Deposed) }",
+            "it leads: Unproven",
+            "confirmed: Error { kind: NotLeader, operation: Resign, source: Some(Unproven) }",
+            "elected: Error { kind: SessionLost, operation: Campaign }",
+            "assertion `left == right` failed\n  left: Unproven\n right: Deposed",
             "",
         ] {
             assert!(!panic_is_repeated(message), "{message}");
@@ -241,12 +236,9 @@ mod tests {
             "timed out after 2s waiting for the election of the next candidate",
             "TIMING: handovers took [1s, 2s], the bound is 1s",
             "etcd: SET-UP: etcd-0 did not start; the end of its log:\nbind: address already in use",
-            "it leads: Unproven",
-            "confirmed: Error { kind: NotLeader, operation: Resign, source: Some(Unproven) }",
-            "elected: Error { kind: SessionLost, operation: Campaign }",
             "etcd: campaign in election \"e\": unavailable: no server answers",
             "no panic: JoinError::Panic(Id(9), \"timed out after 2s waiting for a renewal\", ...)",
-            "assertion `left == right` failed\n  left: Unproven\n right: Deposed",
+            "assertion `left == right` failed\n  left: Timeout\n right: NotLeader",
             &format!("{UNWRAP}: Elapsed(())"),
         ] {
             assert!(panic_is_repeated(message), "{message}");
@@ -270,7 +262,8 @@ mod tests {
     fn every_message_must_be_known_and_a_marker_wins() {
         let late = format!("{PANIC}\ntimed out after 2s waiting for a leader\n");
         assert_eq!(why_final(&format!("a line of the log\n{late}{late}")), None);
-        let unknown = Some("`two leaders` is not known to be about time or set-up".to_owned());
+        let unknown =
+            Some("`two leaders` is not about speed or set-up, and the machine did not stall".to_owned());
         assert_eq!(why_final(&format!("{late}{PANIC}\ntwo leaders")), unknown);
         assert_eq!(why_final(&format!("timed out\n{PANIC}\ntwo leaders\ntimed out\n{late}")), unknown);
         assert!(why_final("timed out").is_some());
@@ -283,14 +276,12 @@ mod tests {
     fn the_words_are_those_of_the_sources() {
         let laws = include_str!("../../../election-core/src/conformance/helpers.rs");
         let testkit = include_str!("../../../verification/testkit/src/lib.rs");
-        let losses = include_str!("../../../election-core/src/deadline.rs");
         let errors = include_str!("../../../election-core/src/error.rs");
         for (source, words) in [
             (include_str!("../../../verification/history/src/checker/report.rs"), &[SAFETY_BROKEN][..]),
             (laws, &[SAFETY_BROKEN, LEFT_BEHIND, "\"TIMING", "\"timed out"]),
             (testkit, &["\"timed out"]),
-            (losses, &["\"the deadline passed without a proven renewal", "\"the service ended the session"]),
-            (errors, &["\"unavailable", "\"timed out", "\"session lost", "(\"Error\")"]),
+            (errors, &["\"unavailable", "\"timed out", "(\"Error\")"]),
         ] {
             assert_eq!(words.iter().find(|word| !source.contains(**word)), None);
         }

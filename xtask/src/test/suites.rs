@@ -101,6 +101,7 @@ const GATE: Suite = Suite {
         (
             "election-raft raft",
             &[
+                "bad_links::a_client_that_reaches_only_*",
                 "checkpoints::*",
                 "clients::*",
                 "member_identity::a_lost_disk_comes_back_*",

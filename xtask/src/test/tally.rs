@@ -4,12 +4,15 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     iter::Sum,
+    time::Duration,
 };
 
 use super::failure::Failure;
+use crate::clock::Stopwatch;
 
 /// What libtest prints after the name of a slow test.
 const OVERDUE: &str = " has been running for over 60 seconds";
+const OVERDUE_AFTER: Duration = Duration::from_secs(60);
 
 /// What cargo prints before the name of a crate.
 const COMPILING: &str = "   Compiling ";
@@ -36,8 +39,10 @@ pub(super) struct Tally {
     condemned: Option<String>,
     /// How the command ended, if its failed tests do not explain that.
     crash: Option<String>,
-    /// Whether the machine stood still while the command ran.
-    pub(super) stalled: bool,
+    /// When the machine last stood still, if it did while the command ran.
+    stall: Option<Stopwatch>,
+    /// The failed tests during which it may have.
+    stalled_tests: BTreeSet<String>,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -80,12 +85,26 @@ impl Tally {
             self.overdue.insert(test.to_owned());
         } else if let Some((test, result)) = result(line) {
             self.finished += 1;
-            self.overdue.remove(test);
-            self.failures.extend((result == "FAILED").then(|| test.to_owned()));
+            // libtest does not say when a test begins, but only that it has run for a minute.
+            let longest = if self.overdue.remove(test) { Duration::MAX } else { OVERDUE_AFTER };
+            if result == "FAILED" {
+                self.failures.push(test.to_owned());
+                let stall = self.stall.filter(|stall| stall.elapsed() < longest);
+                self.stalled_tests.extend(stall.map(|_| test.to_owned()));
+            }
         } else if let Some((_, missing)) = line.split_once("skipped: no ") {
             *self.missing.entry(missing.to_owned()).or_default() += 1;
         }
         self.outputs.entry(self.current_test.clone()).or_default().push(line.to_owned());
+    }
+
+    /// Takes note that the machine has just stood still.
+    pub(super) fn note_stall(&mut self) {
+        self.stall = Some(Stopwatch::start());
+    }
+
+    pub(super) fn has_stalled(&self) -> bool {
+        self.stall.is_some()
     }
 
     /// Takes note that the command has failed, and how.
@@ -140,8 +159,8 @@ impl Tally {
         }
         let problem = |test: &String| {
             let repeated = || format!("also when repeated: {}", self.reason(test));
-            let why_final =
-                (self.condemned.as_ref() == Some(test)).then(repeated).or(self.failure(test).why_final());
+            let why_final = self.failure(test).why_final(self.stalled_tests.contains(test));
+            let why_final = (self.condemned.as_ref() == Some(test)).then(repeated).or(why_final);
             Problem {
                 tests: test.clone(),
                 is_final: why_final.is_some(),
@@ -273,8 +292,18 @@ pub(super) mod tests {
         tally(&output(errors), false)
     }
 
-    pub(in crate::test) fn tally(output: &str, success: bool) -> Tally {
+    /// The same after the machine has stood still.
+    pub(in crate::test) fn stalled(errors: &[(&str, &str)]) -> Tally {
         let mut tally = Tally::default();
+        tally.note_stall();
+        continued(tally, &output(errors), false)
+    }
+
+    pub(in crate::test) fn tally(output: &str, success: bool) -> Tally {
+        continued(Tally::default(), output, success)
+    }
+
+    fn continued(mut tally: Tally, output: &str, success: bool) -> Tally {
         output.lines().for_each(|line| tally.add(line));
         if !success {
             tally.fail("exit status: 101".to_owned());
@@ -327,6 +356,17 @@ stack backtrace:",
         assert!(!tally("test result: ok. 1 passed; 0 failed; 0 ignored", false).is_success());
         let died = tally("test a ... FAILED\ntest b ... ok\n", false);
         assert!(!died.is_success() && died.is_final());
+    }
+
+    #[test]
+    fn a_measured_stall_decides_and_not_the_wording() {
+        for error in ["it leads: Unproven", "the session has expired although it was renewed"] {
+            let mut quiet = failed(&[("x", error)]);
+            assert!(quiet.is_final() && !stalled(&[("x", error)]).is_final());
+            quiet.note_stall();
+            assert!(quiet.is_final(), "it had failed before the stall");
+        }
+        assert!(stalled(&[("x", SAFETY_BROKEN)]).is_final());
     }
 
     #[test]

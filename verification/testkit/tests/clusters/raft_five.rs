@@ -67,7 +67,7 @@ async fn elections_go_on_without_two_members_and_end_without_three() -> Result<(
     };
     let after = timeout(PATIENCE, again).await.context("a leader")??;
     after.check()?;
-    assert!(after.token() > token);
+    assert!(after.token() > token, "SAFETY BROKEN: tokens out of order");
     victims.try_for_each(|node| node.kill())?;
     testkit::within("the end of a leadership that no majority confirms", PATIENCE, after.lost()).await?;
     Ok(())

@@ -101,7 +101,11 @@ async fn we_take_turns() -> Result<()> {
     let second = won(second).await?;
     assert!(second.token() > their_lead.token, "SAFETY BROKEN: tokens increase across the two libraries");
     assert_eq!(won_by(&mut events, "our second value").await?.token, second.token());
-    assert_eq!(second.load_checkpoint().await?.value, "cursor", "their writes keep the checkpoint");
+    assert_eq!(
+        second.load_checkpoint().await?.value,
+        "cursor",
+        "SAFETY BROKEN: their writes have lost the checkpoint"
+    );
     second.resign().await?;
     vacant(&mut events).await
 }

@@ -173,7 +173,7 @@ pub(crate) async fn they_lead_after_our_session_has_gone(fixture: Fixture<impl S
     fixture.end_first_session().await?;
     theirs.leads().await?;
     testkit::within("the loss", SOON, ours.lost()).await?;
-    assert!(ours.check().is_err());
+    assert!(ours.check().is_err(), "SAFETY BROKEN: it checks after its loss");
     Ok(())
 }
 
