@@ -88,7 +88,7 @@ async fn only_a_row_that_a_process_listens_for_is_announced() -> Result<()> {
 async fn a_resignation_is_announced_to_a_join_that_has_not_committed_yet() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let leader = lead(&connect(&postgres.endpoints(), UNPOLLED).await?, "e").await?;
-    postgres.sql(0, "SELECT election.open_session(4, 7, 0, 60000)").await?;
+    postgres.sql(0, "SELECT election.open_session(5, 7, 0, 60000)").await?;
     let mut listener = Listener::start(&postgres).await?;
     let rival = client(&postgres.url()).await?;
     rival.batch_execute("BEGIN; SELECT election.join_queue(7, 1, 0, 'e', 'rival', '', '')").await?;

@@ -27,7 +27,7 @@ async fn sees(lists: &mut CandidateLists, ids: &[&str]) -> Result<Vec<CandidateS
 
 /// Joins with a session that is never renewed.
 async fn join_and_die(postgres: &Postgres, session: u8, election: &str, ttl: Duration) -> Result<()> {
-    let open = format!("election.open_session(4, {session}, 0, {})", ttl.as_millis());
+    let open = format!("election.open_session(5, {session}, 0, {})", ttl.as_millis());
     let join = format!("election.join_queue({session}, 1, 0, '{election}', 'dead', '', '')");
     postgres.sql(0, &format!("SELECT {open}; SELECT {join}")).await.map(drop)
 }
@@ -182,6 +182,6 @@ async fn an_odd_row_is_refused_or_harms_no_other_election() -> Result<()> {
     let _successor = successor.wins().await?;
     sees(&mut lists, &["candidate"]).await?;
     // Only a poll of all elections ends a session that is in none of them.
-    stranger.batch_execute("SELECT election.open_session(4, 2, 0, 1)").await?;
+    stranger.batch_execute("SELECT election.open_session(5, 2, 0, 1)").await?;
     shows(&postgres, "SELECT count(*) FROM election.sessions WHERE id = 2", "0").await
 }

@@ -18,7 +18,7 @@ use crate::support::{Campaign, HANG, LONG, client, connect, lead, renewed, shows
 async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
-    postgres.sql(0, "SELECT election.open_session(4, 7, 0, 60000)").await?;
+    postgres.sql(0, "SELECT election.open_session(5, 7, 0, 60000)").await?;
     // The rival's commit is held up by a lock of the test.
     let gate = client(&postgres.url()).await?;
     gate.batch_execute("SELECT pg_advisory_lock(1)").await?;
@@ -95,7 +95,7 @@ async fn an_expiry_that_arrives_after_a_renewal_ends_nothing() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     connect(&postgres.endpoints(), LONG).await?.close().await?;
     let (_watcher, held) = delaying(&postgres.url(), "expire").await?;
-    postgres.sql(0, "SELECT election.open_session(4, 7, 0, 100)").await?;
+    postgres.sql(0, "SELECT election.open_session(5, 7, 0, 100)").await?;
     let expiry = until("an expiry", HANG, || async { Ok(held.lock().unwrap().pop()) }).await?;
     postgres.sql(0, "SELECT election.renew(7, 1)").await?;
     postgres.sql(0, &expiry).await?;
@@ -137,7 +137,7 @@ async fn a_waiter_with_a_short_ttl_waits_for_the_leaders_longer_one() -> Result<
 async fn twenty_dead_candidates_expire_together() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
-    let open = format!("election.open_session(4, i, 0, {})", ttl().as_millis());
+    let open = format!("election.open_session(5, i, 0, {})", ttl().as_millis());
     let fleet = format!(
         "SELECT {open}, election.join_queue(i, 1, 0, 'e', 'dead', '', '') FROM generate_series(1, 20) i"
     );
@@ -152,7 +152,7 @@ async fn twenty_dead_candidates_expire_together() -> Result<()> {
 async fn a_join_that_overlaps_the_start_of_an_epoch_does_not_win() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     connect(&postgres.endpoints(), LONG).await?.close().await?;
-    postgres.sql(0, "SELECT election.open_session(4, i, 0, 60000) FROM generate_series(1, 2) i").await?;
+    postgres.sql(0, "SELECT election.open_session(5, i, 0, 60000) FROM generate_series(1, 2) i").await?;
     ensure!(
         postgres.sql(0, "SELECT leads FROM election.join_queue(1, 1, 0, 'e', 'leader', '', '')").await?
             == "t"
@@ -166,7 +166,7 @@ async fn a_join_that_overlaps_the_start_of_an_epoch_does_not_win() -> Result<()>
         postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
         // The leader's row goes at once, long before its deadline.
         postgres
-            .sql(0, "SELECT election.open_session(4, 3, 0, 60000); SELECT election.expire(3, 101, 1, NULL)")
+            .sql(0, "SELECT election.open_session(5, 3, 0, 60000); SELECT election.expire(3, 101, 1, NULL)")
             .await?;
         Ok(gate.batch_execute("ROLLBACK").await?)
     };

@@ -86,7 +86,7 @@ async fn a_leader_that_sees_a_row_ahead_of_its_own_stops_and_begins_an_epoch() -
     let leader = lead_later(&coordinator).await?;
     let (token, millis) = (leader.token().get(), ttl().as_millis());
     let overtake = format!(
-        "SELECT election.open_session(4, 7, 0, {millis}); \
+        "SELECT election.open_session(5, 7, 0, {millis}); \
          INSERT INTO election.candidates (session, serial, election, token, id, value) \
          VALUES (7, 0, 'e', {token} - 1, 'rival', '')"
     );
@@ -131,7 +131,7 @@ async fn a_restart_begins_an_epoch_only_at_an_address_that_no_session_has_used()
     let run = async |url: &str, sql: &str| anyhow::Ok(client(url).await?.batch_execute(sql).await?);
     // Opens a session, and returns its epoch.
     let open = async |url: &str| {
-        run(url, "SELECT election.open_session(4, (random() * 1e18)::bigint, 0, 100)").await?;
+        run(url, "SELECT election.open_session(5, (random() * 1e18)::bigint, 0, 100)").await?;
         postgres.sql(0, "SELECT election.epoch()").await
     };
     run(&socket, &Config::default().migration()?).await?;
