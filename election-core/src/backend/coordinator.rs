@@ -255,9 +255,9 @@ struct GenericElector<B: Backend> {
 }
 
 impl<B: Backend> GenericElector<B> {
-    /// Waits until there is a leader that may be another than the queued candidate `id`. Being queued does not show that:
-    /// the records ahead may be of dead processes.
-    async fn until_another_leads(&self, id: &str) -> Result<()> {
+    /// Waits until there is a leader that may be another than the queued candidate `id`, whose record has `key`.
+    /// Being queued does not show that: the records ahead may be of dead processes.
+    async fn until_another_leads(&self, id: &str, key: &str) -> Result<()> {
         let mut events = self.observe();
         while let Some(event) = events.try_next().await? {
             match event.leader() {
@@ -271,8 +271,11 @@ impl<B: Backend> GenericElector<B> {
         let mut backoff = Backoff::default();
         loop {
             let queue = self.shared.list(&self.election).await?;
-            let has_leader = queue.first().is_some_and(|first| first.token.is_some());
-            if has_leader && queue.iter().skip(1).any(|candidate| candidate.id == id) {
+            let is_another =
+                |first: &CandidateStatus| first.token.is_some() && first.key.as_deref() != Some(key);
+            if queue.first().is_some_and(is_another)
+                && queue.iter().skip(1).any(|candidate| candidate.id == id)
+            {
                 return Ok(());
             }
             sleep(backoff.next_delay()).await;
@@ -306,13 +309,12 @@ impl<B: Backend> Elector for GenericElector<B> {
         }
         let id = candidate.id().clone();
         let (behind, is_behind) = oneshot::channel();
-        let campaign = campaign(&self.shared, &self.election, candidate, move |_| _ = behind.send(()));
+        let campaign =
+            campaign(&self.shared, &self.election, candidate, move |party| _ = behind.send(party.key));
         let beaten = async {
             // A record that is first is never given up, although observers may see it before the campaign returns.
-            if is_behind.await.is_err() {
-                return pending().await;
-            }
-            self.until_another_leads(id.as_str()).await
+            let Ok(key) = is_behind.await else { return pending().await };
+            self.until_another_leads(id.as_str(), &key).await
         };
         let won = tokio::select! {
             biased;

@@ -114,7 +114,7 @@ pub(super) fn place_of(queue: &[CandidateStatus], key: &str) -> Option<usize> {
 pub(super) struct Party<B: Backend> {
     shared: Arc<Shared<B>>,
     election: ElectionName,
-    key: String,
+    pub(super) key: String,
     mailbox: Mailbox,
 }
 
