@@ -12,7 +12,7 @@
 //! | [`status`] | status reports, the readiness check, gauges |
 //! | [`reachability`] | replaces a Raft leader that cannot be reached, or cannot commit |
 //! | [`leader`] | duties of the Raft leader: the barrier, session expiry, leadership transfer |
-//! | [`election`] | when to campaign, and when to vote |
+//! | [`election_timer`] | when to campaign, and when to vote |
 //! | [`divergence`] | detects a Raft leader with another history |
 //! | [`context`] | the state that all of these share |
 //! | [`engine`] | proposals and quorum confirmation, on openraft |
@@ -20,7 +20,7 @@
 mod bootstrap;
 mod context;
 mod divergence;
-mod election;
+mod election_timer;
 mod engine;
 mod health;
 mod leader;
@@ -142,7 +142,7 @@ impl Node {
         let changer = Arc::new(MembershipChanger::new(ctx.clone()));
         let service = Arc::new(RaftService::new(ctx.clone(), changer.clone(), security));
         spawn(status::report_gauges(ctx.clone(), snapshot, stop.clone()));
-        spawn(stop.clone().run_until_cancelled_owned(election::run(ctx.clone())).map(drop));
+        spawn(stop.clone().run_until_cancelled_owned(election_timer::run(ctx.clone())).map(drop));
         spawn(stop.clone().run_until_cancelled_owned(reachability::run(ctx.clone())).map(drop));
         let limiter = ctx.limiter.clone();
         let context =
@@ -295,7 +295,7 @@ fn openraft_config(config: &Config, own: &NodeConfig) -> Result<openraft::Config
     let settings = openraft::Config {
         cluster_name: config.cluster.clone(),
         heartbeat_interval: millis(heartbeat),
-        // `election.rs` has the timer.
+        // See `election_timer.rs`.
         enable_elect: false,
         election_timeout_min: lease - 1,
         election_timeout_max: lease,

@@ -30,5 +30,5 @@ pub use connection_limits::{ConnectionLimiter, ConnectionLimits};
 pub use connections::{ConnectionInfo, Handler, ServerContext, authenticate, serve};
 pub use copy_detector::CopyDetector;
 pub use expiry::expire_sessions;
-pub use reachability::{echoes, unreachable_by_majority};
+pub use reachability::{echoes, is_majority, unreachable_by_majority};
 pub use read_index::ReadIndex;

@@ -158,7 +158,7 @@ async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result
     let bystander = bystander.transaction().await?;
     RecordFence::new(&elsewhere)?.lock(&bystander).await?;
 
-    // The session lives on, as when the watchdog fires. Nobody waits, so the leader's own process must end it.
+    // The session lives on, as when the watchdog fires. No candidate waits, so the leader's own process must end it.
     let leader = lead(&first, "e").await?;
     ensure!(leader.token() == elsewhere.token());
     let statement = slow_statement(&postgres, &postgres.url(), RecordFence::new(&leader)?.sql()).await?;

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use super::context::NodeContext;
-use super::election::SLOWER_PROFILE;
+use super::election_timer::SLOWER_PROFILE;
 use super::leader;
 use crate::config::RaftTiming;
 use crate::error::NodeError;

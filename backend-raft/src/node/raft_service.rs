@@ -23,7 +23,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::context::{NodeContext, owns_directory};
 use super::engine::fatal;
 use super::membership::MembershipChanger;
-use super::{divergence, election, reachability, status};
+use super::{divergence, election_timer, reachability, status};
 use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
 use crate::raft_network::snapshot_receiver::SnapshotReceiver;
 use crate::store::LogStore;
@@ -170,7 +170,8 @@ impl RaftService {
             return Ok(None);
         }
         self.check_may_vote()?;
-        Ok(election::allow(&self.ctx, candidate).await.err().map(|own| VoteResponse::new(own, None, false)))
+        let allowed = election_timer::allow(&self.ctx, candidate).await;
+        Ok(allowed.err().map(|own| VoteResponse::new(own, None, false)))
     }
 
     /// A restarted node does not vote for one election timeout. It has forgotten when it last heard from the leader,

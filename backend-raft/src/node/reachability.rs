@@ -7,7 +7,7 @@ use election_core::backend::{about, log_due};
 use election_core::clock::Instant;
 use election_embedded::Engine;
 use election_embedded::network::{NodeClient, Request, Response};
-use election_embedded::server::{echoes, unreachable_by_majority};
+use election_embedded::server::{echoes, is_majority, unreachable_by_majority};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::sleep;
@@ -68,7 +68,7 @@ async fn entries_do_not_arrive(ctx: &NodeContext) {
             (now.state == ServerState::Leader && now.last_log_index > committed)
                 .then_some((now.vote, committed))
         };
-        let is_stuck = stuck_at.is_some() && std::mem::replace(&mut before, stuck_at) == stuck_at;
+        let is_stuck = std::mem::replace(&mut before, stuck_at) == stuck_at && stuck_at.is_some();
         let now = Instant::now();
         let since = {
             let mut since = ctx.cannot_commit_since.lock();
@@ -79,12 +79,11 @@ async fn entries_do_not_arrive(ctx: &NodeContext) {
             continue;
         }
         let others: Vec<NodeId> = ctx.other_voters().into_iter().map(|(id, _)| id).collect();
-        let is_majority = |count: usize| count * 2 > others.len() + 1;
         let members: Vec<NodeId> = others.iter().copied().filter(|id| ctx.peers.is_log_broken(*id)).collect();
-        if is_majority(1 + others.len() - members.len()) || !leader::has_quorum(ctx) {
+        if is_majority(1 + others.len() - members.len(), &others) || !leader::has_quorum(ctx) {
             continue;
         }
-        let can_elect = is_majority(others.iter().filter(|id| leader::is_up(ctx, **id)).count());
+        let can_elect = is_majority(others.iter().filter(|id| leader::is_up(ctx, **id)).count(), &others);
         if can_elect || log_due("raft entries do not arrive") {
             let outcome =
                 if can_elect { "so it steps down" } else { "and too few of them are up to replace it" };

@@ -4,7 +4,7 @@ mod authorization;
 mod bootstrap;
 mod divergence;
 #[cfg(target_os = "linux")]
-mod election;
+mod election_timer;
 #[cfg(target_os = "linux")]
 mod membership;
 #[cfg(target_os = "linux")]

@@ -57,7 +57,7 @@ async fn a_raft_leader_whose_large_entries_never_arrive_steps_down() {
     cluster.logs_somewhere("MTU").await;
 }
 
-/// Nobody else could be elected, so it stays and keeps renewing.
+/// No other member could be elected, so it stays and keeps renewing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_that_cannot_commit_and_has_no_successor_is_not_ready() {
     let mut cluster = Cluster::prepare("");

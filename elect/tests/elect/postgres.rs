@@ -19,6 +19,16 @@ use testkit::{
 
 use crate::support::{Ended, PATIENCE, elect, finish};
 
+/// A server, and its URL for `elect`.
+async fn start() -> Result<Option<(Postgres, String)>> {
+    if !need::has(Tool::Postgres) {
+        return Ok(None);
+    }
+    let postgres = Postgres::start().await?;
+    let url = format!("{}?create=yes", postgres.url());
+    Ok(Some((postgres, url)))
+}
+
 async fn run(url: &str, options: &[&str]) -> Result<Ended> {
     finish(elect(&["run", "--url", url]).args(options).args(["e", "--", "true"])).await
 }
@@ -46,11 +56,7 @@ async fn after_a_promotion_runs_that_give_up_early_add_up_to_max_ttl() -> Result
 
 #[tokio::test]
 async fn a_grace_time_above_the_schemas_limit_is_told_how_to_raise_it() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
-    let postgres = Postgres::start().await?;
-    let url = format!("{}?create=yes", postgres.url());
+    let Some((postgres, url)) = start().await? else { return Ok(()) };
     assert_eq!(run(&url, &[]).await?.code, Some(0));
     let refused = run(&url, &["--grace", "10s"]).await?;
     assert_eq!(refused.code, Some(125), "{refused:?}");
@@ -61,11 +67,7 @@ async fn a_grace_time_above_the_schemas_limit_is_told_how_to_raise_it() -> Resul
 
 #[tokio::test]
 async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_waiting() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
-    let postgres = Postgres::start().await?;
-    let url = format!("{}?create=yes", postgres.url());
+    let Some((postgres, url)) = start().await? else { return Ok(()) };
     let coordinator = election::connect(&url).await?;
     let leadership = coordinator.elector("e")?.campaign(Candidate::new("migration")?).await?;
     let (client, connection) = tokio_postgres::connect(&postgres.url(), NoTls).await?;

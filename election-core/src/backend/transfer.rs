@@ -102,7 +102,7 @@ async fn attempt<B: Backend>(
     let place = match (to, &progress.old) {
         // The old leader has stepped down for a candidate that is gone by now, and another has followed that.
         (None, Some(old)) if leader.id != old.id => 0,
-        // It leads again, or nobody else is left.
+        // It leads again, or no other candidate is left.
         (None, Some(old)) if leader.token != old.token || queue.len() == 1 => {
             return Err(refused(&progress.obstacle));
         }

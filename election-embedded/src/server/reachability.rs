@@ -89,7 +89,7 @@ pub async fn unreachable_by_majority<F: Future<Output = Option<bool>>>(
 }
 
 /// Whether `count` members are a majority of the group, which consists of `others` and this member.
-fn is_majority(count: usize, others: &[(NodeId, NodeClient)]) -> bool {
+pub fn is_majority<T>(count: usize, others: &[T]) -> bool {
     count * 2 > others.len() + 1
 }
 

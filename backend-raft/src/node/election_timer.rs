@@ -3,7 +3,7 @@
 //!
 //! - A follower gives up its leader after `election_max` without a message, or when the leader's connections have all
 //!   closed, as they do when its process dies. Until then it refuses to vote for another. So one follower that has lost
-//!   its own connections deposes nobody.
+//!   its own connections cannot depose the leader.
 //! - It campaigns one random election timeout later, or at once if the connections have closed.
 //! - Each election that has failed since the last commit doubles that timeout, so that slow disks still elect a leader.
 
