@@ -22,6 +22,7 @@ use crate::error::{Error, Kind, Operation, Result};
 /// a write in progress. `check_token` ends the transactions of earlier leaders once they are five seconds old, and
 /// closes their connections. If its role may not, it fails with [`Kind::Timeout`], and the cause names the server process. A
 /// transaction that must not be ended, such as a long migration's, executes [`CHECK_TOKEN`](Self::CHECK_TOKEN) itself.
+/// Through sqlx's `Any` driver nothing is ended: set `idle_in_transaction_session_timeout` and `statement_timeout` there.
 ///
 /// Above READ COMMITTED, the successor may get a serialization failure ([`Kind::Timeout`]) and must retry its
 /// transaction.
@@ -52,12 +53,13 @@ impl SqlFence<()> {
 
 const HIGHEST: &str = "SELECT token FROM election_fence WHERE election = $1";
 
-/// The statement for Postgres that comes before [`SqlFence::CHECK_TOKEN`]. It shows the transaction's token in `pg_locks`,
-/// as two advisory locks. If the token is new, it also waits for the transactions with lower ones, and then ends them.
+/// [`SqlFence::CHECK_TOKEN`] for Postgres. While it waits for the row, it ends the transactions with lower tokens. It
+/// selects 1 if the token is accepted, and otherwise 0.
 #[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
-fn end_earlier_leaders(election: &ElectionName, token: i64) -> String {
+fn check_token_on_postgres(election: &ElectionName, token: i64) -> String {
     // Both values are safe as literals.
-    include_str!("end_earlier_leaders.sql")
+    include_str!("check_token.sql")
+        .replace("@upsert@", &SqlFence::CHECK_TOKEN.replace("$1", "'@election@'").replace("$2", "_token"))
         .replace("@election@", election.as_str())
         .replace("@token@", &token.to_string())
 }
@@ -147,7 +149,7 @@ mod sqlite {
 
 #[cfg(feature = "tokio-postgres")]
 mod tokio_postgres {
-    use ::tokio_postgres::{Error as PostgresError, Transaction};
+    use ::tokio_postgres::{Error as PostgresError, SimpleQueryMessage, Transaction};
 
     use super::*;
 
@@ -173,11 +175,9 @@ mod tokio_postgres {
         /// # Cancel safety
         /// Roll back if you drop the future.
         pub async fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
-            let column = to_column(token)?;
-            self.tx.batch_execute(&end_earlier_leaders(election, column)).await.map_err(failed)?;
-            if self.tx.execute(SqlFence::CHECK_TOKEN, &[&election.as_str(), &column]).await.map_err(failed)?
-                > 0
-            {
+            let sql = check_token_on_postgres(election, to_column(token)?);
+            let answer = self.tx.simple_query(&sql).await.map_err(failed)?;
+            if answer.iter().any(|it| matches!(it, SimpleQueryMessage::Row(row) if row.get(0) == Some("1"))) {
                 return Ok(());
             }
             Err(fenced(election, token, self.highest(election).await?.unwrap_or(token)))
@@ -206,7 +206,7 @@ mod tokio_postgres {
 mod sqlx {
     use ::sqlx::{
         AssertSqlSafe, ColumnIndex, Database, Decode, Encode, Error as SqlxError, Executor, IntoArguments,
-        Transaction, Type, query_scalar, raw_sql,
+        Row, Transaction, Type, query_scalar, raw_sql,
     };
 
     use super::*;
@@ -229,14 +229,17 @@ mod sqlx {
         /// Roll back if you drop the future.
         pub async fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
-            if DB::NAME == "PostgreSQL" {
-                let sql = raw_sql(AssertSqlSafe(end_earlier_leaders(election, column)));
-                (&mut **self.tx).execute(sql).await.map_err(failed)?;
-            }
-            // `RETURNING`, because sqlx has no database-independent count of affected rows.
-            let upsert = AssertSqlSafe(format!("{} RETURNING token", SqlFence::CHECK_TOKEN));
-            let upsert = query_scalar::<_, i64>(upsert).bind(election.as_str()).bind(column);
-            if upsert.fetch_optional(&mut **self.tx).await.map_err(failed)?.is_some() {
+            let is_accepted = if DB::NAME == "PostgreSQL" {
+                let sql = raw_sql(AssertSqlSafe(check_token_on_postgres(election, column)));
+                let row = (&mut **self.tx).fetch_one(sql).await.map_err(failed)?;
+                row.try_get::<i64, _>(0).map_err(failed)? == 1
+            } else {
+                // `RETURNING`, because sqlx has no database-independent count of affected rows.
+                let upsert = AssertSqlSafe(format!("{} RETURNING token", SqlFence::CHECK_TOKEN));
+                let upsert = query_scalar::<_, i64>(upsert).bind(election.as_str()).bind(column);
+                upsert.fetch_optional(&mut **self.tx).await.map_err(failed)?.is_some()
+            };
+            if is_accepted {
                 return Ok(());
             }
             Err(fenced(election, token, self.highest(election).await?.unwrap_or(token)))

@@ -225,3 +225,28 @@ async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_othe
     ensure!(slow.unwrap_err().code() == Some(&SqlState::ADMIN_SHUTDOWN));
     Ok(bystander.commit().await?)
 }
+
+#[tokio::test]
+async fn a_rejected_leader_that_never_rolls_back_is_ended() -> Result<()> {
+    if !need::has(Tool::Postgres) {
+        return Ok(());
+    }
+    let postgres = Postgres::start().await?;
+    postgres.sql(0, SqlFence::CREATE_TABLE).await?;
+    let billing = ElectionName::new("billing")?;
+    let (mut old, mut new) = (connect(&postgres).await?, connect(&postgres).await?);
+    let mut write = async || {
+        let tx = new.transaction().await?;
+        tx.batch_execute("SET LOCAL lock_timeout = '30s'").await?;
+        SqlFence::new(&tx).check_token(&billing, FencingToken::new(8)).await?;
+        ensure!(tx.query_one("SHOW lock_timeout", &[]).await?.get::<_, &str>(0) == "30s");
+        Ok(tx.commit().await?)
+    };
+    write().await?;
+    // This locks the row too.
+    let old = old.transaction().await?;
+    SqlFence::new(&old).check_token(&billing, FencingToken::new(7)).await.expect_err("SAFETY BROKEN");
+    write().await?;
+    ensure!(old.commit().await.is_err());
+    Ok(())
+}

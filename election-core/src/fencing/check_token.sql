@@ -1,0 +1,52 @@
+DO $$
+DECLARE
+    _token bigint := @token@;
+    _high int := hashtext('election_fence'::regclass::oid || ' high @election@');
+    _low int := hashtext('election_fence'::regclass::oid || ' low @election@');
+    _lock_timeout text := current_setting('lock_timeout');
+    _began timestamptz := clock_timestamp();
+    _give_up timestamptz := _began + nullif(_lock_timeout::interval, '0');
+    _wait interval := least('50 ms', (_give_up - _began) / 2);
+    _pids int[];
+    _ended bigint;
+BEGIN
+    -- These show the token in pg_locks.
+    PERFORM pg_try_advisory_xact_lock_shared(_high, (_token >> 32)::int),
+            pg_try_advisory_xact_lock_shared(_low, _token::bit(32)::int);
+    LOOP
+        BEGIN
+            PERFORM set_config('lock_timeout',
+                greatest(1, ceil(1000 * extract(epoch FROM least(_wait, _give_up - clock_timestamp()))))::text, true);
+            @upsert@;
+            PERFORM set_config('election.is_accepted', FOUND::int::text, true), set_config('lock_timeout', _lock_timeout, true);
+            RETURN;
+        EXCEPTION WHEN lock_not_available THEN
+            BEGIN
+                -- One statement finds the processes and ends them: behind a pooler, a pid serves others a moment later.
+                -- The time counts from their transactions' start, so that a caller with a short timeout gets there too.
+                SELECT array_agg(h.pid), count(CASE WHEN _pids IS NOT NULL
+                    AND least(a.xact_start, _began) < clock_timestamp() - interval '5 s' THEN pg_terminate_backend(h.pid) END)
+                INTO _pids, _ended FROM (
+                    SELECT l.pid FROM pg_locks l
+                    WHERE l.locktype = 'advisory' AND l.objsubid = 2 AND l.classid IN (_high::oid, _low::oid)
+                      AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                      AND l.pid IS DISTINCT FROM pg_backend_pid()
+                    GROUP BY l.pid, l.virtualtransaction
+                    HAVING max(l.objid::bigint) FILTER (WHERE l.classid = _high::oid) << 32
+                         | max(l.objid::bigint) FILTER (WHERE l.classid = _low::oid) < _token) h
+                LEFT JOIN pg_stat_activity a USING (pid);
+            EXCEPTION WHEN insufficient_privilege THEN
+                RAISE 'an earlier leader holds the fence in server processes %, which the role % may not end', _pids, current_user
+                USING ERRCODE = 'lock_not_available', HINT = 'Wait. To avoid this, let all leaders use the same role.';
+            END;
+            IF array_position(_pids, NULL) IS NOT NULL AND _began < clock_timestamp() - interval '5 s' THEN
+                RAISE 'a prepared transaction of an earlier leader holds the fence' USING ERRCODE = 'lock_not_available',
+                HINT = 'Find it in pg_prepared_xacts, and commit it or roll it back.';
+            END IF;
+            IF clock_timestamp() >= _give_up THEN RAISE; END IF;
+        END;
+        -- It grows until the server looks for a deadlock.
+        _wait := least(_wait * 2, current_setting('deadlock_timeout')::interval * 2);
+    END LOOP;
+END $$;
+SELECT current_setting('election.is_accepted')::bigint
