@@ -44,8 +44,8 @@ impl TimeLimit {
     pub(crate) async fn wait<T>(self, step: impl Future<Output = Result<T, ClientError>>) -> Result<T> {
         let outcome = timeout_at(self.deadline, step).await.map_err(|_| {
             Error::new(Kind::Timeout, self.operation).with_message(format!(
-                "no answer within {:?}: check that the primary and its synchronous standbys are reachable; if they are \
-                 only slow, raise {}",
+                "no answer within {:?}: check that the primary and its synchronous standbys are reachable, and that no \
+                 other program holds a lock in the elections' schema; if they are only slow, raise {}",
                 rounded(self.timeout),
                 if self.operation == Operation::Renew { "ttl" } else { "timeout" }
             ))

@@ -338,8 +338,8 @@ BEGIN
             FROM @schema@.fence_holders(election, _token) h)
         SELECT min(format('a transaction of the last leader (token %s) still holds the fence', _token) || CASE
             WHEN t.pid IS NULL THEN ', and is prepared: find it in pg_prepared_xacts, and commit it or roll it back'
-            ELSE format(' in server process %1$s, and %2$s: wait for it, or run `SELECT pg_terminate_backend(%1$s)`',
-                        t.pid, t.why) END)
+            ELSE format(' in server process %s, and %s: wait for it, or run `SELECT pg_terminate_backend(pid) FROM '
+                        '@schema@.fence_holders(%L, %s)`', t.pid, t.why, election, _token) END)
         INTO blocked_by FROM tried t WHERE t.why IS NOT NULL;
         IF blocked_by IS NOT NULL THEN RETURN NEXT; END IF;
     END LOOP;

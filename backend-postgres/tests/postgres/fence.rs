@@ -6,7 +6,8 @@ use anyhow::{Context, Result, ensure};
 use election_core::{Coordinator, Kind, LeadershipHandle};
 use election_postgres::RecordFence;
 use futures::future::try_join_all;
-use testkit::postgres::Postgres;
+use testkit::need::{self, Tool};
+use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
 use testkit::{until, within};
 use tokio::sync::watch;
@@ -136,7 +137,11 @@ async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothin
 }
 
 /// Begins a fenced transaction whose statement outlasts the test, and returns the server's error for it.
-async fn slow_statement(postgres: &Postgres, url: &str, fence: &str) -> Result<JoinHandle<Option<SqlState>>> {
+pub(crate) async fn slow_statement(
+    postgres: &Postgres,
+    url: &str,
+    fence: &str,
+) -> Result<JoinHandle<Option<SqlState>>> {
     let connection = client(url).await?;
     connection.batch_execute(&format!("BEGIN; {fence}")).await?;
     let sleep = async move { connection.batch_execute("SELECT pg_sleep(300)").await.err()?.code().cloned() };
@@ -202,6 +207,25 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
         waiting.wins().await?.resign().await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn a_prepared_transaction_is_named() -> Result<()> {
+    if !need::has(Tool::Postgres) {
+        return Ok(());
+    }
+    let options = PostgresOptions::default().setting("max_prepared_transactions = 1");
+    let postgres = Postgres::start_with(options).await?;
+    let coordinator = connect(&postgres.endpoints(), "").await?;
+    let leader = lead(&coordinator, "e").await?;
+    let waiting = Campaign::queued(&coordinator, "e").await?;
+    postgres.sql(0, &format!("BEGIN; {}; PREPARE TRANSACTION 't'", RecordFence::new(&leader)?.sql())).await?;
+    drop(leader);
+    let blocked_by = || async { Ok(coordinator.candidates("e").await?.remove(0).blocked_by) };
+    let said = until("what blocks the election", HANG, blocked_by).await?;
+    ensure!(said.contains("pg_prepared_xacts"), "{said}");
+    postgres.sql(0, "ROLLBACK PREPARED 't'").await?;
+    waiting.wins().await.map(drop)
 }
 
 /// Writes with a leadership, ignoring `check`, until the fence refuses. Each transaction lasts for `busy`, and is not

@@ -9,6 +9,7 @@ use testkit::conformance::postgres::pooled;
 use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
 
+use crate::fence::slow_statement;
 use crate::support::{Campaign, LONG, client, connect, connect_to, lead, renewed, shows, start, ttl};
 
 macro_rules! laws {
@@ -50,6 +51,32 @@ async fn the_fence_holds_without_notifications() -> Result<()> {
     let _successor = waiting.wins().await?;
     let error = fence.lock(&connection.transaction().await?).await.unwrap_err();
     ensure!(error.kind() == Kind::NotLeader, "{error}");
+    Ok(())
+}
+
+/// The pool has one server process, which serves the leader and then a bystander.
+#[tokio::test]
+async fn a_server_process_that_has_passed_to_another_client_is_not_ended() -> Result<()> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let pooler = PgBouncer::start(&postgres, 1).await?;
+    let pooled = format!("postgres://postgres@{}/postgres", pooler.endpoint());
+    let coordinator = connect(&postgres.endpoints(), "").await?;
+    let (application, bystander) = (client(&pooled).await?, client(&pooled).await?);
+    let leader = lead(&coordinator, "e").await?;
+    let fence = RecordFence::new(&leader)?;
+    application.batch_execute(&format!("BEGIN; {}; COMMIT", fence.sql())).await?;
+    bystander.batch_execute("BEGIN; SELECT 1").await?;
+    // Another transaction of that leadership has to be ended.
+    let statement = slow_statement(&postgres, &postgres.url(), fence.sql()).await?;
+    drop(leader);
+    let successor = lead(&coordinator, "e").await?;
+    ensure!(statement.await?.is_some());
+    bystander.batch_execute("COMMIT").await?;
+
+    let statement = slow_statement(&postgres, &pooled, RecordFence::new(&successor)?.sql()).await?;
+    drop(successor);
+    lead(&coordinator, "e").await?.resign().await?;
+    ensure!(statement.await?.is_some());
     Ok(())
 }
 
