@@ -54,9 +54,13 @@ impl Announcement {
             (self.keeps > 0).then(|| format!("keeps={}", self.keeps)),
         ];
         let mut value = fields.into_iter().flatten().collect::<Vec<_>>().join("&");
-        for (name, shards) in
-            [("overdue", &self.overdue), ("failing", &self.failing), ("avoids", &self.avoids)]
-        {
+        // No shard is listed twice, so that those that it gives up are the last to be cut off.
+        for (name, shards) in [
+            ("overdue", &self.overdue),
+            ("gives_up", &(&self.failing & &self.avoids)),
+            ("failing", &(&self.failing - &self.avoids)),
+            ("avoids", &(&self.avoids - &self.failing)),
+        ] {
             let mut separator = format!("&{name}=");
             for range in Vec::from_iter(shards).chunk_by(|shard, next| **shard + 1 == **next) {
                 let range = match range {
@@ -94,8 +98,12 @@ impl Announcement {
                 }
                 ("keeps", value) => announcement.keeps = value.parse().ok()?,
                 ("overdue", value) => announcement.overdue = decode_ranges(&value)?,
-                ("failing", value) => announcement.failing = decode_ranges(&value)?,
-                ("avoids", value) => announcement.avoids = decode_ranges(&value)?,
+                ("gives_up", value) => {
+                    announcement.failing.extend(decode_ranges(&value)?);
+                    announcement.avoids.extend(decode_ranges(&value)?);
+                }
+                ("failing", value) => announcement.failing.extend(decode_ranges(&value)?),
+                ("avoids", value) => announcement.avoids.extend(decode_ranges(&value)?),
                 _ => {}
             }
         }
@@ -115,14 +123,31 @@ fn decode_ranges(ranges: &str) -> Option<BTreeSet<u32>> {
 
 #[cfg(test)]
 mod tests {
-    use super::Announcement;
+    use super::{Announcement, Standing};
 
     #[test]
     fn the_format_of_an_announcement_is_fixed_and_unknown_fields_are_skipped() {
         let stored = "shards=64&limit=1000&rank=7&leaving=true&last_founder=a&standing=suspect&keeps=2\
-                      &overdue=0&failing=1,3-5&avoids=1,3-5";
+                      &overdue=0&gives_up=7&failing=8&avoids=1,3-5";
         let announcement = Announcement::decode(format!("{stored}&zone=eu").as_bytes()).unwrap();
         assert_eq!(announcement.encode(stored.len()), stored);
         assert_eq!(announcement.encode(stored.len() - 1), stored.trim_end_matches(",3-5"));
+    }
+
+    #[test]
+    fn half_of_a_members_shards_on_kubernetes_can_be_given_up() {
+        let shards = || (100..164).step_by(2);
+        let announcement = Announcement {
+            shards: 192,
+            limit: 64,
+            rank: Some(u64::MAX),
+            standing: Standing::Suspended,
+            keeps: 32,
+            failing: shards().collect(),
+            avoids: shards().collect(),
+            ..Announcement::default()
+        };
+        let read = Announcement::decode(&announcement.encode(256)).unwrap();
+        assert!(shards().all(|shard| read.gives_up(shard)));
     }
 }
