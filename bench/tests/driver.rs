@@ -93,7 +93,7 @@ async fn candidate(environment: &Environment) -> Result<()> {
     assert!(refusal["err"].as_str().is_some_and(|text| text.contains("nonsense")), "{refusal}");
     worker.send("campaign again")?;
     let again = worker.event("leader").await?;
-    assert!(number(&again, "token") > number(&leader, "token"));
+    assert!(number(&again, "token") > number(&leader, "token"), "SAFETY BROKEN");
     worker.end().await
 }
 
@@ -209,7 +209,7 @@ async fn a_group_of_drivers() -> Result<()> {
     tokio::time::sleep(Duration::from_millis(200)).await;
     members[0].kill()?;
     let second = members[1].event("leader").await?;
-    assert!(number(&second, "token") > number(&first, "token"));
+    assert!(number(&second, "token") > number(&first, "token"), "SAFETY BROKEN");
     // Restart the same member on the same data directory.
     members[0] = start(&environment, "candidate", 0, &["--observers", "2"])?;
     assert_eq!(members[0].event("notice").await?["val"], "b");

@@ -28,7 +28,7 @@ async fn members_of_two_groups_in_one_list_are_refused() {
     let refused = async |list: [&String; 2]| {
         let config = config_of(list).with_profile(Profile::Wan).with_ttl(TTL);
         let Err(error) = soon("refused", RaftCoordinator::connect(config)).await else {
-            panic!("two leaders")
+            panic!("SAFETY BROKEN: two leaders")
         };
         assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
         let says = error.to_string();

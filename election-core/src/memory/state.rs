@@ -338,7 +338,11 @@ impl State {
     fn promote_head(&mut self, name: &ElectionName) {
         let election = self.election(name);
         if let Some((token, record)) = election.queue.first_key_value() {
-            assert!(election.led < Some(*token), "token {token} of {name} is not above {:?}", election.led);
+            assert!(
+                election.led < Some(*token),
+                "SAFETY BROKEN: token {token} of {name} is not above {:?}",
+                election.led
+            );
             election.led = Some(*token);
             record.watch.notify_one();
         }

@@ -465,14 +465,14 @@ proptest! {
                 prop_assert_eq!(before != after, told.contains(name));
                 if let Some(token) = after.filter(|_| before != after) {
                     prop_assert_eq!(token, machine.index);
-                    prop_assert!(tokens.insert(name.into(), token).is_none_or(|last| last < token));
+                    prop_assert!(tokens.insert(name.into(), token).is_none_or(|last| last < token), "SAFETY BROKEN");
                 }
             }
             for (name, queue) in &machine.state.elections {
                 let entries: Vec<_> = queue.entries.values().collect();
                 prop_assert!(!entries.is_empty(), "an empty queue is dropped");
                 prop_assert!(entries[0].token.is_some(), "a queue without a leader");
-                prop_assert!(entries[1..].iter().all(|seat| seat.token.is_none()), "two leaders");
+                prop_assert!(entries[1..].iter().all(|seat| seat.token.is_none()), "SAFETY BROKEN: two leaders");
                 prop_assert!(entries.windows(2).all(|pair| pair[0].position < pair[1].position));
                 for seat in entries {
                     let mut candidacies = Vec::new();

@@ -151,7 +151,7 @@ async fn random_run(seed: u64) {
         }
         Err(error) => assert!(error.to_string().contains("would preempt"), "seed {seed}: {error}"),
     }
-    assert_eq!(*world.overlaps.lock(), 0, "seed {seed}: two leaders");
+    assert_eq!(*world.overlaps.lock(), 0, "SAFETY BROKEN: seed {seed}: two leaders");
 }
 
 /// `YIELDING_SEEDS` sets the number of seeds.
