@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::JoinHandle;
 
@@ -137,6 +137,11 @@ impl Drop for MemberRuntime {
     }
 }
 
+/// The most data in one packet, in both directions of a connection. An overlay or a tunnel with a wrong MTU drops full
+/// packets without a word, and passes these. It is the size that Linux falls back to if `tcp_mtu_probing` is on (RFC 4821).
+#[cfg(target_os = "linux")]
+const MAX_SEGMENT_BYTES: u32 = 1024;
+
 struct OperatingSystem;
 
 impl Host for OperatingSystem {
@@ -173,7 +178,11 @@ impl Host for OperatingSystem {
 
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Socket>> {
         Box::pin(async move {
-            let stream = TcpStream::connect(address).await?;
+            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            // A sandbox may lack the option, and a sound network does not need it.
+            #[cfg(target_os = "linux")]
+            socket2::SockRef::from(&socket).set_tcp_mss(MAX_SEGMENT_BYTES).ok();
+            let stream = socket.connect(address).await?;
             // Nagle's algorithm would delay the small messages that the peer waits for.
             stream.set_nodelay(true)?;
             Ok(Box::new(stream) as Socket)
@@ -186,5 +195,18 @@ impl Host for OperatingSystem {
 
     fn open_directory(&self, path: &Path) -> io::Result<Arc<dyn Directory>> {
         Ok(Arc::new(RealDirectory::open(path)?))
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn the_other_end_is_told_to_send_small_packets() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _client = host().connect(listener.local_addr().unwrap()).await.unwrap();
+        let (server, _) = listener.accept().await.unwrap();
+        assert!(socket2::SockRef::from(&server).tcp_mss().unwrap() <= MAX_SEGMENT_BYTES);
     }
 }

@@ -5,8 +5,8 @@
 //!
 //! - A firewall drops what is sent to the leader's port. To reveal that, each follower keeps a connection open to its
 //!   leader.
-//! - The leader's host drops large packets, as with a wrong MTU. A connection that carries one falls silent. After any
-//!   connection has, the followers send the leader a large message.
+//! - The leader's host drops large packets, as with an MTU that is too small even for the segments of [`crate::host`]. A
+//!   connection that carries one falls silent. After any connection has, the followers send the leader a large message.
 //!
 //! The fault may be the followers' own, and then they could elect no leader. So the leader first asks them whether they
 //! reach each other. Nothing here is needed for safety.
