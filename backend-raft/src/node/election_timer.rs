@@ -91,7 +91,8 @@ async fn keep_campaigning(ctx: &NodeContext, vote: Vote, leader: Option<NodeId>)
 }
 
 /// The remedy for a slow disk or network.
-pub(super) const SLOWER_PROFILE: &str = "restart all clients and then all members with a slower profile (profile=wan is the slowest) and at least its ttl";
+pub(super) const SLOWER_PROFILE: &str = "restart all clients and then all members with a slower profile and at least its ttl; beyond profile=wan, raise \
+     only ttl, or set `Config::raft` in code";
 
 /// The number of terms before the current one in which, as far as this node knows, nothing was committed.
 fn failed_elections(ctx: &NodeContext) -> u64 {

@@ -205,7 +205,7 @@ pub(super) fn transfer_leadership(ctx: &NodeContext) -> BoxFuture<'_, ()> {
             }
             role.changed().await.ok()?;
         };
-        // For this long the followers' leader lease holds, so only the target can start an election.
+        // For this long no follower's election timer fires, so only the target starts an election.
         if let Ok(Some(leader)) = timeout(ctx.timing.election_max, new_leader()).await {
             tracing::info!(leader, "the Raft leadership was transferred");
             return;

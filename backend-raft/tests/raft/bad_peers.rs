@@ -257,3 +257,20 @@ async fn trickle(stream: &mut (impl tokio::io::AsyncRead + tokio::io::AsyncWrite
         assert!(took < SOON, "TIMING: the node listens for {took:?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_is_relayed_only_to_another_member() {
+    let cluster = Cluster::start_secure("profile=wan");
+    let files = cluster.authority().client("x", "election");
+    let relay = async |to| {
+        greeting(&cluster, &files, &Hello { relay_to: Some(to), ..Hello::new(Sender::Client, 1) }).await
+    };
+    eventually("a relay", async || relay(2).await.ok()).await;
+    for to in [0, 1, 4] {
+        let refused = relay(to).await.unwrap_err();
+        assert!(
+            matches!(&refused, Refused::Unable { why } if why.contains("no other member")),
+            "{refused:?}"
+        );
+    }
+}

@@ -75,13 +75,27 @@ impl SessionClient {
         let answer = answer.and_then(|answer| self.group.check_single_cluster().map(|()| answer));
         match answer.map_err(|error| error::group(&error, Operation::Connect))? {
             Response::Written { outcome: Outcome::Opened { session: id }, .. } => {
-                let state = SessionState::new(Arc::new(BootClock), timing, sent);
+                let state =
+                    SessionState::new(Arc::new(BootClock), timing, self.first_proof(id, key, sent).await);
                 Ok(Session { id, key, state, candidacies: Candidacies::default(), timing, timeout })
             }
             Response::Written { outcome: Outcome::Refused(refusal), .. } => {
                 Err(error::refusal(refusal, Operation::Connect))
             }
             other => Err(error::unexpected(Operation::Connect, other)),
+        }
+    }
+
+    /// The instant from which a new session's TTL counts: `opened`, when its request was first sent. If finding the group
+    /// leader has left too little time for a renewal, it is when a successful one was sent.
+    async fn first_proof(&self, session: SessionId, key: SessionKey, opened: Instant) -> Instant {
+        let sent = Instant::now();
+        if sent < opened + self.timing.ttl / 2 {
+            return opened;
+        }
+        match self.group.call(Request::Renew { session, key }, self.timeout / 3).await {
+            Ok(Response::Renewed(true)) => sent,
+            _ => opened,
         }
     }
 
@@ -180,4 +194,30 @@ impl SessionClient {
 pub(super) fn parse_handle(handle: &str) -> Option<(SessionId, SessionKey)> {
     let (id, key) = handle.split_once(' ')?;
     Some((id.parse().ok()?, SessionKey::from_bytes(u128::from_str_radix(key, 16).ok()?.to_be_bytes())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::{Failure, Security};
+    use crate::testing::members::answering;
+
+    #[tokio::test]
+    async fn the_search_for_the_group_leader_does_not_use_up_a_new_sessions_ttl() {
+        let timing = Timing::for_ttl(Duration::from_millis(100));
+        let found = Instant::now() + timing.ttl * 3;
+        let answers = move |request| match request {
+            _ if Instant::now() < found => Err(Failure::NotLeader { leader: None }),
+            Request::Open { .. } => {
+                Ok(Response::Written { position: 1, outcome: Outcome::Opened { session: 1 } })
+            }
+            Request::Renew { .. } => Ok(Response::Renewed(true)),
+            request => unreachable!("{request:?}"),
+        };
+        let members = [(1, answering(answers).await)].into();
+        let timeout = Duration::from_secs(60);
+        let group = Arc::new(ClusterClient::new("a", &members, None, timeout, &Security::Plaintext));
+        let session = SessionClient { group, timing, timeout }.open().await.unwrap();
+        assert!(session.state.opened() >= found);
+    }
 }

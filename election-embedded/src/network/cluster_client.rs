@@ -314,8 +314,9 @@ impl ClusterClient {
         let is_write =
             matches!(request, Request::Open { .. } | Request::Write { .. } | Request::Administer(_));
         let last = if is_write { &self.last_write } else { &self.last_read };
-        let within =
-            (*last.lock() * 2).clamp(self.attempt_timeout, self.attempt_timeout * MAX_TIMEOUT_GROWTH);
+        // The last answer may have needed no quorum. This one's round may have to wait for a heartbeat's answer.
+        let least = self.attempt_timeout + client.round_trip() * 2;
+        let within = (*last.lock() * 2).max(least).min(self.attempt_timeout * MAX_TIMEOUT_GROWTH);
         let sent = Instant::now();
         let reply = self.send_to(target, client, request, within.min(time_left)).await;
         let is_local = self.running_member().is_some_and(|(own, _)| *own == target);

@@ -23,6 +23,10 @@ use crate::state_machine::{Replica, SessionId};
 /// How many renewals and reads may wait for the next round.
 const BACKLOG: usize = 64 * 1024;
 
+/// The next round starts when the current one has ended, or has taken this long. On a slow link, a renewal has no time to
+/// wait for an earlier round.
+const OVERLAP_AFTER: Duration = Duration::from_millis(50);
+
 struct Pending {
     /// The session to renew; `None` for a read.
     session: Option<SessionId>,
@@ -82,15 +86,21 @@ async fn run(
 ) {
     let mut batch = Vec::new();
     while queue.recv_many(&mut batch, BACKLOG).await > 0 {
-        let answers = confirm(&*engine, &replica, apply_timeout, &batch).await;
-        for (index, pending) in batch.drain(..).enumerate() {
-            let answer = match &answers {
-                Ok((renewed, applied)) => {
-                    Ok(Confirmation { renewed: renewed[index], applied: applied.clone() })
-                }
-                Err(failure) => Err(failure.clone()),
-            };
-            pending.answer.send(answer).ok();
+        let (engine, replica, batch) = (engine.clone(), replica.clone(), std::mem::take(&mut batch));
+        let mut round = Box::pin(async move {
+            let answers = confirm(&*engine, &replica, apply_timeout, &batch).await;
+            for (index, pending) in batch.into_iter().enumerate() {
+                let answer = match &answers {
+                    Ok((renewed, applied)) => {
+                        Ok(Confirmation { renewed: renewed[index], applied: applied.clone() })
+                    }
+                    Err(failure) => Err(failure.clone()),
+                };
+                pending.answer.send(answer).ok();
+            }
+        });
+        if tokio::time::timeout(OVERLAP_AFTER, &mut round).await.is_err() {
+            spawn(round);
         }
     }
 }
@@ -116,4 +126,48 @@ async fn confirm(
         applied.map_err(|_| Failure::NoQuorum)
     };
     Ok((renewed, applied.boxed().shared()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::state_machine::{Command, NodeId, Outcome};
+
+    const ROUND: Duration = Duration::from_millis(400);
+
+    struct Distant;
+
+    impl Engine for Distant {
+        fn write(&self, _: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>> {
+            unreachable!()
+        }
+
+        fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>> {
+            sleep(ROUND).map(|()| Ok(0)).boxed()
+        }
+
+        fn leader(&self) -> Option<NodeId> {
+            None
+        }
+
+        fn is_durable(&self) -> bool {
+            true
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_request_waits_for_a_whole_round_of_its_own_but_not_for_a_slow_earlier_one() {
+        let replica = Replica::default();
+        replica.start_leading();
+        let reads = ReadIndex::start(Arc::new(Distant), replica, ROUND);
+        let second = async {
+            sleep(ROUND / 4).await;
+            let began = tokio::time::Instant::now();
+            reads.confirm().await.map(|()| began.elapsed())
+        };
+        let (_, took) = tokio::try_join!(reads.confirm(), second).unwrap();
+        assert_eq!(took, ROUND);
+    }
 }
