@@ -30,11 +30,11 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
     }
 
     // Under a new id, and at its old address, the node can join and replace its former id.
-    let url = format!(
+    let url_of_five = format!(
         "raft://4@{four},5@{address}?node=5&data={}&profile=wan&join=yes&replaces={lost}",
         cluster.data(5).display()
     );
-    let five = cluster.start_url(&url, "node-5.log");
+    let mut five = cluster.start_url(&url_of_five, "node-5.log");
     five.ready();
     wait_for_role(&admin, 5, Some(Role::Voter)).await;
     wait_for_role(&admin, lost, None).await;
@@ -60,6 +60,9 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
         fails(&cluster, &url, &format!("the id {lost} belonged to a member that was removed"));
         let survivors: Vec<u64> = cluster.running();
         survivors.iter().for_each(|id| cluster.kill(*id));
+        // Otherwise it would become the Raft leader, and answer from its memory.
+        five.kill();
+        five = cluster.start_url(&url_of_five, &format!("node-5-{round}.log"));
         survivors.iter().for_each(|id| cluster.start_node(*id));
         survivors.iter().for_each(|id| assert!(cluster.node(*id).ready() > 0));
     }
