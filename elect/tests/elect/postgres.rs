@@ -86,7 +86,9 @@ async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_wa
         tokio::time::sleep(slowed(Duration::from_secs(1))).await;
         postgres.sql(0, status.stdout.split('`').nth(1).with_context(|| format!("{status:?}"))?).await
     };
-    let (ended, _) = tokio::try_join!(run(&url, &[]), remedy)?;
+    // On every backend, the library logs whom it waits for at the level INFO.
+    let mut waiting = elect(&["run", "--url", &url, "e", "--", "true"]);
+    let (ended, _) = tokio::try_join!(finish(waiting.env("RUST_LOG", "info")), remedy)?;
     let says = |text| ended.stderr.contains(text);
     assert!(ended.code == Some(0) && says("has asked not to be ended") && says("migration"), "{ended:?}");
     Ok(())
