@@ -153,8 +153,12 @@ fn classify(code: &str) -> (Kind, &'static str) {
              SELECT, INSERT, UPDATE, DELETE ON ALL TABLES and EXECUTE ON ALL ROUTINES in it",
         ),
         (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
-        // lock_timeout, a cancelled statement, a deadlock or a serialization failure.
-        ("55P03" | "57014", _) | (_, "40") => (Kind::Timeout, "retry"),
+        ("55P03", _) => (
+            Kind::Timeout,
+            "retry; if it lasts, the schema's function foreign_lockers() shows who holds the lock",
+        ),
+        // A cancelled statement, a deadlock or a serialization failure.
+        ("57014", _) | (_, "40") => (Kind::Timeout, "retry"),
         ("53300", _) => (Kind::Unavailable, "raise the limit on connections: each process needs two"),
         (_, "53" | "54") => (Kind::Unavailable, "free that resource on the server, or raise its limit"),
         // Connections, a read-only server, a standby, a shutdown, I/O.

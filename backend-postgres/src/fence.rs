@@ -52,7 +52,7 @@ impl RecordFence {
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if it was not won on PostgreSQL.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let schema = leader_record::<Postgres>(leadership)?.session.database.schema.clone();
-        let sql = format!("SELECT {schema}.fence('{}', {})", leadership.election(), leadership.token());
+        let sql = fence_sql(&schema, leadership, "");
         Ok(Self { leadership: leadership.clone(), schema, sql })
     }
 
@@ -62,10 +62,7 @@ impl RecordFence {
     /// This holds from [`lock`](Self::lock) or [`sql`](Self::sql) on. A save by itself does not ask for it.
     #[must_use]
     pub fn uninterrupted(self) -> Self {
-        let Self { leadership, schema, .. } = &self;
-        let sql =
-            format!("SELECT {schema}.fence('{}', {}, false)", leadership.election(), leadership.token());
-        Self { sql, ..self }
+        Self { sql: fence_sql(&self.schema, &self.leadership, ", false"), ..self }
     }
 
     /// Returns the fence as a statement for any client: `SELECT "election".fence('billing', 17592186044417)`. It fails
@@ -171,6 +168,10 @@ impl RecordFence {
     fn failed(&self, error: impl Into<ClientError>, operation: Operation) -> Error {
         from_client(error.into(), operation).with_election(self.leadership.election())
     }
+}
+
+fn fence_sql(schema: &str, leadership: &LeadershipHandle, more_arguments: &str) -> String {
+    format!("SELECT {schema}.fence('{}', {}{more_arguments})", leadership.election(), leadership.token())
 }
 
 #[cfg(feature = "sqlx")]

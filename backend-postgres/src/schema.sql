@@ -311,6 +311,17 @@ LANGUAGE sql AS $$
     GROUP BY l.pid
 $$;
 
+-- The transactions of other programs that lock or change rows of sessions or candidates. They are known by the missing
+-- lock on `cluster`, which every request and every fence reads first.
+CREATE OR REPLACE FUNCTION @schema@.foreign_lockers() RETURNS TABLE (pid int) LANGUAGE sql AS $$
+    SELECT l.pid FROM pg_locks l
+    WHERE l.granted AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())
+    GROUP BY l.pid, l.virtualtransaction
+    HAVING bool_or(l.relation IN ('@schema@.sessions'::regclass, '@schema@.candidates'::regclass)
+                   AND l.mode NOT IN ('AccessShareLock', 'ShareUpdateExclusiveLock'))  -- of a SELECT, and of VACUUM
+        AND NOT bool_or(l.relation IS NOT DISTINCT FROM '@schema@.cluster'::regclass)
+$$;
+
 -- Ends a server process. Returns NULL, or why this role may not.
 CREATE OR REPLACE FUNCTION @schema@.terminate(_pid int) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
@@ -322,7 +333,7 @@ END $$;
 
 -- Ends the fenced transactions of a session's leaderships that have ended: at once if the session has ended too, and
 -- otherwise half a TTL after the resignation, so that they can still commit. It is always safe to abort one. Returns
--- what is left, and the remedy.
+-- what is left, and the remedy. Another program's transaction is only named.
 CREATE OR REPLACE FUNCTION @schema@.end_fences(_target bigint) RETURNS TABLE (election text, blocked_by text)
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -341,6 +352,12 @@ BEGIN
             ELSE format(' in server process %s, and %s: wait for it, or run `SELECT pg_terminate_backend(pid) FROM '
                         '@schema@.fence_holders(%L, %s)`', t.pid, t.why, election, _token) END)
         INTO blocked_by FROM tried t WHERE t.why IS NOT NULL;
+        blocked_by := coalesce(blocked_by, (
+            SELECT format('the row of the last leader (token %s) cannot be deleted, and another program holds locks in '
+                          'the schema, in %s: end its transaction, or run `SELECT pg_terminate_backend(pid) FROM '
+                          '@schema@.foreign_lockers()`',
+                          _token, string_agg(coalesce('server process ' || f.pid, 'a prepared transaction'), ', '))
+            FROM @schema@.foreign_lockers() f HAVING count(*) > 0));
         IF blocked_by IS NOT NULL THEN RETURN NEXT; END IF;
     END LOOP;
 END $$;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use election_core::{Coordinator, Kind, LeadershipHandle};
-use election_postgres::RecordFence;
+use election_postgres::{PostgresCoordinator, RecordFence};
 use futures::future::try_join_all;
 use testkit::need::{self, Tool};
 use testkit::postgres::{Postgres, PostgresOptions};
@@ -180,6 +180,12 @@ async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result
     Ok(bystander.commit().await?)
 }
 
+/// Waits until the first candidate of the election "e" is known to be blocked, and returns by what.
+async fn blocked_by(coordinator: &PostgresCoordinator) -> Result<String> {
+    let blocked_by = || async { Ok(coordinator.candidates("e").await?.remove(0).blocked_by) };
+    until("what blocks the election", HANG, blocked_by).await
+}
+
 #[tokio::test]
 async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -198,15 +204,29 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
         let sql = format!("{}; {}", fence.sql(), fence.save_checkpoint_sql(b"7")?);
         let statement = slow_statement(&postgres, &postgres.url(), &sql).await?;
         drop(leader);
-        let blocked_by = || async { Ok(second.candidates("e").await?.remove(0).blocked_by) };
-        let said = until("what blocks the election", HANG, blocked_by).await?;
+        let said = blocked_by(&second).await?;
         ensure!(said.contains(why), "{said}");
         waiting.keeps_waiting(MOMENT).await?;
         postgres.sql(0, said.split('`').nth(1).context("no remedy")?).await?;
         ensure!(statement.await? == Some(SqlState::ADMIN_SHUTDOWN));
         waiting.wins().await?.resign().await?;
     }
-    Ok(())
+
+    // Another program locks the leader's row. The fence of another election is not blamed, nor ended by the remedy.
+    let (_leader, elsewhere) = (lead(&first, "e").await?, lead(&second, "other").await?);
+    let waiting = Campaign::queued(&second, "e").await?;
+    let mut bystander = client(&postgres.url()).await?;
+    let bystander = bystander.transaction().await?;
+    RecordFence::new(&elsewhere)?.lock(&bystander).await?;
+    let lock = "SELECT FROM election.candidates WHERE election = 'e' ORDER BY token LIMIT 1 FOR SHARE";
+    let statement = slow_statement(&postgres, &postgres.url(), lock).await?;
+    first.close().await.ok();
+    let said = blocked_by(&second).await?;
+    ensure!(said.contains("another program") && said.matches("server process").count() == 1, "{said}");
+    postgres.sql(0, said.split('`').nth(1).context("no remedy")?).await?;
+    ensure!(statement.await? == Some(SqlState::ADMIN_SHUTDOWN));
+    waiting.wins().await?.resign().await?;
+    Ok(bystander.commit().await?)
 }
 
 #[tokio::test]
@@ -221,8 +241,7 @@ async fn a_prepared_transaction_is_named() -> Result<()> {
     let waiting = Campaign::queued(&coordinator, "e").await?;
     postgres.sql(0, &format!("BEGIN; {}; PREPARE TRANSACTION 't'", RecordFence::new(&leader)?.sql())).await?;
     drop(leader);
-    let blocked_by = || async { Ok(coordinator.candidates("e").await?.remove(0).blocked_by) };
-    let said = until("what blocks the election", HANG, blocked_by).await?;
+    let said = blocked_by(&coordinator).await?;
     ensure!(said.contains("pg_prepared_xacts"), "{said}");
     postgres.sql(0, "ROLLBACK PREPARED 't'").await?;
     waiting.wins().await.map(drop)

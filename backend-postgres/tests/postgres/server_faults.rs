@@ -73,6 +73,21 @@ async fn a_silent_server_in_the_list_is_skipped() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_leadership_outlasts_a_reconnect_that_takes_longer_than_a_renewal_may() -> Result<()> {
+    let options = PostgresOptions::default().setting("post_auth_delay = 1");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    // A renewal may take a quarter of the TTL.
+    let coordinator = connect(&postgres.endpoints(), "ttl=3900ms&timeout=20s").await?;
+    let leader = lead(&coordinator, "e").await?;
+    let others = "backend_type = 'client backend' AND pid <> pg_backend_pid()";
+    postgres
+        .sql(0, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}"))
+        .await?;
+    renewed(&leader).await?;
+    renewed(&leader).await
+}
+
+#[tokio::test]
 async fn without_its_synchronous_standby_no_process_leads_and_connections_do_not_pile_up() -> Result<()> {
     let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
     let coordinator = connect(&postgres.endpoints(), "timeout=200ms").await?;
