@@ -9,6 +9,7 @@ DECLARE
     _wait interval := least('50 ms', (_give_up - _began) / 2);
     _pids int[];
     _ended bigint;
+    _other int;
 BEGIN
     -- These show the token in pg_locks.
     PERFORM pg_try_advisory_xact_lock_shared(_high, (_token >> 32)::int),
@@ -42,6 +43,16 @@ BEGIN
             IF array_position(_pids, NULL) IS NOT NULL AND _began < clock_timestamp() - interval '5 s' THEN
                 RAISE 'a prepared transaction of an earlier leader holds the fence' USING ERRCODE = 'lock_not_available',
                 HINT = 'Find it in pg_prepared_xacts, and commit it or roll it back.';
+            END IF;
+            -- A transaction without a token in pg_locks has opted out, or is another program's. The row names it.
+            IF clock_timestamp() >= least(_give_up, _began + interval '5 s') THEN
+                SELECT l.pid INTO _other FROM pg_locks l, election_fence f
+                WHERE f.election = '@election@' AND l.transactionid = f.xmax AND l.granted AND NOT EXISTS (
+                    SELECT FROM pg_locks t WHERE t.virtualtransaction = l.virtualtransaction AND t.classid = _high::oid);
+                IF FOUND THEN
+                    RAISE 'a transaction that must not be ended holds the fence in server process %', _other
+                    USING ERRCODE = 'lock_not_available', HINT = 'Wait for it, or end it with pg_terminate_backend().';
+                END IF;
             END IF;
             IF clock_timestamp() >= _give_up THEN RAISE; END IF;
         END;

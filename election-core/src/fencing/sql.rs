@@ -22,7 +22,7 @@ use crate::error::{Error, Kind, Operation, Result};
 /// a write in progress. `check_token` ends the transactions of earlier leaders once they are five seconds old, and
 /// closes their connections. If its role may not, it fails with [`Kind::Timeout`], and the cause names the server process. A
 /// transaction that must not be ended, such as a long migration's, executes [`CHECK_TOKEN`](Self::CHECK_TOKEN) itself.
-/// Through sqlx's `Any` driver nothing is ended: set `idle_in_transaction_session_timeout` and `statement_timeout` there.
+/// `check_token` waits five seconds for such a one, and then fails in the same way.
 ///
 /// Above READ COMMITTED, the successor may get a serialization failure ([`Kind::Timeout`]) and must retry its
 /// transaction.
@@ -229,10 +229,15 @@ mod sqlx {
         /// Roll back if you drop the future.
         pub async fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
-            let is_accepted = if DB::NAME == "PostgreSQL" {
+            let is_postgres = match DB::NAME {
+                // This driver does not tell. In SQLite the statement fails, and the transaction goes on.
+                "Any" => (&mut **self.tx).execute("SHOW server_version").await.is_ok(),
+                name => name == "PostgreSQL",
+            };
+            let is_accepted = if is_postgres {
                 let sql = raw_sql(AssertSqlSafe(check_token_on_postgres(election, column)));
-                let row = (&mut **self.tx).fetch_one(sql).await.map_err(failed)?;
-                row.try_get::<i64, _>(0).map_err(failed)? == 1
+                let rows = (&mut **self.tx).fetch_all(sql).await.map_err(failed)?;
+                rows.first().is_some_and(|row| matches!(row.try_get::<i64, _>(0), Ok(1)))
             } else {
                 // `RETURNING`, because sqlx has no database-independent count of affected rows.
                 let upsert = AssertSqlSafe(format!("{} RETURNING token", SqlFence::CHECK_TOKEN));

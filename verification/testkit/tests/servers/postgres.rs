@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use election_core::fencing::{Fenced, SqlFence};
 use election_core::{ElectionName, FencingToken, Kind};
-use sqlx::{PgPool, Row, SqlitePool};
+use sqlx::{AnyPool, PgPool, Row, SqlitePool};
 use testkit::{
     need::{self, Tool},
     postgres::Postgres,
@@ -17,6 +17,15 @@ async fn connect(postgres: &Postgres) -> Result<Client> {
     let (client, connection) = tokio_postgres::connect(&postgres.url(), NoTls).await?;
     tokio::spawn(connection);
     Ok(client)
+}
+
+async fn with_table() -> Result<Option<Postgres>> {
+    if !need::has(Tool::Postgres) {
+        return Ok(None);
+    }
+    let postgres = Postgres::start().await?;
+    postgres.sql(0, SqlFence::CREATE_TABLE).await?;
+    Ok(Some(postgres))
 }
 
 /// Checks a token and returns the rows changed; `None` on a serialization failure, which requires a new transaction.
@@ -163,6 +172,9 @@ async fn the_fence_through_sqlx() -> Result<()> {
     let url = format!("sqlite://{}?mode=rwc", folder.path().join("db").display());
     let sqlite = SqlitePool::connect(&url).await?;
     offers_through_sqlx!(sqlite);
+    sqlx::any::install_default_drivers();
+    let any = AnyPool::connect(&url.replace("?mode", "2?mode")).await?;
+    offers_through_sqlx!(any);
     // SQLite lets one transaction write at a time.
     let billing = ElectionName::new("billing")?;
     let mut first = sqlite.begin().await?;
@@ -197,11 +209,7 @@ fn the_docs_show_this_fence() {
 
 #[tokio::test]
 async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_other() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
-    let postgres = Postgres::start().await?;
-    postgres.sql(0, SqlFence::CREATE_TABLE).await?;
+    let Some(postgres) = with_table().await? else { return Ok(()) };
     postgres.sql(0, "CREATE ROLE app LOGIN; GRANT ALL ON election_fence TO app").await?;
     let (billing, other) = (ElectionName::new("billing")?, ElectionName::new("other")?);
     // The low half of the later token is the lower.
@@ -211,7 +219,9 @@ async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_othe
     SqlFence::new(&old).check_token(&billing, old_token).await?;
     SqlFence::new(&bystander).check_token(&other, old_token).await?;
     let succeed = async |url: String| {
-        let mut new = PgPool::connect(&url).await?.begin().await?;
+        // This driver hides which database it talks to.
+        sqlx::any::install_default_drivers();
+        let mut new = AnyPool::connect(&url).await?.begin().await?;
         anyhow::Ok(SqlFence::new(&mut new).check_token(&billing, new_token).await)
     };
     let successors = async {
@@ -228,11 +238,7 @@ async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_othe
 
 #[tokio::test]
 async fn a_rejected_leader_that_never_rolls_back_is_ended() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
-    let postgres = Postgres::start().await?;
-    postgres.sql(0, SqlFence::CREATE_TABLE).await?;
+    let Some(postgres) = with_table().await? else { return Ok(()) };
     let billing = ElectionName::new("billing")?;
     let (mut old, mut new) = (connect(&postgres).await?, connect(&postgres).await?);
     let mut write = async || {
@@ -248,5 +254,16 @@ async fn a_rejected_leader_that_never_rolls_back_is_ended() -> Result<()> {
     SqlFence::new(&old).check_token(&billing, FencingToken::new(7)).await.expect_err("SAFETY BROKEN");
     write().await?;
     ensure!(old.commit().await.is_err());
-    Ok(())
+
+    // One that has opted out is named, and not ended.
+    let migration = connect(&postgres).await?;
+    let pid: i32 = migration.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
+    migration.batch_execute("BEGIN").await?;
+    admit(&migration, 8).await?;
+    let tx = new.transaction().await?;
+    tx.batch_execute("SET LOCAL lock_timeout = '100ms'").await?;
+    let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(9)).await.unwrap_err();
+    let cause = format!("{error:?}");
+    ensure!(error.kind() == Kind::Timeout && cause.contains(&format!("server process {pid}")), "{cause}");
+    Ok(migration.batch_execute("COMMIT").await?)
 }
