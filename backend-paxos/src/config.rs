@@ -61,6 +61,8 @@ pub struct Config {
     /// over after three missed ones, or at once if its connections close. It must be the same on every member.
     pub heartbeat: Duration,
     /// The TTL of the session, in whole milliseconds and at most [`MAX_TTL`], and the other settings that all backends have.
+    /// A TTL of 2 s or more is raised to that maximum, with a warning, for a session that is opened while renewals take
+    /// more than a quarter of it.
     pub session: SessionOptions,
     /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use a CA that is dedicated to this group.
     /// New certificates take effect within seconds, even on open connections. Replace each file by an atomic rename.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use election_core::backend::{about, log_due};
-use election_core::clock::{Instant, rounded};
+use election_core::backend::about;
+use election_core::clock::Instant;
 use election_core::{Error, Kind, Operation, Result};
 use election_embedded::host::{MemberRuntime, host};
-use election_embedded::network::{LocalNode, Security};
+use election_embedded::network::{LocalNode, Security, warn_while_slow};
 use election_embedded::server::{ConnectionLimiter, ConnectionLimits, ServerContext, serve};
 use election_embedded::spawn;
 use tokio::sync::watch;
@@ -163,25 +163,21 @@ async fn run(
         takeover::run(ctx.clone(), engine, service.addresses.watch_rivals(), &limiter),
         service.addresses.run(),
         founding::watch_clock(&ctx),
-        warn_while_slow(&ctx),
+        warn_of_slowness(&ctx),
         report_gauges(&service, &limiter)
     );
 }
 
 /// Logs when a link has become slower than the timings expect. Never returns.
-async fn warn_while_slow(ctx: &Context) {
-    let mut was_slow = false;
-    loop {
-        sleep(about(GAUGE_INTERVAL)).await;
-        let (round_trip, heartbeat) = (rounded(ctx.round_trip()), ctx.config.heartbeat);
-        let is_slow = round_trip > heartbeat;
-        if !std::mem::replace(&mut was_slow, is_slow) && is_slow && log_due("paxos slow link") {
-            tracing::warn!(
-                "the round trip to another member takes {round_trip:?}, and the timings expect at most {heartbeat:?}: \
-                 leaderships may end needlessly; raise heartbeat on all members, and ttl on all processes"
-            );
-        }
-    }
+async fn warn_of_slowness(ctx: &Context) {
+    let heartbeat = ctx.config.heartbeat;
+    let slow_link = |round_trip| {
+        tracing::warn!(
+            "the round trip to another member takes {round_trip:?}, and the timings expect at most {heartbeat:?}: \
+             leaderships may end needlessly; raise heartbeat on all members, and ttl on all processes"
+        );
+    };
+    warn_while_slow("paxos slow link", heartbeat, || ctx.round_trip(), slow_link).await;
 }
 
 async fn report_gauges(service: &PaxosService, limiter: &ConnectionLimiter) {

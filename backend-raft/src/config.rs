@@ -60,7 +60,8 @@ pub struct Config {
     pub node: Option<NodeConfig>,
     /// Raft's timings. They must be the same on every member.
     pub raft: RaftTiming,
-    /// The TTL of the session, in whole milliseconds, and the other settings that all backends have.
+    /// The TTL of the session, in whole milliseconds, and the other settings that all backends have. A TTL of 2 to 5 s is
+    /// raised to 5 s, with a warning, for a session that is opened while renewals take more than a quarter of it.
     pub session: SessionOptions,
     /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use a CA that is dedicated to this group.
     /// New certificates take effect within seconds, even on open connections. Replace each file by an atomic rename.

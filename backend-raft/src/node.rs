@@ -282,6 +282,7 @@ async fn start_raft(
         limiter: ConnectionLimiter::new(ConnectionLimits::fitting()),
         last_leader_contact: Mutex::default(),
         cannot_commit_since: Mutex::default(),
+        last_stepped_down: Mutex::default(),
         diverged: SetOnce::new(),
     })
 }

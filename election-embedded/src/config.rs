@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,10 @@ use election_core::{Error, Result, SessionOptions, Timing, TlsOptions};
 use crate::host::{Listener, host};
 use crate::network::{Certificates, Security};
 use crate::state_machine::{NodeId, TTL_BOUNDS_MS};
+
+/// On a slow network, a TTL in this range is raised to its end, which is the most that Paxos allows. The range begins
+/// at the default: whoever asks for less wants a fast takeover at any price.
+const RAISED_TTLS: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(5);
 
 /// How long a previous process of this member, just killed or shut down, may take to release the port and the data
 /// directory.
@@ -87,7 +92,15 @@ impl Group<'_> {
     /// Renewals are more frequent than on other backends, because what is left of a session must outlast a failover of
     /// the group. They are cheap: they write nothing, and concurrent ones share a quorum round.
     pub fn timing(&self) -> Timing {
-        let ttl = self.session.ttl;
+        self.timing_for(self.session.ttl)
+    }
+
+    /// The timings of a session that is opened while renewals are too slow for [`timing`](Self::timing).
+    pub(crate) fn slow_timing(&self) -> Option<Timing> {
+        RAISED_TTLS.contains(&self.session.ttl).then(|| self.timing_for(RAISED_TTLS.end))
+    }
+
+    fn timing_for(&self, ttl: Duration) -> Timing {
         let mut timing = Timing::for_ttl(ttl);
         timing.renew_every = ttl / 5;
         self.session.adjust(timing)

@@ -138,9 +138,9 @@ impl Drop for MemberRuntime {
 }
 
 /// The most data in one packet, in both directions of a connection. An overlay or a tunnel with a wrong MTU drops full
-/// packets without a word, and passes these. It is the size that Linux falls back to if `tcp_mtu_probing` is on (RFC 4821).
+/// packets without a word, and passes these: it is what every IPv4 host must take (RFC 9293, section 3.7.1).
 #[cfg(target_os = "linux")]
-const MAX_SEGMENT_BYTES: u32 = 1024;
+const MAX_SEGMENT_BYTES: u32 = 536;
 
 struct OperatingSystem;
 

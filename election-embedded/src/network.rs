@@ -38,7 +38,7 @@ pub(crate) mod tls;
 pub use client::{NodeClient, NodeClientConfig, VerifyPeer};
 pub use cluster_client::{ClusterClient, LocalNode};
 pub use error::{CallError, ClusterError, TlsError};
-pub use latency::Latency;
+pub use latency::{Latency, warn_while_slow};
 pub use principal::{Identity, Principal};
 pub use protocol::{
     Answer, BootInfo, Failure, HandshakeError, Hello, Item, Lifecycle, MembershipChange, Request, Response,

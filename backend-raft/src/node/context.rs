@@ -41,6 +41,8 @@ pub(super) struct NodeContext {
     pub(super) limiter: Arc<ConnectionLimiter>,
     /// While this node is the Raft leader, and has entries to commit: when it last made progress.
     pub(super) cannot_commit_since: Mutex<Option<Instant>>,
+    /// When this node last stepped down because its entries did not reach the others.
+    pub(super) last_stepped_down: Mutex<Option<Instant>>,
     /// When this node last accepted an `AppendEntries` request.
     pub(super) last_leader_contact: Mutex<Option<Instant>>,
     /// Set when a Raft leader's log contradicts what this node has committed: what it has seen.
@@ -65,6 +67,11 @@ impl NodeContext {
         let voters =
             latest.nodes().filter(|(id, _)| **id != self.id && latest.voter_ids().any(|it| it == **id));
         voters.map(|(id, node)| (*id, self.peers.client(*id, &node.addr))).collect()
+    }
+
+    /// The client for short messages to `id`, if that is another voter.
+    pub(super) fn other_voter(&self, id: NodeId) -> Option<NodeClient> {
+        self.other_voters().into_iter().find_map(|(voter, client)| (voter == id).then_some(client))
     }
 
     /// The voter that is slowest to answer, and how long it takes.

@@ -1,13 +1,12 @@
 //! Stops a node that cannot go on, and watches its disk and its links.
 
 use std::collections::BTreeMap;
-use std::mem::replace;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{about, log_due};
-use election_core::clock::{Instant, rounded};
-use election_embedded::network::HandshakeError;
+use election_core::backend::about;
+use election_core::clock::Instant;
+use election_embedded::network::{HandshakeError, warn_while_slow};
 use futures::future::BoxFuture;
 use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
@@ -54,7 +53,7 @@ pub(super) async fn monitor(
         error = divergence(&ctx) => error,
         () = probe_members(&ctx) => return,
         () = step_down_while_disk_hangs(&ctx) => return,
-        () = warn_while_slow(&ctx) => return,
+        () = warn_of_slowness(&ctx) => return,
         () = limit_log_size(&ctx) => return,
     };
     tracing::error!(node = ctx.id, %error, "this node stops");
@@ -193,29 +192,27 @@ pub(super) fn disk_hangs_for(ctx: &NodeContext) -> Option<Duration> {
 }
 
 /// Logs when the disk or a link has become slower than the timings expect. Never returns.
-async fn warn_while_slow(ctx: &NodeContext) {
+async fn warn_of_slowness(ctx: &NodeContext) {
     let RaftTiming { heartbeat, election_min, .. } = ctx.timing;
-    let (mut disk_was_slow, mut link_was_slow) = (false, false);
-    loop {
-        sleep(about(PROBE_INTERVAL)).await;
-        // The candidate and then its voters flush within one election timeout.
-        let (flush, limit) = (rounded(ctx.log.flush_time()), election_min / 2);
-        if !replace(&mut disk_was_slow, flush > limit) && flush > limit && log_due("raft slow disk") {
-            tracing::warn!(
-                "a flush of the disk takes {flush:?}, and the timings expect at most {limit:?}: a change of the Raft \
-                 leader will be slow, and end leaderships; use a faster disk, or {SLOWER_PROFILE}"
-            );
-        }
-        let (node, round_trip) = ctx.longest_round_trip();
-        let is_slow = round_trip > heartbeat;
-        if !replace(&mut link_was_slow, is_slow) && is_slow && log_due("raft slow link") {
-            tracing::warn!(
-                "the round trip to node {node} takes {:?}, and the timings expect at most {heartbeat:?}: leaderships \
-                 may end needlessly; {SLOWER_PROFILE}",
-                rounded(round_trip)
-            );
-        }
-    }
+    // The candidate and then its voters flush within one election timeout.
+    let limit = election_min / 2;
+    let slow_disk = |flush| {
+        tracing::warn!(
+            "a flush of the disk takes {flush:?}, and the timings expect at most {limit:?}: a change of the Raft \
+             leader will be slow, and end leaderships; use a faster disk, or {SLOWER_PROFILE}"
+        );
+    };
+    let slow_link = |round_trip| {
+        tracing::warn!(
+            "the round trip to node {} takes {round_trip:?}, and the timings expect at most {heartbeat:?}: \
+             leaderships may end needlessly; {SLOWER_PROFILE}",
+            ctx.longest_round_trip().0
+        );
+    };
+    tokio::join!(
+        warn_while_slow("raft slow disk", limit, || ctx.log.flush_time(), slow_disk),
+        warn_while_slow("raft slow link", heartbeat, || ctx.longest_round_trip().1, slow_link),
+    );
 }
 
 /// Triggers a snapshot, and with it a log purge, when large entries take too much memory. Usually the number of entries

@@ -138,7 +138,8 @@ pub(super) fn has_quorum(ctx: &NodeContext) -> bool {
         let voters = metrics.membership_config.membership().voter_ids().count();
         (voters == 1, metrics.last_quorum_acked.as_ref().map(|acked| acked.elapsed()))
     };
-    is_alone || age.is_some_and(|age| age < ctx.timing.election_max + ctx.longest_round_trip().1 * 2)
+    let limit = ctx.timing.election_max;
+    is_alone || age.is_some_and(|age| age < limit || age < limit + ctx.longest_round_trip().1 * 2)
 }
 
 /// Proposes to expire `sessions`, and returns whether the entry was applied. openraft accepts the proposal only while

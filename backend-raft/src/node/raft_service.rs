@@ -273,8 +273,7 @@ impl Handler for RaftService {
     }
 
     fn address_of(&self, member: NodeId) -> Option<String> {
-        let (_, client) = self.ctx.other_voters().into_iter().find(|(id, _)| *id == member)?;
-        Some(client.address().to_owned())
+        Some(self.ctx.other_voter(member)?.address().to_owned())
     }
 
     async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer {

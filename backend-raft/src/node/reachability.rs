@@ -30,8 +30,7 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
     let follow = async {
         loop {
             sleep(about(CHECK_INTERVAL)).await;
-            let leader = ctx.engine.leader();
-            if let Some((_, client)) = ctx.other_voters().into_iter().find(|(id, _)| Some(*id) == leader) {
+            if let Some(client) = ctx.engine.leader().and_then(|leader| ctx.other_voter(leader)) {
                 client.ensure_connected().await;
             }
         }
@@ -94,6 +93,7 @@ async fn entries_do_not_arrive(ctx: &NodeContext) {
             );
         }
         if can_elect {
+            *ctx.last_stepped_down.lock() = Some(now);
             return;
         }
     }
@@ -110,6 +110,6 @@ async fn ask(client: NodeClient, from: NodeId, to: NodeId) -> Option<bool> {
 
 /// Whether a large message passes to member `to`, and back.
 pub(super) async fn reaches(ctx: &NodeContext, to: NodeId) -> bool {
-    let Some((_, client)) = ctx.other_voters().into_iter().find(|(id, _)| *id == to) else { return false };
+    let Some(client) = ctx.other_voter(to) else { return false };
     echoes(&client).await
 }

@@ -20,6 +20,8 @@ use crate::types::LogId;
 
 /// The pause between attempts to get a read index, for example during an election.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a node is not ready as Raft leader after it has stepped down because its entries did not arrive.
+const SUSPECT_FOR: Duration = Duration::from_secs(30);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 
 fn index(id: Option<LogId>) -> u64 {
@@ -128,6 +130,15 @@ pub(super) async fn confirm_leader(ctx: &NodeContext) -> Result<u64, Failure> {
             "the Raft leader, node {}, has committed nothing for {} s: check the members' disks and logs",
             ctx.id,
             time.as_secs()
+        );
+        return Err(Failure::Unconfirmed { why });
+    }
+    // If all members have that fault, they take turns, and none leads for long enough to fail the check above.
+    if ctx.last_stepped_down.lock().is_some_and(|at| Instant::now() < at + SUSPECT_FOR) {
+        let why = format!(
+            "the Raft leader, node {}, has recently stepped down because its entries did not reach the others: check \
+             the network's MTU",
+            ctx.id
         );
         return Err(Failure::Unconfirmed { why });
     }

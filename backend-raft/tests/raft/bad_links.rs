@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use election_core::{Coordinator, Kind};
-use election_raft::RaftCoordinator;
+use election_raft::{Profile, RaftCoordinator};
 use testkit::proxy::{Direction, Proxy};
 
 use crate::common::{
     Cluster, TTL, WithTtl, candidate, config_of, elect, eventually, is_raft_leader, soon, win,
 };
 
-/// With TLS, a member needs four round trips to find out who has connected to it.
+/// With TLS, a member needs four round trips to authenticate a peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_forms_and_fails_over_with_a_long_round_trip_and_says_so() {
     for one_way in [100, 250].map(Duration::from_millis) {
@@ -22,7 +22,9 @@ async fn a_group_forms_and_fails_over_with_a_long_round_trip_and_says_so() {
             link.delay(Direction::ToClient, one_way);
         }
         cluster.form();
-        let client = cluster.client(TTL).await;
+        // The default, which two renewals do not fit into on the slower links.
+        let ttl = if one_way < Duration::from_millis(200) { TTL } else { Profile::Default.ttl() };
+        let client = cluster.client(ttl).await;
         let leadership = win(&client, "e").await;
         cluster.logs_somewhere("the round trip to node").await;
         let leaderships = cluster.count("this node is the Raft leader");
@@ -35,26 +37,32 @@ async fn a_group_forms_and_fails_over_with_a_long_round_trip_and_says_so() {
     }
 }
 
-/// As with a wrong MTU, heartbeats pass and the entry never does.
+/// As with a wrong MTU, heartbeats pass and the entry never does. Here the next leaders do no better.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_whose_large_entries_never_arrive_steps_down() {
     let mut cluster = Cluster::prepare("");
     let (direct, links) = cluster.behind_proxies().await;
     cluster.form();
-    let client = RaftCoordinator::connect(config_of(direct).with_ttl(TTL)).await.unwrap();
-    let leader = cluster.raft_leader();
-    for (_, link) in (1..).zip(&links).filter(|(id, _)| *id != leader) {
-        link.drop_above(Direction::ToServer, 1400);
-    }
+    let config = config_of(direct).with_ttl(TTL);
+    let client = RaftCoordinator::connect(config.clone()).await.unwrap();
+    let (admin, leader) = (config.admin().await.unwrap(), cluster.raft_leader());
+    links.iter().for_each(|link| link.drop_above(Direction::ToServer, 1400));
     let elector = client.elector("e").unwrap();
     let campaign = elect(&*elector, candidate("c").with_value(vec![7; 2000]).unwrap());
-    let others = || (1..=3).filter(|id| *id != leader);
-    let replaced = async || others().find(|id| is_raft_leader(&cluster.log_path(*id)));
+    let replaced = async || (1..=3).find(|id| *id != leader && is_raft_leader(&cluster.log_path(*id)));
+    let blames_the_mtu = async || {
+        let status = admin.status().await;
+        (!status.is_healthy() && format!("{status:?}").contains("MTU")).then_some(())
+    };
+    let noticed = async {
+        eventually("another Raft leader", replaced).await;
+        cluster.logs_somewhere("MTU").await;
+        eventually("a status that names the MTU", blames_the_mtu).await;
+    };
     tokio::select! {
-        _ = eventually("another Raft leader", replaced) => {}
+        () = noticed => {}
         won = campaign => panic!("{won:?}"),
     }
-    cluster.logs_somewhere("MTU").await;
 }
 
 /// No other member could be elected, so it stays and keeps renewing.

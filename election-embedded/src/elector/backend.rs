@@ -296,5 +296,11 @@ fn client(group: Group<'_>, member: Option<&LocalMember>, security: &Security) -
     let cluster = member.map_or(group.cluster, |member| &member.cluster);
     let local = member.map(|member| (member.id, member.node.clone()));
     let client = ClusterClient::new(cluster, &group.by_id(), local, attempt, security);
-    SessionClient { group: Arc::new(client), timing, timeout: group.session.timeout }
+    SessionClient {
+        group: Arc::new(client),
+        timing,
+        slow_timing: group.slow_timing(),
+        timeout: group.session.timeout,
+        has_failed: false.into(),
+    }
 }

@@ -1,10 +1,11 @@
 //! The session: an entry in the replicated state machine, renewed through the group leader.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use election_core::backend::SessionState;
-use election_core::clock::{BootClock, Instant};
+use election_core::clock::{BootClock, Instant, rounded};
 use election_core::{Loss, Operation, Result, Timing};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -58,26 +59,52 @@ impl Session {
 pub(super) struct SessionClient {
     pub(super) group: Arc<ClusterClient>,
     pub(super) timing: Timing,
+    /// Takes the place of `timing` if renewals are too slow for that.
+    pub(super) slow_timing: Option<Timing>,
     /// How long a request is retried.
     pub(super) timeout: Duration,
+    /// Whether the last attempt to open a session has failed.
+    pub(super) has_failed: AtomicBool,
 }
 
 impl SessionClient {
     pub(super) async fn open(&self) -> Result<Session> {
-        let Self { timing, timeout, .. } = *self;
+        // A campaign waits `timeout` for a session. The first attempt gives up sooner, so that there is an error to
+        // report. The later ones must outlast a slow network.
+        let is_retry = self.has_failed.swap(true, Ordering::Relaxed);
+        let session = self.try_open(if is_retry { self.timeout * 2 } else { self.timeout / 3 }).await?;
+        self.has_failed.store(false, Ordering::Relaxed);
+        Ok(session)
+    }
+
+    async fn try_open(&self, within: Duration) -> Result<Session> {
+        let (session, slow_renewal) = self.open_with(self.timing, within).await?;
+        let (Some(took), Some(longer)) = (slow_renewal, self.slow_timing) else { return Ok(session) };
+        let (took, ttl) = (rounded(took), self.timing.ttl);
+        tracing::warn!(
+            "a renewal takes {took:?}, which is too long for a ttl of {ttl:?}, so this session gets {:?}, and a takeover \
+             takes as long: if the network is always that slow, raise ttl",
+            longer.ttl
+        );
+        // The first session is left to expire: nothing waits for it.
+        Ok(self.open_with(longer, self.timeout * 2).await?.0)
+    }
+
+    /// Opens a session. Also returns how long a renewal takes, if that is above the timeout of an attempt.
+    async fn open_with(&self, timing: Timing, within: Duration) -> Result<(Session, Option<Duration>)> {
         // Retries of this request reuse the key, so they open only one session.
         let key = SessionKey::random();
         let ttl_ms = u64::try_from(timing.ttl.as_millis()).unwrap_or(u64::MAX);
         let sent = Instant::now();
-        // A campaign waits `timeout` for a session. Give up sooner, so that it can report this attempt's error.
-        let opening = self.group.call(Request::Open { key, ttl_ms }, timeout / 3);
+        let opening = self.group.call(Request::Open { key, ttl_ms }, within);
         let (answer, ()) = tokio::join!(opening, self.group.wait_verified());
         let answer = answer.and_then(|answer| self.group.check_single_cluster().map(|()| answer));
         match answer.map_err(|error| error::group(&error, Operation::Connect))? {
             Response::Written { outcome: Outcome::Opened { session: id }, .. } => {
-                let state =
-                    SessionState::new(Arc::new(BootClock), timing, self.first_proof(id, key, sent).await);
-                Ok(Session { id, key, state, candidacies: Candidacies::default(), timing, timeout })
+                let (proven, slow_renewal) = self.first_proof(id, key, sent, timing.attempt_timeout).await;
+                let (state, candidacies) =
+                    (SessionState::new(Arc::new(BootClock), timing, proven), Candidacies::default());
+                Ok((Session { id, key, state, candidacies, timing, timeout: self.timeout }, slow_renewal))
             }
             Response::Written { outcome: Outcome::Refused(refusal), .. } => {
                 Err(error::refusal(refusal, Operation::Connect))
@@ -86,17 +113,33 @@ impl SessionClient {
         }
     }
 
-    /// The instant from which a new session's TTL counts: `opened`, when its request was first sent. If finding the group
-    /// leader has left too little time for a renewal, it is when a successful one was sent.
-    async fn first_proof(&self, session: SessionId, key: SessionKey, opened: Instant) -> Instant {
-        let sent = Instant::now();
-        if sent < opened + self.timing.ttl / 2 {
-            return opened;
+    /// Returns the instant from which a new session's TTL counts: when its request was first `sent`.
+    ///
+    /// If that is more than `limit` ago, as after a search for the group leader, the session is renewed first, and the
+    /// TTL counts from there. If two renewals in a row take more than `limit` too, it also returns the last one's time.
+    async fn first_proof(
+        &self,
+        session: SessionId,
+        key: SessionKey,
+        mut sent: Instant,
+        limit: Duration,
+    ) -> (Instant, Option<Duration>) {
+        let since = |sent| Instant::now().saturating_duration_since(sent);
+        let mut took = since(sent);
+        for _ in 0..2 {
+            if took <= limit {
+                break;
+            }
+            let began = Instant::now();
+            match self.group.call(Request::Renew { session, key }, self.timeout).await {
+                Ok(Response::Renewed(true)) => sent = began,
+                // The session has expired, but the answer's time counts.
+                Ok(Response::Renewed(false)) => {}
+                _ => return (sent, None),
+            }
+            took = since(began);
         }
-        match self.group.call(Request::Renew { session, key }, self.timeout / 3).await {
-            Ok(Response::Renewed(true)) => sent,
-            _ => opened,
-        }
+        (sent, (took > limit).then_some(took))
     }
 
     /// Hedges a slow attempt with another one instead of cancelling it. On a busy machine a late response still extends
@@ -177,7 +220,7 @@ impl SessionClient {
         if session.state.valid() != Err(Loss::Closed) {
             metrics::count(metrics::LOST);
         }
-        self.end(session.id, session.key, self.timing.ttl.max(Duration::from_millis(500))).await
+        self.end(session.id, session.key, session.timing.ttl.max(Duration::from_millis(500))).await
     }
 
     /// Ends a session of this process or of another.
@@ -198,26 +241,47 @@ pub(super) fn parse_handle(handle: &str) -> Option<(SessionId, SessionKey)> {
 
 #[cfg(test)]
 mod tests {
+    use election_core::backend::Mutex;
+
     use super::*;
     use crate::network::{Failure, Security};
     use crate::testing::members::answering;
 
-    #[tokio::test]
-    async fn the_search_for_the_group_leader_does_not_use_up_a_new_sessions_ttl() {
-        let timing = Timing::for_ttl(Duration::from_millis(100));
-        let found = Instant::now() + timing.ttl * 3;
+    const TTL: Duration = Duration::from_millis(100);
+    const OPENED: Response = Response::Written { position: 1, outcome: Outcome::Opened { session: 1 } };
+
+    /// Opens a session in a group that first answers at `found`, and takes `renewal` for each renewal.
+    async fn open(found: Instant, renewal: Duration) -> Session {
+        let due = Mutex::new(None);
         let answers = move |request| match request {
             _ if Instant::now() < found => Err(Failure::NotLeader { leader: None }),
-            Request::Open { .. } => {
-                Ok(Response::Written { position: 1, outcome: Outcome::Opened { session: 1 } })
+            Request::Open { .. } => Ok(OPENED),
+            Request::Renew { .. } => {
+                let mut due = due.lock();
+                due.get_or_insert(Instant::now() + renewal);
+                due.take_if(|due| *due <= Instant::now())
+                    .map(|_| Response::Renewed(true))
+                    .ok_or(Failure::NoQuorum)
             }
-            Request::Renew { .. } => Ok(Response::Renewed(true)),
             request => unreachable!("{request:?}"),
         };
         let members = [(1, answering(answers).await)].into();
         let timeout = Duration::from_secs(60);
         let group = Arc::new(ClusterClient::new("a", &members, None, timeout, &Security::Plaintext));
-        let session = SessionClient { group, timing, timeout }.open().await.unwrap();
+        let (timing, slow_timing) = (Timing::for_ttl(TTL), Some(Timing::for_ttl(TTL * 100)));
+        SessionClient { group, timing, slow_timing, timeout, has_failed: false.into() }.open().await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_search_for_the_group_leader_does_not_use_up_a_new_sessions_ttl() {
+        let found = Instant::now() + TTL * 3;
+        let session = open(found, Duration::ZERO).await;
         assert!(session.state.opened() >= found);
+        assert!(session.timing.ttl == TTL, "TIMING: quick renewals were taken for slow");
+    }
+
+    #[tokio::test]
+    async fn a_session_gets_a_longer_ttl_if_renewals_are_too_slow() {
+        assert_eq!(open(Instant::now() + TTL, TTL / 2).await.state.timing().ttl, TTL * 100);
     }
 }

@@ -100,6 +100,12 @@ async fn a_leader_is_elected_although_each_flush_outlasts_the_election_timeout()
     for member in group.0.values() {
         member.disk.sync_millis.store(timing.election_max.as_millis() as u64, Ordering::SeqCst);
     }
+    testkit::log::record();
     group.0.remove(&leader).unwrap().node.shutdown().await;
-    group.leader().await;
+    let leader = group.leader().await;
+    // The log judges by three flushes.
+    for key in 1..=2 {
+        open(&group.0[&leader].node, key, 60_000).await;
+    }
+    testkit::log::line(&["a flush of the disk takes", "profile=wan"]).await.unwrap();
 }
