@@ -75,8 +75,8 @@ impl Database {
         procedure: Option<&str>,
         call: &str,
     ) -> Result<Vec<Row>> {
-        // The server must not keep waiting for a lock after we have given up.
-        let wait = millis(self.timeout(operation));
+        // The server gives up first, so that it does not keep waiting for a lock, and its error names that cause.
+        let wait = millis(self.timeout(operation) * 3 / 4).max(1);
         let schema = &self.schema;
         let first = procedure.map(|procedure| format!("CALL {schema}.{procedure}; ")).unwrap_or_default();
         let sql = format!(

@@ -155,7 +155,7 @@ fn classify(code: &str) -> (Kind, &'static str) {
         (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
         ("55P03", _) => (
             Kind::Timeout,
-            "retry; if it lasts, the schema's function foreign_lockers() shows who holds the lock",
+            "retry; if it lasts, the schema's function foreign_lockers() lists who may hold the lock",
         ),
         // A cancelled statement, a deadlock or a serialization failure.
         ("57014", _) | (_, "40") => (Kind::Timeout, "retry"),

@@ -311,15 +311,20 @@ LANGUAGE sql AS $$
     GROUP BY l.pid
 $$;
 
--- The transactions of other programs that lock or change rows of sessions or candidates. They are known by the missing
--- lock on `cluster`, which every request and every fence reads first.
+-- The transactions of other programs that hold locks on these tables, and so may hold up the elections. A prepared one
+-- has no pid. Requests and fences are told apart by this: they have read `cluster`, and are brief or hold a fence's key.
 CREATE OR REPLACE FUNCTION @schema@.foreign_lockers() RETURNS TABLE (pid int) LANGUAGE sql AS $$
-    SELECT l.pid FROM pg_locks l
-    WHERE l.granted AND l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())
-    GROUP BY l.pid, l.virtualtransaction
-    HAVING bool_or(l.relation IN ('@schema@.sessions'::regclass, '@schema@.candidates'::regclass)
-                   AND l.mode NOT IN ('AccessShareLock', 'ShareUpdateExclusiveLock'))  -- of a SELECT, and of VACUUM
-        AND NOT bool_or(l.relation IS NOT DISTINCT FROM '@schema@.cluster'::regclass)
+    SELECT l.pid FROM pg_locks l LEFT JOIN pg_stat_activity a USING (pid)
+    WHERE l.pid IS DISTINCT FROM pg_backend_pid()
+    GROUP BY l.pid, l.virtualtransaction, a.xact_start
+    HAVING bool_and(l.granted)
+       AND bool_or(l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())
+           AND l.relation IN ('@schema@.cluster'::regclass, '@schema@.sessions'::regclass, '@schema@.candidates'::regclass)
+           -- The modes of reads and of VACUUM.
+           AND l.mode NOT IN ('AccessShareLock', 'SIReadLock', 'ShareUpdateExclusiveLock'))
+       AND NOT (bool_or(l.relation IS NOT DISTINCT FROM '@schema@.cluster'::regclass AND l.mode = 'AccessShareLock')
+           AND (coalesce(a.xact_start > now() - interval '1 s', true)
+                OR bool_or(l.locktype = 'advisory' AND l.objsubid = 1 AND l.mode = 'ShareLock')))
 $$;
 
 -- Ends a server process. Returns NULL, or why this role may not.
@@ -338,6 +343,7 @@ CREATE OR REPLACE FUNCTION @schema@.end_fences(_target bigint) RETURNS TABLE (el
 LANGUAGE plpgsql AS $$
 DECLARE
     _token bigint;
+    _holders bigint;
 BEGIN
     FOR election, _token IN
         SELECT c.election, c.token FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
@@ -351,13 +357,17 @@ BEGIN
             WHEN t.pid IS NULL THEN ', and is prepared: find it in pg_prepared_xacts, and commit it or roll it back'
             ELSE format(' in server process %s, and %s: wait for it, or run `SELECT pg_terminate_backend(pid) FROM '
                         '@schema@.fence_holders(%L, %s)`', t.pid, t.why, election, _token) END)
-        INTO blocked_by FROM tried t WHERE t.why IS NOT NULL;
-        blocked_by := coalesce(blocked_by, (
-            SELECT format('the row of the last leader (token %s) cannot be deleted, and another program holds locks in '
-                          'the schema, in %s: end its transaction, or run `SELECT pg_terminate_backend(pid) FROM '
-                          '@schema@.foreign_lockers()`',
-                          _token, string_agg(coalesce('server process ' || f.pid, 'a prepared transaction'), ', '))
-            FROM @schema@.foreign_lockers() f HAVING count(*) > 0));
+            FILTER (WHERE t.why IS NOT NULL), count(*)
+        INTO blocked_by, _holders FROM tried t;
+        IF _holders = 0 THEN
+            PERFORM FROM @schema@.candidates c WHERE c.session = _target AND c.token = _token FOR UPDATE SKIP LOCKED;
+            IF NOT FOUND THEN
+                SELECT format('another program has locked the row of the last leader (token %s), in %s: end that transaction, '
+                              'which `SELECT * FROM pg_stat_activity JOIN @schema@.foreign_lockers() USING (pid)` shows',
+                              _token, string_agg(coalesce('server process ' || f.pid, 'a prepared transaction'), ' or '))
+                INTO blocked_by FROM @schema@.foreign_lockers() f HAVING count(*) > 0;
+            END IF;
+        END IF;
         IF blocked_by IS NOT NULL THEN RETURN NEXT; END IF;
     END LOOP;
 END $$;

@@ -212,7 +212,7 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
         waiting.wins().await?.resign().await?;
     }
 
-    // Another program locks the leader's row. The fence of another election is not blamed, nor ended by the remedy.
+    // Another program locks the leader's row. The fence of another election is not blamed.
     let (_leader, elsewhere) = (lead(&first, "e").await?, lead(&second, "other").await?);
     let waiting = Campaign::queued(&second, "e").await?;
     let mut bystander = client(&postgres.url()).await?;
@@ -223,7 +223,8 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
     first.close().await.ok();
     let said = blocked_by(&second).await?;
     ensure!(said.contains("another program") && said.matches("server process").count() == 1, "{said}");
-    postgres.sql(0, said.split('`').nth(1).context("no remedy")?).await?;
+    let shown = said.split('`').nth(1).context("no remedy")?;
+    postgres.sql(0, &format!("SELECT pg_terminate_backend(pid) FROM ({shown}) s")).await?;
     ensure!(statement.await? == Some(SqlState::ADMIN_SHUTDOWN));
     waiting.wins().await?.resign().await?;
     Ok(bystander.commit().await?)

@@ -9,7 +9,7 @@ DECLARE
     _wait interval := least('50 ms', (_give_up - _began) / 2);
     _pids int[];
     _ended bigint;
-    _other int;
+    _others text;
 BEGIN
     -- These show the token in pg_locks.
     PERFORM pg_try_advisory_xact_lock_shared(_high, (_token >> 32)::int),
@@ -44,14 +44,20 @@ BEGIN
                 RAISE 'a prepared transaction of an earlier leader holds the fence' USING ERRCODE = 'lock_not_available',
                 HINT = 'Find it in pg_prepared_xacts, and commit it or roll it back.';
             END IF;
-            -- A transaction without a token in pg_locks has opted out, or is another program's. The row names it.
+            -- If no transaction with a token holds the row, one has opted out, or is another program's.
             IF clock_timestamp() >= least(_give_up, _began + interval '5 s') THEN
-                SELECT l.pid INTO _other FROM pg_locks l, election_fence f
-                WHERE f.election = '@election@' AND l.transactionid = f.xmax AND l.granted AND NOT EXISTS (
-                    SELECT FROM pg_locks t WHERE t.virtualtransaction = l.virtualtransaction AND t.classid = _high::oid);
-                IF FOUND THEN
-                    RAISE 'a transaction that must not be ended holds the fence in server process %', _other
-                    USING ERRCODE = 'lock_not_available', HINT = 'Wait for it, or end it with pg_terminate_backend().';
+                SELECT string_agg(coalesce('server process ' || h.pid, 'a prepared transaction'), ' or ') FILTER (WHERE NOT h.has_token)
+                INTO _others FROM (
+                    SELECT l.pid, bool_or(l.classid = _high::oid) AS is_leader,
+                           bool_or(l.locktype = 'advisory' AND l.objsubid = 2 AND l.mode = 'ShareLock') AS has_token
+                    FROM pg_locks l WHERE l.pid IS DISTINCT FROM pg_backend_pid() GROUP BY l.pid, l.virtualtransaction
+                    HAVING bool_and(l.granted) AND bool_or(l.relation = 'election_fence'::regclass
+                        AND l.database = (SELECT oid FROM pg_database WHERE datname = current_database())
+                        AND l.mode NOT IN ('AccessShareLock', 'SIReadLock', 'ShareUpdateExclusiveLock'))) h
+                HAVING bool_or(h.is_leader) IS NOT TRUE;
+                IF _others IS NOT NULL THEN
+                    RAISE 'a transaction that must not be ended holds the fence, in %', _others
+                    USING ERRCODE = 'lock_not_available', HINT = 'Wait for it, or end it yourself.';
                 END IF;
             END IF;
             IF clock_timestamp() >= _give_up THEN RAISE; END IF;

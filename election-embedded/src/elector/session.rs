@@ -133,7 +133,7 @@ impl SessionClient {
             let began = Instant::now();
             match self.group.call(Request::Renew { session, key }, self.timeout).await {
                 Ok(Response::Renewed(true)) => sent = began,
-                // The session has expired, but the answer's time counts.
+                // The session has expired. That proves nothing, but still shows how long a renewal takes.
                 Ok(Response::Renewed(false)) => {}
                 _ => return (sent, None),
             }

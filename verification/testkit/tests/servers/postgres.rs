@@ -258,8 +258,9 @@ async fn a_rejected_leader_that_never_rolls_back_is_ended() -> Result<()> {
     // One that has opted out is named, and not ended.
     let migration = connect(&postgres).await?;
     let pid: i32 = migration.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
-    migration.batch_execute("BEGIN").await?;
+    migration.batch_execute("BEGIN; SAVEPOINT nested").await?;
     admit(&migration, 8).await?;
+    migration.batch_execute("RELEASE nested").await?;
     let tx = new.transaction().await?;
     tx.batch_execute("SET LOCAL lock_timeout = '100ms'").await?;
     let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(9)).await.unwrap_err();
