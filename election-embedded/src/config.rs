@@ -19,7 +19,7 @@ use crate::network::{Certificates, Security};
 use crate::state_machine::{NodeId, TTL_BOUNDS_MS};
 
 /// On a slow network, a TTL in this range is raised to its end, which is the most that Paxos allows. The range begins
-/// at the default: whoever asks for less wants a fast takeover at any price.
+/// at the default. A shorter TTL was chosen for a fast takeover, and is never raised.
 const RAISED_TTLS: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(5);
 
 /// How long a previous process of this member, just killed or shut down, may take to release the port and the data

@@ -218,17 +218,16 @@ async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_othe
     let (old, bystander) = (old.transaction().await?, bystander.transaction().await?);
     SqlFence::new(&old).check_token(&billing, old_token).await?;
     SqlFence::new(&bystander).check_token(&other, old_token).await?;
-    let succeed = async |url: String| {
-        // This driver hides which database it talks to.
-        sqlx::any::install_default_drivers();
-        let mut new = AnyPool::connect(&url).await?.begin().await?;
-        anyhow::Ok(SqlFence::new(&mut new).check_token(&billing, new_token).await)
-    };
     let successors = async {
-        let refused = succeed(postgres.url().replace("postgres@", "app@")).await?.unwrap_err();
+        let mut new = PgPool::connect(&postgres.url().replace("postgres@", "app@")).await?.begin().await?;
+        let refused = SqlFence::new(&mut new).check_token(&billing, new_token).await.unwrap_err();
         let cause = format!("{refused:?}");
         ensure!(refused.kind() == Kind::Timeout && cause.contains("in server process"), "{cause}");
-        anyhow::Ok(succeed(postgres.url()).await??)
+        new.rollback().await?;
+        // This driver hides which database it talks to.
+        sqlx::any::install_default_drivers();
+        let mut new = AnyPool::connect(&postgres.url()).await?.begin().await?;
+        anyhow::Ok(SqlFence::new(&mut new).check_token(&billing, new_token).await?)
     };
     let (slow, succeeded) = tokio::join!(old.batch_execute("SELECT pg_sleep(60)"), successors);
     succeeded?;
