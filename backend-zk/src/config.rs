@@ -68,6 +68,9 @@ pub struct Config {
     /// The TTL is ZooKeeper's session timeout. Servers grant between 2 and 20 ticks (a tick is 2 s by default), and all
     /// timing is derived from the granted value. With a drift above 0.1, a single server that hangs at the wrong moment
     /// can end a leadership, because too little of the session timeout is left to fail over.
+    ///
+    /// If a renewal takes more than a sixteenth of the TTL when a session is opened, that session asks for two or four
+    /// times the TTL, with a warning. A TTL below the default is never raised, nor is that of the application's clients.
     pub session: SessionOptions,
     /// The parent znode of all elections. It is created if absent, and so is `<root>/.sessions`. The first save of a
     /// checkpoint creates `<root>/.checkpoints`, with the ACL of the root.
@@ -101,7 +104,7 @@ impl Default for Config {
             user: None,
             password: None,
             tls: None,
-            session: SessionOptions::new(Duration::from_secs(6), Duration::from_secs(4)),
+            session: SessionOptions::new(Self::DEFAULT_TTL, Duration::from_secs(4)),
             root: "/election".into(),
             clients: None,
         }
@@ -126,6 +129,8 @@ impl Config {
     /// The number of renewals by which the proof lags: a committed renewal shows only that the *previous* renewal reset
     /// the session's timeout at the ensemble's leader.
     pub(crate) const PROOF_LAG: u32 = 1;
+
+    pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(6);
 
     /// The largest drift bound that leaves renewals far enough apart to be proofs: see [`timing`](Self::timing).
     const MAX_DRIFT: f64 = 0.25;

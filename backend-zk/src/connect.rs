@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::{Credentials, log_due};
-use election_core::clock::{BootClock, Clock};
+use election_core::clock::{BootClock, Clock, rounded};
 use election_core::{Backoff, Error, Kind, Operation, Result};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -13,10 +13,17 @@ use zookeeper_client as zk;
 
 use crate::config::{Clients, Config, SYNTAX};
 use crate::connector::Connector;
-use crate::diagnosis::connect_timeout_error;
+use crate::diagnosis::{connect_timeout_error, is_slow};
 use crate::ensemble_check::EnsembleCheck;
 use crate::error::{ClientError, invalid, is_transient};
 use crate::session::{Committed, Session};
+
+/// How many renewals must fit into a session timeout. The first deadline has to cover the opening, two renewals and two
+/// gaps of 0.3 timeouts (see `proof.md`), and to leave a leader time to stop.
+const RENEWALS_PER_TTL: u32 = 16;
+
+/// The largest factor by which the timeouts are raised on a slow network.
+const MAX_FACTOR: u32 = 4;
 
 /// Opens sessions, and checks that their servers are one ensemble.
 pub(crate) struct SessionFactory {
@@ -24,7 +31,9 @@ pub(crate) struct SessionFactory {
     credentials: Credentials<Connector>,
     /// The application's single client, until its session is adopted.
     pub(crate) provided: Option<zk::Client>,
-    /// The session timeout to request: the configured one, or the last that the servers granted instead.
+    /// Multiplies the configured session timeout and connect timeout: 1, unless the network is too slow for them.
+    factor: u32,
+    /// The session timeout to request: the [wanted](Self::wanted_ttl) one, or the last that the servers granted instead.
     ttl: Duration,
     ensemble: EnsembleCheck,
 }
@@ -51,6 +60,7 @@ impl SessionFactory {
         let credentials = Connector::credentials(&config);
         credentials.check().await?;
         Ok(Self {
+            factor: 1,
             ttl: config.session.ttl,
             config,
             credentials,
@@ -68,21 +78,63 @@ impl SessionFactory {
         })?
     }
 
-    /// Opens a session. Fails if no server is reached within the connect timeout. If connecting was slow, the session
-    /// is then proven by renewals, which may take up to one session timeout.
+    /// Opens a session, with a longer timeout if renewals are too slow for the configured one.
     pub(crate) async fn open(&mut self) -> Result<Session> {
-        let config = self.config.clone();
-        if let Some(Clients::One(_)) = config.clients {
-            return self.adopt().await;
+        match self.config.clients {
+            Some(Clients::One(_)) => return self.adopt().await,
+            None if self.config.session.ttl >= Config::DEFAULT_TTL => {}
+            // The application chooses the timeout of its clients, and a short one was chosen for a fast takeover.
+            _ => return self.try_open().await,
         }
-        let deadline = Instant::now() + config.session.timeout;
+        let session = match self.try_open().await {
+            Err(error) if is_slow(&error) => {
+                self.set_factor(MAX_FACTOR);
+                return Err(error);
+            }
+            opened => opened?,
+        };
+        let ttl = self.config.session.ttl;
+        let took = renewal_time(&session, ttl / RENEWALS_PER_TTL).await?;
+        let factor = [1, 2].into_iter().find(|&factor| took * RENEWALS_PER_TTL <= ttl * factor);
+        let factor = factor.unwrap_or(MAX_FACTOR);
+        if factor > 1 {
+            tracing::warn!(
+                "a renewal takes {:?}, which is too long for a ttl of {ttl:?}, so this session asks for {:?}, and a \
+                 takeover takes as long: if the network is always that slow, raise ttl",
+                rounded(took),
+                ttl * factor
+            );
+        }
+        if factor == self.factor {
+            return Ok(session);
+        }
+        drop(session);
+        self.set_factor(factor);
+        self.try_open().await
+    }
+
+    fn set_factor(&mut self, factor: u32) {
+        self.factor = factor;
+        self.ttl = self.wanted_ttl();
+    }
+
+    fn wanted_ttl(&self) -> Duration {
+        self.config.session.ttl * self.factor
+    }
+
+    /// Fails if no server is reached within the connect timeout. If connecting was slow, the session is then proven by
+    /// renewals, which may take up to one session timeout.
+    async fn try_open(&mut self) -> Result<Session> {
+        let config = self.config.clone();
+        let limit = config.session.timeout * self.factor;
+        let deadline = Instant::now() + limit;
         let connector = self.connector().await?;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         // The client waits a quarter of the session timeout for a silent server. If that leaves no time to try another
         // within the connect timeout, start a new client early: each picks a random server. A healthy server may be
         // slow too, so the four attempts get 1, 2, 4 and 8 fifteenths of the connect timeout.
         let retried = config.servers.len() > 1 && config.session.ttl > config.session.timeout * 3;
-        let mut attempt = config.session.timeout / if retried { 15 } else { 1 };
+        let mut attempt = limit / if retried { 15 } else { 1 };
         // One server may be configured differently and reject us. Each attempt picks a random server, so conclude
         // that all reject us only after several attempts per server.
         let mut refusals = if config.servers.len() > 1 { config.servers.len() * 4 } else { 1 };
@@ -97,7 +149,7 @@ impl SessionFactory {
                     attempt *= 2;
                     continue;
                 }
-                Err(_) => return Err(connect_timeout_error(&connector, None).await),
+                Err(_) => return Err(connect_timeout_error(&connector, limit, None).await),
             };
             let error = match opened {
                 Ok(session) => {
@@ -117,7 +169,7 @@ impl SessionFactory {
             }
             let delay = backoff.next_delay();
             if Instant::now() + delay >= deadline {
-                return Err(connect_timeout_error(&connector, Some(error)).await);
+                return Err(connect_timeout_error(&connector, limit, Some(error)).await);
             }
             sleep(delay).await;
         }
@@ -195,9 +247,9 @@ impl SessionFactory {
             sent = BootClock.now();
             client = connector.connect(&config.servers, self.ttl).await?;
         }
-        if client.session_timeout() != config.session.ttl && log_due("another session timeout") {
+        if client.session_timeout() != self.wanted_ttl() && log_due("another session timeout") {
             tracing::warn!(
-                asked = ?config.session.ttl, granted = ?client.session_timeout(),
+                asked = ?self.wanted_ttl(), granted = ?client.session_timeout(),
                 "using the session timeout that the servers granted: they allow 2 to 20 ticks"
             );
         }
@@ -208,7 +260,7 @@ impl SessionFactory {
         let failed = |error| Error::from(ClientError(Operation::Connect, error));
         let config = &self.config;
         let ttl = client.session_timeout();
-        if opening.answered.saturating_duration_since(opening.sent) > ttl / 5 {
+        if opening.took() > ttl / 5 {
             // Connecting was slow, perhaps because of silent servers. The first deadline would count from the start of
             // connecting, and only the second renewal extends it (the proof is one renewal behind), which would be too
             // late. So treat the session as one of unknown age, and prove it by two renewals now.
@@ -224,6 +276,20 @@ impl SessionFactory {
             Ok(Ok(_)) | Err(_) => Ok(session),
         }
     }
+}
+
+/// Returns how long a renewal of a new session takes. One slow response may be a stall, so it is the fastest of up to
+/// three, and the first that takes at most `enough` ends the measurement.
+async fn renewal_time(session: &Session, enough: Duration) -> Result<Duration> {
+    let mut fastest = session.last_renewal().took();
+    for _ in 0..2 {
+        if fastest > enough {
+            let renewed = timeout(session.timing.ttl, session.renew()).await;
+            let renewed = renewed.unwrap_or(Err(zk::Error::ConnectionLoss));
+            fastest = fastest.min(renewed.map_err(|error| ClientError(Operation::Connect, error))?.took());
+        }
+    }
+    Ok(fastest)
 }
 
 /// Explains why these credentials may not write under the root.

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::connector::Connector;
 
-/// The timeout for diagnosing one server.
+/// The shortest timeout for diagnosing one server.
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A server at its connection limit closes a new connection within this time, before any request.
@@ -25,18 +25,31 @@ const HANDSHAKE_FAILED: &str = "fails the TLS handshake";
 
 const ALL_REFUSE: &str = "TLS fails with every server, so check ca, cert and key";
 
+const SLOW: &str = "answers, but opened no session in time";
+
+/// Whether a server works, and may only need more time.
+pub(crate) fn is_slow(error: &Error) -> bool {
+    error.reason().contains(SLOW)
+}
+
 /// Whether a server appears to reject our clients because of TLS, and so may do so until a setting is changed. The
 /// client library does not report why it got no session.
 pub(crate) fn requires_tls(error: &Error) -> bool {
     [TLS_HINT, ALL_REFUSE].iter().any(|sign| error.reason().contains(sign))
 }
 
-/// The error for a connect timeout, with a diagnosis of each server.
-pub(crate) async fn connect_timeout_error(connector: &Connector, error: Option<Error>) -> Error {
+/// The error for a connect timeout of `limit`, with a diagnosis of each server.
+pub(crate) async fn connect_timeout_error(
+    connector: &Connector,
+    limit: Duration,
+    error: Option<Error>,
+) -> Error {
     let config = &connector.config;
+    // Longer than the client waits by default, or a slow server could not be told from a silent one.
+    let patience = DIAGNOSIS_TIMEOUT.max(config.session.timeout * 3 / 4);
     let found = join_all(config.servers.iter().map(async |server| {
-        let found = timeout(DIAGNOSIS_TIMEOUT, diagnose(connector, server)).await;
-        format!("{server} {}", found.unwrap_or("does not answer".into()))
+        let found = timeout(patience, diagnose(connector, server)).await;
+        format!("{server} {}", found.unwrap_or(format!("does not answer within {:?}", rounded(patience))))
     }));
     let found = found.await;
     if found.iter().all(|found| found.contains(HANDSHAKE_FAILED)) {
@@ -46,7 +59,7 @@ pub(crate) async fn connect_timeout_error(connector: &Connector, error: Option<E
     let unavailable = Error::new(Kind::Unavailable, Operation::Connect).with_message(format!(
         "no server of {} opened a session within {:?}: {}",
         config.server_list(),
-        rounded(config.session.timeout),
+        rounded(limit),
         found.join("; ")
     ));
     match error {
@@ -89,7 +102,7 @@ async fn diagnose(connector: &Connector, server: &str) -> String {
     if says("not currently serving") {
         "has no quorum".into()
     } else if says("Zookeeper version") || says("whitelist") {
-        "answers, but opened no session in time".into()
+        SLOW.into()
     } else if connector.config.tls.is_none()
         && (answer.first() == Some(&TLS_ALERT) || answer.is_empty() && speaks_tls(server).await)
     {

@@ -28,10 +28,11 @@ pub(crate) async fn delete_records(factory: &SessionFactory, handle: &str) -> Re
         let done = attempt(&connector, factory.provided.as_ref(), session).await;
         done.map_err(|error| ClientError(Operation::Close, error).into())
     });
-    match timeout(factory.config.session.timeout, retried).await {
+    let limit = factory.config.session.timeout;
+    match timeout(limit, retried).await {
         Ok(done) => done,
         Err(_) if factory.provided.is_some() => Err(factory.config.unanswered(Operation::Close)),
-        Err(_) => Err(connect_timeout_error(&connector, None).await.during(Operation::Close)),
+        Err(_) => Err(connect_timeout_error(&connector, limit, None).await.during(Operation::Close)),
     }
 }
 

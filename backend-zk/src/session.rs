@@ -159,6 +159,12 @@ pub(crate) struct Committed {
     pub(crate) answered: Instant,
 }
 
+impl Committed {
+    pub(crate) fn took(self) -> Duration {
+        self.answered.saturating_duration_since(self.sent)
+    }
+}
+
 impl Session {
     /// Wraps a client whose session was created during `opening`.
     ///

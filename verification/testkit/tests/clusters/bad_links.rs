@@ -1,0 +1,146 @@
+//! A client with default settings whose link to the service is slow, or drops large packets. Raft and Paxos have these
+//! tests in their own crates, because there the links between the members matter too.
+
+use std::{sync::Arc, time::Duration};
+
+use anyhow::{Context, Result};
+use election_core::{Candidate, Coordinator, Leadership};
+use futures::future::{try_join, try_join_all};
+use testkit::{
+    Backend,
+    etcd::Etcd,
+    kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
+    postgres::Postgres,
+    proxy::{Direction, Proxy},
+    service::{EtcdService, PostgresService, Service, ZkService},
+    zk::Zk,
+};
+use tokio::time::{sleep, timeout};
+
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// A coordinator that reaches the service through a proxy of its own.
+struct Client {
+    coordinator: Arc<dyn Coordinator>,
+    link: Proxy,
+    election: String,
+}
+
+impl Client {
+    async fn connect(service: &dyn Service, election: &str, round_trip: Duration) -> Result<Self> {
+        let link = Proxy::to(&service.endpoints()[0]).await?;
+        link.delay(Direction::ToServer, round_trip / 2);
+        link.delay(Direction::ToClient, round_trip / 2);
+        let url = service.url(&link.endpoint(), "links");
+        let (defaults, _) = url.split_once("&ttl=").context("the timings come last")?;
+        let election = service.election("links", election).to_string();
+        Ok(Self { coordinator: election::connect(defaults).await?, link, election })
+    }
+
+    /// Campaigns with a value that does not fit into one packet, again after each retryable error.
+    async fn win(&self) -> Result<Leadership> {
+        let elector = self.coordinator.elector(&self.election)?;
+        loop {
+            match elector.campaign(Candidate::new("c")?.with_value(vec![b'v'; 2000])?).await {
+                Err(error) if error.is_retryable() => sleep(Duration::from_millis(100)).await,
+                won => return Ok(won?),
+            }
+        }
+    }
+
+    async fn until_candidates(&self, count: usize) {
+        while !self.coordinator.candidates(&self.election).await.is_ok_and(|all| all.len() >= count) {
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+/// A leader stays for longer than a TTL, and its successor finds its checkpoint.
+async fn leads_and_hands_over(service: &dyn Service, round_trip: Duration) -> Result<()> {
+    let election = format!("slow-{}", round_trip.as_millis());
+    let connect = || Client::connect(service, &election, round_trip);
+    let (first, second) = try_join(connect(), connect()).await?;
+    let leadership = first.win().await?;
+    let lead = async {
+        leadership.save_checkpoint("saved").await?;
+        leadership.sleep(leadership.timing().ttl * 5 / 4).await?;
+        // As much as `elect run` needs to stop its command.
+        let left = leadership.valid_until()?.saturating_duration_since(leadership.now());
+        anyhow::ensure!(left > leadership.timing().ttl / 10, "TIMING: only {left:?} are left");
+        Ok(leadership.resign().await?)
+    };
+    let ((), successor) = try_join(lead, second.win()).await?;
+    anyhow::ensure!(successor.load_checkpoint().await?.value == "saved");
+    Ok(())
+}
+
+/// The next candidate either leads, or makes way for the one behind it.
+async fn blocks_no_other_candidate(service: &dyn Service, direction: Direction) -> Result<()> {
+    let election = format!("mtu-{}", direction as usize);
+    let connect = || Client::connect(service, &election, Duration::ZERO);
+    let (first, faulty, sound) = (connect().await?, connect().await?, connect().await?);
+    let leadership = first.win().await?;
+    let third = async {
+        first.until_candidates(2).await;
+        let resign = async {
+            first.until_candidates(3).await;
+            faulty.link.drop_above(direction, 1400);
+            Ok(leadership.resign().await?)
+        };
+        try_join(resign, sound.win()).await.map(drop)
+    };
+    tokio::select! {
+        won = faulty.win() => won.map(drop),
+        won = third => won,
+    }
+}
+
+async fn check(service: impl Service) -> Result<()> {
+    // Creates the schema on PostgreSQL.
+    Client::connect(&service, "first", Duration::ZERO).await?.win().await?.resign().await?;
+    let slow = [400, 600].map(Duration::from_millis).map(async |round_trip| {
+        let done = timeout(PATIENCE, leads_and_hands_over(&service, round_trip)).await;
+        done.context("stuck").flatten().with_context(|| format!("with a round trip of {round_trip:?}"))
+    });
+    let lossy = [Direction::ToServer, Direction::ToClient].map(async |direction| {
+        let done = timeout(PATIENCE, blocks_no_other_candidate(&service, direction)).await;
+        done.context("stuck").flatten().with_context(|| format!("with a wrong MTU {direction:?}"))
+    });
+    try_join(try_join_all(slow), try_join_all(lossy)).await.map(drop)
+}
+
+/// Only for the services' URLs, from which it is cut off.
+const TTL: Duration = Duration::from_secs(1);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_bad_link_leaves_an_election_without_a_leader_on_etcd() -> Result<()> {
+    if Backend::Etcd.is_installed() {
+        check(EtcdService::over(Etcd::single().await?, TTL)).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_bad_link_leaves_an_election_without_a_leader_on_zookeeper() -> Result<()> {
+    if Backend::Zk.is_installed() {
+        check(ZkService::over(Zk::single().await?, TTL)).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_bad_link_leaves_an_election_without_a_leader_on_postgres() -> Result<()> {
+    if Backend::Postgres.is_installed() {
+        check(PostgresService::over(Postgres::start().await?, TTL)).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_bad_link_leaves_an_election_without_a_leader_on_kubernetes() -> Result<()> {
+    if Backend::Kubernetes.is_installed() {
+        check(KubernetesService::over(Kubernetes::start(KubernetesOptions::new()).await?, TTL).await?)
+            .await?;
+    }
+    Ok(())
+}
