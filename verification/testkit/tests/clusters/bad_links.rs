@@ -13,9 +13,9 @@ use testkit::{
     postgres::Postgres,
     proxy::{Direction, Proxy},
     service::{EtcdService, PostgresService, Service, ZkService},
+    until, within,
     zk::Zk,
 };
-use tokio::time::{sleep, timeout};
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
@@ -40,18 +40,21 @@ impl Client {
     /// Campaigns with a value that does not fit into one packet, again after each retryable error.
     async fn win(&self) -> Result<Leadership> {
         let elector = self.coordinator.elector(&self.election)?;
-        loop {
+        until("a leadership", PATIENCE, || async {
             match elector.campaign(Candidate::new("c")?.with_value(vec![b'v'; 2000])?).await {
-                Err(error) if error.is_retryable() => sleep(Duration::from_millis(100)).await,
-                won => return Ok(won?),
+                Err(error) if error.is_retryable() => Ok(None),
+                won => Ok(Some(won?)),
             }
-        }
+        })
+        .await
     }
 
-    async fn until_candidates(&self, count: usize) {
-        while !self.coordinator.candidates(&self.election).await.is_ok_and(|all| all.len() >= count) {
-            sleep(Duration::from_millis(50)).await;
-        }
+    async fn until_candidates(&self, count: usize) -> Result<()> {
+        until(format!("{count} candidates"), PATIENCE, || async {
+            let queue = self.coordinator.candidates(&self.election).await;
+            Ok(queue.is_ok_and(|queue| queue.len() >= count).then_some(()))
+        })
+        .await
     }
 }
 
@@ -81,9 +84,9 @@ async fn blocks_no_other_candidate(service: &dyn Service, direction: Direction) 
     let (first, faulty, sound) = (connect().await?, connect().await?, connect().await?);
     let leadership = first.win().await?;
     let third = async {
-        first.until_candidates(2).await;
+        first.until_candidates(2).await?;
         let resign = async {
-            first.until_candidates(3).await;
+            first.until_candidates(3).await?;
             faulty.link.drop_above(direction, 1400);
             Ok(leadership.resign().await?)
         };
@@ -99,12 +102,12 @@ async fn check(service: impl Service) -> Result<()> {
     // Creates the schema on PostgreSQL.
     Client::connect(&service, "first", Duration::ZERO).await?.win().await?.resign().await?;
     let slow = [400, 600].map(Duration::from_millis).map(async |round_trip| {
-        let done = timeout(PATIENCE, leads_and_hands_over(&service, round_trip)).await;
-        done.context("stuck").flatten().with_context(|| format!("with a round trip of {round_trip:?}"))
+        let done = within("a handover", PATIENCE, leads_and_hands_over(&service, round_trip)).await;
+        done.flatten().with_context(|| format!("with a round trip of {round_trip:?}"))
     });
     let lossy = [Direction::ToServer, Direction::ToClient].map(async |direction| {
-        let done = timeout(PATIENCE, blocks_no_other_candidate(&service, direction)).await;
-        done.context("stuck").flatten().with_context(|| format!("with a wrong MTU {direction:?}"))
+        let done = within("a successor", PATIENCE, blocks_no_other_candidate(&service, direction)).await;
+        done.flatten().with_context(|| format!("with a wrong MTU {direction:?}"))
     });
     try_join(try_join_all(slow), try_join_all(lossy)).await.map(drop)
 }
