@@ -15,7 +15,7 @@ use crate::api::{Api, Selector};
 use crate::clock::sleep_until;
 use crate::lease::{ElectionLease, Holder};
 use crate::object::Lease;
-use crate::waiters::Timers;
+use crate::timers::Timers;
 
 /// A write is slow if no more than this many fit into a TTL, one after another.
 const SLOW_WRITES_PER_TTL: u32 = 16;

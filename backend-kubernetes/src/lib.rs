@@ -146,6 +146,7 @@ mod proxy;
 mod rights;
 mod session;
 mod session_leases;
+mod timers;
 mod waiters;
 mod watch;
 
