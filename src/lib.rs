@@ -72,7 +72,7 @@ pub use election_core::{
     CoordinatorExt, Credential, ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader,
     LeaderEvent, LeaderEvents, LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss,
     MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown,
-    Timing, TlsOptions, fencing, memory, shards, shutdown_signal,
+    StopReason, Timing, TlsOptions, fencing, memory, shards, shutdown_signal,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;

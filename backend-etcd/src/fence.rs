@@ -35,7 +35,7 @@ impl RecordFence {
     /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the leadership has ended; a graceful shutdown does not count. [`Kind::InvalidConfig`] if it
+    /// [`Kind::NotLeader`] if the leadership has ended; a request to stop does not count. [`Kind::InvalidConfig`] if it
     /// was not won on etcd.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let own = leader_record::<Etcd>(leadership)?;

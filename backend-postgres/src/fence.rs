@@ -48,7 +48,7 @@ impl RecordFence {
     /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended; a graceful shutdown does not count.
+    /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended; a request to stop does not count.
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if it was not won on PostgreSQL.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let schema = leader_record::<Postgres>(leadership)?.session.database.schema.clone();

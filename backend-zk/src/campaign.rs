@@ -6,9 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{
-    CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, check_held, depose, log_waiting,
-};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, depose, log_waiting};
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
@@ -201,7 +199,7 @@ impl CandidateRecord for Record {
 
     fn elected(&self, leadership: LeadershipHandle) {
         let own = self.own().expect("a record that has won was created");
-        tokio::spawn(watch_leader(leadership, self.session.clone(), own, self.watch.lock().take()));
+        tokio::spawn(watch_leader(leadership.claim(), self.session.clone(), own, self.watch.lock().take()));
     }
 
     async fn load_checkpoint(&self) -> Result<Checkpoint> {
@@ -527,7 +525,7 @@ async fn watch_own(
     own: &OwnNode,
 ) -> Result<Option<Watch>, Loss> {
     loop {
-        check_held(leadership)?;
+        leadership.check()?;
         let session = session.upgrade().ok_or(Loss::SessionExpired)?;
         let Some(permit) = session.watch_budget.for_leader(&own.path) else {
             session.watch_budget.poll_record(own.path.clone(), leadership.clone());

@@ -42,7 +42,7 @@ impl RecordFence {
     /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`NotLeader`](Kind::NotLeader) if the leadership has ended; a graceful shutdown does not count.
+    /// [`NotLeader`](Kind::NotLeader) if the leadership has ended; a request to stop does not count.
     /// [`InvalidConfig`](Kind::InvalidConfig) if it was not won on ZooKeeper.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let record = leader_record::<Zk>(leadership)?;

@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-use election_core::backend::{Mutex, check_held, depose};
+use election_core::backend::{Mutex, depose};
 use election_core::{Error, Kind, LeadershipHandle, Operation, Result};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -129,7 +129,7 @@ impl WatchBudget {
         let expected: Vec<Arc<str>> = {
             let mut unwatched = self.unwatched.lock();
             // Prune ended leaderships even if the request below fails, as it does on servers before 3.6.
-            unwatched.retain(|_, leadership| check_held(leadership).is_ok());
+            unwatched.retain(|_, leadership| leadership.check().is_ok());
             unwatched.keys().cloned().collect()
         };
         if expected.is_empty() {

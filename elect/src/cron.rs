@@ -19,9 +19,11 @@ use crate::{
     output,
     supervise::{
         duty::Duty,
+        ended::{Ended, Reason},
         input::{Input, OtherInputs},
+        running::Limits,
         signals::Signals,
-        supervisor::{Ended, Limits, Reason, Supervision, Supervisor},
+        supervisor::{Supervision, Supervisor},
     },
 };
 

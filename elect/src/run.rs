@@ -19,8 +19,9 @@ use crate::{
     supervise::{
         duty::Duty,
         grace::Grace,
+        running::Limits,
         signals::Signals,
-        supervisor::{Limits, Supervision, Supervisor},
+        supervisor::{Supervision, Supervisor},
         watchdog::until,
     },
 };

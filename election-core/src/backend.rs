@@ -1,5 +1,8 @@
 //! What a backend implements, and the parts that it uses. `docs/backends.md` in the repository walks through one.
 //!
+//! **This module is outside semantic versioning**: it may change in any release, so a backend depends on one exact version
+//! of this crate. Applications need nothing from it but [`GenericCoordinator`], which the facade exports.
+//!
 //! [`GenericCoordinator`] is the [`Coordinator`](crate::Coordinator) on every backend. It needs three traits:
 //!
 //! | a backend implements | the coordinator adds |
@@ -17,6 +20,19 @@
 //! - [`about`] and [`at_most`]: sleeps that cost fewer wake-ups.
 //! - [`log_due`] and [`log_waiting`]: rate-limited logging.
 //! - [`record_id`] and [`check_record_format`]: versioning of record names, for rolling upgrades.
+//!
+//! The users' types have some methods that only backends need. They are outside semantic versioning too, and are documented
+//! only in the source:
+//!
+//! | type | hidden methods |
+//! | --- | --- |
+//! | [`Error`](crate::Error) | `new`, `invalid_config`, `with_backend`, `with_election`, `with_message`, `with_source`, `during`, `reason` |
+//! | [`Loss`](crate::Loss) | `during` |
+//! | [`Timing`](crate::Timing) | `for_ttl`, `with_drift`, `needed`, `validate` |
+//! | [`SessionOptions`](crate::SessionOptions) | `new`, `adjust`, `validate` |
+//! | [`TlsOptions`](crate::TlsOptions) | `validate`, `validate_identity` |
+//! | [`Candidate`](crate::Candidate), [`CandidateStatus`](crate::CandidateStatus) | `attributes`, `with_key` |
+//! | [`Checkpoint`](crate::Checkpoint) | `with_epoch_age` |
 
 mod campaign;
 mod candidacy;
@@ -28,6 +44,7 @@ mod limiter;
 mod mailbox;
 mod observe;
 mod record_name;
+mod responder;
 mod retry;
 mod service;
 mod session;
@@ -39,9 +56,7 @@ pub mod url;
 mod yielding;
 
 pub use crate::deadline::SessionState;
-pub use crate::leadership::{
-    check_held, depose, held_until, next_save, until_held_beyond, until_not_held, until_step_down,
-};
+pub use crate::leadership::{depose, next_save, until_renewed};
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::mutex::Mutex;
 pub use crate::runtime::{runtime, try_runtime};

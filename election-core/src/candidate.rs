@@ -162,7 +162,7 @@ impl From<CandidateId> for Candidate {
 /// # Ok::<(), election_core::Error>(())
 /// ```
 ///
-/// Two candidates are equal if they have the same id, value and [attributes](Self::attributes), such as the priority.
+/// Two candidates are equal if they have the same id, value and priority, and both or neither preempt.
 #[derive(Debug, Clone)]
 pub struct Candidate {
     id: CandidateId,
@@ -306,6 +306,7 @@ impl Candidate {
     /// Returns what a backend stores in the record besides id and value, and passes to
     /// [`CandidateStatus::with_key`](crate::CandidateStatus::with_key): at most 64 bytes of `[a-z0-9=,]`, and none by
     /// default.
+    #[doc(hidden)]
     #[must_use]
     pub fn attributes(&self) -> String {
         let Some(own) = &self.preferences else { return String::new() };

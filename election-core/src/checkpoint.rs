@@ -66,6 +66,7 @@ impl Checkpoint {
     }
 
     /// Sets [`epoch_age`](Self::epoch_age), which is zero unless the checkpoint is already [stale](Self::stale_if).
+    #[doc(hidden)]
     #[must_use]
     pub fn with_epoch_age(mut self, age: Duration) -> Self {
         self.epoch_age = if self.may_be_stale { age } else { Duration::ZERO };

@@ -122,6 +122,7 @@ impl TlsOptions {
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming what is missing.
+    #[doc(hidden)]
     pub fn validate(&self) -> Result<()> {
         self.validate_identity()?;
         let why = "ca is missing: TLS needs ca=FILE, the PEM file of the authority that signed the servers' certificates";
@@ -132,6 +133,7 @@ impl TlsOptions {
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig) if only one of `cert` and `key` is given.
+    #[doc(hidden)]
     pub fn validate_identity(&self) -> Result<()> {
         let missing = match (&self.cert, &self.key) {
             (Some(_), None) => "key",

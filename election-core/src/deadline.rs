@@ -11,13 +11,19 @@ use tokio::sync::{Notify, watch};
 use crate::clock::{Clock, Instant};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::runtime::{Process, runtime};
+use crate::stop_reason::StopReason;
 use crate::timing::Timing;
 
 /// The lowest value of `SessionState::deadline` that is a time; smaller values are [`Loss`] codes. One atomic word
 /// holds either the deadline or the loss, so that extending a session cannot race with ending it.
 const FIRST_DEADLINE: u64 = 16;
 
-/// The reason a leadership ended. A loss is final: to lead again, start a new campaign.
+/// How the message of every [`Loss::Stopped`] begins.
+pub(crate) const STOPPED: &str = "the work was told to stop";
+
+/// Why the leader's work must stop. It is final: to lead again, start a new campaign.
+///
+/// With [`Stopped`](Self::Stopped) the process still leads. With any other reason the leadership has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[non_exhaustive]
 pub enum Loss {
@@ -30,8 +36,11 @@ pub enum Loss {
     /// The deadline passed before the service confirmed a renewal: the process was paused, or the service was unreachable.
     #[error("the deadline passed without a proven renewal")]
     Unproven,
-    /// The leadership was resigned or dropped, its coordinator was closed, or a graceful shutdown has begun.
-    #[error("the leadership was resigned or its coordinator was closed")]
+    /// The leadership was resigned or dropped.
+    #[error("the leadership was resigned")]
+    Resigned,
+    /// The coordinator was closed.
+    #[error("the coordinator was closed")]
     Closed,
     /// The watchdog fired: see [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
     #[error("the work did not restart its watchdog in time")]
@@ -39,13 +48,14 @@ pub enum Loss {
     /// This process is the child of a `fork`. Leaderships and coordinators stay with the parent.
     #[error("this is the child of a fork, and the session is the parent's: connect again in the child")]
     Forked,
-    /// An attempt of a scheduled job has exceeded its timeout. Only its `Run` reports this: the leadership goes on.
-    #[error("the attempt has exceeded its timeout")]
-    TimedOut,
+    /// The work was told to stop. No other process leads yet, so it can finish its step and save its checkpoint.
+    #[error("{STOPPED}: {0}")]
+    Stopped(StopReason),
 }
 
 impl Loss {
     /// Converts the loss into the error of the operation that it interrupted.
+    #[doc(hidden)]
     #[must_use]
     pub fn during(self, operation: Operation) -> Error {
         Error::new(self.into(), operation).with_source(self)
@@ -59,7 +69,8 @@ impl Loss {
             Self::Closed => 4,
             Self::Stalled => 5,
             Self::Forked => 6,
-            Self::TimedOut => 7,
+            // A stop ends no claim, so it is never stored.
+            Self::Resigned | Self::Stopped(_) => 7,
         }
     }
 
@@ -69,10 +80,9 @@ impl Loss {
             Self::SessionExpired => "expired",
             Self::Deposed => "deposed",
             Self::Unproven => "unproven",
-            Self::Closed => "resigned",
+            Self::Resigned | Self::Closed | Self::Stopped(_) => "resigned",
             Self::Stalled => "stalled",
             Self::Forked => "forked",
-            Self::TimedOut => "timed_out",
         }
     }
 
@@ -84,7 +94,7 @@ impl Loss {
             4 => Some(Self::Closed),
             5 => Some(Self::Stalled),
             6 => Some(Self::Forked),
-            7 => Some(Self::TimedOut),
+            7 => Some(Self::Resigned),
             _ => None,
         }
     }
@@ -94,8 +104,8 @@ impl From<Loss> for Kind {
     fn from(loss: Loss) -> Self {
         match loss {
             Loss::SessionExpired | Loss::Deposed | Loss::Unproven | Loss::Stalled => Self::SessionLost,
-            Loss::Closed | Loss::Forked => Self::Closed,
-            Loss::TimedOut => Self::Timeout,
+            Loss::Stopped(StopReason::TimedOut) => Self::Timeout,
+            Loss::Resigned | Loss::Closed | Loss::Forked | Loss::Stopped(_) => Self::Closed,
         }
     }
 }
@@ -105,7 +115,8 @@ impl From<Loss> for Kind {
 impl From<Loss> for Error {
     fn from(loss: Loss) -> Self {
         loss.during(Operation::Lead).with_message(match loss {
-            Loss::TimedOut => "the work is too slow: shorten it, or raise the job's timeout",
+            Loss::Stopped(StopReason::TimedOut) => "the work is too slow: shorten it, or raise its timeout",
+            Loss::Stopped(_) => "the leader is about to resign",
             _ => "the leadership has ended: campaign again to lead",
         })
     }
@@ -293,7 +304,7 @@ impl SessionState {
     }
 
     pub(crate) fn leadership_ended(&self, loss: Loss) {
-        let is_resigned = loss == Loss::Closed && self.valid().is_ok();
+        let is_resigned = loss == Loss::Resigned && self.valid().is_ok();
         if !is_resigned {
             self.margin_ends.fetch_max((self.clock.now() + self.timing.margin).as_nanos(), Ordering::SeqCst);
         }

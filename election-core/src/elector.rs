@@ -301,7 +301,7 @@ pub trait Sealed {
 
     /// Tells the owner of a shard or the leader of a job, once and without confirmation, that a candidate waits for it.
     #[doc(hidden)]
-    async fn request_rebalance(&self, name: &str) -> Result<()>;
+    async fn request_turn(&self, name: &str) -> Result<()>;
 
     /// Returns what they need to know of the backend. Fails in the child of a `fork`.
     #[doc(hidden)]
@@ -358,6 +358,7 @@ impl CandidateStatus {
     /// For backends: marks the candidate as one that [takes part in transfers and priorities](Self::yields). Pass the
     /// record's [`key`](crate::backend::CandidateRecord::key) and the candidate's
     /// [`attributes`](Candidate::attributes). Unknown attributes are ignored.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_key(mut self, key: impl Into<String>, attributes: &str) -> Self {
         let attributes = || attributes.split(',');

@@ -1,31 +1,16 @@
 //! [`ElectorExt`]: helpers that campaign, run the leader's work and resign, in the safe order.
 
-use std::future::{pending, poll_fn, ready};
-use std::panic::{AssertUnwindSafe, resume_unwind};
-use std::time::Duration;
+use std::panic::resume_unwind;
 
-use futures::{FutureExt, StreamExt, TryFutureExt};
-use tracing::Instrument;
+use futures::StreamExt;
 
-use crate::backoff::Backoff;
-use crate::candidate::{Candidate, ElectionName};
-use crate::clock::rounded;
+use crate::candidate::Candidate;
 use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, Kind, Operation, Result};
-use crate::failure::{BoxError, Failure, lost_at_shutdown};
+use crate::failure::BoxError;
 use crate::leader::Leader;
-use crate::leadership::{Leadership, LeadershipHandle};
-use crate::log_throttle::log_due;
-use crate::shutdown::ShutdownNotice;
-
-/// The maximum backoff after repeated failures of the work.
-pub(crate) const MAX_BACKOFF: Duration = Duration::from_secs(30);
-
-/// The pauses before work that has ended by itself starts again.
-pub(crate) const WORK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
-
-/// How late the leader's task may be without a warning.
-const LATE: Duration = Duration::from_millis(300);
+use crate::leadership::LeadershipHandle;
+use crate::worker::{self, Exit, campaign_until_elected, work_and_resign};
 
 /// Convenience methods for every [`Elector`].
 pub trait ElectorExt: Elector {
@@ -86,8 +71,11 @@ pub trait ElectorExt: Elector {
     {
         async move {
             let leadership = campaign_until_elected(self, candidate).await?;
-            let done = work_and_resign(self, leadership, work, pending::<()>()).await;
-            done.unwrap_or_else(|panic| resume_unwind(panic))
+            match work_and_resign(self, leadership, work).await {
+                Exit::Returned(returned) => Ok(returned),
+                Exit::Lost(loss) => Err(loss),
+                Exit::Panicked(panic) => resume_unwind(panic),
+            }
         }
     }
 
@@ -104,8 +92,9 @@ pub trait ElectorExt: Elector {
     /// expires.
     ///
     /// # Shutdown
-    /// When `shutdown` completes, a waiting process leaves the queue. A leader signals its work to stop:
-    /// [`check`](LeadershipHandle::check) fails and [`lost`](LeadershipHandle::lost) returns. It resigns once the work
+    /// When `shutdown` completes, a waiting process leaves the queue. A leader tells its work to stop:
+    /// [`check`](LeadershipHandle::check) fails and [`lost`](LeadershipHandle::lost) returns, with
+    /// [`Loss::Stopped`](crate::Loss::Stopped). It resigns once the work
     /// has returned and every [`LeadershipGuard`] is dropped, however long that takes. If the process is killed before
     /// then, the next leader starts when the session expires.
     ///
@@ -159,7 +148,7 @@ pub trait ElectorExt: Elector {
         F: Future<Output = Result<(), E>> + Send,
         E: Into<BoxError>,
     {
-        lead_and_drain(self, shutdown, candidate, work, |_| ready(()))
+        worker::lead_until(self, shutdown, candidate, work, |_| std::future::ready(()))
     }
 
     /// Returns the current leader, or `None` if there is none.
@@ -188,194 +177,6 @@ pub trait ElectorExt: Elector {
 }
 
 impl<E: Elector + ?Sized> ElectorExt for E {}
-
-/// As [`ElectorExt::lead_until`], but each time the work is to be stopped, `drain` is awaited first.
-pub(crate) async fn lead_and_drain<L, F, E, D>(
-    elector: &L,
-    shutdown: impl Future + Send,
-    candidate: Candidate,
-    mut work: impl FnMut(LeadershipHandle) -> F + Send,
-    drain: impl Fn(LeadershipHandle) -> D + Send + Sync,
-) -> Result<()>
-where
-    L: Elector + ?Sized,
-    F: Future<Output = Result<(), E>> + Send,
-    E: Into<BoxError>,
-    D: Future<Output = ()> + Send,
-{
-    let election = elector.election();
-    let mut backoff = WORK_BACKOFF;
-    let notice = ShutdownNotice::new(elector);
-    let shutdown = shutdown.map(|_| notice.give()).shared();
-    loop {
-        let leadership = tokio::select! {
-            biased;
-            () = shutdown.clone() => return Ok(()),
-            elected = campaign_until_elected(elector, candidate.clone()) => elected?,
-        };
-        let began = tokio::time::Instant::now();
-        let handle = leadership.handle();
-        let stop = async {
-            tokio::select! {
-                biased;
-                () = shutdown.clone() => {}
-                _ = handle.until_step_down() => {}
-            }
-            tokio::select! {
-                () = drain(handle.clone()) => {}
-                // A signal may cut the drain short, and is seen only if this is polled.
-                () = shutdown.clone().then(|()| pending()) => {}
-            }
-        };
-        let work = |leadership| work(leadership).map_err(Failure::new);
-        let done = work_and_resign(elector, leadership, work, stop).await;
-        let was_shutting_down = shutdown.peek().is_some();
-        // Polled, because work that watches the same signal returns before `stop` has seen it.
-        let is_shutdown = tokio::task::unconstrained(shutdown.clone()).now_or_never().is_some();
-        let is_stopping = is_shutdown || handle.step_down().is_some();
-        let failure = match done {
-            Err(panic) => Some(Failure::of_panic(&*panic)),
-            Ok(Ok(returned)) => returned.err().filter(|error| !(is_stopping && error.is_stop())),
-            Ok(Err(loss)) if was_shutting_down && loss.is_retryable() => return Err(lost_at_shutdown(loss)),
-            Ok(Err(loss)) if is_shutdown || loss.is_retryable() => continue,
-            Ok(Err(loss)) => return Err(loss),
-        };
-        match failure {
-            None if is_stopping => continue,
-            None => backoff.reset(),
-            Some(error) => {
-                error.log(election);
-                if is_shutdown && !error.is_declined() {
-                    return Err(error.at_shutdown(election));
-                }
-            }
-        }
-        if began.elapsed() > MAX_BACKOFF {
-            backoff.reset();
-        }
-        tokio::select! {
-            () = shutdown.clone() => return Ok(()),
-            () = tokio::time::sleep(backoff.next_delay()) => {}
-        }
-    }
-}
-
-async fn campaign_until_elected<E: Elector + ?Sized>(
-    elector: &E,
-    candidate: Candidate,
-) -> Result<Leadership> {
-    tracing::info!(election = %elector.election(), candidate = %candidate.id(), "campaigning");
-    elector.status().set_candidate(&candidate);
-    let mut backoff = Backoff::default();
-    loop {
-        match elector.campaign(candidate.clone()).await {
-            Err(error) if error.is_retryable() => {
-                let delay = backoff.next_delay();
-                // Rate-limited by reason, not by election: an outage affects all elections.
-                if log_due(&error.reason()) {
-                    let retry_in = rounded(delay);
-                    tracing::warn!(election = %elector.election(), %error, ?retry_in, "campaign failed, retrying");
-                }
-                tokio::time::sleep(delay).await;
-            }
-            result => return result,
-        }
-    }
-}
-
-/// Runs the work under a leadership, then resigns. `stop` signals the work to stop. The outer error is a panic of
-/// the work, the inner one the loss of the leadership.
-pub(crate) async fn work_and_resign<L, W, F, T>(
-    elector: &L,
-    leadership: Leadership,
-    work: W,
-    stop: impl Future + Send,
-) -> std::thread::Result<Result<T>>
-where
-    L: Elector + ?Sized,
-    W: FnOnce(LeadershipHandle) -> F + Send,
-    F: Future<Output = T> + Send,
-    T: Send,
-{
-    let handle = leadership.handle();
-    let election = handle.election();
-    let token = handle.token();
-    // Logging blocks if the standard error has filled up during the wait.
-    handle.under_watchdog(
-        || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
-    );
-    let mut published = elector.status().publish(leadership);
-    let done = {
-        // The span tags the work's log lines with the election and the token.
-        let span = tracing::info_span!("leadership", %election, %token);
-        let work = async { work(handle.clone()).await }.instrument(span);
-        let work = AssertUnwindSafe(warn_if_late(&handle, handle.run_while_leading(work))).catch_unwind();
-        tokio::pin!(work);
-        tokio::select! {
-            biased;
-            done = &mut work => done,
-            // Work that is always ready uses up the task's budget, and `stop` would never be seen to complete.
-            _ = tokio::task::unconstrained(stop) => {
-                let why = handle.step_down().map_or("shutting down".into(), |why| format!("stepping down ({why})"));
-                tracing::info!(%election, %token, "{why}: signalling the work to stop");
-                handle.stop();
-                warn_while_waiting(election, &format!("{why}: still waiting for the work to return"), work).await
-            }
-        }
-    };
-    published.withdraw();
-    let holders = published.released();
-    tokio::select! {
-        biased;
-        _ = handle.ended() => {}
-        () = warn_while_waiting(election, "waiting for leadership guards to be dropped before resigning", holders) => {}
-    }
-    match elector.resign(published.into_leadership()).await {
-        Ok(()) => tracing::info!(%election, %token, "resigned"),
-        Err(error) if error.kind() == Kind::NotLeader => {
-            tracing::warn!(%election, %token, %error, "leadership was lost");
-        }
-        Err(error) => tracing::warn!(%election, %token, %error, "resignation not confirmed"),
-    }
-    done
-}
-
-/// Awaits `future`, and logs `what` every ten seconds until it completes.
-async fn warn_while_waiting<F: Future>(election: &ElectionName, what: &str, future: F) -> F::Output {
-    tokio::pin!(future);
-    loop {
-        tokio::select! {
-            biased;
-            done = &mut future => return done,
-            () = tokio::time::sleep(Duration::from_secs(10)) => tracing::warn!(%election, "{what}"),
-        }
-    }
-}
-
-/// Awaits `future`, which wakes at the leadership's deadline. Warns if one poll blocks the thread, or if the task runs
-/// only well after that deadline.
-async fn warn_if_late<F: Future>(handle: &LeadershipHandle, future: F) -> F::Output {
-    tokio::pin!(future);
-    let mut deadline = None;
-    poll_fn(|context| {
-        let began = handle.now();
-        let polled = future.as_mut().poll(context);
-        let late = handle.now().saturating_duration_since(deadline.unwrap_or(began).min(began));
-        if late > LATE && log_due("busy runtime") {
-            tracing::warn!(
-                // A target of its own, for programs whose users cannot change the code.
-                target: "election_core::blocking",
-                election = %handle.election(),
-                "the runtime was busy for {:?}, or the process was paused: the work may notice a lost leadership that \
-                 late. Move blocking work to tokio::task::spawn_blocking",
-                rounded(late)
-            );
-        }
-        deadline = handle.still_valid().ok();
-        polled
-    })
-    .await
-}
 
 #[cfg(test)]
 mod tests;

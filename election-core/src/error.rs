@@ -154,6 +154,7 @@ struct Inner {
 
 impl Error {
     /// Creates an error with the default message of its kind.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(kind: Kind, operation: Operation) -> Self {
         let inner = Inner { kind, operation, backend: None, election: None, message: None, source: None };
@@ -161,12 +162,14 @@ impl Error {
     }
 
     /// Shorthand for [`Kind::InvalidConfig`] in [`Operation::Configure`].
+    #[doc(hidden)]
     #[must_use]
     pub fn invalid_config(message: impl Into<String>) -> Self {
         Self::new(Kind::InvalidConfig, Operation::Configure).with_message(message)
     }
 
     /// Sets the name of the backend.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_backend(mut self, backend: &'static str) -> Self {
         self.0.backend = Some(backend);
@@ -174,6 +177,7 @@ impl Error {
     }
 
     /// Sets the election.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_election(mut self, election: impl AsRef<str>) -> Self {
         self.0.election = Some(election.as_ref().into());
@@ -181,6 +185,7 @@ impl Error {
     }
 
     /// Replaces the default message. State what went wrong, the limit if there is one, and the remedy.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_message(mut self, message: impl Into<String>) -> Self {
         self.0.message = Some(message.into());
@@ -188,6 +193,7 @@ impl Error {
     }
 
     /// Sets the underlying error, which must not contain secrets.
+    #[doc(hidden)]
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
         self.0.source = Some(source.into().into());
@@ -195,6 +201,7 @@ impl Error {
     }
 
     /// Replaces the operation.
+    #[doc(hidden)]
     #[must_use]
     pub fn during(mut self, operation: Operation) -> Self {
         self.0.operation = operation;
@@ -247,6 +254,7 @@ impl Error {
 
     /// Returns the message and the source on one line, without backend, operation, election and kind. Use it to quote
     /// this error in the message of another.
+    #[doc(hidden)]
     #[must_use]
     pub fn reason(&self) -> String {
         let message = self.0.message.as_deref().unwrap_or_else(|| self.0.kind.advice());

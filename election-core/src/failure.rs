@@ -5,7 +5,7 @@ use std::fmt;
 use std::iter::successors;
 
 use crate::candidate::ElectionName;
-use crate::deadline::Loss;
+use crate::deadline::{Loss, STOPPED};
 use crate::error::{Error, Kind, Operation};
 
 /// A boxed error. A leader's work may return any error that converts into it: every error type that is `Send` and
@@ -43,7 +43,8 @@ impl Failure {
     ///
     /// This compares text, because `anyhow`, `io::Error` and transparent wrappers hide the type of what they wrap.
     pub(crate) fn is_stop(&self) -> bool {
-        self.to_string().contains(&Loss::Closed.to_string())
+        let text = self.to_string();
+        text.contains(STOPPED) || text.contains(&Loss::Closed.to_string())
     }
 
     pub(crate) fn is_declined(&self) -> bool {

@@ -15,7 +15,8 @@ use crate::fencing::FencingToken;
 use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::mutex::Mutex;
-use crate::shutdown::Shutdowns;
+use crate::shutdown::{ShutdownNotice, Shutdowns};
+use crate::stop_reason::StopReason;
 
 /// A shared view of whether this process leads an election. Returned by [`Elector::status`](crate::Elector::status).
 ///
@@ -70,8 +71,11 @@ impl LeaderStatus {
         self.0.lock().value = candidate.value().clone();
     }
 
-    pub(crate) fn shutdowns(&self) -> Option<watch::Sender<Shutdowns>> {
-        self.0.lock().shutdowns.clone()
+    /// For a worker of your own: prepares the notice to the backend that the worker shuts down.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shutdown_notice(&self) -> ShutdownNotice {
+        ShutdownNotice::new(self.0.lock().shutdowns.clone())
     }
 
     pub(crate) fn publish(&self, leadership: Leadership) -> PublishedLeadership {
@@ -141,7 +145,7 @@ pub struct LeadershipGuard {
 
 impl LeadershipGuard {
     /// Runs `work` to completion, or drops it when the leadership is lost, as [`lead`](crate::ElectorExt::lead) does. A
-    /// graceful shutdown lets the work finish.
+    /// request to stop, as at a shutdown, lets it finish.
     ///
     /// # Errors
     /// [`SessionLost`](crate::Kind::SessionLost) if the leadership was lost, [`Closed`](crate::Kind::Closed) if its coordinator was closed. The work may
@@ -179,7 +183,7 @@ pub(crate) struct PublishedLeadership {
 impl PublishedLeadership {
     /// Makes checks fail, and stops issuing guards.
     pub(crate) fn withdraw(&self) {
-        self.handle.stop();
+        self.handle.stop(StopReason::Ended);
         self.status.0.lock().guards.retain(|guard| !Arc::ptr_eq(&guard.leadership, &self.leadership));
     }
 

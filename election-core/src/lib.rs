@@ -51,13 +51,14 @@ pub mod session_file;
 mod session_options;
 pub mod shards;
 mod shutdown;
-mod step_down;
+mod stop_reason;
 #[cfg(test)]
 mod test_log;
 #[cfg(test)]
 mod tests;
 mod timer_slots;
 mod timing;
+mod worker;
 
 pub use backoff::Backoff;
 pub use candidate::{Candidate, CandidateId, ElectionName, MAX_NAME_BYTES, MAX_VALUE_BYTES};
@@ -76,5 +77,5 @@ pub use leader_status::{LeaderStatus, LeadershipGuard};
 pub use leadership::{Leadership, LeadershipHandle};
 pub use session_options::SessionOptions;
 pub use shutdown::shutdown_signal;
-pub use step_down::StepDown;
+pub use stop_reason::{StepDown, StopReason};
 pub use timing::Timing;

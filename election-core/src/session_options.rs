@@ -40,6 +40,7 @@ impl SessionOptions {
     const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 
     /// Creates the options with this TTL and timeout, and the defaults otherwise.
+    #[doc(hidden)]
     #[must_use]
     pub fn new(ttl: Duration, timeout: Duration) -> Self {
         Self { ttl, timeout, drift: Timing::for_ttl(ttl).drift, margin: None, file: None }
@@ -47,6 +48,7 @@ impl SessionOptions {
 
     /// Applies the drift and the margin to the timing that a backend has chosen for the granted TTL, usually
     /// [`Timing::for_ttl`].
+    #[doc(hidden)]
     #[must_use]
     pub fn adjust(&self, timing: Timing) -> Timing {
         Timing { margin: self.margin.unwrap_or(timing.margin), ..timing.with_drift(self.drift) }
@@ -56,6 +58,7 @@ impl SessionOptions {
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the setting and its limits.
+    #[doc(hidden)]
     pub fn validate(&self) -> Result<()> {
         check_range("ttl", self.ttl, Timing::MIN_TTL, Timing::MAX_TTL)?;
         check_range("timeout", self.timeout, Self::MIN_TIMEOUT, Self::MAX_TIMEOUT)

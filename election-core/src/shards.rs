@@ -61,6 +61,7 @@
 
 mod announcement;
 mod breaker;
+mod gauges;
 mod group;
 mod member;
 mod membership;

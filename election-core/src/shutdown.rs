@@ -5,7 +5,6 @@ use std::sync::{LazyLock, Once};
 use tokio::sync::watch;
 
 use crate::clock::Instant;
-use crate::elector::Elector;
 
 /// Whether [`shutdown_signal`] has seen Ctrl-C or a second signal. Like the signals, it belongs to the process.
 static IS_HURRIED: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
@@ -84,10 +83,8 @@ pub struct ShutdownNotice {
 }
 
 impl ShutdownNotice {
-    /// Prepares a notice to the backend of `elector`.
-    #[must_use]
-    pub fn new<E: Elector + ?Sized>(elector: &E) -> Self {
-        Self { shutdowns: elector.status().shutdowns(), given: Once::new() }
+    pub(crate) fn new(shutdowns: Option<watch::Sender<Shutdowns>>) -> Self {
+        Self { shutdowns, given: Once::new() }
     }
 
     /// Says that the shutdown has begun. Later calls do nothing.

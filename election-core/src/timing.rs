@@ -37,6 +37,7 @@ impl Timing {
 
     /// Returns the default timing for a TTL: renewal every TTL/3, an attempt timeout of TTL/4, and one percent each for
     /// drift and margin.
+    #[doc(hidden)]
     #[must_use]
     pub fn for_ttl(ttl: Duration) -> Self {
         Self { ttl, renew_every: ttl / 3, attempt_timeout: ttl / 4, drift: 0.01, margin: ttl / 100 }
@@ -45,6 +46,7 @@ impl Timing {
     /// Sets `drift`, and scales the renewal interval and attempt timeout to the part of the TTL that remains usable.
     ///
     /// A drift that is out of range is stored unchanged, and rejected by [`validate`](Self::validate).
+    #[doc(hidden)]
     #[must_use]
     pub fn with_drift(self, drift: f64) -> Self {
         if ![drift, self.drift].iter().all(|drift| (0.0..1.0).contains(drift)) {
@@ -68,6 +70,7 @@ impl Timing {
     /// Returns the minimum [`validity`](Self::validity) that lets a session survive one failed renewal attempt.
     ///
     /// `proof_lag` is the number of later renewals that it takes to prove a renewal: 1 on ZooKeeper, otherwise 0.
+    #[doc(hidden)]
     #[must_use]
     pub fn needed(&self, proof_lag: u32) -> Duration {
         let renewals = self.renew_every.saturating_mul(proof_lag.saturating_add(1));
@@ -79,6 +82,7 @@ impl Timing {
     /// # Errors
     /// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig). The message names the value that is out of range, or the
     /// actual and the required validity.
+    #[doc(hidden)]
     pub fn validate(&self, proof_lag: u32) -> Result<()> {
         let Self { ttl, renew_every, attempt_timeout, drift, margin } = *self;
         if ttl < Self::MIN_TTL || ttl > Self::MAX_TTL {

@@ -189,7 +189,7 @@ impl Controller {
                         let loss = match ended.check() {
                             // The leadership was still valid when we resigned, yet its record was gone: another client
                             // had deleted it, and we had not noticed.
-                            Ok(_) | Err(Loss::Closed) => Loss::Deposed,
+                            Ok(_) | Err(Loss::Resigned | Loss::Closed) => Loss::Deposed,
                             Err(loss) => loss,
                         };
                         let (reason, token) = (format!("{loss:?}"), ended.token().get());

@@ -53,7 +53,10 @@ struct Owned {
 
 impl Drop for Owned {
     fn drop(&mut self) {
-        let reason = format!("{:?}", self.leadership.check().err().unwrap_or(Loss::Closed));
+        let reason = match self.leadership.check() {
+            Ok(_) | Err(Loss::Resigned | Loss::Stopped(_)) => "Closed".to_owned(),
+            Err(loss) => format!("{loss:?}"),
+        };
         let (t, token) = (clock::now_ns(), self.leadership.token().get());
         self.output.emit(&Event::Lost { id: &self.id, reason, token, t, shard: Some(self.shard) });
     }

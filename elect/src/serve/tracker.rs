@@ -4,7 +4,7 @@ use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration}
 
 use anyhow::{Context, Result};
 use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle, clock, schedule::Counts};
-use election_core::backend::{check_held, log_due};
+use election_core::backend::log_due;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::OptionFuture};
 use serde::Serialize;
 use tokio::{sync::watch, time::Instant};
@@ -436,7 +436,7 @@ impl Known {
             let left = deadline.saturating_duration_since(own.now());
             return (State::Elected(Leader { candidate, token: own.token() }), Some(left));
         }
-        let ended = self.own.as_ref().filter(|own| check_held(own).is_err()).map(LeadershipHandle::token);
+        let ended = self.own.as_ref().filter(|own| own.claim().check().is_err()).map(LeadershipHandle::token);
         match &self.fresh_read().state {
             State::Elected(leader) if !self.is_confirmed || Some(leader.token) == ended => {
                 (State::Unknown, None)

@@ -24,9 +24,9 @@ use tokio::{
 };
 
 use super::{
+    ended::Ended,
     exec::own_program,
     signals::{Received, Signals},
-    supervisor::Ended,
     watchdog::until,
 };
 use crate::{exit, options::Global};

@@ -2,7 +2,6 @@
 
 use std::{
     ffi::OsString,
-    fmt,
     future::pending,
     path::{self, PathBuf},
     pin::pin,
@@ -12,23 +11,23 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
-use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, StepDown, clock::Instant};
-use election_core::backend::{
-    ShutdownNotice, held_until, log_due, until_held_beyond, until_not_held, until_step_down, url,
-};
+use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, clock::Instant};
+use election_core::backend::{ShutdownNotice, log_due, url};
 use rustix::process::{Pid, Signal};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::{
     checkpoint_socket::{self, CheckpointSocket},
     children::{Children, exit_code},
     drain::Drain,
     duty::Duty,
+    ended::Ended,
     folder::Folder,
     grace::{self, Grace},
     input::Input,
+    running::{Event, Limits, Running, reason_to_end},
     signals::{Received, Signals},
-    watchdog::{Order, Orders, Watchdog, until},
+    watchdog::{Order, Orders, Watchdog},
 };
 use crate::{
     candidacy::Candidacy,
@@ -71,7 +70,7 @@ impl Supervision {
     pub(crate) async fn connect(&self, url: &str) -> election::Result<Arc<dyn Coordinator>> {
         let coordinator = election::connect(url).await?;
         let elector = coordinator.elector(self.election.as_str())?;
-        self.notice.get_or_init(|| ShutdownNotice::new(&*elector));
+        self.notice.get_or_init(|| elector.status().shutdown_notice());
         Ok(coordinator)
     }
 
@@ -132,46 +131,6 @@ pub(crate) struct Supervisor<'a> {
 struct Channels {
     orders: Orders,
     checkpoint: Option<CheckpointSocket>,
-}
-
-/// How a run has ended.
-#[derive(Debug, Default)]
-pub(crate) struct Ended {
-    /// COMMAND's exit code; `None` if it was stopped by force.
-    pub(crate) code: Option<u8>,
-    /// Why the supervisor has asked COMMAND to end, if it has.
-    pub(crate) asked: Option<Reason>,
-    /// The signal by which this process was told to stop meanwhile. COMMAND has got it too.
-    pub(crate) signal: Option<Received>,
-    /// One that COMMAND has not got, because it had ended before, or did within the drain time.
-    pub(crate) late_signal: Option<Received>,
-    /// Whether the end was seen only after the deadline, when `elect check` may already have failed.
-    pub(crate) is_past_deadline: bool,
-}
-
-/// When COMMAND is asked to end.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Limits {
-    /// This long after its start.
-    pub(crate) timeout: Option<Duration>,
-    /// This long after SIGTERM or a request to step down. `None` if COMMAND has no tick to finish.
-    pub(crate) drain: Option<Duration>,
-}
-
-/// Why the supervisor asks COMMAND to end.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Reason {
-    StepDown(StepDown),
-    Timeout,
-}
-
-impl fmt::Display for Reason {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::StepDown(why) => why.fmt(f),
-            Self::Timeout => f.write_str("timeout"),
-        }
-    }
 }
 
 impl<'a> Supervisor<'a> {
@@ -261,7 +220,7 @@ impl<'a> Supervisor<'a> {
     /// Runs COMMAND. Whatever it returns, no process of COMMAND is left.
     pub(crate) async fn run(&mut self, duty: Duty<'_>, grace: Grace, limits: Limits) -> Result<Ended> {
         let Channels { orders, checkpoint } = self.channels()?;
-        let mut drain = Drain::new(limits.drain, self.global);
+        let drain = Drain::new(limits.drain, self.global);
         let Self { options, signals, linger, children, folder, input, is_verbose, .. } = self;
         let leadership = duty.leadership();
         let election = options.election.as_str();
@@ -274,78 +233,63 @@ impl<'a> Supervisor<'a> {
             // So that the line comes before COMMAND's.
             stderr::flush(ttl / READS_PER_TTL);
         }
-        // If the leadership has just ended, the watchdog finds its deadline passed, and starts nothing.
-        let mut deadline = held_until(leadership).unwrap_or_else(|_| Instant::now());
-        let mut held = deadline;
-        folder.begin(deadline)?;
+        let claim = leadership.claim();
+        let mut running = Running::new(&claim, &orders, grace, drain);
+        folder.begin(running.deadline)?;
         children.note_bystanders();
         orders.send(&Order::Start {
             variables: duty.variables(),
-            stop: grace.before(deadline),
+            stop: grace.before(running.deadline),
             deadline_file: folder.deadline_file(),
             is_fed: matches!(input, Input::Stream(_)),
         });
-        let mut saves = pin!(async {
+        let supervise = async {
+            let mut asked = pin!(reason_to_end(&claim, limits));
+            loop {
+                match running.next(signals, children, asked.as_mut()).await {
+                    Event::WatchdogEnded(status) => break Some(status),
+                    Event::OutOfTime => break None,
+                    Event::Signal(signal) => {
+                        options.announce(signal);
+                        running.signal(signal);
+                    }
+                    Event::CommandEnded => running.command_ended().await,
+                    Event::DrainOver => {
+                        tracing::warn!(
+                            event = "stopping",
+                            election,
+                            reason = "--drain is over",
+                            "asking the command to end"
+                        );
+                        orders.send(&Order::PassOn(Received::TERM));
+                    }
+                    Event::Asked(reason) => {
+                        tracing::warn!(event = "stopping", election, %reason, "asking the command to end");
+                        running.ask_to_end(reason, options.stop_timeout);
+                    }
+                    Event::Renewed => {}
+                }
+                show_progress();
+                if let Some(deadline) = running.move_deadline() {
+                    folder.extend(deadline);
+                }
+            }
+        };
+        let saves = async {
             match &checkpoint {
                 Some(socket) => socket.serve(duty, || folder.restore()).await,
                 None => pending().await,
             }
-        });
-        let mut asked = pin!(reason_to_end(leadership, limits));
-        let mut feed = pin!(input.feed(&orders));
-        let mut ended = Ended::default();
-        // Once COMMAND has been asked to end, renewals move its deadline only up to this.
-        let mut last_deadline = None;
-        let mut is_running = true;
-        let watchdog = loop {
-            tokio::select! {
-                biased;
-                // First, or one that COMMAND has handled could seem to have come after its end.
-                signal = signals.next() => {
-                    options.announce(signal);
-                    let noted = if is_running { &mut ended.signal } else { &mut ended.late_signal };
-                    if signal.asks_to_stop() && !noted.is_some_and(Received::is_final) {
-                        *noted = Some(signal);
-                    }
-                    if !(is_running && drain.holds_back(signal)) {
-                        orders.send(&Order::PassOn(signal));
-                    }
-                }
-                status = children.main_ended() => break Some(status),
-                // No grace time: the record was deleted, so the successor may already lead.
-                _ = until_not_held(leadership) => break None,
-                // In case the watchdog hangs.
-                () = until(grace.before(deadline).kill_at()) => break None,
-                () = orders.command_ended(), if is_running => {
-                    is_running = false;
-                    drain.command_ended().await;
-                }
-                () = drain.expired(), if is_running => {
-                    tracing::warn!(event = "stopping", election, reason = "--drain is over", "asking the command to end");
-                    orders.send(&Order::PassOn(Received::TERM));
-                }
-                reason = &mut asked, if is_running && ended.asked.is_none() => {
-                    tracing::warn!(event = "stopping", election, %reason, "asking the command to end");
-                    ended.asked = Some(reason);
-                    last_deadline = Some(grace.deadline_after(Instant::now() + options.stop_timeout));
-                    // Many programs abort at a second signal.
-                    if drain.end() || !ended.signal.is_some_and(Received::is_final) {
-                        orders.send(&Order::PassOn(Received::TERM));
-                    }
-                }
-                () = until_held_beyond(leadership, held) => {}
-                never = &mut saves => match never {},
-                never = &mut feed => match never {},
-            }
-            show_progress();
-            held = held_until(leadership).map_or(held, |now| now.max(held));
-            let next = last_deadline.map_or(held, |last| held.min(last));
-            if next != deadline {
-                deadline = next;
-                orders.send(&Order::Move(grace.before(deadline)));
-                folder.extend(deadline);
-            }
         };
+        // Not dropped until COMMAND is dead: it would take the closed pipe for the end of its input.
+        let mut feed = std::pin::pin!(input.feed(&orders));
+        let watchdog = tokio::select! {
+            biased;
+            watchdog = supervise => watchdog,
+            never = saves => match never {},
+            never = &mut feed => match never {},
+        };
+        let Running { mut ended, drain, deadline, last_deadline, .. } = running;
         // A watchdog that exits has no child left. One that was killed leaves its children to us.
         ended.code = watchdog.filter(|status| status.exited()).map(exit_code);
         // A signal that COMMAND has survived was a reload, or a request for a thread dump.
@@ -372,7 +316,7 @@ impl<'a> Supervisor<'a> {
             Some(_) => {}
             None => {
                 children.kill_all().await;
-                let reason = match held_until(leadership) {
+                let reason = match claim.check() {
                     Err(loss) => loss.to_string(),
                     Ok(_) if was_late && last_deadline == Some(deadline) => {
                         "it did not end within --stop-timeout".to_owned()
@@ -413,18 +357,6 @@ impl<'a> Supervisor<'a> {
             _ = self.signals.stop_requested() => {}
         }
     }
-}
-
-async fn reason_to_end(leadership: &LeadershipHandle, limits: Limits) -> Reason {
-    let step_down = async {
-        let why = until_step_down(leadership).await;
-        if let Some(drain) = limits.drain.filter(|drain| !drain.is_zero()) {
-            tracing::info!(event = "draining", ?drain, "{why}: waiting for the command to finish its tick");
-            sleep(drain).await;
-        }
-        Reason::StepDown(why)
-    };
-    timeout(limits.timeout.unwrap_or(Duration::MAX), step_down).await.unwrap_or(Reason::Timeout)
 }
 
 /// The value of a parameter of the URL. As in the backends, the last one counts.

@@ -15,8 +15,9 @@ use tokio::time::{Instant, sleep};
 
 use super::candidacy::{Candidacy, acquire};
 use super::grant::Grant;
+use super::responder::respond_for;
 use super::shared::Shared;
-use super::yielding::{Party, answer_pings};
+use super::yielding::Negotiator;
 use super::{Backend, CandidateRecord, Joined, Retry};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
@@ -53,14 +54,14 @@ pub(super) async fn campaign_and_yield<B: Backend>(
         }
         let (behind, is_behind) = oneshot::channel();
         let requeue = async {
-            let Ok(party): Result<Party<B>, _> = is_behind.await else { return pending().await };
+            let Ok(negotiator): Result<Negotiator<B>, _> = is_behind.await else { return pending().await };
             // Boxed, so that a campaign that need not wait is small.
-            Box::pin(party.requeue_requested(&candidate, *since.get_or_insert_with(Instant::now))).await
+            Box::pin(negotiator.requeue_requested(&candidate, *since.get_or_insert_with(Instant::now))).await
         };
         tokio::select! {
             biased;
             _ = candidate.unfit() => {}
-            won = campaign(shared, election, candidate.clone(), move |party| _ = behind.send(party)) => return won,
+            won = campaign(shared, election, candidate.clone(), move |negotiator| _ = behind.send(negotiator)) => return won,
             other = requeue => tracing::info!(%election, to = other, "yielding: going to the back of the queue"),
         }
     }
@@ -71,7 +72,7 @@ pub(super) async fn campaign<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
     candidate: Candidate,
-    behind: impl FnOnce(Party<B>) + Send + 'static,
+    behind: impl FnOnce(Negotiator<B>) + Send + 'static,
 ) -> Result<Leadership> {
     shared.sessions.check_process()?;
     let (sender, outcome) = oneshot::channel();
@@ -83,7 +84,7 @@ pub(super) async fn campaign<B: Backend>(
         drop(caller.0.send(won));
     }));
     let leadership = outcome.await.unwrap_or_else(|_| Err(task_stopped()))?.collect()?;
-    answer_pings(shared, &leadership);
+    respond_for(shared, &leadership);
     Ok(leadership)
 }
 
@@ -94,7 +95,7 @@ struct Campaign<B: Backend> {
 }
 
 impl<B: Backend> Campaign<B> {
-    async fn run(self, caller: &mut Caller, behind: impl FnOnce(Party<B>)) -> Result<Grant> {
+    async fn run(self, caller: &mut Caller, behind: impl FnOnce(Negotiator<B>)) -> Result<Grant> {
         let mut sessions = 0;
         let (state, candidacy, joined) = loop {
             sessions += 1;
@@ -113,7 +114,7 @@ impl<B: Backend> Campaign<B> {
         let token = match joined {
             Joined::First(token) => token,
             Joined::Behind(position) => {
-                behind(candidacy.party());
+                behind(candidacy.negotiator());
                 tokio::select! {
                     biased;
                     token = caller.unless_gone(state.campaign(record.wait(position))) => token?,

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
 use super::shared::Shared;
-use super::yielding::Party;
+use super::yielding::Negotiator;
 use super::{Backend, CandidateRecord, RequestPermit};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
@@ -22,13 +22,13 @@ use crate::fencing::FencingToken;
 use crate::leadership::{LeaderRecord, Leadership, LeadershipHandle, Removed};
 use crate::mutex::Mutex;
 use crate::runtime::run_on;
-use crate::step_down::StepDown;
+use crate::stop_reason::StepDown;
 
 /// Returns the record of a leadership on the backend `B`, for a fence that checks it. Copy what the fence needs, and
 /// do not keep the record.
 ///
 /// # Errors
-/// [`Kind::NotLeader`] if the leadership has ended; a graceful shutdown does not count. [`Kind::InvalidConfig`] if it was
+/// [`Kind::NotLeader`] if the leadership has ended; a request to stop the work does not count. [`Kind::InvalidConfig`] if it was
 /// won on another backend.
 pub fn leader_record<B: Backend>(leadership: &LeadershipHandle) -> Result<Arc<B::Record>> {
     let error = |kind| {
@@ -111,9 +111,9 @@ impl<B: Backend> Candidacy<B> {
         Leadership::new(election.clone(), candidate, token, session.clone(), Box::new(self))
     }
 
-    /// Returns the candidacy as a party to requests to yield. Only after its join.
-    pub(super) fn party(&self) -> Party<B> {
-        Party::new(&self.context.coordinator, &self.context.election, self.record())
+    /// Returns what sends and answers its requests to yield. Only after its join.
+    pub(super) fn negotiator(&self) -> Negotiator<B> {
+        Negotiator::new(&self.context.coordinator, &self.context.election, self.record())
     }
 
     /// Makes one attempt at a request about the value or the checkpoint, on the backend's runtime.
@@ -173,7 +173,7 @@ impl<B: Backend> LeaderRecord for Candidacy<B> {
     }
 
     fn step_down_requested(&self) -> BoxFuture<'static, StepDown> {
-        Box::pin(self.party().step_down_requested())
+        Box::pin(self.negotiator().step_down_requested())
     }
 
     fn as_any(&self) -> Arc<dyn Any + Send + Sync> {

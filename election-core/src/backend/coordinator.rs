@@ -224,7 +224,7 @@ impl<B: Backend> Sealed for GenericCoordinator<B> {
         Arc::new(Self(self.0.clone()))
     }
 
-    async fn request_rebalance(&self, name: &str) -> Result<()> {
+    async fn request_turn(&self, name: &str) -> Result<()> {
         let election = Self::name(name)?;
         match &self.0.list(&election).await?[..] {
             [owner, _, ..] if !owner.yields() => {
@@ -232,7 +232,7 @@ impl<B: Backend> Sealed for GenericCoordinator<B> {
                     format!("the owner, {:?}, receives no requests to step down: its log says why", owner.id);
                 Err(Error::new(Kind::Refused, Operation::Transfer).with_message(why).with_election(&election))
             }
-            [owner, _, ..] => send(&self.0, &election, owner, Request::Rebalance).await,
+            [owner, _, ..] => send(&self.0, &election, owner, Request::Turn).await,
             _ => Ok(()),
         }
     }
@@ -309,8 +309,9 @@ impl<B: Backend> Elector for GenericElector<B> {
         }
         let id = candidate.id().clone();
         let (behind, is_behind) = oneshot::channel();
-        let campaign =
-            campaign(&self.shared, &self.election, candidate, move |party| _ = behind.send(party.key));
+        let campaign = campaign(&self.shared, &self.election, candidate, move |negotiator| {
+            _ = behind.send(negotiator.key)
+        });
         let beaten = async {
             // A record that is first is never given up, although observers may see it before the campaign returns.
             let Ok(key) = is_behind.await else { return pending().await };

@@ -38,9 +38,10 @@ impl Mailbox {
         self.0.delivered.notify_waiters();
     }
 
-    /// Offers all later requests to `responder` first. Only the first call has an effect.
+    /// Offers the unread request, and all later ones, to `responder` first. Only the first call sets it.
     pub(super) fn set_responder(&self, responder: Box<dyn Responder>) {
-        self.0.responder.get_or_init(|| responder);
+        let responder = self.0.responder.get_or_init(|| responder);
+        self.0.request.lock().take_if(|request| responder.respond(request));
     }
 
     /// Takes the next request. Cancel safe.

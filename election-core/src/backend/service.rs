@@ -233,7 +233,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send;
 
     /// Takes the leadership that the record has won. [`depose`](super::depose) it as soon as the record is gone, which
-    /// it may be already. Keep watching for as long as [`check_held`](super::check_held) succeeds.
+    /// it may be already. Keep watching for as long as the check of its [`claim`](LeadershipHandle::claim) succeeds.
     fn elected(&self, leadership: LeadershipHandle);
 
     /// Makes one attempt to replace the value of the record, which leads or waits. Calls never overlap, but can be dropped at any point.

@@ -11,24 +11,20 @@ use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::candidacy::leader_record;
-use super::mailbox::Responder;
 use super::shared::Shared;
 use super::{Backend, CandidateRecord, Mailbox};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::elector::CandidateStatus;
 use crate::error::{Error, Operation, Result};
-use crate::leadership::{Leadership, LeadershipHandle};
 use crate::log_throttle::log_due;
-use crate::step_down::StepDown;
+use crate::stop_reason::StepDown;
 
 /// A request to yield. The receiver ignores one that it cannot parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,8 +35,8 @@ pub(super) enum Request<'a> {
     StepDown(&'a str),
     /// To the target of a transfer: ask those before you to yield.
     Advance,
-    /// To the owner of a shard, or the leader of a job: a candidate waits for its turn.
-    Rebalance,
+    /// To the leader: a candidate waits for its turn, whenever that suits you.
+    Turn,
     /// To the leader: answer the holder of the transfer's lock, which has this key.
     Ping(&'a str),
     /// The answer: the application has collected the leadership, which is valid and not stopping.
@@ -54,7 +50,7 @@ impl<'a> Request<'a> {
             ("requeue", key) => Some(Self::Requeue(key)),
             ("step-down", key) => Some(Self::StepDown(key)),
             ("advance", _) => Some(Self::Advance),
-            ("rebalance", _) => Some(Self::Rebalance),
+            ("rebalance", _) => Some(Self::Turn),
             ("ping", key) => Some(Self::Ping(key)),
             ("pong", _) => Some(Self::Pong),
             _ => None,
@@ -69,7 +65,7 @@ impl fmt::Display for Request<'_> {
             Self::StepDown("") => f.write_str("step-down"),
             Self::StepDown(key) => write!(f, "step-down {key}"),
             Self::Advance => f.write_str("advance"),
-            Self::Rebalance => f.write_str("rebalance"),
+            Self::Turn => f.write_str("rebalance"),
             Self::Ping(key) => write!(f, "ping {key}"),
             Self::Pong => f.write_str("pong"),
         }
@@ -92,7 +88,7 @@ pub(super) async fn send<B: Backend>(
     send_to_key(shared, election, key, request).await
 }
 
-async fn send_to_key<B: Backend>(
+pub(super) async fn send_to_key<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
     key: String,
@@ -110,15 +106,15 @@ pub(super) fn place_of(queue: &[CandidateStatus], key: &str) -> Option<usize> {
     queue.iter().position(|candidate| candidate.key.as_deref() == Some(key))
 }
 
-/// A candidacy of this process, as a party to requests. It does not keep the record.
-pub(super) struct Party<B: Backend> {
+/// Sends and answers the requests to yield for one candidacy of this process. It does not keep the record.
+pub(super) struct Negotiator<B: Backend> {
     shared: Arc<Shared<B>>,
     election: ElectionName,
     pub(super) key: String,
     mailbox: Mailbox,
 }
 
-impl<B: Backend> Party<B> {
+impl<B: Backend> Negotiator<B> {
     pub(super) fn new(shared: &Arc<Shared<B>>, election: &ElectionName, record: &B::Record) -> Self {
         Self {
             shared: shared.clone(),
@@ -128,17 +124,15 @@ impl<B: Backend> Party<B> {
         }
     }
 
-    /// The leader's part: waits for a request to step down that holds.
+    /// The leader's part: waits for a request to step down that the queue confirms.
     pub(super) async fn step_down_requested(self) -> StepDown {
         loop {
-            match Request::parse(&self.mailbox.next().await) {
-                Some(Request::Rebalance) => return StepDown::Rebalanced,
-                Some(Request::StepDown(next)) => match self.reason_to_step_down(next).await {
-                    Ok(Some(why)) => return why,
-                    Ok(None) => {}
-                    Err(error) => warn(&error),
-                },
-                _ => {}
+            let request = self.mailbox.next().await;
+            let Some(Request::StepDown(next)) = Request::parse(&request) else { continue };
+            match self.reason_to_step_down(next).await {
+                Ok(Some(why)) => return why,
+                Ok(None) => {}
+                Err(error) => warn(&error),
             }
         }
     }
@@ -162,7 +156,8 @@ impl<B: Backend> Party<B> {
         Ok(is_transfer?.then_some(StepDown::Transferred))
     }
 
-    /// A waiting candidate's part, which has waited `since` then. Returns the id of a candidate for which it should requeue.
+    /// The part of a candidate that has been waiting `since` that time. Returns the id of a candidate for which it should
+    /// go to the back of the queue.
     pub(super) async fn requeue_requested(&self, candidate: &Candidate, since: Instant) -> String {
         let answer = async {
             loop {
@@ -222,38 +217,27 @@ impl<B: Backend> Party<B> {
         let ttl = self.shared.backend.options().ttl;
         // A newcomer must not displace the candidate that has timed a dead leader, and one in a crash loop moves no one.
         let may_pass = since + ttl;
-        let is_lower = |other: &&CandidateStatus| other.yields() && other.priority < candidate.priority();
-        // How long it has yet to be next before it preempts.
-        let mut patience = candidate.preempt_after();
-        if patience.is_none() {
+        let mut preemption = candidate.preempt_after().map_or(Preemption::Never, Preemption::After);
+        if preemption == Preemption::Never {
             sleep_until(may_pass).await;
         }
         let mut backoff = Backoff::new(ttl / 100, ttl);
         loop {
             let step = async {
                 let Some(ahead) = self.ahead().await? else { return Ok(()) };
-                let lower: Vec<_> = ahead.iter().skip(1).filter(is_lower).collect();
-                match (ahead.first().filter(is_lower), patience) {
-                    _ if !lower.is_empty() && Instant::now() < may_pass => sleep_until(may_pass).await,
-                    _ if !lower.is_empty() => {
-                        if !self.is_suspended().await {
-                            self.ask_to_requeue(lower).await?;
-                        }
-                    }
-                    (None, _) | (_, None) => pending().await,
-                    // It is not next yet.
-                    _ if ahead.len() > 1 => {}
-                    (Some(leader), Some(Duration::ZERO)) if Instant::now() >= may_pass => {
-                        if !self.is_suspended().await {
-                            self.send(leader, Request::StepDown(&self.key)).await?;
-                        }
-                    }
-                    (Some(_), Some(after)) => {
-                        sleep(after).await;
+                match Step::next(candidate, &ahead, preemption, Instant::now() >= may_pass) {
+                    Step::Done => pending().await,
+                    Step::Wait => {}
+                    Step::WaitForRight => sleep_until(may_pass).await,
+                    Step::WaitAsNext(time) => {
+                        sleep(time).await;
                         sleep_until(may_pass).await;
-                        patience = Some(Duration::ZERO);
+                        preemption = Preemption::After(Duration::ZERO);
                         backoff.reset();
                     }
+                    Step::Pass(_) | Step::Preempt(_) if self.is_suspended().await => {}
+                    Step::Pass(lower) => self.ask_to_requeue(lower).await?,
+                    Step::Preempt(leader) => self.send(leader, Request::StepDown(&self.key)).await?,
                 }
                 Ok(())
             };
@@ -304,49 +288,54 @@ impl<B: Backend> Party<B> {
     }
 }
 
-/// Lets a leadership that the application has collected answer pings, whether or not it listens for requests to step down.
-pub(super) fn answer_pings<B: Backend>(shared: &Arc<Shared<B>>, leadership: &Leadership) {
-    if let Ok(record) = leader_record::<B>(leadership) {
-        record.mailbox().set_responder(Box::new(PingResponder {
-            shared: Arc::downgrade(shared),
-            runtime: shared.runtime.clone(),
-            leadership: leadership.handle(),
-        }));
-    }
+/// Whether a candidate asks a leader with a lower priority to step down.
+#[derive(Clone, Copy, PartialEq)]
+enum Preemption {
+    Never,
+    /// Once it has been next for this much longer.
+    After(Duration),
 }
 
-struct PingResponder<B: Backend> {
-    /// Weak, because the backend keeps the mailbox.
-    shared: Weak<Shared<B>>,
-    runtime: Handle,
-    leadership: LeadershipHandle,
+/// What a candidate with a priority does next.
+enum Step<'a> {
+    /// It has the place that its priority gives it.
+    Done,
+    /// Others with at least its priority are before it, and the leader has a lower one.
+    Wait,
+    /// It has not waited for a TTL yet, so it may pass nobody.
+    WaitForRight,
+    /// It is next, and must stay so for this long before it preempts.
+    WaitAsNext(Duration),
+    /// It asks these waiting candidates to go to the back.
+    Pass(Vec<&'a CandidateStatus>),
+    /// It asks the leader to step down.
+    Preempt(&'a CandidateStatus),
 }
 
-impl<B: Backend> Responder for PingResponder<B> {
-    fn respond(&self, request: &str) -> bool {
-        let Some(Request::Ping(key)) = Request::parse(request) else { return false };
-        let key = key.to_owned();
-        let shared = self.shared.clone();
-        let leadership = self.leadership.clone();
-        self.runtime.spawn(async move {
-            let Some(shared) = shared.upgrade().filter(|_| leadership.goes_on()) else { return };
-            let lock = transfer_lock(leadership.election());
-            if let Err(error) = send_to_key(&shared, &lock, key, Request::Pong).await {
-                warn(&error);
-            }
-        });
-        true
-    }
-}
-
-impl<B: Backend> fmt::Debug for PingResponder<B> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("PingResponder").finish_non_exhaustive()
+impl<'a> Step<'a> {
+    /// `ahead` is the queue before the candidate. `may_pass` is whether it has waited for a TTL.
+    fn next(
+        candidate: &Candidate,
+        ahead: &'a [CandidateStatus],
+        preemption: Preemption,
+        may_pass: bool,
+    ) -> Self {
+        let is_lower = |other: &&CandidateStatus| other.yields() && other.priority < candidate.priority();
+        let lower: Vec<_> = ahead.iter().skip(1).filter(is_lower).collect();
+        if !lower.is_empty() {
+            return if may_pass { Self::Pass(lower) } else { Self::WaitForRight };
+        }
+        match (ahead.first().filter(is_lower), preemption) {
+            (None, _) | (_, Preemption::Never) => Self::Done,
+            _ if ahead.len() > 1 => Self::Wait,
+            (Some(leader), Preemption::After(Duration::ZERO)) if may_pass => Self::Preempt(leader),
+            (Some(_), Preemption::After(time)) => Self::WaitAsNext(time),
+        }
     }
 }
 
 /// The sender repeats its request, so a failure is only logged.
-fn warn(error: &Error) {
+pub(super) fn warn(error: &Error) {
     if log_due(&format!("yield: {}", error.reason())) {
         tracing::warn!(%error, "a request to yield was not sent or not answered");
     }

@@ -50,7 +50,7 @@ pub async fn a_second_candidate_waits_until_the_first_resigns(fixture: &dyn Fixt
     let (handle, token) = (leader.handle(), leader.token());
     leader.resign().await.expect("confirmed");
     let successor = waiting.wins(fixture.prompt()).await;
-    assert_eq!(handle.check(), Err(Loss::Closed));
+    assert_eq!(handle.check(), Err(Loss::Resigned));
     successor.check().expect("it leads");
     assert!(successor.token() > token, "SAFETY BROKEN: tokens out of order");
     records(fixture, &election, 1, fixture.prompt()).await;
@@ -86,7 +86,7 @@ pub async fn candidates_lead_in_the_order_of_arrival(fixture: &dyn Fixture) {
         } else {
             let handle = leader.handle();
             drop(leader);
-            assert_eq!(handle.check(), Err(Loss::Closed));
+            assert_eq!(handle.check(), Err(Loss::Resigned));
         }
         records(fixture, &election, CANDIDATES, fixture.prompt()).await;
     }

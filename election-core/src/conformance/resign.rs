@@ -18,11 +18,11 @@ pub async fn resign_ends_the_leadership_and_removes_the_record(fixture: &dyn Fix
     let elector = elector(&*process, &election);
     let mut resign = elector.resign(leader);
     if let PollOutcome::Dropped = drop_at_poll(&mut resign, 1, HANG_TIMEOUT).await {
-        assert_eq!(handle.check(), Err(Loss::Closed));
+        assert_eq!(handle.check(), Err(Loss::Resigned));
         within(HANG_TIMEOUT, "the confirmation of a resign", resign).await.expect("confirmed");
     }
-    assert_eq!(handle.check(), Err(Loss::Closed));
-    assert_eq!(within(HANG_TIMEOUT, "lost() called after the loss", handle.lost()).await, Loss::Closed);
+    assert_eq!(handle.check(), Err(Loss::Resigned));
+    assert_eq!(within(HANG_TIMEOUT, "lost() called after the loss", handle.lost()).await, Loss::Resigned);
     assert_eq!(fixture.records(&election).await, 0);
 }
 
@@ -33,7 +33,7 @@ pub async fn a_resign_dropped_anywhere_resigns(fixture: &dyn Fixture) {
         let leader = lead(&*process, &election).await;
         let handle = leader.handle();
         let outcome = drop_at_poll(leader.resign(), polls, HANG_TIMEOUT).await;
-        assert_eq!(handle.check(), Err(Loss::Closed), "dropped after {polls} polls");
+        assert_eq!(handle.check(), Err(Loss::Resigned), "dropped after {polls} polls");
         records(fixture, &election, 0, fixture.prompt()).await;
         if matches!(outcome, PollOutcome::Done(_)) {
             break;
@@ -48,7 +48,7 @@ pub async fn dropping_a_leadership_resigns(fixture: &dyn Fixture) {
     let handle = leader.handle();
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     std::thread::spawn(move || drop(leader)).join().expect("a drop never panics");
-    assert_eq!(handle.check(), Err(Loss::Closed));
+    assert_eq!(handle.check(), Err(Loss::Resigned));
     let successor = waiting.wins(fixture.prompt()).await;
     assert!(successor.token() > handle.token(), "SAFETY BROKEN: tokens out of order");
     records(fixture, &election, 1, fixture.prompt()).await;

@@ -31,7 +31,7 @@ async fn work(
     leadership: LeadershipHandle,
 ) -> Result<()> {
     let overlaps =
-        starts.lock().iter().any(|start| start.shard == shard && start.leadership.still_valid().is_ok());
+        starts.lock().iter().any(|start| start.shard == shard && start.leadership.claim().check().is_ok());
     let follows_a_stop = leadership.load_checkpoint().await?.value == "stopped";
     leadership.save_checkpoint("started").await?;
     starts.lock().push(Start { process, shard, leadership: leadership.clone(), overlaps, follows_a_stop });

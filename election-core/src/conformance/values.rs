@@ -161,7 +161,7 @@ pub async fn a_deposed_leader_changes_no_value(fixture: &dyn Fixture) {
     let handle = successor.handle();
     successor.resign().await.expect("confirmed");
     let changed = within(HANG_TIMEOUT, "a change after the end", handle.set_value("resigned")).await;
-    assert_eq!(loss_of(changed), Loss::Closed);
+    assert_eq!(loss_of(changed), Loss::Resigned);
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 

@@ -257,8 +257,8 @@ pub async fn every_request_reaches_its_candidacy(fixture: &dyn Fixture) {
     }
     for _ in 0..2 {
         let ask = shards.iter().map(async |(leader, _)| {
-            other.coordinator().request_rebalance(leader.election().as_str()).await.expect("sent");
-            leader.rebalance_requested().await;
+            other.coordinator().request_turn(leader.election().as_str()).await.expect("sent");
+            leader.turn_requested().await;
         });
         within(HANG_TIMEOUT, "every request", join_all(ask)).await;
     }

@@ -21,7 +21,9 @@ fn each_loss_maps_to_its_error_kind() {
         (Loss::Unproven, Kind::SessionLost),
         (Loss::Stalled, Kind::SessionLost),
         (Loss::Closed, Kind::Closed),
-        (Loss::TimedOut, Kind::Timeout),
+        (Loss::Resigned, Kind::Closed),
+        (Loss::Stopped(StopReason::Shutdown), Kind::Closed),
+        (Loss::Stopped(StopReason::TimedOut), Kind::Timeout),
     ] {
         assert_eq!(Kind::from(loss), kind);
     }

@@ -7,10 +7,13 @@ use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
+use crate::LeadershipGuard;
 use crate::clock::TokioClock;
+use crate::deadline::Loss;
 use crate::elector::Coordinator;
+use crate::failure::Failure;
 use crate::memory::{MemoryCoordinator, Service};
-use crate::{LeadershipGuard, Loss};
+use crate::stop_reason::StopReason;
 
 const SECOND: Duration = Duration::from_secs(1);
 
@@ -160,7 +163,7 @@ async fn a_worker_leads_again_after_a_loss_and_after_a_failure() {
                 }
                 _ => {
                     done.unwrap().send(()).unwrap();
-                    assert_eq!(leadership.lost().await, Loss::Closed);
+                    assert_eq!(leadership.lost().await, Loss::Stopped(StopReason::Shutdown));
                     Ok(())
                 }
             }
@@ -279,7 +282,7 @@ async fn the_value_can_be_changed_during_a_shutdown() {
 
 /// Panics unless the guard's checks fail, and `successor` is elected only once the guard is dropped.
 async fn hands_over_after(guard: LeadershipGuard, successor: &dyn Elector) {
-    assert_eq!(guard.check(), Err(Loss::Closed));
+    assert_eq!(guard.check(), Err(Loss::Stopped(StopReason::Ended)));
     let mut campaign = successor.campaign(candidate("b"));
     assert!(timeout(SECOND * 60, &mut campaign).await.is_err(), "it has resigned in the middle of a request");
     drop(guard);

@@ -1,10 +1,19 @@
 mod margin;
 
-use std::sync::atomic::AtomicUsize;
+use std::any::Any;
+use std::future::pending;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::sync::oneshot;
+use tokio::time::sleep;
+
 use super::*;
-use crate::clock::ManualClock;
+use crate::checkpoint::Checkpoint;
+use crate::clock::{Instant, ManualClock};
+use crate::stop_reason::StepDown;
 use crate::timing::Timing;
 
 const START: Instant = Instant::from_nanos(1_000_000_000);
@@ -99,7 +108,7 @@ fn a_dropped_leadership_releases_once_and_its_handles_say_closed() {
     let leadership = fixture.win().unwrap();
     let handle = leadership.handle();
     drop(leadership);
-    assert_eq!((fixture.released(), handle.check()), (1, Err(Loss::Closed)));
+    assert_eq!((fixture.released(), handle.check()), (1, Err(Loss::Resigned)));
 }
 
 #[test]
@@ -144,14 +153,14 @@ async fn a_resign_ends_the_claim_before_the_record_is_touched() {
     let leadership = fixture.win().unwrap();
     let handle = leadership.handle();
     let seen = Arc::new(std::sync::Mutex::new(None));
-    let inner = leadership.handle.0.record.lock().take().unwrap();
+    let inner = leadership.handle.claim.record.lock().take().unwrap();
     let (seen_by_record, handle_in_record) = (seen.clone(), handle.clone());
-    *leadership.handle.0.record.lock() = Some(Record::boxed(move || {
+    *leadership.handle.claim.record.lock() = Some(Record::boxed(move || {
         *seen_by_record.lock().unwrap() = Some(handle_in_record.check());
         drop(inner.remove());
     }));
     leadership.resign().await.unwrap();
-    assert_eq!(*seen.lock().unwrap(), Some(Err(Loss::Closed)));
+    assert_eq!(*seen.lock().unwrap(), Some(Err(Loss::Resigned)));
     assert_eq!(fixture.released(), 1);
 }
 

@@ -106,10 +106,11 @@ impl CandidateRecord for Record {
 
     fn elected(&self, leadership: LeadershipHandle) {
         let record = self.clone();
+        let leadership = leadership.claim();
         tokio::spawn(async move {
             let gone = async { while record.is_first_after_change(leadership.token()).await.is_ok() {} };
             tokio::select! {
-                _ = leadership.ended() => {}
+                _ = leadership.lost() => {}
                 () = gone => depose(&leadership),
             }
         });

@@ -12,7 +12,7 @@ use super::tick::Tick;
 const LONGEST_WALK: u32 = 10_000;
 
 /// After this many stopped attempts in a row that leave the cursor as it was, a tick has failed.
-const MAX_FRUITLESS: u32 = 5;
+const MAX_WITHOUT_PROGRESS: u32 = 5;
 
 /// What a leader does next.
 #[derive(Default)]
@@ -134,7 +134,7 @@ impl Job {
             Reason::CutShort
         } else if last.failures() >= self.attempts {
             Reason::Crashed
-        } else if last.fruitless >= MAX_FRUITLESS {
+        } else if last.without_progress >= MAX_WITHOUT_PROGRESS {
             Reason::NoProgress
         } else {
             return None;

@@ -15,6 +15,10 @@ use crate::deadline::Loss;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
+use crate::stop_reason::StopReason;
+
+/// What a run reports after the job's timeout.
+pub(super) const TIMED_OUT: Loss = Loss::Stopped(StopReason::TimedOut);
 
 /// One attempt at one tick. Clones refer to the same attempt.
 ///
@@ -37,11 +41,13 @@ pub struct Run(Arc<Attempt>);
 #[derive(Debug)]
 struct Attempt {
     store: Arc<Store>,
+    /// With a stop of its own, so that the attempt's result depends only on what its own work was told.
+    leadership: LeadershipHandle,
     started: LastTick,
     times_out: Option<Instant>,
     is_complete: AtomicBool,
-    has_heard_timeout: AtomicBool,
-    is_draining: AtomicBool,
+    /// Whether a method has returned [`TIMED_OUT`].
+    is_timeout_reported: AtomicBool,
     ending: OnceLock<Ending>,
     /// Whether nothing about it is left to save.
     is_settled: AtomicBool,
@@ -64,12 +70,12 @@ impl Run {
     pub(super) fn new(store: Arc<Store>, started: LastTick, timeout: Duration) -> Self {
         let times_out = Instant::now().checked_add(timeout);
         Self(Arc::new(Attempt {
+            leadership: store.leadership.child(),
             store,
             started,
             times_out,
             is_complete: false.into(),
-            has_heard_timeout: false.into(),
-            is_draining: false.into(),
+            is_timeout_reported: false.into(),
             ending: OnceLock::new(),
             is_settled: false.into(),
         }))
@@ -79,23 +85,14 @@ impl Run {
         self.0.started
     }
 
-    /// The stop that a call on this run or its leadership has reported.
-    pub(super) fn heard(&self) -> Option<Loss> {
-        let timeout = self.0.has_heard_timeout.load(SeqCst).then_some(Loss::TimedOut);
+    /// The reason to stop that a method of this run, or of its leadership, has given the work.
+    pub(super) fn reported_stop(&self) -> Option<Loss> {
+        let timeout = self.0.is_timeout_reported.load(SeqCst).then_some(TIMED_OUT);
         timeout.or_else(|| self.leadership().reported())
-    }
-
-    /// Makes this the last attempt of its leadership. Returns `false` if it has already ended.
-    pub(super) fn stop_leadership_at_end(&self) -> bool {
-        self.0.is_draining.store(true, SeqCst);
-        self.0.ending.get().is_none()
     }
 
     pub(super) fn end(&self, ending: Ending) {
         self.0.ending.get_or_init(|| ending);
-        if self.0.is_draining.load(SeqCst) {
-            self.leadership().stop();
-        }
     }
 
     /// `None` while the work runs, or if it was dropped, unless it has said that it is complete.
@@ -112,8 +109,8 @@ impl Run {
     }
 
     fn report_timeout(&self) -> Loss {
-        self.0.has_heard_timeout.store(true, SeqCst);
-        Loss::TimedOut
+        self.0.is_timeout_reported.store(true, SeqCst);
+        TIMED_OUT
     }
 
     async fn timed_out(&self) -> Loss {
@@ -135,17 +132,17 @@ impl Run {
         self.0.started.attempts
     }
 
-    /// Returns the leadership. Its methods ignore the job's timeout. Its `save_checkpoint` is refused, because the
+    /// Returns the leadership. It is told to stop when the attempt ends, but not at the job's timeout. Its `save_checkpoint` is refused, because the
     /// checkpoint holds the schedule's state: use [`save_cursor`](Self::save_cursor) instead.
     #[must_use]
     pub fn leadership(&self) -> &LeadershipHandle {
-        &self.0.store.leadership
+        &self.0.leadership
     }
 
-    /// As [`LeadershipHandle::check`], but also fails with [`Loss::TimedOut`] after the [timeout](super::Job::with_timeout).
+    /// As [`LeadershipHandle::check`], but also fails with [`StopReason::TimedOut`] after the [timeout](super::Job::with_timeout).
     ///
     /// # Errors
-    /// The reason the work should stop, such as [`Loss::Closed`] at a shutdown or a transfer. If the work returns that
+    /// The reason the work should stop, such as [`Loss::Stopped`] at a shutdown or a transfer. If the work returns that
     /// error, the attempt counts as stopped rather than failed. After the timeout it counts as failed.
     pub fn check(&self) -> Result<FencingToken, Loss> {
         if self.0.times_out.is_some_and(|at| Instant::now() >= at) {
@@ -189,7 +186,9 @@ impl Run {
 
     /// As [`LeadershipHandle::restart_watchdog`], until the attempt ends. All clones of a run count as one handle.
     pub fn restart_watchdog(&self, timeout: Duration) {
-        self.leadership().restart_watchdog(timeout);
+        if self.0.ending.get().is_none() {
+            self.leadership().restart_watchdog(timeout);
+        }
     }
 
     /// Marks the tick as finished, even though the work has been told to stop.
@@ -246,6 +245,7 @@ impl Run {
             state.cursor = cursor;
             Ok(())
         });
-        saved.await
+        // If the leadership has ended, this error tells the work to stop, as a failed check does.
+        saved.await.inspect_err(|_| _ = self.leadership().claim().check())
     }
 }

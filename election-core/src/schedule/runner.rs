@@ -19,12 +19,12 @@ use super::tick::Tick;
 use super::{refused, report};
 use crate::candidate::Candidate;
 use crate::elector::Coordinator;
-use crate::elector_ext::lead_and_drain;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::failure::{BoxError, Failure};
-use crate::leadership::LeadershipHandle;
 use crate::mutex::Mutex;
 use crate::shutdown::hurried;
+use crate::stop_reason::StopReason;
+use crate::worker::lead_until;
 
 /// For this long after its start, a one-shot process does not count its tick as missed.
 const STARTING: Duration = Duration::from_secs(1);
@@ -36,6 +36,19 @@ pub(super) enum Goal {
     /// This one, and the earlier ones that are due.
     One(Tick),
     Again(Rerun),
+}
+
+/// What the process is doing.
+#[derive(Clone, Copy, PartialEq)]
+enum Activity {
+    /// It does not lead.
+    Waiting,
+    /// It leads, and is between two attempts.
+    Leading,
+    /// The work runs.
+    Attempting,
+    /// The work runs, and the process stops when it has returned, or when the drain time is over.
+    Draining(StopReason),
 }
 
 type Work<'a> = Box<dyn FnMut(Run) -> BoxFuture<'a, Result<(), Failure>> + Send + 'a>;
@@ -52,7 +65,7 @@ pub(super) struct Runner<'a> {
     latest: Mutex<Option<Run>>,
     /// [`State::concluded`], as last seen, in case the service loses the record.
     concluded: Mutex<Option<Tick>>,
-    is_leading: watch::Sender<bool>,
+    activity: watch::Sender<Activity>,
     /// Why it campaigns no more: its goal is reached or out of reach, or an error that no retry mends.
     end: Mutex<Option<Result<()>>>,
     ended: Notify,
@@ -79,7 +92,7 @@ impl<'a> Runner<'a> {
             began: Instant::now(),
             latest: Mutex::default(),
             concluded: Mutex::default(),
-            is_leading: watch::Sender::default(),
+            activity: watch::Sender::new(Activity::Waiting),
             end: Mutex::default(),
             ended: Notify::new(),
         }
@@ -98,9 +111,8 @@ impl<'a> Runner<'a> {
                 end = self.wait() => self.finish(end),
             }
         };
-        let lead = |leadership| self.lead(leadership);
-        let drain = |leadership| self.drain(leadership);
-        let led = lead_and_drain(&*elector, shutdown, self.candidate.clone(), lead, drain).await;
+        let (lead, drain) = (|leadership| self.lead(leadership), |why| self.drain(why));
+        let led = lead_until(&*elector, shutdown, self.candidate.clone(), lead, drain).await;
         if let Some(run) = self.unsaved().filter(|run| run.ending() == Some(Ending::Finished)) {
             tracing::warn!(election, tick = %run.tick(), "the work has succeeded, but saving that was not confirmed");
         }
@@ -133,14 +145,13 @@ impl<'a> Runner<'a> {
         self.ended.notify_one();
     }
 
-    /// Delays the stop of a leadership while an attempt runs under it.
-    async fn drain(&self, leadership: LeadershipHandle) {
+    /// Gives an attempt that runs the drain time, before it is told to stop.
+    async fn drain(&self, why: StopReason) {
         let (election, drain) = (self.election, self.job.drain);
-        let Some(run) = self.unsaved().filter(|run| run.token() == leadership.token()) else {
-            return;
-        };
-        if !drain.is_zero() && run.stop_leadership_at_end() {
+        let is_attempting = *self.activity.borrow() == Activity::Attempting;
+        if let Some(run) = self.unsaved().filter(|_| is_attempting && !drain.is_zero()) {
             tracing::info!(election, tick = %run.tick(), ?drain, "stopping: waiting for the tick to finish");
+            self.activity.send_replace(Activity::Draining(why));
             let _ = timeout(drain, hurried()).await;
         }
     }

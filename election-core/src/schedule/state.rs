@@ -74,7 +74,8 @@ pub struct LastTick {
     /// How many of the attempts were stopped gracefully. Those do not count towards the limit.
     pub(super) stopped: u32,
     /// How many of those in a row have left the cursor as it was.
-    pub(super) fruitless: u32,
+    #[serde(rename = "fruitless")]
+    pub(super) without_progress: u32,
 }
 
 impl LastTick {
@@ -196,7 +197,7 @@ impl State {
         let outcome = Outcome::Started;
         match self.last.filter(|last| last.tick == tick) {
             Some(last) => LastTick { outcome, attempts: last.attempts.saturating_add(1), ..last },
-            None => LastTick { tick, outcome, attempts: 1, stopped: 0, fruitless: 0 },
+            None => LastTick { tick, outcome, attempts: 1, stopped: 0, without_progress: 0 },
         }
     }
 

@@ -14,7 +14,7 @@ use crate::mutex::Mutex;
 
 #[derive(Debug)]
 pub(super) struct Store {
-    /// The scheduler and the work share this handle, so the watchdog sees them as one task.
+    /// The scheduler's handle. Each attempt has a child of it.
     pub(super) leadership: LeadershipHandle,
     state: Mutex<State>,
     /// Held from reading the state until it is saved, or a cursor's save could undo a concurrent outcome.

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::announcement::Standing;
 use super::roster::Roster;
 use crate::backoff::Backoff;
-use crate::elector_ext::{MAX_BACKOFF, WORK_BACKOFF};
+use crate::worker::{MAX_BACKOFF, WORK_BACKOFF};
 
 /// After this many failures in a row, a shard is failing.
 const FAILURES: u32 = 3;
@@ -173,7 +173,8 @@ impl Breaker {
             Standing::Probation => Duration::ZERO,
             _ => PATIENCE + self.time_to_fail * FAILURES,
         };
-        // Only right after a failure: when one that all share has ended, a member may just not have tried again yet.
+        // It gives up only right after a failure. After an outage that hit all members, its shards may count as failing
+        // merely because their next attempts have not begun.
         let gives_up = std::mem::take(&mut self.has_failed)
             && self.replaceable_since.is_some_and(|since| since.elapsed() >= patience);
         let count = self.shards.len() as u32;

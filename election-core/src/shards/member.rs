@@ -12,12 +12,13 @@ use bytes::Bytes;
 use futures::future::{AbortHandle, BoxFuture, abortable};
 use futures::stream::{self, FuturesUnordered};
 use futures::{FutureExt, StreamExt};
-use metrics::{Gauge, counter, gauge};
+use metrics::counter;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::announcement::{Announcement, Standing};
 use super::breaker::Breaker;
+use super::gauges::Gauges;
 use super::group::ShardGroup;
 use super::membership::{keep_record, verify_shards};
 use super::roster::Roster;
@@ -29,6 +30,7 @@ use crate::error::{Error, Kind, Operation, Result};
 use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::log_throttle::log_due;
+use crate::stop_reason::StopReason;
 
 /// How many requests to step down a member has in flight.
 const CONCURRENT_REQUESTS: usize = 32;
@@ -46,26 +48,86 @@ pub(super) struct Assignment {
     pub(super) leadership: Leadership,
     /// When the work starts. During the pause after a failure the shard has an owner, so that it stays where it is.
     pub(super) start: Instant,
-    /// Completes when the work should stop.
-    pub(super) stop: oneshot::Receiver<()>,
     /// To be sent if the work returns `Ok`, before the resignation.
     pub(super) succeeded: oneshot::Sender<()>,
 }
 
+/// Where a member stands between its join and its leave.
+#[derive(Clone, Copy)]
+enum Phase {
+    /// It has not seen its record in the group's queue yet.
+    Joining,
+    /// It has, at this time, and now checks the group's number of shards.
+    Verifying { joined: Instant },
+    /// It settles, and then has a quota.
+    Active { joined: Instant },
+    /// It has no quota, and waits for successors until `by`.
+    Leaving { by: Instant, why: StopReason },
+}
+
+/// A member below its quota makes rounds: it asks owners to step down, lists the shards, campaigns, and pauses.
+enum Round {
+    /// It is at its quota.
+    None,
+    Listing {
+        _requests: Cancel,
+    },
+    Pausing {
+        _timer: Cancel,
+        has_won: bool,
+    },
+}
+
 struct Owned {
     leadership: LeadershipHandle,
-    /// `None` once the work was told to stop.
-    stop: Option<oneshot::Sender<()>>,
+    /// Has a message if the work has returned `Ok`.
     succeeded: oneshot::Receiver<()>,
-    /// The timer for [`Event::Overdue`], while the shard moves.
-    overdue: Option<Cancel>,
+    state: Work,
+}
+
+enum Work {
+    Running,
+    /// It was told to stop, because another member has asked for the shard. The timer is for [`Event::Overdue`].
+    Moving {
+        _overdue: Cancel,
+    },
+    /// It was told to stop, because this member has ended.
+    Stopping,
 }
 
 impl Owned {
+    fn is_running(&self) -> bool {
+        matches!(self.state, Work::Running)
+    }
+
     /// Makes the work's checks fail at once, even if its task does not get to run.
-    fn stop(&mut self) {
-        self.stop = None;
-        self.leadership.stop();
+    fn stop(&mut self, why: StopReason) {
+        self.state = Work::Stopping;
+        self.leadership.stop(why);
+    }
+}
+
+/// The member's shards. Owned and waiting ones together are never more than its limit.
+#[derive(Default)]
+struct Holdings {
+    owned: BTreeMap<u32, Owned>,
+    /// How many of the owned ones are [running](Work::Running).
+    running: u32,
+    waiting: BTreeMap<u32, Waiting>,
+}
+
+/// The value of the member's record in the group's queue.
+struct Announcer {
+    next: Announcement,
+    max_bytes: usize,
+    values: watch::Sender<Bytes>,
+}
+
+impl Announcer {
+    /// Has `next` written, if it has changed.
+    fn send(&self) {
+        let value = self.next.encode(self.max_bytes);
+        self.values.send_if_modified(|sent| std::mem::replace(sent, value.clone()) != value);
     }
 }
 
@@ -108,42 +170,24 @@ pub(super) struct Member {
     ttl: Duration,
     /// How long work may take to stop before it is announced as overdue.
     stop_time: Duration,
-    max_value_bytes: usize,
     assignments: mpsc::UnboundedSender<Assignment>,
 
-    announcement: Announcement,
-    values: watch::Sender<Bytes>,
+    phase: Phase,
+    announcer: Announcer,
     roster: Roster,
-    /// When it first saw itself in the roster.
-    joined: Option<Instant>,
     /// When it last saw a new member.
     last_join: Instant,
-    /// Whether the group is known to have this number of shards. It has no quota before.
-    is_verified: bool,
-    /// While it is leaving: until when it waits for successors.
-    leave_by: Option<Instant>,
 
-    /// Together with `waiting`, never more than the limit.
-    owned: BTreeMap<u32, Owned>,
-    /// The number of owned shards that are not stopping.
-    active: u32,
-    waiting: BTreeMap<u32, Waiting>,
+    shards: Holdings,
+    round: Round,
+    /// The pauses between rounds.
+    pauses: Backoff,
     breaker: Breaker,
-    /// `None` while all is well.
+    /// When the breaker is asked next. `None` while no work fails.
     review_at: Option<Instant>,
     /// `None` is an event that was cancelled.
     events: FuturesUnordered<BoxFuture<'static, Option<Event>>>,
-    /// The round in progress, or the pause before it. There are rounds only while the member is below its quota.
-    round: Option<Cancel>,
-    pauses: Backoff,
-    /// Whether it has won a new shard since the pause began.
-    has_won: bool,
-
-    owned_gauge: Gauge,
-    vacant_gauge: Gauge,
-    working_gauge: Gauge,
-    /// This member's part of that gauge.
-    working: usize,
+    gauges: Gauges,
 }
 
 impl Member {
@@ -154,47 +198,38 @@ impl Member {
         watchdog: Duration,
         assignments: mpsc::UnboundedSender<Assignment>,
     ) -> Self {
-        let (ttl, max_value_bytes) = (profile.ttl, profile.max_waiting_value_bytes);
+        let (ttl, max_bytes) = (profile.ttl, profile.max_waiting_value_bytes);
         let limit = group.limit.unwrap_or(profile.shard_limit);
-        let announcement = Announcement { shards: group.shards(), limit, ..Announcement::default() };
+        let next = Announcement { shards: group.shards(), limit, ..Announcement::default() };
         let longest_pause = longest_pause(ttl);
         Self {
             candidate,
             ttl,
             stop_time: watchdog.max(MIN_STOP_TIME),
-            max_value_bytes,
             assignments,
-            values: watch::Sender::new(announcement.encode(max_value_bytes)),
-            announcement,
+            phase: Phase::Joining,
+            announcer: Announcer { values: watch::Sender::new(next.encode(max_bytes)), next, max_bytes },
             roster: Roster::default(),
-            joined: None,
             last_join: Instant::now(),
-            is_verified: false,
-            leave_by: None,
-            owned: BTreeMap::new(),
-            active: 0,
-            waiting: BTreeMap::new(),
+            shards: Holdings::default(),
+            round: Round::None,
+            pauses: Backoff::new(longest_pause.min(Duration::from_millis(20)), longest_pause),
             breaker: Breaker::default(),
             review_at: None,
             events: FuturesUnordered::new(),
-            round: None,
-            pauses: Backoff::new(longest_pause.min(Duration::from_millis(20)), longest_pause),
-            has_won: false,
-            owned_gauge: gauge!("election_shards_owned", "group" => group.name().to_owned()),
-            vacant_gauge: gauge!("election_shards_vacant", "group" => group.name().to_owned()),
-            working_gauge: gauge!("election_shards_working", "group" => group.name().to_owned()),
-            working: 0,
+            gauges: Gauges::new(group.name()),
             group,
         }
     }
 
     /// Is a member until `leave` completes or an error occurs. Then stops all its shards, and waits until they have ended.
-    pub(super) async fn run(&mut self, leave: impl Future<Output = ()>) -> Result<()> {
+    pub(super) async fn run(&mut self, leave: impl Future<Output = StopReason>) -> Result<()> {
         let outcome = self.take_part(leave).await;
-        self.rest();
-        self.owned.values_mut().for_each(Owned::stop);
-        self.active = 0;
-        self.set_working(0);
+        self.end_rounds();
+        let why = if let Phase::Leaving { why, .. } = self.phase { why } else { StopReason::Ended };
+        self.shards.owned.values_mut().for_each(|owned| owned.stop(why));
+        self.shards.running = 0;
+        self.gauges.working.set(0);
         while let Some(event) = self.events.next().await {
             match event {
                 Some(Event::Asked(shard)) => self.watch(shard),
@@ -207,38 +242,46 @@ impl Member {
 
     /// Ends all leaderships without the application's help, because its runtime hangs.
     pub(super) fn stall(self, timeout: Duration) {
-        self.owned.values().for_each(|owned| owned.leadership.stall(timeout));
+        self.shards.owned.values().for_each(|owned| owned.leadership.stall(timeout));
     }
 
-    async fn take_part(&mut self, leave: impl Future<Output = ()>) -> Result<()> {
+    async fn take_part(&mut self, leave: impl Future<Output = StopReason>) -> Result<()> {
         let group = self.group.clone();
-        let mut record = pin!(keep_record(&group, self.candidate.id().clone(), self.values.subscribe()));
+        let mut record =
+            pin!(keep_record(&group, self.candidate.id().clone(), self.announcer.values.subscribe()));
         let mut verified = pin!(verify_shards(&group));
         let mut leave = pin!(leave);
         let mut queues = group.coordinator.observe_candidates(group.election.as_str());
-        let mut settle_at = None;
+        // When it settles, or stops waiting for successors.
+        let mut due = None;
         while !self.has_handed_over() {
             tokio::select! {
                 biased;
                 Err(error) = &mut record => return Err(error),
-                () = &mut leave, if self.leave_by.is_none() => self.begin_leaving(),
+                why = &mut leave, if !matches!(self.phase, Phase::Leaving { .. }) => self.begin_leaving(why),
                 queue = queues.next() => match queue.unwrap_or_else(|| Err(Error::new(Kind::Closed, Operation::Observe))) {
                     Ok(queue) => self.update_roster(queue)?,
                     Err(error) => self.tolerate(error)?,
                 },
-                verified = &mut verified, if self.joined.is_some() && !self.is_verified => {
+                verified = &mut verified, if matches!(self.phase, Phase::Verifying { .. }) => {
                     verified?;
-                    self.is_verified = true;
+                    if let Phase::Verifying { joined } = self.phase {
+                        self.phase = Phase::Active { joined };
+                    }
                 }
-                () = until(self.leave_by.or(settle_at)) => {}
+                () = until(due) => {}
                 () = until(self.review_at) => self.review(),
                 Some(event) = self.events.next() => self.handle(event)?,
             }
-            settle_at = self.settle();
-            self.set_working(self.breaker.len().saturating_sub(self.announcement.failing.len()));
-            if self.active >= self.quota() {
-                self.rest();
-            } else if self.round.is_none() {
+            due = match self.phase {
+                Phase::Joining | Phase::Verifying { .. } => None,
+                Phase::Active { joined } => self.settle(joined),
+                Phase::Leaving { by, .. } => Some(by),
+            };
+            self.gauges.working.set(self.breaker.len().saturating_sub(self.announcer.next.failing.len()));
+            if self.shards.running >= self.quota() {
+                self.end_rounds();
+            } else if let Round::None = self.round {
                 self.pauses.reset();
                 self.begin_round(Vec::new());
             }
@@ -251,17 +294,7 @@ impl Member {
     }
 
     fn quota(&self) -> u32 {
-        if self.is_verified && !self.announcement.is_leaving { self.roster.quota(self.id()) } else { 0 }
-    }
-
-    fn announce(&self) {
-        let value = self.announcement.encode(self.max_value_bytes);
-        self.values.send_if_modified(|sent| std::mem::replace(sent, value.clone()) != value);
-    }
-
-    fn set_working(&mut self, shards: usize) {
-        self.working_gauge.increment(shards as f64 - self.working as f64);
-        self.working = shards;
+        if let Phase::Active { .. } = self.phase { self.roster.quota(self.id()) } else { 0 }
     }
 
     /// Returns the number of shards that are in no member's quota.
@@ -286,16 +319,18 @@ impl Member {
 
     fn update_roster(&mut self, queue: Vec<CandidateStatus>) -> Result<()> {
         let before = std::mem::replace(&mut self.roster, Roster::new(self.group.shards(), queue));
-        if self.roster.member(self.id()).is_some() {
-            self.joined.get_or_insert_with(Instant::now);
-        } else if self.joined.is_some() {
-            return Err(Loss::Deposed.during(Operation::Campaign).with_election(&self.group.election));
+        match (self.phase, self.roster.member(self.id())) {
+            (Phase::Joining, Some(_)) => self.phase = Phase::Verifying { joined: Instant::now() },
+            (Phase::Joining, None) | (_, Some(_)) => {}
+            (_, None) => {
+                return Err(Loss::Deposed.during(Operation::Campaign).with_election(&self.group.election));
+            }
         }
         if self.roster.members.last().is_some_and(|last| before.member(&last.id).is_none()) {
             self.last_join = Instant::now();
         }
         if self.roster.quotas != before.quotas {
-            self.round = None;
+            self.round = Round::None;
             let (group, left_over) = (self.group.name(), self.left_over());
             tracing::info!(
                 group,
@@ -311,17 +346,17 @@ impl Member {
                 );
             }
         }
-        if self.round.is_none() {
-            self.vacant_gauge.set(self.left_over());
+        if let Round::None = self.round {
+            self.gauges.vacant.set(self.left_over());
         }
         Ok(())
     }
 
     /// Announces a rank if that is due, or returns when it will be.
-    fn settle(&mut self) -> Option<Instant> {
-        let joined = self.joined.filter(|_| self.is_verified && !self.announcement.is_leaving)?;
-        // The roster must have seen this member's latest rank to correct it.
-        let own = self.roster.member(self.id()).filter(|own| own.announced.rank == self.announcement.rank)?;
+    fn settle(&mut self, joined: Instant) -> Option<Instant> {
+        // The roster may give this member another rank than it has announced, but only if it shows the latest one.
+        let own =
+            self.roster.member(self.id()).filter(|own| own.announced.rank == self.announcer.next.rank)?;
         let mut rank = own.rank;
         if rank.is_none() {
             let is_cold_start = self.roster.assigned() == 0;
@@ -334,21 +369,23 @@ impl Member {
             }
             rank = Some(self.roster.next_rank(self.id()));
             let last = self.roster.members.last().filter(|_| is_cold_start);
-            self.announcement.last_founder = last.map(|last| last.id.clone());
+            self.announcer.next.last_founder = last.map(|last| last.id.clone());
         }
-        if std::mem::replace(&mut self.announcement.rank, rank) != rank {
-            self.announce();
+        if std::mem::replace(&mut self.announcer.next.rank, rank) != rank {
+            self.announcer.send();
         }
         None
     }
 
     /// Announces which shards fail, and what follows for this member's quota.
     fn review(&mut self) {
-        self.breaker
-            .retain(|shard| self.owned.contains_key(&shard), |shard| self.waiting.contains_key(&shard));
+        self.breaker.retain(
+            |shard| self.shards.owned.contains_key(&shard),
+            |shard| self.shards.waiting.contains_key(&shard),
+        );
         let standing = self.breaker.review(&self.roster, self.candidate.id().as_str());
         let group = self.group.name();
-        match (std::mem::replace(&mut self.announcement.standing, standing), standing) {
+        match (std::mem::replace(&mut self.announcer.next.standing, standing), standing) {
             (before, after) if before == after => {}
             (_, Standing::Suspended) => {
                 let retry_in = self.breaker.suspension();
@@ -361,9 +398,9 @@ impl Member {
             }
             (_, Standing::Probation) => {
                 tracing::info!(group, "on probation: trying the work with one more shard");
-                // The last, so that it displaces no member if there are more members than shards.
-                if self.announcement.rank.is_some() && !self.announcement.is_leaving {
-                    self.announcement.rank = Some(self.roster.next_rank(self.id()));
+                // It takes the last rank, so that it displaces no member if there are more members than shards.
+                if self.announcer.next.rank.is_some() && !matches!(self.phase, Phase::Leaving { .. }) {
+                    self.announcer.next.rank = Some(self.roster.next_rank(self.id()));
                 }
             }
             (Standing::Probation, _) => {
@@ -371,40 +408,40 @@ impl Member {
             }
             _ => {}
         }
-        self.announcement.keeps = self.breaker.keeps();
-        self.announcement.failing = self.breaker.failing();
-        self.announcement.avoids = self.breaker.avoids();
-        self.announce();
-        let is_restarting = self.breaker.len() > self.active as usize;
-        let is_well = standing == Standing::Good && self.announcement.failing.is_empty() && !is_restarting;
+        self.announcer.next.keeps = self.breaker.keeps();
+        self.announcer.next.failing = self.breaker.failing();
+        self.announcer.next.avoids = self.breaker.avoids();
+        self.announcer.send();
+        let is_restarting = self.breaker.len() > self.shards.running as usize;
+        let is_well = standing == Standing::Good && self.announcer.next.failing.is_empty() && !is_restarting;
         self.review_at = (!is_well).then(|| Instant::now() + REVIEW_INTERVAL);
     }
 
-    fn begin_leaving(&mut self) {
-        tracing::info!(group = self.group.name(), shards = self.active, "leaving the shard group");
-        self.leave_by = Some(Instant::now() + self.ttl / 3);
-        self.announcement.is_leaving = true;
-        self.announce();
+    fn begin_leaving(&mut self, why: StopReason) {
+        tracing::info!(group = self.group.name(), shards = self.shards.running, "leaving the shard group");
+        self.phase = Phase::Leaving { by: Instant::now() + self.ttl / 3, why };
+        self.announcer.next.is_leaving = true;
+        self.announcer.send();
     }
 
     /// A member that is leaving keeps its record until its heir has announced the rank, and keeps working until the
     /// successors have queued and asked.
     fn has_handed_over(&self) -> bool {
-        let Some(leave_by) = self.leave_by else { return false };
-        let rank = self.announcement.rank;
-        if rank.is_none() || Instant::now() >= leave_by {
+        let Phase::Leaving { by, .. } = self.phase else { return false };
+        let rank = self.announcer.next.rank;
+        if rank.is_none() || Instant::now() >= by {
             return true;
         }
         let is_announced = self.roster.member(self.id()).is_some_and(|own| own.announced.is_leaving);
         let awaits_heir = self.roster.members.iter().any(|it| it.rank == rank && it.announced.rank != rank);
-        is_announced && !awaits_heir && (self.active == 0 || self.left_over() > 0)
+        is_announced && !awaits_heir && (self.shards.running == 0 || self.left_over() > 0)
     }
 
     /// Ends the rounds, and withdraws the waiting candidacies.
-    fn rest(&mut self) {
-        self.waiting.clear();
-        if self.round.take().is_some() {
-            self.vacant_gauge.set(self.left_over());
+    fn end_rounds(&mut self) {
+        self.shards.waiting.clear();
+        if !matches!(std::mem::replace(&mut self.round, Round::None), Round::None) {
+            self.gauges.vacant.set(self.left_over());
         }
     }
 
@@ -418,9 +455,11 @@ impl Member {
         match event {
             None => {}
             // A listing reads all shards, and would only slow down the campaigns that are succeeding.
-            Some(Event::RoundDue(pause)) if self.has_won => self.pause(pause),
+            Some(Event::RoundDue(pause)) if matches!(self.round, Round::Pausing { has_won: true, .. }) => {
+                self.pause(pause)
+            }
             Some(Event::RoundDue(_)) => {
-                let behind = self.waiting.iter().filter(|(_, waiting)| waiting.is_behind);
+                let behind = self.shards.waiting.iter().filter(|(_, waiting)| waiting.is_behind);
                 self.begin_round(behind.map(|(shard, _)| *shard).collect());
             }
             Some(Event::Listed { asked, owners, took }) => {
@@ -437,21 +476,21 @@ impl Member {
                 self.pause(pause);
             }
             Some(Event::Campaigned(shard, elector, won)) => {
-                let failed_on = self.waiting.remove(&shard).and_then(|waiting| waiting.failed_on);
+                let failed_on = self.shards.waiting.remove(&shard).and_then(|waiting| waiting.failed_on);
                 match won {
                     Ok(leadership) => self.assign(shard, elector, leadership, failed_on),
                     Err(error) => self.tolerate(error)?,
                 }
             }
             Some(Event::Asked(shard)) => {
-                if self.active > self.quota() {
+                if self.shards.running > self.quota() {
                     self.step_down(shard);
                 }
                 self.watch(shard);
             }
             Some(Event::Overdue(shard)) => {
-                self.announcement.overdue.insert(shard);
-                self.announce();
+                self.announcer.next.overdue.insert(shard);
+                self.announcer.send();
             }
             Some(Event::Ended(shard, loss)) => self.ended(shard, loss)?,
         }
@@ -459,22 +498,23 @@ impl Member {
     }
 
     fn pause(&mut self, pause: Duration) {
-        self.has_won = false;
-        self.round = Some(self.start(sleep(pause).map(move |()| Event::RoundDue(pause))));
+        let timer = self.start(sleep(pause).map(move |()| Event::RoundDue(pause)));
+        self.round = Round::Pausing { _timer: timer, has_won: false };
     }
 
     /// A round asks the owners of `behind` to step down, and then lists all owners.
     fn begin_round(&mut self, behind: Vec<u32>) {
         let group = self.group.clone();
-        self.round = Some(self.start(async move {
-            let ask = async |shard| group.coordinator.request_rebalance(&group.election_of(shard)).await;
+        let requests = self.start(async move {
+            let ask = async |shard| group.coordinator.request_turn(&group.election_of(shard)).await;
             let answers = stream::iter(behind).map(ask).buffer_unordered(CONCURRENT_REQUESTS);
             // An owner that cannot be asked must not keep this member from other shards.
             let asked = answers.fold(Ok(()), async |all: Result<()>, one| all.and(one)).await;
             let began = Instant::now();
             let owners = group.owners().await;
             Event::Listed { asked, owners, took: began.elapsed() }
-        }));
+        });
+        self.round = Round::Listing { _requests: requests };
     }
 
     fn campaign_for_part(&mut self, owners: &[Option<Leader>]) -> Result<()> {
@@ -482,20 +522,20 @@ impl Member {
         let id = id.as_str();
         let mut owners: Vec<_> = owners.iter().map(|owner| owner.as_ref().map(|owner| &*owner.id)).collect();
         // The listing may be older than a win.
-        self.owned.keys().for_each(|shard| owners[*shard as usize] = Some(id));
+        self.shards.owned.keys().for_each(|shard| owners[*shard as usize] = Some(id));
         // A shard whose work starts again is vacant for a moment.
-        for shard in self.waiting.keys().filter(|shard| self.breaker.contains(**shard)) {
+        for shard in self.shards.waiting.keys().filter(|shard| self.breaker.contains(**shard)) {
             owners[*shard as usize].get_or_insert(id);
         }
-        self.vacant_gauge.set(owners.iter().filter(|owner| owner.is_none()).count() as f64);
+        self.gauges.vacant.set(owners.iter().filter(|owner| owner.is_none()).count() as f64);
         let part = self.roster.part(id, &owners);
-        self.waiting.retain(|shard, waiting| {
+        self.shards.waiting.retain(|shard, waiting| {
             waiting.is_behind = false;
             part.contains(shard) || owners[*shard as usize] == Some(id)
         });
         for shard in part {
             let is_behind = owners[shard as usize].is_some();
-            match self.waiting.get_mut(&shard) {
+            match self.shards.waiting.get_mut(&shard) {
                 Some(waiting) => waiting.is_behind = is_behind,
                 None => self.campaign(shard, is_behind)?,
             }
@@ -510,7 +550,7 @@ impl Member {
             let won = elector.campaign(candidate).await;
             Event::Campaigned(shard, elector, won)
         });
-        self.waiting.insert(
+        self.shards.waiting.insert(
             shard,
             Waiting { _campaign: campaign, is_behind, failed_on: self.roster.fails_on(shard) },
         );
@@ -524,14 +564,15 @@ impl Member {
         leadership: Leadership,
         failed_on: Option<Standing>,
     ) {
-        leadership.mark_as_shard();
-        let (stop, stopped) = oneshot::channel();
         let (succeed, succeeded) = oneshot::channel();
-        let owned = Owned { leadership: leadership.handle(), stop: Some(stop), succeeded, overdue: None };
-        self.owned.insert(shard, owned);
-        self.active += 1;
-        self.has_won |= !self.breaker.contains(shard);
-        self.owned_gauge.increment(1);
+        let owned = Owned { leadership: leadership.handle(), succeeded, state: Work::Running };
+        self.shards.owned.insert(shard, owned);
+        self.shards.running += 1;
+        if let Round::Pausing { has_won, .. } = &mut self.round {
+            // To take a shard again after a failure is no progress.
+            *has_won |= !self.breaker.contains(shard);
+        }
+        self.gauges.owned.set(self.shards.owned.len());
         self.watch(shard);
         // If the application is gone, this drops the leadership, which resigns it.
         drop(self.assignments.send(Assignment {
@@ -539,52 +580,50 @@ impl Member {
             elector,
             leadership,
             start: self.breaker.start(shard, failed_on),
-            stop: stopped,
             succeeded: succeed,
         }));
     }
 
     /// Waits for the next event of an owned shard.
     fn watch(&self, shard: u32) {
-        let Some(owned) = self.owned.get(&shard) else { return };
-        let (leadership, is_active) = (owned.leadership.clone(), owned.stop.is_some());
+        let Some(owned) = self.shards.owned.get(&shard) else { return };
+        let (claim, is_running) = (owned.leadership.claim(), owned.is_running());
         self.events.push(Box::pin(async move {
             Some(tokio::select! {
                 biased;
-                loss = leadership.ended() => Event::Ended(shard, loss),
-                () = leadership.rebalance_requested(), if is_active => Event::Asked(shard),
+                loss = claim.lost() => Event::Ended(shard, loss),
+                () = claim.turn_requested(), if is_running => Event::Asked(shard),
             })
         }));
     }
 
     fn step_down(&mut self, shard: u32) {
         let overdue = self.start(sleep(self.stop_time).map(move |()| Event::Overdue(shard)));
-        if let Some(owned) = self.owned.get_mut(&shard).filter(|owned| owned.stop.is_some()) {
-            owned.overdue = Some(overdue);
-            owned.leadership.grant_rebalance();
-            owned.stop();
-            self.active -= 1;
+        if let Some(owned) = self.shards.owned.get_mut(&shard).filter(|owned| owned.is_running()) {
+            owned.state = Work::Moving { _overdue: overdue };
+            owned.leadership.grant_turn();
+            self.shards.running -= 1;
             self.breaker.remove(shard);
             counter!("election_shards_moved_total", "group" => self.group.name().to_owned()).increment(1);
         }
     }
 
     fn ended(&mut self, shard: u32, loss: Loss) -> Result<()> {
-        let Some(mut owned) = self.owned.remove(&shard) else { return Ok(()) };
-        self.owned_gauge.decrement(1);
-        if self.announcement.overdue.remove(&shard) {
-            self.announce();
+        let Some(mut owned) = self.shards.owned.remove(&shard) else { return Ok(()) };
+        self.gauges.owned.set(self.shards.owned.len());
+        if self.announcer.next.overdue.remove(&shard) {
+            self.announcer.send();
         }
-        if owned.stop.is_none() {
+        if !owned.is_running() {
             return Ok(());
         }
-        self.active -= 1;
+        self.shards.running -= 1;
         self.review_at.get_or_insert_with(|| Instant::now() + REVIEW_INTERVAL);
-        if matches!(loss, Loss::Closed | Loss::Stalled) {
-            // The work has returned by itself, or hung. To take the shard again needs no listing.
+        if matches!(loss, Loss::Resigned | Loss::Closed | Loss::Stalled) {
+            // The work has returned by itself, or hung. The shard is taken again at once, without a listing.
             self.breaker.record(shard, owned.succeeded.try_recv().is_ok());
             self.campaign(shard, false)?;
-            if self.round.is_none() {
+            if let Round::None = self.round {
                 self.pause(longest_pause(self.ttl));
             }
         }
@@ -594,10 +633,7 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        self.owned.values_mut().for_each(Owned::stop);
-        self.owned_gauge.decrement(self.owned.len() as f64);
-        self.vacant_gauge.set(0);
-        self.set_working(0);
+        self.shards.owned.values_mut().for_each(|owned| owned.stop(StopReason::Ended));
     }
 }
 

@@ -204,7 +204,7 @@ async fn a_hung_member_loses_its_shards_and_its_waiting_candidacies_and_comes_ba
     let leadership = world.leadership_of(0);
     sleep(WATCHDOG * 5 / 4 + MOMENT).await;
     assert_eq!(world.shares(), [0, 9, 0]);
-    assert!(matches!(leadership.check(), Err(Loss::Stalled | Loss::Closed)));
+    assert!(matches!(leadership.check(), Err(Loss::Stalled | Loss::Resigned)));
     world.recover();
     sleep(SETTLING + TTL).await;
     world.assert_balanced_and_silent().await;
@@ -288,7 +288,7 @@ async fn a_request_moves_no_shard_of_a_balanced_group_and_a_transfer_spoils_no_l
     let elector = stranger.elector("billing.shards.0").unwrap();
     let ask = async {
         sleep(MOMENT).await;
-        stranger.request_rebalance("billing.shards.0").await.unwrap();
+        stranger.request_turn("billing.shards.0").await.unwrap();
         sleep(MOMENT).await;
         stranger.transfer("billing.shards.0", None, TTL).await.unwrap_err();
     };
@@ -416,7 +416,7 @@ async fn an_owner_that_cannot_be_asked_costs_the_asker_none_of_its_shards() {
     let _held = elector.campaign(Candidate::new("stranger").unwrap().unyielding()).await.unwrap();
     world.start();
     sleep(SETTLING + TTL).await;
-    let refused = stranger.request_rebalance("billing.shards.0").await.unwrap_err();
+    let refused = stranger.request_turn("billing.shards.0").await.unwrap_err();
     assert!(!refused.is_retryable(), "{refused}");
     assert_eq!(world.shares(), [2]);
 }

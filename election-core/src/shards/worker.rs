@@ -16,14 +16,14 @@ use super::member::{Assignment, Member};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, MAX_NAME_BYTES};
 use crate::elector::Profile;
-use crate::elector_ext::work_and_resign;
 use crate::error::{Error, Kind, Result};
 use crate::failure::{BoxError, Failure, lost_at_shutdown};
 use crate::leadership::LeadershipHandle;
 use crate::log_throttle::log_due;
 use crate::mutex::Mutex;
 use crate::runtime::run_on;
-use crate::shutdown::ShutdownNotice;
+use crate::stop_reason::{StepDown, StopReason};
+use crate::worker::{Exit, work_and_resign};
 
 /// Leaves room for a member's random number.
 const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
@@ -86,7 +86,7 @@ impl ShardGroup {
         self.set_candidate(&supervisor.candidate)?;
         gauge!("election_shards", "group" => self.name().to_owned()).set(self.shards());
         let mut supervised = pin!(run_on(&runtime, supervisor.run(stopped)));
-        let notice = ShutdownNotice::new(&*self.elector(0)?);
+        let notice = self.elector(0)?.status().shutdown_notice();
         let mut shutdown = pin!(shutdown.map(|_| notice.give()).map(|()| drop(stop)).fuse());
         let work = Arc::new(Mutex::new(work));
         let mut failure = None;
@@ -118,11 +118,11 @@ where
     F: Future<Output = Result<(), E>> + Send,
     E: Into<BoxError>,
 {
-    let Assignment { shard, elector, leadership, start, mut stop, succeeded } = assignment;
+    let Assignment { shard, elector, leadership, start, succeeded } = assignment;
     if Instant::now() < start {
         tokio::select! {
             biased;
-            _ = &mut stop => return None,
+            _ = leadership.lost() => return None,
             () = sleep_until(start) => {}
         }
     }
@@ -134,10 +134,10 @@ where
         }
         failure.filter(|failure| !(failure.is_stop() && leadership.check().is_err()))
     };
-    let failure = match work_and_resign(&*elector, leadership, work, stop).await {
-        Ok(Ok(failure)) => failure?,
-        Ok(Err(loss)) => return loss.is_retryable().then(|| lost_at_shutdown(loss)),
-        Err(panic) => Failure::of_panic(&*panic),
+    let failure = match work_and_resign(&*elector, leadership, work).await {
+        Exit::Returned(failure) => failure?,
+        Exit::Lost(loss) => return loss.is_retryable().then(|| lost_at_shutdown(loss)),
+        Exit::Panicked(panic) => Failure::of_panic(&*panic),
     };
     failure.log(elector.election());
     Some(failure.at_shutdown(elector.election()))
@@ -189,8 +189,11 @@ impl Supervisor {
             let mut member = self.member()?;
             let leave = async {
                 tokio::select! {
-                    () = shutdown.clone() => {}
-                    reason = self.candidate.unfit() => tracing::warn!(group, reason, "unfit to own shards"),
+                    () = shutdown.clone() => StopReason::Shutdown,
+                    reason = self.candidate.unfit() => {
+                        tracing::warn!(group, reason, "unfit to own shards");
+                        StopReason::StepDown(StepDown::Unfit)
+                    }
                 }
             };
             let left = tokio::select! {

@@ -223,6 +223,12 @@ pub struct Event {
 }
 
 impl Event {
+    /// Whether a check has failed because the process itself gave the leadership up, which is no loss.
+    pub(crate) fn is_release(&self) -> bool {
+        let reason = self.reason.as_deref().unwrap_or_default();
+        matches!(reason, "Resigned" | "Closed") || reason.starts_with("Stopped(")
+    }
+
     /// An event with only its operation and phase set.
     #[must_use]
     pub fn new(op: Op, phase: Phase) -> Self {

@@ -7,9 +7,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::TokioClock;
-use crate::elector_ext::work_and_resign;
 use crate::leadership::depose;
 use crate::memory::{MemoryCoordinator, Service};
+use crate::worker::work_and_resign;
 use crate::{Candidate, Coordinator, Leadership, Loss};
 
 const MARGIN: Duration = Duration::from_secs(10);
@@ -36,8 +36,8 @@ const LOSSES: [fn(&Leadership); 5] = [
     |leadership| leadership.restart_watchdog(Duration::ZERO),
     |leadership| leadership.stall(Duration::ZERO),
     |leadership| depose(leadership),
-    |leadership| leadership.0.session.end(Loss::Unproven),
-    |leadership| leadership.0.session.end(Loss::SessionExpired),
+    |leadership| leadership.claim.session.end(Loss::Unproven),
+    |leadership| leadership.claim.session.end(Loss::SessionExpired),
 ];
 
 #[tokio::test(start_paused = true)]
@@ -62,7 +62,7 @@ async fn the_margin_follows_a_loss_whatever_becomes_of_the_coordinator() {
 async fn the_margin_follows_a_close_during_the_work() {
     let took = handover(async |process, leadership| {
         let elector = process.elector("e").unwrap();
-        let work = work_and_resign(&*elector, leadership, |_| pending::<()>(), pending::<()>());
+        let work = work_and_resign(&*elector, leadership, |_| pending::<()>());
         tokio::join!(work, process.close()).1.unwrap();
     });
     assert_eq!(took.await, MARGIN);

@@ -125,7 +125,7 @@ async fn a_step_that_blocks_before_the_work_gives_the_next_candidate_its_turn() 
     let service = Service::builder().ttl(SECOND).build().unwrap();
     let leadership = lead(&service.connect()).await;
     leadership.under_watchdog(|| ());
-    assert!(leadership.0.countdown.lock().timeout().is_none());
+    assert!(leadership.claim.update_watchdog(|watchdog| watchdog.timeout().is_none()));
     let (elected, is_elected) = std::sync::mpsc::channel();
     tokio::spawn(async move { elected.send(lead(&service.connect()).await) });
     leadership.under_watchdog(|| drop(is_elected.recv_timeout(TIMEOUT).unwrap()));

@@ -9,20 +9,20 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
-use super::{Goal, Runner, STARTING};
+use super::{Activity, Goal, Runner, STARTING};
 use crate::clock::rounded;
-use crate::deadline::Loss;
 use crate::error::{Kind, Result};
 use crate::failure::{Declined, Failure};
 use crate::leadership::LeadershipHandle;
 use crate::schedule::outcome::{Gap, Reason};
 use crate::schedule::plan::Plan;
 use crate::schedule::repair::Rerun;
-use crate::schedule::run::{Ending, Run};
+use crate::schedule::run::{Ending, Run, TIMED_OUT};
 use crate::schedule::state::{LastTick, State};
 use crate::schedule::store::{Store, retry};
 use crate::schedule::tick::Tick;
 use crate::schedule::{refused, report};
+use crate::stop_reason::StopReason;
 
 /// How often a wait reads the wall clock, which may have been stepped.
 const READ_CLOCK_EVERY: Duration = Duration::from_secs(1);
@@ -33,11 +33,20 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// A wait for the next attempt is logged from this length on.
 const WORTH_A_LINE: Duration = Duration::from_secs(10);
 
+/// What has become of the future of an attempt.
+enum Exit {
+    Succeeded,
+    Failed(Failure),
+    Panicked(Failure),
+    /// It has outlasted the timeout and the grace time.
+    Dropped,
+}
+
 impl Runner<'_> {
     /// The work of one leadership. After an error the process campaigns again, with backoff.
     pub(super) async fn lead(&self, leadership: LeadershipHandle) -> Result<(), Declined> {
-        let _leading = Leading::announce(&self.is_leading);
-        let led = async {
+        let _leading = Leading::begin(&self.activity);
+        let ticks = async {
             let store = Arc::new(self.load(leadership.clone()).await?);
             match self.goal {
                 Goal::Again(rerun) => self.run_again(&store, rerun).await?,
@@ -45,7 +54,7 @@ impl Runner<'_> {
             }
             Result::<_>::Ok(store.state())
         };
-        match (led.await, self.goal) {
+        match (ticks.await, self.goal) {
             (Ok(_), Goal::Every) if leadership.check().is_err() => {}
             // Resigning gives a process with a better clock its turn, or `rewind`.
             (Ok(state), Goal::Every) => return self.refuse_future(&state).map_err(Declined),
@@ -99,7 +108,6 @@ impl Runner<'_> {
 
     /// Runs ticks until the leadership ends, which is an error, or until this process should resign.
     async fn run_ticks(&self, store: &Arc<Store>) -> Result<()> {
-        let leadership = &store.leadership;
         // After a failure, which may be this host's fault, another gets its turn.
         let mut has_failed = false;
         if let Some(run) = self.unsaved() {
@@ -112,7 +120,7 @@ impl Runner<'_> {
         }
         let mut logged = None;
         loop {
-            expect_progress(leadership, Duration::ZERO);
+            expect_progress(&store.leadership, Duration::ZERO);
             let state = store.state();
             if state.tick_in_future(self.job.clock.now()).is_some() {
                 return Ok(());
@@ -122,12 +130,14 @@ impl Runner<'_> {
             let is_done = match self.goal {
                 Goal::One(tick) => state.is_done_with(tick),
                 // A rerun waits for its turn.
-                _ => leadership.is_awaited() && state.unfinished().is_none(),
+                _ => {
+                    state.unfinished().is_none() && store.leadership.turn_requested().now_or_never().is_some()
+                }
             };
             if is_done || has_failed {
                 return Ok(());
             }
-            leadership.check()?;
+            store.leadership.check()?;
             if let Some(started) = self.start_next(store, state, &mut logged).await? {
                 let run = self.attempt(store, started).await;
                 has_failed = self.settle(store, &run).await?;
@@ -195,20 +205,33 @@ impl Runner<'_> {
         *self.latest.lock() = Some(run.clone());
         let cursor = run.cursor();
         let limit = job.timeout.saturating_add(job.grace);
-        expect_progress(&store.leadership, limit);
+        expect_progress(run.leadership(), limit);
+        store.leadership.leave_watchdog();
         let work = async {
             let work = (self.work.lock())(run.clone());
             work.await
         };
-        let work = timeout(limit, AssertUnwindSafe(work).catch_unwind());
-        let returned = tokio::select! {
+        let work = AssertUnwindSafe(work).catch_unwind().map(|returned| match returned {
+            Ok(result) => result.map_or_else(Exit::Failed, |()| Exit::Succeeded),
+            Err(panic) => Exit::Panicked(Failure::of_panic(&*panic)),
+        });
+        let work = timeout(limit, work).instrument(tracing::info_span!("job", %tick, attempt));
+        self.activity.send_replace(Activity::Attempting);
+        let exit = tokio::select! {
             biased;
-            returned = work.instrument(tracing::info_span!("job", %tick, attempt)) => returned,
+            exit = work => exit.unwrap_or(Exit::Dropped),
             never = report::long_run(election, job, tick) => match never {},
         };
+        let reported = run.reported_stop();
+        // For the tasks that the attempt has left behind.
+        run.leadership().stop(StopReason::Ended);
+        if let Activity::Draining(why) = self.activity.send_replace(Activity::Leading) {
+            store.leadership.stop(why);
+        }
         expect_progress(&store.leadership, Duration::ZERO);
-        if returned.is_err() {
-            // The work was dropped, perhaps just after a check.
+        run.leadership().leave_watchdog();
+        if let Exit::Dropped = exit {
+            // That may have been just after a check.
             sleep(store.leadership.timing().margin).await;
         }
 
@@ -216,17 +239,21 @@ impl Runner<'_> {
             tracing::error!(%election, %tick, attempt, %error, "the leader's work failed");
             Ending::Failed
         };
-        run.end(match (returned, run.heard()) {
-            (Ok(Ok(Ok(()))), None) => Ending::Finished,
-            (Ok(Ok(Ok(()))) | Err(_), _) if run.ending() == Some(Ending::Finished) => Ending::Finished,
-            (Ok(Err(panic)), _) => failed(Failure::of_panic(&*panic)),
-            (Ok(Ok(returned)), Some(loss)) if loss != Loss::TimedOut => {
-                let error = returned.err().filter(|error| !error.is_stop()).map(tracing::field::display);
-                tracing::warn!(election, %tick, attempt, error, "the attempt was stopped");
-                Ending::Stopped { has_advanced: run.cursor() != cursor }
+        let stopped = |error: Option<Failure>| {
+            let error = error.filter(|error| !error.is_stop()).map(tracing::field::display);
+            tracing::warn!(election, %tick, attempt, error, "the attempt was stopped");
+            Ending::Stopped { has_advanced: run.cursor() != cursor }
+        };
+        run.end(match (exit, reported) {
+            (Exit::Succeeded, None) => Ending::Finished,
+            // It has called `complete`.
+            (Exit::Succeeded | Exit::Dropped, _) if run.ending() == Some(Ending::Finished) => {
+                Ending::Finished
             }
-            (Ok(Ok(Err(error))), _) => failed(error),
-            _ => failed(Failure::new(Loss::TimedOut)),
+            (Exit::Panicked(error), _) | (Exit::Failed(error), None | Some(TIMED_OUT)) => failed(error),
+            (Exit::Dropped, _) | (Exit::Succeeded, Some(TIMED_OUT)) => failed(Failure::new(TIMED_OUT)),
+            (Exit::Succeeded, Some(_)) => stopped(None),
+            (Exit::Failed(error), Some(_)) => stopped(Some(error)),
         });
         run
     }
@@ -240,7 +267,8 @@ impl Runner<'_> {
             Some(Ending::Finished) => self.conclude(store, last, Ok(())).await?,
             Some(Ending::Stopped { has_advanced }) => {
                 last.stopped = last.stopped.saturating_add(1);
-                last.fruitless = if has_advanced { 0 } else { last.fruitless.saturating_add(1) };
+                last.without_progress =
+                    if has_advanced { 0 } else { last.without_progress.saturating_add(1) };
                 match self.job.verdict(last, false, Duration::ZERO) {
                     None => store.save(|state| state.record(last)).await?,
                     Some(reason) => self.conclude(store, last, Err(reason)).await?,
@@ -265,7 +293,8 @@ impl Runner<'_> {
         Ok(matches!(run.ending(), Some(Ending::Failed | Ending::Abandoned)))
     }
 
-    /// Saves the success of an attempt that another leader has meanwhile taken for the tick's last, and for cut short.
+    /// Saves that an attempt of this process has succeeded. Another leader has meanwhile recorded its tick as interrupted,
+    /// and has not repeated it.
     async fn correct(&self, store: &Store, own: LastTick) -> Result<()> {
         let state = store.state();
         let has_no_repeat = self.job.is_at_most_once || own.failures() >= self.job.attempts;
@@ -339,18 +368,18 @@ fn expect_progress(leadership: &LeadershipHandle, wait: Duration) {
     leadership.restart_watchdog(wait.saturating_add(leadership.timing().ttl * 2 + PATIENCE));
 }
 
-/// Sets a flag until it is dropped.
-struct Leading<'a>(&'a watch::Sender<bool>);
+/// Lasts as long as the scheduler runs under one leadership.
+struct Leading<'a>(&'a watch::Sender<Activity>);
 
 impl<'a> Leading<'a> {
-    fn announce(flag: &'a watch::Sender<bool>) -> Self {
-        flag.send_replace(true);
-        Self(flag)
+    fn begin(activity: &'a watch::Sender<Activity>) -> Self {
+        activity.send_replace(Activity::Leading);
+        Self(activity)
     }
 }
 
 impl Drop for Leading<'_> {
     fn drop(&mut self) {
-        self.0.send_replace(false);
+        self.0.send_replace(Activity::Waiting);
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Goal, Runner, STARTING};
+use super::{Activity, Goal, Runner, STARTING};
 use crate::backoff::Backoff;
 use crate::elector::CandidateStatus;
 use crate::error::{Error, Kind, Operation, Result};
@@ -23,11 +23,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(60);
 const MAX_WAITING_TICKS: u32 = 3;
 
 impl Runner<'_> {
-    /// Returns when this process should campaign no more. It rests while the process leads.
+    /// Returns when this process should campaign no more. It sends no request while the process leads.
     pub(super) async fn wait(&self) -> Result<()> {
-        let mut is_leading = self.is_leading.subscribe();
+        let mut activity = self.activity.subscribe();
         loop {
-            is_leading.wait_for(|is_leading| !is_leading).map(drop).await;
+            activity.wait_for(|activity| *activity == Activity::Waiting).map(drop).await;
             let end = async {
                 match self.goal {
                     Goal::Every => pending().await,
@@ -37,7 +37,7 @@ impl Runner<'_> {
             };
             tokio::select! {
                 biased;
-                _ = is_leading.changed() => {}
+                _ = activity.changed() => {}
                 end = end => return end,
                 never = self.warn_of_obstacles() => match never {},
             }
@@ -113,7 +113,7 @@ impl Runner<'_> {
         // A rerun that will be refused should move no leader.
         self.permit(rerun, read(self.coordinator, self.election).await?.0)?;
         loop {
-            retry(|| self.coordinator.request_rebalance(self.election)).await?;
+            retry(|| self.coordinator.request_turn(self.election)).await?;
             sleep(Duration::from_millis(500)).await;
         }
     }

@@ -1,6 +1,7 @@
 use std::task::Poll;
 
 use super::*;
+use crate::schedule::run::TIMED_OUT;
 
 /// lukas-krecan/ShedLock#6 and #870: hosts that start at different times each run a short job.
 #[tokio::test(start_paused = true)]
@@ -200,7 +201,7 @@ async fn at_its_timeout_work_is_told_to_stop_and_later_dropped() {
     let world = World::new();
     let job = world.job(MINUTELY).with_timeout(secs(5)).with_grace(secs(7));
     let _host = world.start(job.with_backoff(Backoff::new(Duration::ZERO, Duration::ZERO)), async |run| {
-        assert_eq!((run.lost().await, run.check()), (Loss::TimedOut, Err(Loss::TimedOut)));
+        assert_eq!((run.lost().await, run.check()), (TIMED_OUT, Err(TIMED_OUT)));
         match run.attempt() {
             1 => {}
             2 => pending().await,

@@ -1,6 +1,7 @@
 //! What counts as finished when a shutdown, a transfer or an outage meets a tick.
 
 use super::*;
+use crate::StopReason;
 
 #[tokio::test(start_paused = true)]
 async fn a_tick_that_ends_within_the_drain_time_has_finished_and_is_the_last() {
@@ -23,7 +24,7 @@ async fn a_tick_that_ends_within_the_drain_time_has_finished_and_is_the_last() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_succeeds_has_finished_unless_it_has_heard_the_stop() {
+async fn work_that_succeeds_has_finished_unless_it_was_told_to_stop() {
     for call in ["none", "save", "complete", "check", "lost", "valid_until", "sleep", "step_down"] {
         let world = World::new();
         let first = world.start(world.job(MINUTELY), move |run| async move {
@@ -48,6 +49,55 @@ async fn work_that_succeeds_has_finished_unless_it_has_heard_the_stop() {
         let attempts = if ["none", "save", "complete"].contains(&call) { 1 } else { 2 };
         assert_eq!(world.last().await, (at(60), Outcome::Finished, attempts), "{call}");
     }
+}
+
+/// A health probe, a request handler or a log line may look at any time.
+#[tokio::test(start_paused = true)]
+async fn a_look_at_the_leadership_by_another_task_repeats_no_tick() {
+    let world = World::new();
+    let first = world.start(world.job(MINUTELY), take_20s);
+    let status = first.coordinator.elector(ELECTION).unwrap().status();
+    world.until(61).await;
+    let guard = status.leadership().unwrap();
+    let _second = world.start(world.job(MINUTELY), succeed);
+    let probe = async {
+        world.until(62).await;
+        assert!(status.is_leader() && guard.check().is_ok(), "the tick may need its guards during the drain");
+        // The drain time is over, and the work still runs.
+        world.until(75).await;
+        assert!(!status.is_leader() && status.leadership().is_none());
+        assert_eq!(guard.lost().await, Loss::Stopped(StopReason::Shutdown));
+        assert!(guard.check().is_err() && guard.claim().check().is_ok());
+        drop(guard);
+    };
+    tokio::join!(first.stop(), probe);
+    world.until(110).await;
+    assert_eq!((world.ticks(), world.last().await), (vec![60], (at(60), Outcome::Finished, 1)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_task_that_an_attempt_has_left_behind_is_stopped_and_repeats_no_later_tick() {
+    let world = World::new();
+    let (left, mut stopped) = tokio::sync::mpsc::unbounded_channel();
+    let first = world.start(world.job(MINUTELY), move |run: Run| {
+        let (left, leadership) = (left.clone(), run.leadership().clone());
+        if run.tick() == at(60) {
+            tokio::spawn(async move {
+                left.send(leadership.lost().await).unwrap();
+                loop {
+                    sleep(secs(1)).await;
+                    assert!(leadership.check().is_err());
+                }
+            });
+        }
+        take_20s(run)
+    });
+    world.until(121).await;
+    assert_eq!(stopped.try_recv(), Ok(Loss::Stopped(StopReason::Ended)));
+    let _second = world.start(world.job(MINUTELY), succeed);
+    first.stop().await;
+    world.until(170).await;
+    assert_eq!((world.ticks(), world.last().await), (vec![60, 120], (at(120), Outcome::Finished, 1)));
 }
 
 #[tokio::test(start_paused = true)]

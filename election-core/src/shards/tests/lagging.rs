@@ -114,8 +114,8 @@ impl Sealed for Lagging {
         Arc::new(self.clone())
     }
 
-    async fn request_rebalance(&self, name: &str) -> Result<()> {
-        self.network.carry(self.inner.request_rebalance(name)).await
+    async fn request_turn(&self, name: &str) -> Result<()> {
+        self.network.carry(self.inner.request_turn(name)).await
     }
 
     fn profile(&self) -> Result<Profile> {

@@ -68,7 +68,7 @@ impl Shard {
     fn worker(&self) -> Option<usize> {
         self.latest
             .as_ref()
-            .filter(|(_, leadership)| leadership.still_valid().is_ok())
+            .filter(|(_, leadership)| leadership.claim().check().is_ok())
             .map(|(process, _)| *process)
     }
 }
@@ -300,7 +300,7 @@ impl Worker {
     async fn work(self, shard: u32, leadership: LeadershipHandle) -> Result<(), BoxError> {
         let failure = self.failure(shard);
         let shard = shard as usize;
-        leadership.still_valid()?;
+        leadership.claim().check()?;
         self.begin(shard, &leadership);
         let loaded = leadership.load_checkpoint().await?.value;
         let count = str::from_utf8(&loaded).unwrap().parse().unwrap_or(0);
@@ -334,7 +334,7 @@ impl Worker {
         let shard = &mut ledger.shards[number];
         ledger.moves += u32::from(shard.latest.as_ref().is_some_and(|(process, _)| *process != self.process));
         if let Some((_, before)) = shard.latest.replace((self.process, leadership.clone()))
-            && (before.still_valid().is_ok() || before.token() >= leadership.token())
+            && (before.claim().check().is_ok() || before.token() >= leadership.token())
         {
             ledger.violations.push(format!("{leadership:?} began beside {before:?}"));
         }
@@ -350,7 +350,7 @@ impl Worker {
 
     /// Does the unit after `done`. It must not have been confirmed before, and none may be skipped.
     async fn count(&self, number: usize, done: u64, leadership: &LeadershipHandle) -> Result<()> {
-        leadership.still_valid()?;
+        leadership.claim().check()?;
         {
             let ledger = &mut *self.ledger.lock();
             let shard = &mut ledger.shards[number];

@@ -112,8 +112,7 @@ impl<'c> Builder<'c> {
             (Op::Check, Phase::Fail) => {
                 let reason = event.reason.as_deref();
                 if let Some(claim) = self.claim(event, process)
-                    // A leadership that was released reports `Closed`, which is not a loss.
-                    && reason != Some("Closed")
+                    && !event.is_release()
                 {
                     let lapsed = reason == Some("Unproven");
                     claim.failed.get_or_insert(Failure { check: bracket(event), lapsed });

@@ -239,7 +239,7 @@ fn results_after_end(run: &Run<'_>) -> Vec<Violation> {
         let now = Some(event.mono_ns);
         let (complaint, from_ns) = match (event.op, event.phase) {
             (Op::Check, Phase::Fail) => {
-                if event.reason.as_deref() != Some("Closed") {
+                if !event.is_release() {
                     progress.lost = progress.lost.or(now);
                 }
                 continue;

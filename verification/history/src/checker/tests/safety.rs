@@ -84,17 +84,19 @@ fn s1_a_notification_noticed_after_the_deadline_is_no_violation() {
 
 #[test]
 fn s1_a_claim_lasts_until_the_resignation_not_the_last_check() {
-    for (begins, law) in [(1990, vec![Law::S1]), (2003, vec![])] {
-        let mut scenario = Scenario::default();
-        // The last successful check is 100 ms before the resignation.
-        scenario
-            .campaigns(A, 900)
-            .campaigns(B, 950)
-            .leads(A, 1000, 1900)
-            .resigns(A, 2001)
-            .fails(A, 2002, "Closed");
-        scenario.leads(B, begins, 3000).resigns(B, 3001).ends("a", 3500).ends("b", 3500);
-        assert_eq!(broken(&scenario), law, "b begins at {begins}");
+    for reason in ["Resigned", "Closed", "Stopped(Shutdown)"] {
+        for (begins, law) in [(1990, vec![Law::S1]), (2003, vec![])] {
+            let mut scenario = Scenario::default();
+            // The last successful check is 100 ms before the resignation.
+            scenario
+                .campaigns(A, 900)
+                .campaigns(B, 950)
+                .leads(A, 1000, 1900)
+                .resigns(A, 2001)
+                .fails(A, 2002, reason);
+            scenario.leads(B, begins, 3000).resigns(B, 3001).ends("a", 3500).ends("b", 3500);
+            assert_eq!(broken(&scenario), law, "b begins at {begins}, after {reason}");
+        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! [`StepDown`]: why a leader is asked to give up a leadership that is still valid.
+//! [`StepDown`] and [`StopReason`]: why a leader gives up a leadership that is still valid, and why its work stops.
 
 use std::fmt;
 
@@ -32,5 +32,30 @@ impl StepDown {
 impl fmt::Display for StepDown {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.label())
+    }
+}
+
+/// Why work is told to stop although its leadership is still valid. See [`Loss::Stopped`](crate::Loss::Stopped).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum StopReason {
+    /// The process shuts down.
+    Shutdown,
+    /// The leader steps down.
+    StepDown(StepDown),
+    /// The work has exceeded its timeout. The leadership goes on.
+    TimedOut,
+    /// The work has returned, or its worker has failed or was dropped. Tasks that the work has left behind see this.
+    Ended,
+}
+
+impl fmt::Display for StopReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Shutdown => f.write_str("shutting down"),
+            Self::StepDown(why) => write!(f, "stepping down ({why})"),
+            Self::TimedOut => f.write_str("the attempt has exceeded its timeout"),
+            Self::Ended => f.write_str("its run has ended"),
+        }
     }
 }

@@ -1,0 +1,63 @@
+//! The requests that a leader takes as they arrive, whether or not a task listens for requests to step down.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use tokio::runtime::Handle;
+
+use super::candidacy::leader_record;
+use super::mailbox::Responder;
+use super::shared::Shared;
+use super::yielding::{Request, send_to_key, transfer_lock, warn};
+use super::{Backend, CandidateRecord};
+use crate::leadership::{Leadership, LeadershipHandle};
+
+/// Lets a leadership that the application has collected answer pings, and learn that a candidate waits for its turn.
+pub(super) fn respond_for<B: Backend>(shared: &Arc<Shared<B>>, leadership: &Leadership) {
+    if let Ok(record) = leader_record::<B>(leadership) {
+        record.mailbox().set_responder(Box::new(LeaderResponder {
+            shared: Arc::downgrade(shared),
+            runtime: shared.runtime.clone(),
+            leadership: leadership.handle(),
+        }));
+    }
+}
+
+struct LeaderResponder<B: Backend> {
+    /// Weak, because the backend keeps the mailbox.
+    shared: Weak<Shared<B>>,
+    runtime: Handle,
+    leadership: LeadershipHandle,
+}
+
+impl<B: Backend> LeaderResponder<B> {
+    /// Answers the holder of the transfer's lock, which has this key, unless this leader is about to resign.
+    fn pong(&self, key: String) {
+        let (shared, leadership) = (self.shared.clone(), self.leadership.clone());
+        self.runtime.spawn(async move {
+            let stays = leadership.check().is_ok() && leadership.step_down().is_none();
+            let Some(shared) = shared.upgrade().filter(|_| stays) else { return };
+            let lock = transfer_lock(leadership.election());
+            if let Err(error) = send_to_key(&shared, &lock, key, Request::Pong).await {
+                warn(&error);
+            }
+        });
+    }
+}
+
+impl<B: Backend> Responder for LeaderResponder<B> {
+    fn respond(&self, request: &str) -> bool {
+        match Request::parse(request) {
+            Some(Request::Ping(key)) => self.pong(key.to_owned()),
+            Some(Request::Turn) => self.leadership.request_turn(),
+            _ => return false,
+        }
+        true
+    }
+}
+
+impl<B: Backend> fmt::Debug for LeaderResponder<B> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeaderResponder").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,280 @@
+//! [`Claim`]: whether a leadership is valid. All its handles share it.
+
+use std::any::Any;
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::{BoxFuture, pending};
+use metrics::{counter, gauge};
+use tokio::sync::{Notify, SetOnce, oneshot};
+use tokio::task::coop::unconstrained;
+use tokio::time::sleep;
+
+use super::watchdog::Watchdog;
+use crate::candidate::{Candidate, ElectionName};
+use crate::checkpoint::Checkpoint;
+use crate::clock::Instant;
+use crate::deadline::{Loss, SessionState};
+use crate::error::Result;
+use crate::fencing::FencingToken;
+use crate::mutex::Mutex;
+use crate::stop_reason::StepDown;
+
+/// A type-erased `Candidacy`: the leader's record in the coordination service.
+pub(crate) trait LeaderRecord: Send + Sync {
+    /// As [`CandidateRecord::set_value`](crate::backend::CandidateRecord::set_value).
+    fn set_value(&self, value: Bytes) -> BoxFuture<'static, Result<()>>;
+
+    /// As [`CandidateRecord::load_checkpoint`](crate::backend::CandidateRecord::load_checkpoint).
+    fn load_checkpoint(&self) -> BoxFuture<'static, Result<Checkpoint>>;
+
+    /// As [`CandidateRecord::save_checkpoint`](crate::backend::CandidateRecord::save_checkpoint).
+    fn save_checkpoint(
+        &self,
+        token: FencingToken,
+        sequence: u64,
+        value: Bytes,
+    ) -> BoxFuture<'static, Result<()>>;
+
+    /// Waits for a request to step down that the queue bears out. The future does not keep the record.
+    fn step_down_requested(&self) -> BoxFuture<'static, StepDown>;
+
+    /// Returns the backend's record.
+    fn as_any(&self) -> Arc<dyn Any + Send + Sync>;
+
+    /// Removes the record in the background once the leadership has ended. Called by `resign`, by `Drop` or by the
+    /// watchdog; not called if the session has passed its deadline.
+    fn remove(self: Box<Self>) -> Removed;
+}
+
+/// Receives the outcome of a record's removal.
+pub(crate) type Removed = oneshot::Receiver<Result<()>>;
+
+/// A value of `Claim::watchdog`: the watchdog was never started.
+const NEVER: u64 = u64::MAX;
+
+/// A process's claim to lead. It ends once, with the session, the record, the watchdog or the resignation.
+pub(super) struct Claim {
+    pub(super) election: ElectionName,
+    pub(super) candidate: Candidate,
+    pub(super) token: FencingToken,
+    pub(super) session: Arc<SessionState>,
+    /// 0, or the code of the [`Loss`].
+    ended: AtomicU8,
+    /// When the watchdog ends the claim, in nanoseconds on the session's clock, or [`NEVER`].
+    watchdog: AtomicU64,
+    /// What `watchdog` is computed from. A check does not take this lock.
+    countdown: Mutex<Watchdog>,
+    /// Wakes the tasks in [`until_err`](Self::until_err).
+    pub(super) changed: Notify,
+    /// Created on first use, so that a leadership that needs none of it stays small.
+    extras: OnceLock<Box<Extras>>,
+    /// Taken when the claim ends.
+    pub(super) record: Mutex<Option<Box<dyn LeaderRecord>>>,
+}
+
+#[derive(Default)]
+pub(super) struct Extras {
+    /// The sequence number of the latest save of the checkpoint.
+    pub(super) saves: AtomicU64,
+    /// Held through a save and its retries, so that none follows a later save.
+    pub(super) saving: tokio::sync::Mutex<()>,
+    /// Whether the checkpoint is known to be a job's record, which only its scheduler may save.
+    pub(super) is_reserved: AtomicBool,
+    /// Why the leader was asked to step down.
+    pub(super) step_down: SetOnce<StepDown>,
+    /// Held by the one task that takes the requests to step down from the mailbox.
+    listening: tokio::sync::Mutex<()>,
+    /// Notified when a waiting candidate asks for its turn.
+    pub(super) turn_requested: Notify,
+    /// Cancelled when the claim ends.
+    #[cfg(feature = "tokio-util")]
+    pub(super) cancelled: OnceLock<tokio_util::sync::CancellationToken>,
+}
+
+impl Claim {
+    pub(super) fn new(
+        election: ElectionName,
+        candidate: Candidate,
+        token: FencingToken,
+        session: Arc<SessionState>,
+        record: Box<dyn LeaderRecord>,
+    ) -> Self {
+        session.leadership_began();
+        counter!("election_won_total").increment(1);
+        gauge!("election_leading").increment(1.0);
+        Self {
+            election,
+            candidate,
+            token,
+            session,
+            ended: AtomicU8::new(0),
+            watchdog: AtomicU64::new(NEVER),
+            countdown: Mutex::default(),
+            changed: Notify::new(),
+            extras: OnceLock::new(),
+            record: Mutex::new(Some(record)),
+        }
+    }
+
+    pub(super) fn extras(&self) -> &Extras {
+        self.extras.get_or_init(Box::default)
+    }
+
+    /// Ends the claim. Returns `false` if it had already ended.
+    pub(super) fn end(&self, loss: Loss) -> bool {
+        // The codes are small: see `Loss::code`.
+        let code = loss.code() as u8;
+        let first = self.ended.compare_exchange(0, code, Ordering::SeqCst, Ordering::SeqCst).is_ok();
+        if first {
+            self.session.leadership_ended(loss);
+            gauge!("election_leading").decrement(1.0);
+            let step_down = self.step_down().filter(|_| matches!(loss, Loss::Resigned | Loss::Closed));
+            counter!("election_ended_total", "why" => step_down.map_or(loss.label(), StepDown::label))
+                .increment(1);
+            self.changed.notify_waiters();
+        }
+        first
+    }
+
+    /// Returns the deadline before which no other process can lead.
+    #[inline]
+    pub(super) fn valid(&self) -> Result<Instant, Loss> {
+        let ended = || Loss::from_code(self.ended.load(Ordering::SeqCst).into());
+        if let Some(loss) = ended() {
+            return Err(loss);
+        }
+        let lost = |loss| {
+            self.end(loss);
+            // The first recorded reason is the one to report.
+            ended().unwrap_or(loss)
+        };
+        let deadline = self.session.valid().map_err(lost)?;
+        let watchdog = self.watchdog.load(Ordering::SeqCst);
+        if watchdog == NEVER {
+            return Ok(deadline);
+        }
+        let watchdog = Instant::from_nanos(watchdog);
+        if self.session.clock().now() < watchdog {
+            Ok(deadline.min(watchdog))
+        } else {
+            Err(lost(Loss::Stalled))
+        }
+    }
+
+    /// Waits until the claim ends.
+    pub(super) async fn ended(&self) -> Loss {
+        self.until_err(|| self.valid()).await
+    }
+
+    /// Waits until `deadline` fails. It is called again after each change, and when the time that it returned has come.
+    pub(super) async fn until_err(&self, deadline: impl Fn() -> Result<Instant, Loss>) -> Loss {
+        // Must complete even if another future in the same task has exhausted the coop budget.
+        unconstrained(async {
+            loop {
+                let own = self.changed.notified();
+                let session = self.session.changed();
+                tokio::pin!(own, session);
+                // Register before reading the state, so that no notification is missed in between.
+                own.as_mut().enable();
+                session.as_mut().enable();
+                let remaining = match deadline() {
+                    Ok(deadline) => deadline.saturating_duration_since(self.session.clock().now()),
+                    Err(loss) => return loss,
+                };
+                tokio::select! {
+                    () = own => {}
+                    () = session => {}
+                    () = sleep(remaining) => {}
+                }
+            }
+        })
+        .await
+    }
+
+    /// Starts removing the leader's record from the service, except in three cases:
+    /// - after [`Loss::Unproven`], the session task closes the session, which removes the record;
+    /// - after [`Loss::Stalled`], the watchdog task removes it;
+    /// - after [`Loss::Deposed`], a new task does: a backend may have given up a record that is still there.
+    ///
+    /// All wait for the margin first, because an action whose check has just succeeded may still be in progress.
+    pub(super) fn remove_record(&self, lost: Option<Loss>) -> Option<Removed> {
+        if lost == Some(Loss::Stalled) {
+            return None;
+        }
+        let record = self.record.lock().take()?;
+        if lost == Some(Loss::Deposed) && self.session.valid().is_ok() {
+            let margin = self.session.timing().margin;
+            self.session.spawn(async move {
+                sleep(margin).await;
+                drop(record.remove());
+            });
+            return None;
+        }
+        (lost != Some(Loss::Unproven)).then(|| record.remove())
+    }
+
+    /// Changes the watchdog's state, and publishes when it is due.
+    pub(super) fn update_watchdog<T>(&self, change: impl FnOnce(&mut Watchdog) -> T) -> T {
+        let mut countdown = self.countdown.lock();
+        // Records the loss if the watchdog is already due, so that the change cannot undo it.
+        let _ = self.valid();
+        let changed = change(&mut countdown);
+        let due =
+            countdown.due(self.session.clock().now()).map_or(NEVER, |due| due.as_nanos().min(NEVER - 1));
+        let before = self.watchdog.swap(due, Ordering::SeqCst);
+        drop(countdown);
+        if due < before {
+            // The deadline moved closer: tasks in `lost` must reset their timers.
+            self.changed.notify_waiters();
+        }
+        changed
+    }
+
+    /// Waits until the claim ends. If the watchdog has ended it, removes the record after the margin.
+    pub(super) async fn give_up_if_stalled(self: Arc<Self>, timeout: Duration) {
+        if self.ended().await == Loss::Stalled {
+            let timeout = self.update_watchdog(|watchdog| watchdog.timeout()).unwrap_or(timeout);
+            tracing::warn!(
+                election = %self.election, token = %self.token, ?timeout,
+                "the watchdog was not restarted in time: giving up the leadership"
+            );
+            sleep(self.session.timing().margin.max(timeout / 100)).await;
+            let record = self.record.lock().take();
+            if let Some(record) = record {
+                drop(record.remove());
+            }
+        }
+    }
+
+    /// Returns why the leader was asked to step down, if it was.
+    pub(super) fn step_down(&self) -> Option<StepDown> {
+        self.extras.get()?.step_down.get().copied()
+    }
+
+    /// Waits until the leader is asked to step down. Any number of tasks may wait, and all get the same reason.
+    pub(super) async fn step_down_requested(&self) -> StepDown {
+        let Extras { step_down, listening, .. } = self.extras();
+        let listen = async {
+            let _listening = listening.lock().await;
+            let request = self.record.lock().as_ref().map(|record| record.step_down_requested());
+            let why = tokio::select! {
+                biased;
+                reason = self.candidate.unfit() => {
+                    tracing::warn!(election = %self.election, reason, "unfit to lead");
+                    StepDown::Unfit
+                }
+                why = request.unwrap_or_else(|| Box::pin(pending())) => why,
+            };
+            let _ = step_down.set(why);
+        };
+        tokio::select! {
+            biased;
+            _ = step_down.wait() => {}
+            () = listen => {}
+        }
+        *step_down.wait().await
+    }
+}

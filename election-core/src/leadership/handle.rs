@@ -1,0 +1,517 @@
+//! [`LeadershipHandle`]: what the leader's work sees of the claim, and of the request to stop it.
+
+use std::any::Any;
+use std::fmt;
+use std::future::{pending, poll_fn};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::Poll;
+use std::time::Duration;
+
+use tokio::time::sleep;
+#[cfg(feature = "tokio-util")]
+use tokio_util::sync::CancellationToken;
+
+use super::claim::Claim;
+use super::watchdog::{Wait, Watchdog};
+use crate::candidate::{Candidate, ElectionName};
+use crate::clock::Instant;
+use crate::deadline::Loss;
+use crate::error::{Error, Result};
+use crate::fencing::FencingToken;
+use crate::stop_reason::{StepDown, StopReason};
+use crate::timing::Timing;
+
+/// A cloneable view of a [`Leadership`](crate::Leadership), for the tasks that do the leader's work.
+///
+/// Dropping a handle does not end the leadership, and keeping one does not extend it. A handle that outlives its
+/// leadership reports [`Loss::Resigned`], unless the leadership was lost first.
+///
+/// A handle tells the work of two things. When the leadership has ended, another process may already lead. When the work
+/// is [told to stop](Loss::Stopped), as at a shutdown, the process leads until the work has returned. Most work treats
+/// both alike. [`claim`](Self::claim) returns a handle that reports only the first.
+pub struct LeadershipHandle {
+    pub(super) claim: Arc<Claim>,
+    stop: Arc<Stop>,
+    /// Whether [`claim`](Self::claim) has returned this handle, or the one that it is a clone of.
+    ignores_stop: bool,
+    /// Whether this handle is counted in [`Watchdog::busy`]. Changed only under the watchdog's lock.
+    is_busy: AtomicBool,
+}
+
+/// The request to stop one run of work. A handle shares it with its clones.
+#[derive(Default)]
+struct Stop {
+    /// The stop of the run that this one is a part of. It stops this one too.
+    parent: Option<Arc<Stop>>,
+    reason: OnceLock<StopReason>,
+    /// See [`LeadershipHandle::reported`].
+    reported: OnceLock<Loss>,
+    /// Created on first use.
+    #[cfg(feature = "tokio-util")]
+    cancelled: OnceLock<CancellationToken>,
+}
+
+impl Stop {
+    #[inline]
+    fn reason(&self) -> Option<StopReason> {
+        self.reason.get().copied().or_else(|| self.parent.as_ref()?.reason())
+    }
+}
+
+impl LeadershipHandle {
+    pub(super) fn new(claim: Arc<Claim>) -> Self {
+        Self { claim, stop: Arc::default(), ignores_stop: false, is_busy: AtomicBool::new(false) }
+    }
+
+    /// Returns a handle for a part of the work. It is told to stop with this one, and can also be stopped alone.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn child(&self) -> Self {
+        let mut child = Self::new(self.claim.clone());
+        child.stop = Arc::new(Stop { parent: Some(self.stop.clone()), ..Stop::default() });
+        child
+    }
+
+    /// Returns the fencing token if the leadership is valid at the moment of the call.
+    ///
+    /// This compares the deadline with the clock, so the result is correct even if the process was just paused. It
+    /// takes no lock, does not allocate and makes no system call: call it before every action.
+    ///
+    /// A process can still be paused between the check and the action. To be safe from that, send the token to a
+    /// resource that compares it (see [`fencing`](crate::fencing)).
+    ///
+    /// # Errors
+    /// The reason the leadership ended, or [`Loss::Stopped`] if the work was told to stop (see
+    /// [`lead_until`](crate::ElectorExt::lead_until)). Once a check has failed, all later checks fail.
+    #[inline]
+    pub fn check(&self) -> Result<FencingToken, Loss> {
+        self.valid_until().map(|_| self.claim.token)
+    }
+
+    /// Returns the current deadline, on the coordinator's clock. [`check`](Self::check) fails from this instant on,
+    /// unless a renewal extends it first.
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check).
+    #[inline]
+    pub fn valid_until(&self) -> Result<Instant, Loss> {
+        self.state().map_err(|loss| self.report(loss))
+    }
+
+    #[inline]
+    fn state(&self) -> Result<Instant, Loss> {
+        let deadline = self.claim.valid()?;
+        match self.stop.reason() {
+            Some(why) if !self.ignores_stop => Err(Loss::Stopped(why)),
+            _ => Ok(deadline),
+        }
+    }
+
+    /// Returns a handle to the same leadership that is not told to stop with this one. Its [`check`](Self::check) fails
+    /// only when the leadership has ended, so it can guard the last steps of work that is stopping.
+    ///
+    /// ```
+    /// # use election_core::{LeadershipHandle, Result};
+    /// # async fn flush(_: election_core::FencingToken) {}
+    /// async fn work(leadership: LeadershipHandle) -> Result<()> {
+    ///     leadership.lost().await;
+    ///     flush(leadership.claim().check()?).await; // at a shutdown, this process still leads
+    ///     Ok(())
+    /// }
+    /// ```
+    #[must_use]
+    pub fn claim(&self) -> Self {
+        let mut claim = self.clone();
+        claim.ignores_stop = true;
+        claim
+    }
+
+    /// Tells the work that has this handle, or a clone of it, to stop. The leadership stays valid. The first reason is kept.
+    pub(crate) fn stop(&self, why: StopReason) {
+        if self.stop.reason.set(why).is_ok() {
+            self.claim.changed.notify_waiters();
+        }
+    }
+
+    /// Notes that a caller is told to stop.
+    #[cold]
+    pub(super) fn report(&self, loss: Loss) -> Loss {
+        let _ = self.stop.reported.set(loss);
+        loss
+    }
+
+    /// Returns the first reason to stop that a method of this handle, or of a clone, has returned. Work that was given none
+    /// cannot have ended early because of one.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn reported(&self) -> Option<Loss> {
+        self.stop.reported.get().copied()
+    }
+
+    /// Returns the timing of the leadership's session, with the TTL that the service granted.
+    #[must_use]
+    pub fn timing(&self) -> &Timing {
+        self.claim.session.timing()
+    }
+
+    /// Waits until [`check`](Self::check) fails, and returns the reason. Returns immediately if it already does.
+    ///
+    /// This is advisory, because the waiting task may be scheduled late. Only [`check`](Self::check) is never late.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it holds no state.
+    pub async fn lost(&self) -> Loss {
+        self.claim.until_err(|| self.valid_until()).await
+    }
+
+    /// Waits for `duration` between two units of work. Returns early if the leadership ends or the work is told to
+    /// stop. The time does not count for the [watchdog](Self::restart_watchdog).
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use election_core::{LeadershipHandle, Result};
+    /// # async fn send_report() {}
+    /// async fn work(leadership: LeadershipHandle) -> Result<()> {
+    ///     loop {
+    ///         leadership.restart_watchdog(Duration::from_secs(30));
+    ///         send_report().await;
+    ///         leadership.sleep(Duration::from_secs(3600)).await?;
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the watchdog continues with the time that it had left.
+    pub async fn sleep(&self, duration: Duration) -> Result<(), Loss> {
+        self.wait(Some(duration), sleep(duration)).await
+    }
+
+    /// Like [`sleep`](Self::sleep), but waits for `future`, such as the next message of a queue.
+    ///
+    /// Use it only to wait for work, not to do work: the watchdog cannot detect that `future` hangs. It still detects
+    /// that the whole runtime hangs, up to one TTL later than usual.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use election_core::{LeadershipHandle, Result};
+    /// # use tokio::sync::mpsc::Receiver;
+    /// # async fn charge(invoice: u64) {}
+    /// async fn work(leadership: LeadershipHandle, invoices: &mut Receiver<u64>) -> Result<()> {
+    ///     loop {
+    ///         leadership.restart_watchdog(Duration::from_secs(30));
+    ///         let Some(invoice) = leadership.idle(invoices.recv()).await? else { return Ok(()) };
+    ///         charge(invoice).await;
+    ///     }
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check). `future` is then dropped.
+    ///
+    /// # Cancel safety
+    /// Cancel safe if `future` is.
+    pub async fn idle<F: IntoFuture>(&self, future: F) -> Result<F::Output, Loss> {
+        self.wait(None, future.into_future()).await
+    }
+
+    /// A wait without a `length` is announced again and again, so that the watchdog notices a runtime that hangs in it.
+    async fn wait<F: Future>(&self, length: Option<Duration>, future: F) -> Result<F::Output, Loss> {
+        let announced = length.unwrap_or(self.timing().ttl);
+        let mut waiting = self.claim.update_watchdog(|watchdog| Waiting {
+            handle: self,
+            was_busy: self.set_busy(watchdog, false),
+            wait: watchdog.begin_wait(self.now() + announced),
+        });
+        let announce = async {
+            while length.is_none() {
+                sleep(announced).await;
+                self.claim.update_watchdog(|watchdog| {
+                    watchdog.end_wait(waiting.wait);
+                    waiting.wait = watchdog.begin_wait(self.now() + announced);
+                });
+            }
+            pending().await
+        };
+        tokio::select! {
+            biased;
+            loss = self.lost() => Err(loss),
+            output = future => Ok(output),
+            never = announce => never,
+        }
+    }
+
+    /// Returns whether the handle was busy before.
+    fn set_busy(&self, watchdog: &mut Watchdog, busy: bool) -> bool {
+        let was_busy = self.is_busy.swap(busy, Ordering::Relaxed);
+        watchdog.busy = watchdog.busy + usize::from(busy) - usize::from(was_busy);
+        was_busy
+    }
+
+    /// Returns a [`CancellationToken`] that is cancelled when the leadership ends or the work is told to stop.
+    ///
+    /// Each call returns a new child token: cancelling it affects neither the leadership nor other tokens. Like
+    /// [`lost`](Self::lost), it is advisory.
+    ///
+    /// ```
+    /// # use election_core::{memory, Candidate, Coordinator, ElectorExt};
+    /// # tokio::runtime::Runtime::new().unwrap().block_on(async {
+    /// # let coordinator = memory::Service::default().connect();
+    /// # let elector = coordinator.elector("billing")?;
+    /// let leadership = elector.campaign(Candidate::new("worker-1")?).await?;
+    /// let token = leadership.cancellation_token();
+    /// let task = tokio::spawn(async move { token.run_until_cancelled(std::future::pending::<()>()).await });
+    /// leadership.resign().await?;
+    /// assert_eq!(task.await.unwrap(), None);
+    /// # Ok::<(), election_core::Error>(()) }).unwrap();
+    /// ```
+    #[cfg(feature = "tokio-util")]
+    #[must_use]
+    pub fn cancellation_token(&self) -> CancellationToken {
+        let cancelled = if self.ignores_stop { &self.claim.extras().cancelled } else { &self.stop.cancelled };
+        let cancelled = cancelled.get_or_init(|| {
+            let handle = self.clone();
+            let cancelled = CancellationToken::new();
+            let cancel = cancelled.clone();
+            self.claim.session.spawn(async move {
+                handle.lost().await;
+                cancel.cancel();
+            });
+            cancelled
+        });
+        // At once, and also in the child of a `fork`, which does not run that task.
+        if self.check().is_err() {
+            cancelled.cancel();
+        }
+        cancelled.child_token()
+    }
+
+    /// Returns the backend's record, until the leadership ends.
+    pub(crate) fn record(&self) -> Result<Arc<dyn Any + Send + Sync>, Loss> {
+        self.claim.valid().map_err(|loss| self.report(loss))?;
+        self.claim.record.lock().as_ref().map(|record| record.as_any()).ok_or(Loss::Resigned)
+    }
+
+    /// Runs the work until it completes or the leadership is lost.
+    ///
+    /// The deadline is checked before each poll: after a pause of the process, the work's I/O can be ready before the
+    /// deadline's timer has fired.
+    pub(crate) async fn run_while_leading<F: Future>(&self, work: F) -> Result<F::Output> {
+        tokio::pin!(work);
+        let work = poll_fn(|context| match self.claim.valid() {
+            Ok(_) => work.as_mut().poll(context).map(Ok),
+            Err(loss) => Poll::Ready(Err(loss)),
+        });
+        let loss = tokio::select! {
+            // The work is polled last: work that is always ready exhausts the task's coop budget, and would starve any
+            // branch after it.
+            biased;
+            loss = self.claim.ended() => loss,
+            done = work => match done {
+                Ok(done) => return Ok(done),
+                Err(loss) => loss,
+            },
+        };
+        Err(Error::from(loss).with_election(self.election()))
+    }
+
+    /// Starts or restarts a watchdog that ends the leadership unless this is called again within `timeout`.
+    ///
+    /// Sessions are renewed in the background, so without a watchdog a leader whose work hangs leads forever. Call this
+    /// when the work starts and whenever it makes progress. When the watchdog fires, [`check`](Self::check) fails with
+    /// [`Loss::Stalled`], and the record is removed after the [margin](Timing::margin), or `timeout / 100` if that is longer.
+    ///
+    /// A blocked call cannot be interrupted, and may return while the next process leads. Send the
+    /// [token](Self::token) with every write.
+    ///
+    /// # Waiting, and several tasks
+    /// Give each concurrent task its own clone of the handle, and use that clone both to restart the watchdog and to
+    /// wait in [`sleep`](Self::sleep) or [`idle`](Self::idle).
+    ///
+    /// All clones share one watchdog. It is paused only while at least one clone is waiting, and every clone that has
+    /// restarted it is either waiting or dropped. So a task that hangs is detected even while another task waits. It is
+    /// not detected while another task keeps restarting the watchdog.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use election_core::LeadershipHandle;
+    /// # async fn charge_next_invoice() {}
+    /// async fn work(leadership: LeadershipHandle) {
+    ///     while leadership.check().is_ok() {
+    ///         leadership.restart_watchdog(Duration::from_secs(30));
+    ///         charge_next_invoice().await;
+    ///     }
+    /// }
+    /// ```
+    pub fn restart_watchdog(&self, timeout: Duration) {
+        if self.claim.valid().is_err() {
+            return;
+        }
+        let first = self.claim.update_watchdog(|watchdog| {
+            let first = watchdog.timeout().is_none();
+            self.set_busy(watchdog, true);
+            watchdog.restart(timeout);
+            first
+        });
+        if first {
+            self.claim.session.spawn(self.claim.clone().give_up_if_stalled(timeout));
+        }
+    }
+
+    /// Lets other handles pause the watchdog, as if this one were dropped, until it restarts the watchdog again.
+    #[cfg(feature = "schedule")]
+    pub(crate) fn leave_watchdog(&self) {
+        self.claim.update_watchdog(|watchdog| self.set_busy(watchdog, false));
+    }
+
+    /// Runs `step`, which may block, under a watchdog of one TTL. Only for the time before the work starts its own.
+    pub(crate) fn under_watchdog(&self, step: impl FnOnce()) {
+        let ttl = self.timing().ttl;
+        self.claim.update_watchdog(|watchdog| watchdog.restart(ttl));
+        let task = self.claim.session.runtime().spawn(self.claim.clone().give_up_if_stalled(ttl));
+        step();
+        self.claim.update_watchdog(|watchdog| *watchdog = Watchdog::default());
+        if self.claim.valid().is_ok() {
+            task.abort();
+        }
+    }
+
+    /// Ends the leadership as if a watchdog with this timeout had fired.
+    pub(crate) fn stall(&self, timeout: Duration) {
+        if self.claim.valid().is_ok() && self.claim.end(Loss::Stalled) {
+            self.claim.session.spawn(self.claim.clone().give_up_if_stalled(timeout));
+        }
+    }
+
+    /// Waits until this leader is asked to step down: by a [transfer](crate::Coordinator::transfer), by a candidate that
+    /// [preempts](Candidate::with_preemption), or by its own [health](Candidate::with_health). Later calls return the
+    /// same reason.
+    ///
+    /// The request does not end the leadership. [`lead_until`](crate::ElectorExt::lead_until) handles it for you: it
+    /// stops the work as at a shutdown, resigns, and campaigns again. If you use `lead` or hold a [`Leadership`](crate::Leadership), do
+    /// that yourself, or ignore the request. This does not return when the leadership ends, so wait for
+    /// [`lost`](Self::lost) as well.
+    ///
+    /// # Cancel safety
+    /// Not cancel safe: in a loop with `select!`, create and pin the future before the loop. It takes two round trips
+    /// to verify a request with the service, and dropping it meanwhile loses that request. The sender repeats the
+    /// request, but a future that is always dropped that soon never completes.
+    pub async fn step_down_requested(&self) -> StepDown {
+        let why = self.claim.step_down_requested().await;
+        self.report(Loss::Stopped(StopReason::StepDown(why)));
+        why
+    }
+
+    /// Returns why the leader was asked to step down, if it was.
+    pub(crate) fn step_down(&self) -> Option<StepDown> {
+        self.claim.step_down()
+    }
+
+    /// Grants a [request for a turn](Self::turn_requested), and tells the work to stop.
+    pub(crate) fn grant_turn(&self) {
+        let _ = self.claim.extras().step_down.set(StepDown::Rebalanced);
+        self.stop(StopReason::StepDown(StepDown::Rebalanced));
+    }
+
+    /// Waits until a waiting candidate asks for its turn, or has since the last call. Unlike a request to step down, that
+    /// is not verified, and the leader grants it only when it suits.
+    pub(crate) async fn turn_requested(&self) {
+        self.claim.extras().turn_requested.notified().await;
+    }
+
+    /// Delivers such a request.
+    pub(crate) fn request_turn(&self) {
+        self.claim.extras().turn_requested.notify_one();
+    }
+
+    /// Returns the fencing token, whether or not the leadership is still valid.
+    #[must_use]
+    pub fn token(&self) -> FencingToken {
+        self.claim.token
+    }
+
+    /// Returns the name of the election.
+    #[must_use]
+    pub fn election(&self) -> &ElectionName {
+        &self.claim.election
+    }
+
+    /// Returns the candidate that was elected.
+    #[must_use]
+    pub fn candidate(&self) -> &Candidate {
+        &self.claim.candidate
+    }
+
+    /// Returns the current time on the clock of [`valid_until`](Self::valid_until).
+    #[must_use]
+    pub fn now(&self) -> Instant {
+        self.claim.session.clock().now()
+    }
+}
+
+impl Clone for LeadershipHandle {
+    fn clone(&self) -> Self {
+        let (claim, stop) = (self.claim.clone(), self.stop.clone());
+        Self { claim, stop, ignores_stop: self.ignores_stop, is_busy: AtomicBool::new(false) }
+    }
+}
+
+impl Drop for LeadershipHandle {
+    fn drop(&mut self) {
+        if *self.is_busy.get_mut() {
+            self.claim.update_watchdog(|watchdog| self.set_busy(watchdog, false));
+        }
+    }
+}
+
+/// Counts a handle as waiting until it is dropped.
+struct Waiting<'a> {
+    handle: &'a LeadershipHandle,
+    was_busy: bool,
+    wait: Wait,
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.handle.claim.update_watchdog(|watchdog| {
+            watchdog.end_wait(self.wait);
+            if self.was_busy {
+                self.handle.set_busy(watchdog, true);
+            }
+        });
+    }
+}
+
+/// Waits until a renewal has moved the claim's deadline beyond `deadline`. If the leadership ends first, it never completes.
+///
+/// # Cancel safety
+/// Cancel safe: it holds no state.
+pub async fn until_renewed(leadership: &LeadershipHandle, deadline: Instant) {
+    loop {
+        // Created before the deadline is read, so that no renewal is missed in between.
+        let renewed = leadership.claim.session.renewed();
+        if leadership.claim.valid().is_ok_and(|valid| valid > deadline) {
+            return;
+        }
+        renewed.await;
+    }
+}
+
+/// Ends a leadership with [`Loss::Deposed`], because the service no longer has its record. If the leadership or its
+/// session has already ended, the earlier reason is kept.
+pub fn depose(leadership: &LeadershipHandle) {
+    let loss = leadership.claim.valid().err().unwrap_or(Loss::Deposed);
+    leadership.claim.end(loss);
+}
+
+impl fmt::Debug for LeadershipHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeadershipHandle")
+            .field("election", &self.claim.election)
+            .field("candidate", self.claim.candidate.id())
+            .field("token", &self.claim.token)
+            .field("valid", &self.state())
+            .finish()
+    }
+}

@@ -1,0 +1,188 @@
+//! A leader's requests to the service: for its value, and for the checkpoint. They need the claim, and ignore a stop.
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use tokio::time::{sleep, timeout};
+
+use super::claim::LeaderRecord;
+use super::handle::{LeadershipHandle, depose};
+use crate::backoff::Backoff;
+use crate::checkpoint::{Checkpoint, check_size};
+use crate::deadline::Loss;
+use crate::error::{Error, Kind, Operation, Result};
+
+impl LeadershipHandle {
+    /// Changes the value that observers see. The leader and its token stay the same.
+    ///
+    /// The request is retried if its response is lost. Of several consecutive calls the last one wins, even if earlier
+    /// ones failed or were cancelled. [`candidate`](Self::candidate) and later campaigns keep the original value.
+    /// It also works after the work was told to stop, since the process leads until it resigns.
+    ///
+    /// ```
+    /// # use election_core::LeadershipHandle;
+    /// async fn moved(leadership: &LeadershipHandle) -> election_core::Result<()> {
+    ///     leadership.set_value("10.0.0.8:8080").await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended. A successor's value
+    ///   is never changed.
+    /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_VALUE_BYTES`](crate::MAX_VALUE_BYTES).
+    /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
+    ///   service did not confirm the value by the [deadline](Self::valid_until) in force at the time of the call.
+    ///   Observers may see the old or the new value.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, observers may see the old or the new value until the next call.
+    pub async fn set_value(&self, value: impl Into<Bytes>) -> Result<()> {
+        let value = self.candidate().clone().with_value(value)?.value().clone();
+        let write = self.request(Operation::SetValue, |record| record.set_value(value.clone()));
+        self.while_held(Operation::SetValue, write).await
+    }
+
+    /// Loads the election's [`Checkpoint`] from the service. From then on, no save of an earlier leader takes effect.
+    ///
+    /// ```
+    /// # use election_core::{LeadershipHandle, Result};
+    /// # async fn charge_invoice_after(_: &[u8]) -> Vec<u8> { Vec::new() }
+    /// async fn work(leadership: LeadershipHandle) -> Result<()> {
+    ///     let mut cursor = leadership.load_checkpoint().await?.value;
+    ///     while leadership.check().is_ok() {
+    ///         cursor = charge_invoice_after(&cursor).await.into();
+    ///         leadership.save_checkpoint(cursor.clone()).await?;
+    ///     }
+    ///     Ok(())
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`save_checkpoint`](Self::save_checkpoint).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    pub async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        let load = self.request(Operation::Checkpoint, |record| record.load_checkpoint());
+        let checkpoint = self.while_held(Operation::Checkpoint, load).await?;
+        if checkpoint.schedule_format().is_some() {
+            self.reserve_checkpoint();
+        }
+        Ok(checkpoint)
+    }
+
+    /// Saves the election's [`Checkpoint`], and returns when the service has committed it. That is one request, which is
+    /// repeated if its response is lost. Concurrent saves are made one by one, in the order in which they were first polled.
+    ///
+    /// It also works after the work was told to stop, when [`check`](Self::check) already fails, so the work can save its
+    /// final progress for the next leader.
+    ///
+    /// # Errors
+    /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
+    ///   [`PermissionDenied`](Kind::PermissionDenied) if a permission is missing. The checkpoint is unchanged.
+    /// - [`Refused`](Kind::Refused) in the work of a scheduled job, or if this leadership has loaded a job's checkpoint.
+    /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
+    /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
+    ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.
+    ///
+    /// After the last two, the save may or may not take effect, but never after a later save or a successor's load.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the save may or may not take effect, as after a timeout.
+    pub async fn save_checkpoint(&self, value: impl Into<Bytes>) -> Result<()> {
+        self.refuse_if_reserved()?;
+        self.save_even_if_reserved(value.into()).await
+    }
+
+    /// Keeps the application from overwriting a job's record.
+    pub(crate) fn reserve_checkpoint(&self) {
+        self.claim.extras().is_reserved.store(true, Ordering::SeqCst);
+    }
+
+    fn refuse_if_reserved(&self) -> Result<()> {
+        if !self.claim.extras().is_reserved.load(Ordering::SeqCst) {
+            return Ok(());
+        }
+        Err(Error::new(Kind::Refused, Operation::Checkpoint).with_election(self.election()).with_message(
+            "the checkpoint is the record of a scheduled job, and is left unchanged: give other work an election of its \
+             own; the job itself saves with `Run::save_cursor`",
+        ))
+    }
+
+    fn next_sequence(&self, value: &[u8]) -> Result<u64> {
+        let held = self.claim.valid().map_err(|loss| not_leader(self.report(loss), Operation::Checkpoint));
+        held.and_then(|_| check_size(value)).map_err(|error| error.with_election(self.election()))?;
+        Ok(self.claim.extras().saves.fetch_add(1, Ordering::SeqCst) + 1)
+    }
+
+    pub(crate) async fn save_even_if_reserved(&self, value: Bytes) -> Result<()> {
+        let save = async {
+            let _saving = self.claim.extras().saving.lock().await;
+            let sequence = self.next_sequence(&value)?;
+            let save =
+                |record: &dyn LeaderRecord| record.save_checkpoint(self.token(), sequence, value.clone());
+            self.request(Operation::Checkpoint, save).await
+        };
+        self.while_held(Operation::Checkpoint, save).await
+    }
+
+    /// Runs `step` until the leadership ends. A request to stop the work does not count.
+    async fn while_held<T>(&self, operation: Operation, step: impl Future<Output = Result<T>>) -> Result<T> {
+        let done = tokio::select! {
+            biased;
+            loss = self.claim.ended() => Err(not_leader(self.report(loss), operation)),
+            done = step => done,
+        };
+        done.map_err(|error| error.during(operation).with_election(self.election()))
+    }
+
+    /// Retries until the service answers or the current deadline passes.
+    async fn request<T>(
+        &self,
+        operation: Operation,
+        attempt: impl Fn(&dyn LeaderRecord) -> BoxFuture<'static, Result<T>>,
+    ) -> Result<T> {
+        let ended = |loss| not_leader(self.report(loss), operation);
+        let until = self.claim.valid().map_err(ended)?;
+        let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
+        let mut last = Error::new(Kind::Timeout, operation);
+        loop {
+            let answer = self.claim.record.lock().as_deref().map(&attempt);
+            let answer = answer.ok_or_else(|| ended(self.claim.valid().err().unwrap_or(Loss::Resigned)))?;
+            let left = until.saturating_duration_since(self.now());
+            match timeout(left, answer).await {
+                Ok(Err(error)) if error.is_retryable() => last = error,
+                Ok(Err(error)) if error.kind() == Kind::NotLeader => {
+                    depose(self);
+                    return Err(ended(self.claim.valid().err().unwrap_or(Loss::Deposed)));
+                }
+                Ok(answer) => return answer,
+                Err(_) => {}
+            }
+            if self.now() >= until {
+                self.claim.valid().map_err(ended)?;
+                return Err(last);
+            }
+            sleep(backoff.next_delay()).await;
+        }
+    }
+}
+
+/// The error of an operation on a leadership that has ended.
+pub(super) fn not_leader(loss: Loss, operation: Operation) -> Error {
+    Error::new(Kind::NotLeader, operation)
+        .with_message("the leadership has ended: campaign again to lead")
+        .with_source(loss)
+}
+
+/// Returns the sequence number for a save of the checkpoint that the backend offers itself, as in the user's transaction.
+///
+/// # Errors
+/// [`Kind::InvalidConfig`] if `value` is too large. [`Kind::NotLeader`] if the leadership has ended; a request to stop
+/// the work does not count. [`Kind::Refused`] if the checkpoint is a scheduled job's.
+pub fn next_save(leadership: &LeadershipHandle, value: &[u8]) -> Result<u64> {
+    leadership.refuse_if_reserved()?;
+    leadership.next_sequence(value)
+}
