@@ -108,7 +108,8 @@ impl LeadershipHandle {
     }
 
     /// Returns a handle to the same leadership that is not told to stop with this one. Its [`check`](Self::check) fails
-    /// only when the leadership has ended, so it can guard the last steps of work that is stopping.
+    /// only when the leadership has ended, so it can guard the last steps of work that is stopping. Nor does a job's
+    /// attempt count as stopped because this handle has shown it a [request to step down](Self::step_down_requested).
     ///
     /// ```
     /// # use election_core::{LeadershipHandle, Result};
@@ -399,7 +400,9 @@ impl LeadershipHandle {
     /// request, but a future that is always dropped that soon never completes.
     pub async fn step_down_requested(&self) -> StepDown {
         let why = self.claim.step_down_requested().await;
-        self.report(Loss::Stopped(StopReason::StepDown(why)));
+        if !self.ignores_stop {
+            self.report(Loss::Stopped(StopReason::StepDown(why)));
+        }
         why
     }
 
