@@ -35,7 +35,7 @@ pub(super) enum Request<'a> {
     StepDown(&'a str),
     /// To the target of a transfer: ask those before you to yield.
     Advance,
-    /// To the leader: a candidate waits for its turn, whenever that suits you.
+    /// To the leader: a candidate waits for its turn. The leader decides when to step down.
     Turn,
     /// To the leader: answer the holder of the transfer's lock, which has this key.
     Ping(&'a str),
@@ -228,7 +228,7 @@ impl<B: Backend> Negotiator<B> {
                 match Step::next(candidate, &ahead, preemption, Instant::now() >= may_pass) {
                     Step::Done => pending().await,
                     Step::Wait => {}
-                    Step::WaitForRight => sleep_until(may_pass).await,
+                    Step::WaitForTtl => sleep_until(may_pass).await,
                     Step::WaitAsNext(time) => {
                         sleep(time).await;
                         sleep_until(may_pass).await;
@@ -302,8 +302,8 @@ enum Step<'a> {
     Done,
     /// Others with at least its priority are before it, and the leader has a lower one.
     Wait,
-    /// It has not waited for a TTL yet, so it may pass nobody.
-    WaitForRight,
+    /// It has not waited for a TTL yet, so its priority does not count.
+    WaitForTtl,
     /// It is next, and must stay so for this long before it preempts.
     WaitAsNext(Duration),
     /// It asks these waiting candidates to go to the back.
@@ -323,7 +323,7 @@ impl<'a> Step<'a> {
         let is_lower = |other: &&CandidateStatus| other.yields() && other.priority < candidate.priority();
         let lower: Vec<_> = ahead.iter().skip(1).filter(is_lower).collect();
         if !lower.is_empty() {
-            return if may_pass { Self::Pass(lower) } else { Self::WaitForRight };
+            return if may_pass { Self::Pass(lower) } else { Self::WaitForTtl };
         }
         match (ahead.first().filter(is_lower), preemption) {
             (None, _) | (_, Preemption::Never) => Self::Done,

@@ -132,8 +132,9 @@ impl Run {
         self.0.started.attempts
     }
 
-    /// Returns the leadership. It is told to stop when the attempt ends, but not at the job's timeout. Its `save_checkpoint` is refused, because the
-    /// checkpoint holds the schedule's state: use [`save_cursor`](Self::save_cursor) instead.
+    /// Returns the leadership. It is told to stop when the attempt ends, but not at the job's timeout.
+    /// Its `save_checkpoint` is refused, because the checkpoint holds the schedule's state: use
+    /// [`save_cursor`](Self::save_cursor) instead.
     #[must_use]
     pub fn leadership(&self) -> &LeadershipHandle {
         &self.0.leadership
