@@ -2,11 +2,11 @@
 //! with the feature `axum-forward`, forward it.
 //!
 //! ```no_run
-//! use std::{future::pending, time::Duration};
+//! use std::time::Duration;
 //!
 //! use axum::{Extension, Router, routing::post};
 //! use election::axum::{LeaderLayer, NotLeader};
-//! use election::{Candidate, ElectorExt, LeadershipGuard, LeadershipHandle, shutdown_signal};
+//! use election::{Candidate, LeadershipGuard};
 //!
 //! /// Runs only on the leader. Send the token with every write: see `election::fencing`.
 //! async fn charge(Extension(leadership): Extension<LeadershipGuard>) -> String {
@@ -15,35 +15,26 @@
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
 //! let coordinator = election::connect("etcd://127.0.0.1:2379").await?;
-//! let elector = coordinator.elector("billing")?;
 //! // The value is the address at which clients and other processes can reach this process.
-//! let me = Candidate::new("worker-1")?.with_value("10.0.0.7:8080")?;
-//! // All work is done by request handlers: the worker only holds the leadership.
-//! let worker = elector.lead_until(shutdown_signal(), me, async |leadership: LeadershipHandle| {
-//!     leadership.restart_watchdog(Duration::from_secs(30));
-//!     leadership.idle(pending::<()>()).await.ok();
-//!     Ok::<_, election::Error>(())
-//! });
-//! let layer = LeaderLayer::new(elector.clone(), NotLeader::Redirect);
+//! let me = Candidate::default().with_value("10.0.0.7:8080")?;
+//! // No pause is needed, because the layer holds a guard for each request.
+//! let worker = coordinator.spawn_flag_with("billing", me, Duration::ZERO)?;
+//! let layer = LeaderLayer::new(coordinator.elector("billing")?, NotLeader::Redirect);
 //! let app = Router::new().route("/charge", post(charge).route_layer(layer));
 //!
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
-//! let server = axum::serve(listener, app).with_graceful_shutdown(shutdown_signal());
-//! let server = tokio::spawn(server.into_future());
-//! worker.await?; // returns after SIGTERM, once the last response is sent
-//! // A client that never finishes its request must not keep the process from exiting.
-//! if let Ok(served) = tokio::time::timeout(Duration::from_secs(10), server).await {
-//!     served??;
-//! }
-//! coordinator.close().await?;
+//! axum::serve(listener, app).with_graceful_shutdown(worker.stopping()).await?;
+//! worker.shutdown().await?;
 //! # Ok(()) }
 //! ```
 
+mod body;
 #[cfg(feature = "axum-forward")]
 mod forward;
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::{OriginalUri, Request, State};
 use axum::http::header::{HOST, RETRY_AFTER};
@@ -51,12 +42,16 @@ use axum::http::{StatusCode, Uri};
 use axum::middleware::{FromFn, Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
 use election_core::Backoff;
+use election_core::backend::log_due;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::watch;
 use tower_layer::Layer;
 
-use crate::{Elector, Leader, LeaderEvent, LeaderStatus};
+use self::body::Abortable;
+use crate::{
+    Elector, Error, Kind, Leader, LeaderEvent, LeaderStatus, LeadershipGuard, LeadershipHandle, Loss,
+};
 
 /// How a process that is not the leader handles a request.
 ///
@@ -65,7 +60,7 @@ use crate::{Elector, Leader, LeaderEvent, LeaderStatus};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NotLeader {
-    /// Call the handler without a [`LeadershipGuard`](crate::LeadershipGuard). The handler should extract
+    /// Call the handler without a [`LeadershipGuard`]. The handler should extract
     /// `Option<Extension<LeadershipGuard>>`.
     Pass,
     /// Respond with 503 and `retry-after: 1`. The `election-leader` header and the body contain the leader's address.
@@ -87,18 +82,27 @@ pub enum NotLeader {
 
 /// A layer that passes requests through on the leader, and applies a [`NotLeader`] policy on other processes.
 ///
-/// On the leader, the handler receives a [`LeadershipGuard`](crate::LeadershipGuard) as an
-/// [`Extension`](axum::Extension). The process does not resign until the handler has returned its response. If a
-/// streamed body acts as the leader, move the guard into it. If the leadership is lost, the handler is dropped and the
-/// response is 503 without `retry-after`, because the request may have been partly processed.
+/// On the leader, the handler receives a [`LeadershipGuard`] as an [`Extension`](axum::Extension).
 ///
 /// The leader's address is its candidate's [value](crate::Candidate::with_value): `10.0.0.7:8080`, or a URL that starts
 /// with `http://`. A process that does not lead never names its own address as the leader's.
+///
+/// # When the leadership ends
+/// At a shutdown or a transfer, the requests in progress get the [drain time](Self::with_drain) to finish. After that their
+/// handlers are dropped and their response bodies are ended, and only then does the process resign. If the leadership is
+/// lost, that happens at once.
+///
+/// A dropped handler's response is 503 without `retry-after`, because the request may have been partly processed. A
+/// streamed body, such as server-sent events, ends with an error, which closes the client's connection.
+///
+/// The layer cannot close an upgraded connection, such as a WebSocket. Move the guard into its task, and end that when
+/// [`lost`](crate::LeadershipHandle::lost) returns. The guide's page on routing shows how.
 #[derive(Clone)]
 pub struct LeaderLayer {
     status: LeaderStatus,
     route: watch::Receiver<Option<Arc<Route>>>,
     not_leader: NotLeader,
+    drain: Duration,
     #[cfg(feature = "axum-forward")]
     forwarder: forward::Forwarder,
 }
@@ -118,6 +122,7 @@ impl LeaderLayer {
             status: elector.status(),
             route,
             not_leader,
+            drain: Duration::from_secs(2),
             #[cfg(feature = "axum-forward")]
             forwarder: forward::Forwarder::new(elector.election()),
         };
@@ -130,13 +135,18 @@ impl LeaderLayer {
         layer
     }
 
+    /// Sets the *drain time*: how long requests in progress may continue at a shutdown or a transfer. The default is 2 s.
+    ///
+    /// No process accepts new requests meanwhile, so one slow client can cause 503 for all others for this long. The
+    /// worker's [watchdog](LeadershipHandle::restart_watchdog) limits the time too.
+    #[must_use]
+    pub fn with_drain(self, drain: Duration) -> Self {
+        Self { drain, ..self }
+    }
+
     async fn respond(self, mut request: Request, next: Next) -> Response {
         if let Some(leadership) = self.status.leadership() {
-            request.extensions_mut().insert(leadership.clone());
-            return leadership.run_until_lost(next.run(request)).await.unwrap_or_else(|error| {
-                let body = format!("{error}; the request may have been partly processed\n");
-                (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
-            });
+            return respond_as_leader(leadership, self.drain, request, next).await;
         }
         // `Router::nest` strips its prefix from the request's URI.
         if let Some(OriginalUri(uri)) = request.extensions().get().cloned() {
@@ -159,11 +169,48 @@ impl LeaderLayer {
     }
 }
 
+/// Runs the handler and then its response body under `guard`, with one drain time for both.
+async fn respond_as_leader(
+    guard: LeadershipGuard,
+    drain: Duration,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    request.extensions_mut().insert(guard.clone());
+    let mut drained = Box::pin(drained(LeadershipHandle::clone(&guard), drain));
+    let response = tokio::select! {
+        biased;
+        loss = &mut drained => Err(Error::from(loss)),
+        response = guard.run_until_lost(next.run(request)) => response,
+    };
+    match response {
+        Ok(response) => response.map(|body| Abortable::wrap(body, Some(guard), drained)),
+        Err(error) => {
+            let body = format!("{error}; the request may have been partly processed\n");
+            (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
+        }
+    }
+}
+
+/// Waits until a request has to end: `drain` after the leader was told to stop, or when the leadership has ended.
+async fn drained(leadership: LeadershipHandle, drain: Duration) -> Loss {
+    let loss = leadership.lost().await;
+    if tokio::time::timeout(drain, leadership.claim().lost()).await.is_err() && log_due("drain time is over")
+    {
+        tracing::warn!(
+            election = %leadership.election(), ?drain,
+            "ending the requests that are still in progress, to resign. LeaderLayer::with_drain gives them longer"
+        );
+    }
+    loss
+}
+
 impl fmt::Debug for LeaderLayer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LeaderLayer")
             .field("status", &self.status)
             .field("not_leader", &self.not_leader)
+            .field("drain", &self.drain)
             .finish_non_exhaustive()
     }
 }
@@ -228,7 +275,9 @@ async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>
                 Ok(LeaderEvent::Disconnected { .. }) => {}
                 Err(error) if error.is_retryable() => break,
                 Err(error) => {
-                    tracing::warn!(%election, %error, "stopped observing the leader");
+                    if error.kind() != Kind::Closed {
+                        tracing::warn!(%election, %error, "stopped observing the leader");
+                    }
                     route.send_replace(None);
                     return;
                 }

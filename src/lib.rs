@@ -2,13 +2,13 @@
 //! embedded Raft or Paxos group that needs no server.
 //!
 //! ```no_run
-//! use election::{Candidate, ElectorExt, LeadershipHandle};
+//! use election::LeadershipHandle;
 //!
 //! async fn run() -> election::Result<()> {
 //!     let coordinator = election::connect("etcd://127.0.0.1:2379").await?;
-//!     let elector = coordinator.elector("billing")?;
-//!     elector.lead_until(election::shutdown_signal(), Candidate::new("worker-1")?, work).await?;
-//!     coordinator.close().await
+//!     let worker = coordinator.spawn("billing", work)?;
+//!     worker.stopping().await; // or pass it to your server's graceful shutdown
+//!     worker.shutdown().await
 //! }
 //!
 //! async fn work(leadership: LeadershipHandle) -> election::Result<()> {
@@ -22,14 +22,14 @@
 //!
 //! - [`connect`] selects a backend by URL scheme and returns a [`Coordinator`], which owns the connection and the
 //!   session.
-//! - [`ElectorExt::lead_until`] runs your work whenever this process is the leader.
+//! - A [`Worker`] runs your work, or raises a flag, whenever this process is the leader.
 //! - [`LeadershipHandle::check`] tells whether it still is, and returns the token for [`fencing`].
 //! - [`Elector::observe`] tells any process which candidate leads.
 //! - [`CoordinatorExt`] runs your work once per tick of a schedule, or for each shard that this process owns.
 //! - [`shards`] spreads many leaderships evenly over the processes.
 //! - [`Checkpoint`] is a value that a leader saves for its successors.
 //! - [`Coordinator::transfer`] moves the leadership to another candidate.
-//! - [`memory`] is a backend for your tests.
+//! - [`memory`] is a backend for your tests, and for a single instance.
 //!
 //! The repository has a guide with one task per page, in `docs/guide`.
 //!
@@ -72,7 +72,7 @@ pub use election_core::{
     CoordinatorExt, Credential, ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader,
     LeaderEvent, LeaderEvents, LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss,
     MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown,
-    StopReason, Timing, TlsOptions, fencing, memory, shards, shutdown_signal,
+    StopReason, Timing, TlsOptions, Worker, WorkerStatus, fencing, memory, shards, shutdown_signal,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
@@ -97,15 +97,15 @@ pub use election_zk as zk;
 /// | `zks://`, `zk://` | `zk-tls`, `zk` | a ZooKeeper ensemble, over TLS or plain |
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
+/// | `memory://` | | [none](memory#the-url): every such process leads. For a single instance, and for tests |
 ///
-/// All backends accept the parameters of [`SessionOptions`], such as `ttl=5s`. A backend's own parameters are
+/// All but `memory://` accept all parameters of [`SessionOptions`], such as `ttl=5s`. A backend's own parameters are
 /// documented on its `Config`: `postgres::Config`, `etcd::Config` and so on. Use that type to read the settings with
 /// serde, to supply a [`Credential`] from memory or a callback, or to use your own client; then call
 /// [`GenericCoordinator::connect`].
 ///
 /// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
-/// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which [`lead`](ElectorExt::lead)
-/// retries.
+/// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which a [`Worker`] retries.
 ///
 /// # Errors
 /// [`Kind::InvalidConfig`] if the scheme is unknown, its feature is disabled, a parameter is invalid, or the servers do

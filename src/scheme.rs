@@ -7,8 +7,8 @@ use std::sync::Arc;
 use election_core::backend::{Backend, GenericCoordinator};
 use election_core::{Coordinator, Error, Result};
 
-/// Every scheme, and the feature that it needs.
-const SCHEMES: [(&str, &str); 11] = [
+/// Every scheme, and the feature that it needs. `memory` is always enabled.
+const SCHEMES: [(&str, &str); 12] = [
     ("postgres", "postgres"),
     ("postgresql", "postgres"),
     ("kubernetes", "kubernetes"),
@@ -20,6 +20,7 @@ const SCHEMES: [(&str, &str); 11] = [
     ("rafts", "raft"),
     ("paxos", "paxos"),
     ("paxos+tls", "paxos"),
+    ("memory", "memory"),
 ];
 
 pub(crate) fn backend_of(url: &str) -> Result<Functions> {
@@ -46,6 +47,7 @@ pub(crate) fn backend_of(url: &str) -> Result<Functions> {
         ("raft", Functions::of::<election_raft::Raft>()),
         #[cfg(feature = "paxos")]
         ("paxos", Functions::of::<election_paxos::Paxos>()),
+        ("memory", Functions::of::<election_core::memory::Memory>()),
     ];
     enabled.iter().find(|(name, _)| *name == feature).map(|(_, functions)| *functions).ok_or_else(|| {
         Error::invalid_config(format!(
@@ -66,7 +68,6 @@ pub(crate) struct Functions {
 }
 
 impl Functions {
-    #[allow(dead_code, reason = "unused if no backend is enabled")]
     fn of<B: Backend<Config: FromStr<Err = Error>>>() -> Self {
         Self {
             connect: |url| Box::pin(async { Ok(GenericCoordinator::<B>::connect(url.parse()?).await? as _) }),

@@ -44,3 +44,11 @@ async fn zks_without_its_feature_names_the_feature() {
     let error = connect("zks://h:2281?ca=ca.pem").await.unwrap_err();
     assert!(error.to_string().contains("--features zk-tls"), "{error}");
 }
+
+#[tokio::test]
+async fn memory_needs_no_feature() -> Result<()> {
+    let mut worker =
+        connect("memory://").await?.spawn_flag_with("e", Candidate::default(), Default::default())?;
+    assert_eq!(worker.changed().await, Some(true));
+    worker.shutdown().await
+}

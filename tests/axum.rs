@@ -1,20 +1,26 @@
 //! Tests of `LeaderLayer` on two simulated processes, with real HTTP on loopback and the memory backend.
 #![forbid(unsafe_code)]
 
+#[path = "axum/websocket.rs"]
+mod websocket;
+
 use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use axum::body::{Body, Bytes};
 use axum::extract::{Query, State};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use election::axum::{LeaderLayer, NotLeader};
 use election::memory::{MemoryCoordinator, Service};
 use election::{Candidate, Coordinator, Elector, ElectorExt, Leadership, LeadershipGuard, LeadershipHandle};
+use futures::{StreamExt, stream};
 use reqwest::{Client, Response, StatusCode, redirect};
-use tokio::net::TcpListener;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
@@ -52,6 +58,20 @@ async fn slow(State(requests): State<Arc<Requests>>) -> &'static str {
     requests.may_end.notified().await;
     std::mem::forget(dropped);
     "done"
+}
+
+/// A response without an end, which sends as much as the client takes. The leader cannot resign before it is dropped.
+async fn flood(Extension(guard): Extension<LeadershipGuard>) -> Body {
+    let chunks = stream::repeat(Bytes::from(vec![0; 1 << 16]));
+    Body::from_stream(chunks.map(move |chunk| {
+        let _held = &guard;
+        Ok::<_, axum::Error>(chunk)
+    }))
+}
+
+/// A response that sends one event, and then stays open.
+async fn events() -> Body {
+    Body::from_stream(stream::iter([Ok::<_, axum::Error>("data: 1\n\n")]).chain(stream::pending()))
 }
 
 async fn whoami(
@@ -95,6 +115,9 @@ async fn serve(listener: TcpListener, service: &Service, id: &'static str, not_l
     let requests = Arc::<Requests>::default();
     let app = Router::new()
         .route("/slow", get(slow))
+        .route("/flood", get(flood))
+        .route("/events", get(events))
+        .route("/socket", get(websocket::socket))
         .nest("/api", Router::new().route("/whoami", post(whoami)))
         .with_state(requests.clone())
         .layer(Extension(id));
@@ -291,4 +314,74 @@ async fn the_leader_resigns_after_its_last_response() {
     assert_eq!(request.await.unwrap().text().await.unwrap(), "done");
     leader.worker.await.unwrap().unwrap();
     timeout(TIMEOUT, until_it_leads(&other)).await.unwrap();
+}
+
+/// Sends the head of a request, and reads the head of the first response, which must have this status.
+async fn open(process: &Process, request: &str, status: &str) -> TcpStream {
+    let mut stream = TcpStream::connect(process.address).await.unwrap();
+    stream.write_all(format!("{request}\r\nhost: test\r\n\r\n").as_bytes()).await.unwrap();
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        head.push(stream.read_u8().await.unwrap().into());
+    }
+    assert!(head.starts_with(&format!("HTTP/1.1 {status}")), "{head}");
+    stream
+}
+
+/// Reads until the server closes the connection.
+async fn rest(mut stream: TcpStream) -> String {
+    let mut rest = Vec::new();
+    timeout(TIMEOUT, stream.read_to_end(&mut rest)).await.expect("timed out waiting for the close").unwrap();
+    String::from_utf8_lossy(&rest).into_owned()
+}
+
+#[tokio::test]
+async fn clients_that_stop_sending_or_reading_do_not_hold_up_a_handover() {
+    let (leader, other) = leader_and(NotLeader::Refuse).await;
+    let head = "POST /api/whoami HTTP/1.1\r\ncontent-length: 8\r\nexpect: 100-continue";
+    let mut sender = open(&leader, head, "100").await;
+    sender.write_all(b"half").await.unwrap();
+    let _reader = open(&leader, "GET /flood HTTP/1.1", "200").await;
+    let _slow = request_in_flight(&leader).await;
+    leader.shutdown.send(()).unwrap();
+    timeout(TIMEOUT, until_it_leads(&other)).await.unwrap();
+    assert!(leader.requests.dropped.load(Ordering::SeqCst), "it has resigned in the middle of a request");
+    assert!(rest(sender).await.contains("partly processed"));
+}
+
+#[tokio::test]
+async fn streams_and_sockets_end_with_the_leadership() {
+    for is_transfer in [true, false] {
+        let (leader, other) = leader_and(NotLeader::Forward).await;
+        answer(&other).await;
+        let upgrade = "GET /socket HTTP/1.1\r\nconnection: upgrade\r\nupgrade: websocket\r\n\
+                       sec-websocket-version: 13\r\nsec-websocket-key: AAAAAAAAAAAAAAAAAAAAAA==";
+        let mut streams = Vec::new();
+        for process in [&leader, &other] {
+            streams.push(open(process, "GET /events HTTP/1.1", "200").await);
+            streams.push(open(process, upgrade, "101").await);
+        }
+        if is_transfer {
+            other.coordinator.transfer("e", Some("b"), TIMEOUT).await.unwrap();
+        } else {
+            assert!(leader.coordinator.expire());
+        }
+        for stream in streams {
+            assert!(
+                !rest(stream).await.ends_with("0\r\n\r\n"),
+                "a response that was cut short looks complete"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_stream_from_a_leader_that_hangs_ends_when_another_one_leads() {
+    let hangs = loopback().await;
+    let address = hangs.local_addr().unwrap().to_string();
+    tokio::spawn(axum::serve(hangs, Router::new().fallback(events)).into_future());
+    let (process, leadership) = behind(address, loopback().await, NotLeader::Forward).await;
+    let response = answer(&process).await;
+    leadership.resign().await.unwrap();
+    assert!(!response.text().await.unwrap_err().is_timeout());
 }

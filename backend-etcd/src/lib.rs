@@ -39,7 +39,7 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
+//! use election_core::LeadershipHandle;
 //! use election_etcd::EtcdCoordinator;
 //!
 //! let coordinator = EtcdCoordinator::connect("etcd://h1:2379,h2:2379,h3:2379?ttl=5s".parse()?).await?;
@@ -48,9 +48,9 @@
 //!     leadership.lost().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
-//! let elector = coordinator.elector("billing")?;
-//! elector.lead_until(shutdown_signal(), Candidate::new("worker-1")?, work).await?;
-//! coordinator.close().await
+//! let worker = coordinator.spawn("billing", work)?;
+//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await
 //! # }
 //! ```
 

@@ -16,7 +16,7 @@
 //!
 //! ```no_run
 //! # async fn doc() -> election_core::Result<()> {
-//! use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
+//! use election_core::LeadershipHandle;
 //!
 //! // Members differ only in `node` and the certificate. Without `node` the process is a client.
 //! let url = "paxos+tls://h1:7001,h2:7001,h3:7001?node=1\
@@ -27,9 +27,9 @@
 //!     leadership.lost().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
-//! let elector = coordinator.elector("billing")?;
-//! elector.lead_until(shutdown_signal(), Candidate::new("worker-1")?, work).await?;
-//! coordinator.close().await
+//! let worker = coordinator.spawn("billing", work)?;
+//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await
 //! # }
 //! ```
 //!

@@ -17,7 +17,7 @@
 //!
 //! ```no_run
 //! # async fn doc() -> election_core::Result<()> {
-//! use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
+//! use election_core::LeadershipHandle;
 //!
 //! // Members differ only in `node`, `data` and the certificate. Without `node` and `data` the process is a client.
 //! let url = "rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/billing\
@@ -28,9 +28,9 @@
 //!     leadership.lost().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
-//! let elector = coordinator.elector("billing")?;
-//! elector.lead_until(shutdown_signal(), Candidate::new("worker-1")?, work).await?;
-//! coordinator.close().await
+//! let worker = coordinator.spawn("billing", work)?;
+//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await
 //! # }
 //! ```
 

@@ -26,7 +26,7 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
+//! use election_core::LeadershipHandle;
 //! use election_zk::ZkCoordinator;
 //!
 //! let coordinator = ZkCoordinator::connect("zk://h1:2181,h2:2181,h3:2181?ttl=6s".parse()?).await?;
@@ -35,9 +35,9 @@
 //!     leadership.lost().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
-//! let elector = coordinator.elector("billing")?;
-//! elector.lead_until(shutdown_signal(), Candidate::new("worker-1")?, work).await?;
-//! coordinator.close().await
+//! let worker = coordinator.spawn("billing", work)?;
+//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await
 //! # }
 //! ```
 //!

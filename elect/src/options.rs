@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use election::Coordinator;
 use election_core::backend::url;
@@ -35,7 +35,14 @@ pub(crate) struct Global {
 impl Global {
     pub(crate) fn url(&self) -> Result<&str> {
         let url = self.url.as_deref().filter(|url| !url.is_empty());
-        url.context("no coordination service: give --url or set ELECT_URL, as in postgres://app@db/app")
+        let url =
+            url.context("no coordination service: give --url or set ELECT_URL, as in postgres://app@db/app")?;
+        ensure!(
+            !url.starts_with("memory://"),
+            "memory:// exists only inside one process, so every elect would lead, and see no other: give the URL of a \
+             coordination service, as in postgres://app@db/app"
+        );
+        Ok(url)
     }
 
     /// Succeeds even if the service is unreachable: see [`election::connect`].

@@ -4,13 +4,14 @@ use std::borrow::Borrow;
 use std::fmt;
 use std::hash::{Hash, Hasher};
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::sync::watch;
 
+use crate::candidacy_tracker::CandidacyTracker;
 use crate::error::{Error, Kind, Operation};
 use crate::health::Health;
 
@@ -19,6 +20,10 @@ pub const MAX_NAME_BYTES: usize = 128;
 
 /// The maximum size of a candidate's value, in bytes (64 KiB).
 pub const MAX_VALUE_BYTES: usize = 64 * 1024;
+
+fn is_allowed(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
+}
 
 fn check_name(field: &str, name: &str) -> Result<(), Error> {
     let invalid = |why: String| Error::new(Kind::InvalidConfig, Operation::Configure).with_message(why);
@@ -32,7 +37,7 @@ fn check_name(field: &str, name: &str) -> Result<(), Error> {
             name.chars().take(32).collect::<String>()
         )));
     }
-    if let Some(bad) = name.chars().find(|c| !(c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))) {
+    if let Some(bad) = name.chars().find(|c| !is_allowed(*c)) {
         return Err(invalid(format!("{field} {name:?} contains {bad:?}: only [A-Za-z0-9._-] is allowed")));
     }
     if name.starts_with('.') {
@@ -162,6 +167,8 @@ impl From<CandidateId> for Candidate {
 /// # Ok::<(), election_core::Error>(())
 /// ```
 ///
+/// [`Candidate::default`] has an id that no other process has.
+///
 /// Two candidates are equal if they have the same id, value and priority, and both or neither preempt.
 #[derive(Debug, Clone)]
 pub struct Candidate {
@@ -178,6 +185,35 @@ struct Preferences {
     health: Option<Health>,
     is_unyielding: bool,
     values: Option<watch::Receiver<Bytes>>,
+    tracker: Option<CandidacyTracker>,
+}
+
+/// This process, with an empty value. The id is the host's name, the process id and six random hexadecimal digits, as in
+/// `web-0-1-9f3a61`. It is the same in every call. The digits tell apart containers that share the other two.
+impl Default for Candidate {
+    fn default() -> Self {
+        static PARTS: LazyLock<(String, u32)> =
+            LazyLock::new(|| (host_name(), rand::random_range(..1 << 24)));
+        let (host, random) = &*PARTS;
+        CandidateId(format!("{}-{}-{random:06x}", host_label(host), std::process::id()).into()).into()
+    }
+}
+
+#[cfg(unix)]
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into_owned()
+}
+
+#[cfg(windows)]
+fn host_name() -> String {
+    std::env::var("COMPUTERNAME").unwrap_or_default()
+}
+
+/// Returns the start of any host name as the start of a valid id: at most 64 bytes, without the domain.
+fn host_label(host: &str) -> String {
+    let label = host.chars().take_while(|c| *c != '.').filter(|c| is_allowed(*c));
+    let label: String = label.skip_while(|c| *c == '-').take(64).collect();
+    if label.is_empty() { "host".into() } else { label }
 }
 
 impl PartialEq for Candidate {
@@ -273,6 +309,26 @@ impl Candidate {
         self
     }
 
+    /// Its campaigns report to `tracker`.
+    pub(crate) fn with_tracker(mut self, tracker: CandidacyTracker) -> Self {
+        self.preferences_mut().tracker = Some(tracker);
+        self
+    }
+
+    pub(crate) fn take_tracker(&mut self) -> Option<CandidacyTracker> {
+        self.preferences.as_ref()?.tracker.as_ref()?;
+        self.preferences_mut().tracker.take()
+    }
+
+    /// Returns a candidate with another id and without preferences, which keeps this one's value and tracker.
+    pub(crate) fn alias(&self, id: CandidateId) -> Self {
+        let alias = Self { id, value: self.value.clone(), preferences: None };
+        match self.clone().take_tracker() {
+            Some(tracker) => alias.with_tracker(tracker),
+            None => alias,
+        }
+    }
+
     fn preferences_mut(&mut self) -> &mut Preferences {
         Arc::make_mut(self.preferences.get_or_insert_default())
     }
@@ -328,5 +384,29 @@ impl Candidate {
     #[must_use]
     pub fn value(&self) -> &Bytes {
         &self.value
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_default_id_is_valid_on_any_host() {
+        let long = "x".repeat(255);
+        for (host, label) in [
+            ("web-0.example.org", "web-0"),
+            ("(none)", "none"),
+            ("", "host"),
+            ("計算機", "host"),
+            ("é-1", "1"),
+            (&long, &long[..64]),
+        ] {
+            assert_eq!(host_label(host), label);
+        }
+        let own = Candidate::default();
+        assert_eq!(Candidate::new(own.id()).unwrap(), Candidate::default());
+        let (start, random) = own.id().as_str().rsplit_once('-').unwrap();
+        assert!(start.ends_with(&format!("-{}", std::process::id())) && random.len() == 6, "{own:?}");
     }
 }

@@ -77,6 +77,13 @@ pub fn rounded(duration: Duration) -> Duration {
     Duration::from_millis(u64::try_from(millis / step * step).unwrap_or(u64::MAX))
 }
 
+/// Returns the microseconds since 1970 on the wall clock. No deadline may depend on this.
+#[expect(clippy::disallowed_methods, reason = "only the wall clock goes on over a reboot")]
+pub(crate) fn unix_micros() -> u64 {
+    let elapsed = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(elapsed.as_micros()).unwrap_or_default()
+}
+
 /// Where a clock starts that has no origin in the past: after an hour, so that `now() - ttl` does not saturate.
 const START: Instant = Instant(3600 * 1_000_000_000);
 

@@ -65,6 +65,7 @@ pub mod takeover;
 mod tests;
 pub mod tokens;
 pub mod values;
+pub mod worker;
 pub mod yielding;
 
 pub use crate::conformance_tests;

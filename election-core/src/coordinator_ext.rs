@@ -8,13 +8,7 @@ use crate::shards::ShardGroup;
 
 /// Scheduled jobs and shard groups, for every [`Coordinator`].
 ///
-/// There are three ways to run work. Each is started with `lead_until(shutdown, candidate, work)`:
-///
-/// | the work runs | on | and takes |
-/// | --- | --- | --- |
-/// | in one process | `coordinator.elector(name)?` | a [`LeadershipHandle`](crate::LeadershipHandle) |
-/// | once per tick | `coordinator.job(name, schedule)?` (feature `schedule`) | a `Run` |
-/// | in one process per shard | `coordinator.shard_group(name, shards)?` | the shard and a `LeadershipHandle` |
+/// [`Worker`](crate::Worker) shows how to start each.
 ///
 /// Both `LeadershipHandle` and `Run` have the methods `check`, `lost`, `sleep`, `token` and `restart_watchdog`. When
 /// one of them returns a [`Loss`](crate::Loss), the work should stop. It can return that error with `?`.

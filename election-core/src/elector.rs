@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -21,8 +21,8 @@ use crate::leadership::Leadership;
 
 /// A process's handle to one election.
 ///
-/// Get one from [`Coordinator::elector`]. Most applications call
-/// [`lead_until`](crate::ElectorExt::lead_until) instead of using `campaign` and `resign` directly.
+/// Get one from [`Coordinator::elector`]. Most applications start a [`Worker`](crate::Worker)
+/// instead of using `campaign` and `resign` directly.
 ///
 /// Candidates wait in a queue, and the first one leads. The coordination service stores an entry for each, called its
 /// *record*. A record belongs to its process's *session*, which expires unless it is renewed within its time to live
@@ -133,10 +133,12 @@ pub trait Elector: fmt::Debug + Send + Sync {
 /// campaigns.
 ///
 /// Sessions are renewed on a [dedicated thread](crate::backend::runtime), so work that blocks the application's runtime
-/// does not cost the leadership unless a [watchdog](crate::LeadershipHandle::restart_watchdog) fires. The memory
-/// backend, and clients that the application created itself, run on the application's runtime.
+/// does not cost the leadership unless a [watchdog](crate::LeadershipHandle::restart_watchdog) fires. The simulated
+/// processes of a [`memory::Service`](crate::memory::Service), and clients that the application created itself, run
+/// on the application's runtime.
 ///
-/// [`CoordinatorExt`](crate::CoordinatorExt) adds scheduled jobs and shard groups.
+/// [`spawn`](#method.spawn) starts a [`Worker`](crate::Worker). [`CoordinatorExt`](crate::CoordinatorExt) adds scheduled
+/// jobs and shard groups.
 ///
 /// This trait is sealed. To add a service, implement [`Backend`](crate::backend::Backend). In tests, use the
 /// [`memory`](crate::memory) backend in place of a mock.
@@ -277,8 +279,8 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// then waits for the [margin](crate::Timing::margin). Resign first to hand over at once.
     ///
     /// If this process is a member of a Raft or Paxos group, it then keeps running for up to 20 s while other members
-    /// need its vote to finish their own shutdown. A member's shutdown begins when the `shutdown` future of its
-    /// `lead_until` completes, or else when it calls `close`.
+    /// need its vote to finish their own shutdown. A member's shutdown begins when one of its workers is told to
+    /// stop, or else when it calls `close`.
     ///
     /// Later campaigns fail with [`Closed`](crate::Kind::Closed), and observations end with that error. `close` may be
     /// called more than once.
@@ -292,7 +294,7 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     async fn close(&self) -> Result<()>;
 }
 
-/// What jobs and shard groups need of a [`Coordinator`]. It is not exported, so no other crate can implement either.
+/// What workers, jobs and shard groups need of a [`Coordinator`]. It is not exported, so no other crate can implement either.
 #[async_trait]
 pub trait Sealed {
     /// Returns another handle to the same connection and session.
@@ -315,6 +317,9 @@ pub struct Profile {
     /// The backend's runtime, which runs also if the application's hangs.
     pub(crate) runtime: Handle,
     pub(crate) ttl: Duration,
+    pub(crate) timeout: Duration,
+    /// Has more than one strong reference while a worker, a campaign or a leadership uses the coordinator.
+    pub(crate) in_use: Weak<()>,
     pub(crate) shard_limit: u32,
     pub(crate) max_waiting_value_bytes: usize,
 }

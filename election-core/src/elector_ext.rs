@@ -1,6 +1,7 @@
 //! [`ElectorExt`]: helpers that campaign, run the leader's work and resign, in the safe order.
 
 use std::panic::resume_unwind;
+use std::sync::Arc;
 
 use futures::StreamExt;
 
@@ -10,7 +11,7 @@ use crate::error::{Error, Kind, Operation, Result};
 use crate::failure::BoxError;
 use crate::leader::Leader;
 use crate::leadership::LeadershipHandle;
-use crate::worker::{self, Exit, campaign_until_elected, work_and_resign};
+use crate::worker::{self, Exit, campaign_until_elected, warn_if_dropped, work_and_resign};
 
 /// Convenience methods for every [`Elector`].
 pub trait ElectorExt: Elector {
@@ -63,15 +64,20 @@ pub trait ElectorExt: Elector {
     /// # Cancel safety
     /// Dropping the future drops the work, and checks fail from then on. The leadership is resigned in the background,
     /// once every [`LeadershipGuard`] is dropped.
-    fn lead<W, F, T>(&self, candidate: Candidate, work: W) -> impl Future<Output = Result<T>> + Send
+    fn lead<W, F, T>(
+        self: &Arc<Self>,
+        candidate: Candidate,
+        work: W,
+    ) -> impl Future<Output = Result<T>> + Send + use<Self, W, F, T>
     where
         W: FnOnce(LeadershipHandle) -> F + Send,
         F: Future<Output = T> + Send,
         T: Send,
     {
+        let elector = self.clone();
         async move {
-            let leadership = campaign_until_elected(self, candidate).await?;
-            match work_and_resign(self, leadership, work).await {
+            let leadership = campaign_until_elected(&*elector, candidate).await?;
+            match work_and_resign(&*elector, None, leadership, work).await {
                 Exit::Returned(returned) => Ok(returned),
                 Exit::Lost(loss) => Err(loss),
                 Exit::Panicked(panic) => resume_unwind(panic),
@@ -79,7 +85,11 @@ pub trait ElectorExt: Elector {
         }
     }
 
-    /// Runs `work` each time this process is elected, until `shutdown` completes. This is the main loop of a worker.
+    /// Runs `work` each time this process is elected, until `shutdown` completes.
+    ///
+    /// This is the loop of a [`Worker`](crate::Worker), which most programs should use instead. Call it yourself if the
+    /// work borrows from its caller. Before the process exits, await it to its end and [close](crate::Coordinator::close) the
+    /// coordinator.
     ///
     /// It campaigns, runs `work`, resigns, and campaigns again: immediately after a lost leadership, and within 100 ms
     /// after the work has returned. If the work keeps failing, the delay grows to 30 s. Errors and losses are logged.
@@ -109,7 +119,7 @@ pub trait ElectorExt: Elector {
     /// # async fn charge_next_invoice() -> std::io::Result<()> { Ok(()) }
     /// # async fn run(coordinator: &dyn Coordinator, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
     /// let elector = coordinator.elector("billing")?;
-    /// elector.lead_until(shutdown, Candidate::new("worker-1")?, charge_invoices).await?;
+    /// elector.lead_until(shutdown, Candidate::default(), charge_invoices).await?;
     /// coordinator.close().await
     /// # }
     ///
@@ -135,20 +145,23 @@ pub trait ElectorExt: Elector {
     ///   waits for an unreachable service.
     ///
     /// # Cancel safety
-    /// As [`lead`](Self::lead).
+    /// As [`lead`](Self::lead). It also logs a warning, because the process may exit before it has resigned.
     fn lead_until<S, W, F, E>(
-        &self,
+        self: &Arc<Self>,
         shutdown: S,
         candidate: Candidate,
         work: W,
-    ) -> impl Future<Output = Result<()>> + Send
+    ) -> impl Future<Output = Result<()>> + Send + use<Self, S, W, F, E>
     where
         S: Future + Send,
         W: FnMut(LeadershipHandle) -> F + Send,
         F: Future<Output = Result<(), E>> + Send,
         E: Into<BoxError>,
     {
-        worker::lead_until(self, shutdown, candidate, work, |_| std::future::ready(()))
+        let elector = self.clone();
+        warn_if_dropped(self.election().clone(), async move {
+            worker::lead_until(&*elector, None, shutdown, candidate, work, |_| std::future::ready(())).await
+        })
     }
 
     /// Returns the current leader, or `None` if there is none.

@@ -20,8 +20,8 @@ use crate::stop_reason::StopReason;
 
 /// A shared view of whether this process leads an election. Returned by [`Elector::status`](crate::Elector::status).
 ///
-/// It reflects all calls of [`lead`](crate::ElectorExt::lead) and [`lead_until`](crate::ElectorExt::lead_until) for
-/// that election on the same coordinator, including calls made before the view was created. It does not reflect a
+/// It reflects every [`Worker`](crate::Worker), [`lead`](crate::ElectorExt::lead) and [`lead_until`](crate::ElectorExt::lead_until)
+/// in that election on the same coordinator, also those that began before the view was created. It does not reflect a
 /// [`Leadership`] returned by `campaign`: you own that one, so a [`LeadershipGuard`] could not delay its resignation.
 #[derive(Clone)]
 pub struct LeaderStatus(Arc<Mutex<State>>);
@@ -78,17 +78,15 @@ impl LeaderStatus {
         ShutdownNotice::new(self.0.lock().shutdowns.clone())
     }
 
-    pub(crate) fn publish(&self, leadership: Leadership) -> PublishedLeadership {
+    /// Issues guards for `leadership` from now on. Also returns the first one.
+    pub(crate) fn publish(&self, leadership: Leadership) -> (PublishedLeadership, LeadershipGuard) {
         let handle = leadership.handle();
         let leadership = Arc::new(Mutex::new(Some(leadership)));
         let (held, released) = mpsc::channel(1);
         let mut state = self.0.lock();
         let before = state.token.replace(handle.token());
-        state.guards.push(LeadershipGuard {
-            handle: handle.clone(),
-            leadership: leadership.clone(),
-            _held: held,
-        });
+        let guard = LeadershipGuard { handle: handle.clone(), leadership: leadership.clone(), _held: held };
+        state.guards.push(guard.clone());
         drop(state);
         if let Some(before) = before.filter(|before| *before > handle.token()) {
             tracing::error!(
@@ -97,7 +95,7 @@ impl LeaderStatus {
                  resources that have seen the higher token refuse this one"
             );
         }
-        PublishedLeadership { status: self.clone(), handle, leadership, released }
+        (PublishedLeadership { status: self.clone(), handle, leadership, released }, guard)
     }
 }
 
@@ -145,7 +143,8 @@ pub struct LeadershipGuard {
 
 impl LeadershipGuard {
     /// Runs `work` to completion, or drops it when the leadership is lost, as [`lead`](crate::ElectorExt::lead) does. A
-    /// request to stop, as at a shutdown, lets it finish.
+    /// request to stop, as at a shutdown, lets it finish. So end what never finishes by itself, such as the loop of a
+    /// WebSocket, when [`lost`](LeadershipHandle::lost) returns instead.
     ///
     /// # Errors
     /// [`SessionLost`](crate::Kind::SessionLost) if the leadership was lost, [`Closed`](crate::Kind::Closed) if its coordinator was closed. The work may

@@ -11,6 +11,7 @@
 //! | session | a process's lease in the service, which expires unless it is renewed within its TTL | [`SessionOptions`] |
 //! | candidacy, record | one campaign's place in the queue, and the entry that the service stores for it | |
 //! | leadership | the result of a successful campaign | [`Leadership`], [`LeadershipHandle`] |
+//! | worker | a task that campaigns, and runs the leader's work whenever it is elected | [`Worker`] |
 //! | fencing token | a number that strictly increases from one leadership to the next | [`FencingToken`] |
 //! | loss | the reason a leadership ended | [`Loss`] |
 //! | checkpoint | a value that leaders save for their successors | [`Checkpoint`] |
@@ -19,10 +20,11 @@
 //! | leader event | a change of leader, as seen by an observer | [`LeaderEvent`] |
 //!
 //! This crate does no network I/O. [`backend`] has the building blocks for backends, and [`memory`] is an in-memory
-//! backend for tests.
+//! backend for tests and for a single instance.
 
 pub mod backend;
 mod backoff;
+mod candidacy_tracker;
 mod candidate;
 mod checkpoint;
 pub mod clock;
@@ -79,3 +81,5 @@ pub use session_options::SessionOptions;
 pub use shutdown::shutdown_signal;
 pub use stop_reason::{StepDown, StopReason};
 pub use timing::Timing;
+pub use worker::handle::Worker;
+pub use worker::status::WorkerStatus;

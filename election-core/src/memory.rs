@@ -1,4 +1,4 @@
-//! An in-memory coordination service and its backend, for tests.
+//! An in-memory coordination service and its backend, for tests and for a single instance.
 //!
 //! Use it to test your application without a server. It is also the reference model that the other backends are
 //! compared with. It implements the whole contract, in real time (the default) or in tokio's paused time
@@ -25,12 +25,23 @@
 //! assert!(next.check().is_ok());
 //! # Ok::<(), election_core::Error>(()) }).unwrap();
 //! ```
+//!
+//! # The URL
+//! `election::connect("memory://")` runs a program without a coordination service. **Every process with this URL leads**,
+//! and checkpoints and the records of jobs end with the process. `connect` logs a warning that says so.
+//!
+//! - All connections of a process to `memory://` share one service. `memory://NAME` is another one: give each test a
+//!   name of its own. These services run in real time, and last as long as the process.
+//! - The only parameter is `ttl`, 30 s by default.
+//! - Tokens start at the wall clock's microseconds since 1970. So they rise over restarts, unless that clock is set back.
+//!   Other backends can have lower ones: reset your [fences](crate::fencing) when you change to one.
 
 mod campaign;
 mod connection;
 mod coordinator;
 mod service;
 mod state;
+mod url;
 
 #[cfg(test)]
 mod property_tests;

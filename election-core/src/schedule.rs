@@ -2,11 +2,13 @@
 //!
 //! ```no_run
 //! # use election_core::schedule::{Schedule, Tick};
-//! # use election_core::{Candidate, Coordinator, CoordinatorExt, Result};
+//! # use election_core::{Coordinator, CoordinatorExt, Result};
 //! # async fn send_report(idempotency_key: Tick) -> std::io::Result<()> { Ok(()) }
-//! # async fn run(coordinator: &dyn Coordinator, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
+//! # async fn run(coordinator: &dyn Coordinator) -> Result<()> {
 //! let job = coordinator.job("report", Schedule::cron("0 3 * * *", "Europe/Berlin")?)?;
-//! job.lead_until(shutdown, Candidate::new("worker-1")?, |run| send_report(run.tick())).await
+//! let worker = job.spawn(|run| send_report(run.tick()))?;
+//! worker.stopping().await;
+//! worker.shutdown().await
 //! # }
 //! ```
 //!
@@ -23,7 +25,7 @@
 //!   tick as the key. A paused leader's work can also overlap its successor's: see
 //!   [`fencing`](crate::fencing).
 //! - **Each job has an election of its own**, and every candidate of that election must run the job. A process runs
-//!   several jobs by joining their futures.
+//!   several jobs by spawning each.
 //!
 //! # Metrics
 //! The leader reports these, with the label `election`. Take the maximum of a gauge over all processes.

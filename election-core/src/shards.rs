@@ -1,13 +1,13 @@
 //! Spreads `N` shards evenly over the live processes, so that each shard has one owner.
 //!
 //! ```
-//! use election_core::{Candidate, CoordinatorExt, LeadershipHandle, Result};
+//! use election_core::{CoordinatorExt, LeadershipHandle, Result};
 //! # use std::{sync::Arc, time::Duration};
 //!
-//! async fn run(coordinator: Arc<dyn election_core::Coordinator>, shutdown: impl Future + Send) -> Result<()> {
-//!     let group = coordinator.shard_group("billing", 64)?;
-//!     group.lead_until(shutdown, Candidate::new("worker-1")?, work).await?;
-//!     coordinator.close().await
+//! async fn run(coordinator: Arc<dyn election_core::Coordinator>) -> Result<()> {
+//!     let worker = coordinator.shard_group("billing", 64)?.spawn(work)?;
+//!     worker.stopping().await;
+//!     worker.shutdown().await
 //! }
 //!
 //! async fn work(shard: u32, leadership: LeadershipHandle) -> Result<()> {

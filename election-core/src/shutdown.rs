@@ -1,69 +1,108 @@
 //! How each system asks a process to stop, and how its workers tell the backend.
 
+use std::io;
 use std::sync::{LazyLock, Once};
 
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use crate::clock::Instant;
+use crate::mutex::Mutex;
+use crate::runtime::{Process, try_runtime};
 
-/// Whether [`shutdown_signal`] has seen Ctrl-C or a second signal. Like the signals, it belongs to the process.
-static IS_HURRIED: LazyLock<watch::Sender<bool>> = LazyLock::new(watch::Sender::default);
+/// What the signals have asked of this process so far.
+#[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
+enum Request {
+    #[default]
+    None,
+    Stop,
+    /// Ctrl-C, or a second signal.
+    StopNow,
+}
 
-/// Completes on Ctrl-C or SIGTERM (as sent by systemd, Docker and Kubernetes). Pass it to
-/// [`lead_until`](crate::ElectorExt::lead_until).
+/// Like the signals, it belongs to the process.
+static REQUEST: LazyLock<watch::Sender<Request>> = LazyLock::new(watch::Sender::default);
+
+/// Completes once the process has received Ctrl-C or SIGTERM (as sent by systemd, Docker and Kubernetes).
+///
+/// From the first call on, these signals no longer terminate the process, and they are remembered: a future that is
+/// created after the signal completes at once. The signal also stops every [`Worker`](crate::Worker) in the process.
+/// Ctrl-C, or a second signal, ends the drain time of every scheduled job.
 ///
 /// On Windows it completes on Ctrl-C and Ctrl-Break, when the console is closed, and when the system or the container
 /// shuts down.
 ///
-/// After the first poll, these signals no longer terminate the process. Ctrl-C, or a second signal, also ends the drain
-/// time of every scheduled job in the process.
-///
 /// # Panics
-/// If a signal handler cannot be installed, or if polled outside a tokio runtime.
+/// If a signal handler cannot be installed.
 ///
 /// # Cancel safety
-/// A signal that arrives after the future is dropped is missed, and does not terminate the process either. In a loop
-/// with `select!`, create and pin the future before the loop.
-pub async fn shutdown_signal() {
-    let is_ctrl_c = signalled().await.expect("failed to install a signal handler");
-    tokio::spawn(async move {
-        if is_ctrl_c || signalled().await.is_ok() {
-            IS_HURRIED.send_replace(true);
-        }
-    });
+/// Cancel safe.
+pub fn shutdown_signal() -> impl Future<Output = ()> + Send + 'static {
+    static LISTENING: Mutex<Option<Process>> = Mutex::new(None);
+    let mut listening = LISTENING.lock();
+    if !listening.as_ref().is_some_and(Process::is_current) {
+        // The library's runtime outlives the application's. If it cannot start, `connect` says why.
+        let runtime = try_runtime().unwrap_or_else(|_| Handle::current());
+        let _entered = runtime.enter();
+        runtime.spawn(listen().expect("failed to install a signal handler"));
+        *listening = Some(Process::current());
+    }
+    signalled()
+}
+
+/// Like [`shutdown_signal`], but installs no handler: it never completes unless the application calls that.
+pub(crate) async fn signalled() {
+    let _ = REQUEST.subscribe().wait_for(|request| *request >= Request::Stop).await;
+}
+
+/// Whether [`signalled`] would complete at once.
+pub(crate) fn is_signalled() -> bool {
+    *REQUEST.borrow() >= Request::Stop
 }
 
 /// Waits until a person wants the process to stop without delay.
 #[cfg(feature = "schedule")]
 pub(crate) async fn hurried() {
-    let _ = IS_HURRIED.subscribe().wait_for(|is_hurried| *is_hurried).await;
+    let _ = REQUEST.subscribe().wait_for(|request| *request == Request::StopNow).await;
 }
 
-/// Returns whether the signal was Ctrl-C.
+fn record(request: Request) {
+    REQUEST.send_replace(if is_signalled() { Request::StopNow } else { request });
+}
+
+/// Installs the handlers, and returns the task that records the signals.
 #[cfg(unix)]
-async fn signalled() -> std::io::Result<bool> {
+fn listen() -> io::Result<impl Future<Output = ()>> {
     use tokio::signal::unix::{SignalKind, signal};
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
-    tokio::select! {
-        _ = terminate.recv() => Ok(false),
-        _ = interrupt.recv() => Ok(true),
-    }
+    Ok(async move {
+        loop {
+            record(tokio::select! {
+                _ = terminate.recv() => Request::Stop,
+                _ = interrupt.recv() => Request::StopNow,
+            });
+        }
+    })
 }
 
 #[cfg(windows)]
-async fn signalled() -> std::io::Result<bool> {
+fn listen() -> io::Result<impl Future<Output = ()>> {
     use tokio::signal::windows::{ctrl_break, ctrl_c, ctrl_close, ctrl_shutdown};
     let mut interrupt = ctrl_c()?;
     let mut terminate = ctrl_break()?;
     let mut close = ctrl_close()?;
     let mut shutdown = ctrl_shutdown()?;
-    tokio::select! {
-        _ = interrupt.recv() => Ok(true),
-        _ = terminate.recv() => Ok(false),
-        _ = close.recv() => Ok(false),
-        _ = shutdown.recv() => Ok(false),
-    }
+    Ok(async move {
+        loop {
+            record(tokio::select! {
+                _ = interrupt.recv() => Request::StopNow,
+                _ = terminate.recv() => Request::Stop,
+                _ = close.recv() => Request::Stop,
+                _ = shutdown.recv() => Request::Stop,
+            });
+        }
+    })
 }
 
 /// The shutdowns of a coordinator's workers.

@@ -1,5 +1,11 @@
 //! The worker's loop: campaign, run the work, stop it, resign.
 
+pub(crate) mod handle;
+mod spawn;
+pub(crate) mod status;
+#[cfg(test)]
+mod tests;
+
 use std::any::Any;
 use std::future::{pending, poll_fn};
 use std::panic::AssertUnwindSafe;
@@ -9,6 +15,7 @@ use futures::{FutureExt, TryFutureExt};
 use tokio::task::unconstrained;
 use tracing::Instrument;
 
+use self::status::WorkerStatus;
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
@@ -38,9 +45,10 @@ pub(crate) enum Exit<T> {
 }
 
 /// Implements [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). At a shutdown or a request to step down, the
-/// work is told to stop once `drain` has completed.
+/// work is told to stop once `drain` has completed. A worker in the background passes its `status`.
 pub(crate) async fn lead_until<L, F, E, D>(
     elector: &L,
+    status: Option<&WorkerStatus>,
     shutdown: impl Future + Send,
     candidate: Candidate,
     mut work: impl FnMut(LeadershipHandle) -> F + Send,
@@ -83,7 +91,7 @@ where
                 never = unconstrained(stop) => never,
             }
         };
-        let exit = work_and_resign(elector, leadership, work).await;
+        let exit = work_and_resign(elector, status, leadership, work).await;
         let was_shutting_down = shutdown.peek().is_some();
         // Work that watches the same signal, or the same request, returns before it is told to stop.
         let asked = match unconstrained(shutdown.clone()).now_or_never() {
@@ -147,7 +155,12 @@ pub(crate) async fn campaign_until_elected<E: Elector + ?Sized>(
 
 /// Runs the work under a leadership, then resigns. To end the work early, [stop](LeadershipHandle::stop) a handle of the
 /// leadership.
-pub(crate) async fn work_and_resign<L, W, F, T>(elector: &L, leadership: Leadership, work: W) -> Exit<T>
+pub(crate) async fn work_and_resign<L, W, F, T>(
+    elector: &L,
+    status: Option<&WorkerStatus>,
+    leadership: Leadership,
+    work: W,
+) -> Exit<T>
 where
     L: Elector + ?Sized,
     W: FnOnce(LeadershipHandle) -> F + Send,
@@ -162,8 +175,9 @@ where
         || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
     );
     let claim = handle.claim();
-    let mut published = elector.status().publish(leadership);
+    let (mut published, guard) = elector.status().publish(leadership);
     let done = {
+        let _leading = status.map(|status| status.publish(guard));
         // The span tags the work's log lines with the election and the token.
         let span = tracing::info_span!("leadership", %election, %token);
         let work = async { work(handle.clone()).await }.instrument(span);
@@ -174,7 +188,8 @@ where
             done = &mut work => done,
             Loss::Stopped(why) = handle.lost() => {
                 tracing::info!(%election, %token, "{why}: telling the work to stop");
-                warn_while_waiting(election, &format!("{why}: still waiting for the work to return"), work).await
+                let what = format!("{why}: still waiting for the work, which must return when leadership.check() fails");
+                warn_while_waiting(election, &what, work).await
             }
         }
     };
@@ -197,6 +212,28 @@ where
         Ok(Err(loss)) => Exit::Lost(loss),
         Err(panic) => Exit::Panicked(panic),
     }
+}
+
+/// Awaits a worker's loop, and warns if it is dropped before its end, as when `main` returns.
+pub(crate) fn warn_if_dropped<F: Future>(
+    election: ElectionName,
+    worker: F,
+) -> impl Future<Output = F::Output> {
+    struct Warning(Option<ElectionName>);
+
+    impl Drop for Warning {
+        fn drop(&mut self) {
+            let Some(election) = &self.0 else { return };
+            tracing::warn!(
+                %election,
+                "the worker was dropped, which stops its work. If the process exits now, the next leader may wait for a \
+                 TTL: keep the worker, and await its shutdown"
+            );
+        }
+    }
+
+    let mut warning = Warning(Some(election));
+    worker.inspect(move |_| drop(warning.0.take()))
 }
 
 /// Awaits `future`, and logs `what` every ten seconds until it completes.

@@ -18,10 +18,6 @@ rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [list, watch, create, update, delete]
-  # Only for `label=yes`.
-  - apiGroups: [""]
-    resources: [pods]
-    verbs: [list, patch]
   # The controller's own work.
   - apiGroups: [""]
     resources: [configmaps]
@@ -57,27 +53,14 @@ spec:
       containers:
         - name: controller
           image: example.invalid/controller
-          # The address of the API server, the namespace and the Pod's name are found without settings.
-          args: ["kubernetes://?label=yes"]
+          # The address of the API server and the namespace are found without settings.
+          args: ["kubernetes://"]
           ports:
             - name: http
               containerPort: 8080
-          # Every replica is ready. If only the leader were, a rolling update would never end: a new Pod cannot lead
+          # A standby is ready too. If only the leader were, a rolling update would never end: a new Pod cannot lead
           # before the old one has gone, and the old one does not go before a new one is ready.
           readinessProbe:
             httpGet:
               path: /readyz
               port: http
----
-# Routes to the leader, by the label that `label=yes` puts on its Pod.
-apiVersion: v1
-kind: Service
-metadata:
-  name: controller-leader
-spec:
-  selector:
-    app: controller
-    leader.election/controller: "true"
-  ports:
-    - port: 80
-      targetPort: http

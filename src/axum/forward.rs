@@ -13,6 +13,7 @@ use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use tokio::sync::watch;
 
+use super::body::Abortable;
 use super::{Route, refuse};
 use crate::ElectionName;
 
@@ -38,7 +39,7 @@ impl Forwarder {
         Self { client: Arc::new(client), election: election.clone() }
     }
 
-    /// Sends `request` along `route`. Gives up soon after `routes` has a newer leader.
+    /// Sends `request` along `route`. Gives up soon after `routes` has a newer leader, also in the response body.
     pub(super) async fn forward(
         &self,
         request: Request,
@@ -62,17 +63,16 @@ impl Forwarder {
             .with_via(format!("election-{}", self.election));
         let proxy =
             ReverseProxy::new_with_client("", &route.url, Client::clone(&self.client)).with_policy(policy);
-        let replaced = async {
-            let newer = |now: &Option<Arc<Route>>| {
-                now.as_ref().is_some_and(|now| now.leader.token > route.leader.token)
-            };
+        let token = route.leader.token;
+        let mut replaced = Box::pin(async move {
+            let newer = |now: &Option<Arc<Route>>| now.as_ref().is_some_and(|now| now.leader.token > token);
             drop(routes.wait_for(newer).await);
             tokio::time::sleep(RESPONSE_GRACE).await;
-        };
+        });
         let Ok(response) = tokio::select! {
             response = proxy.proxy_request(request) => response,
             // A leader that is paused or partitioned may never respond.
-            () = replaced => {
+            () = &mut replaced => {
                 let body = "the leader has changed; the request may have been processed\n";
                 return (StatusCode::BAD_GATEWAY, body).into_response();
             }
@@ -84,6 +84,6 @@ impl Forwarder {
         if response.status() == StatusCode::LOOP_DETECTED {
             return refuse(None);
         }
-        response
+        response.map(|body| Abortable::wrap(body, None, replaced))
     }
 }

@@ -17,6 +17,18 @@ async fn a_missing_url_is_explained() -> Result<()> {
 }
 
 #[tokio::test]
+async fn the_memory_backend_is_refused() -> Result<()> {
+    let commands: [&[&str]; 3] =
+        [&["run", "billing", "--", "echo", "ran"], &["observe", "billing"], &["status"]];
+    for arguments in commands {
+        let ended = finish(elect(arguments).env("ELECT_URL", "memory://")).await?;
+        assert_eq!((ended.code, ended.stdout.as_str()), (Some(125), ""));
+        assert!(ended.stderr.contains("every elect would lead"), "{ended:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn an_error_is_json_on_request() -> Result<()> {
     let ended = finish(&elect(&["observe", "--json", "--url", "consul://host", "billing"])).await?;
     let error: Value = serde_json::from_str(&ended.stderr)?;

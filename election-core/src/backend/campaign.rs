@@ -20,6 +20,7 @@ use super::shared::Shared;
 use super::yielding::Negotiator;
 use super::{Backend, CandidateRecord, Joined, Retry};
 use crate::backoff::Backoff;
+use crate::candidacy_tracker::TrackedCandidacy;
 use crate::candidate::{Candidate, ElectionName};
 use crate::deadline::{Loss, SessionState};
 use crate::error::{Error, Kind, Operation, Result};
@@ -71,12 +72,14 @@ pub(super) async fn campaign_and_yield<B: Backend>(
 pub(super) async fn campaign<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
-    candidate: Candidate,
+    mut candidate: Candidate,
     behind: impl FnOnce(Negotiator<B>) + Send + 'static,
 ) -> Result<Leadership> {
     shared.sessions.check_process()?;
     let (sender, outcome) = oneshot::channel();
-    let campaign = Campaign { shared: shared.clone(), election: election.clone(), candidate };
+    // Taken, because the leader's work may campaign elsewhere with a clone of its candidate.
+    let tracked = candidate.take_tracker().map(|tracker| Arc::new(tracker.track()));
+    let campaign = Campaign { shared: shared.clone(), election: election.clone(), candidate, tracked };
     shared.runtime.spawn(Box::pin(async move {
         let mut caller = Caller(sender);
         let won = campaign.run(&mut caller, behind).await;
@@ -92,6 +95,7 @@ struct Campaign<B: Backend> {
     shared: Arc<Shared<B>>,
     election: ElectionName,
     candidate: Candidate,
+    tracked: Option<Arc<TrackedCandidacy>>,
 }
 
 impl<B: Backend> Campaign<B> {
@@ -133,13 +137,14 @@ impl<B: Backend> Campaign<B> {
         state: &Arc<SessionState>,
         caller: &mut Caller,
     ) -> Result<(Candidacy<B>, Joined<Position<B>>)> {
-        let Self { shared, election, candidate } = self;
+        let Self { shared, election, candidate, tracked } = self;
         let timeout = shared.backend.options().timeout;
         let record =
             Arc::new(caller.unless_gone(shared.backend.record(&session, election, candidate)).await?);
         let mut permit = caller.unless_gone(acquire(&*record, Operation::Campaign, timeout)).await?;
         // Armed before the first request, so that no error, drop or panic leaves the record behind.
-        let candidacy = Candidacy::arm(shared, state.clone(), election.clone(), record.clone());
+        let candidacy =
+            Candidacy::arm(shared, state.clone(), election.clone(), record.clone(), tracked.clone());
         let mut retry = Retry::within(timeout).retry_if(|_| true);
         let joined = loop {
             match record.join().await {
@@ -154,6 +159,9 @@ impl<B: Backend> Campaign<B> {
         };
         if let Some(permit) = permit {
             permit.answered();
+        }
+        if let Some(tracked) = tracked {
+            tracked.joined(state.clone());
         }
         Ok((candidacy, joined))
     }

@@ -14,6 +14,7 @@ use super::shared::Shared;
 use super::yielding::Negotiator;
 use super::{Backend, CandidateRecord, RequestPermit};
 use crate::backoff::Backoff;
+use crate::candidacy_tracker::TrackedCandidacy;
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::deadline::{Loss, SessionState};
@@ -62,6 +63,10 @@ pub(super) struct Candidacy<B: Backend> {
     /// Taken when the removal begins.
     record: Option<Arc<B::Record>>,
     context: Arc<Context<B>>,
+    /// Dropped when the removal has ended.
+    tracked: Option<Arc<TrackedCandidacy>>,
+    /// A worker's candidacy has none until it wins. It outlives the worker by a moment, and must not prevent the close.
+    in_use: Option<Arc<()>>,
 }
 
 /// What a candidacy shares with the tasks that run its requests.
@@ -89,7 +94,9 @@ impl<B: Backend> Candidacy<B> {
         session: Arc<SessionState>,
         election: ElectionName,
         record: Arc<B::Record>,
+        tracked: Option<Arc<TrackedCandidacy>>,
     ) -> Self {
+        let in_use = tracked.is_none().then(|| coordinator.in_use.clone());
         let context = Context {
             session,
             election,
@@ -97,7 +104,7 @@ impl<B: Backend> Candidacy<B> {
             writing: tokio::sync::Mutex::default(),
             coordinator: coordinator.clone(),
         };
-        Self { record: Some(record), context: Arc::new(context) }
+        Self { record: Some(record), context: Arc::new(context), tracked, in_use }
     }
 
     /// Returns the record.
@@ -106,7 +113,8 @@ impl<B: Backend> Candidacy<B> {
     }
 
     /// Converts the candidacy into a leadership. Fails if the session has ended.
-    pub(super) fn win(self, candidate: Candidate, token: FencingToken) -> Result<Leadership> {
+    pub(super) fn win(mut self, candidate: Candidate, token: FencingToken) -> Result<Leadership> {
+        self.in_use = Some(self.context.coordinator.in_use.clone());
         let Context { election, session, .. } = &*self.context;
         Leadership::new(election.clone(), candidate, token, session.clone(), Box::new(self))
     }
@@ -143,10 +151,10 @@ impl<B: Backend> Candidacy<B> {
         {
             // Registered before the spawn, so that a `close` right after this call waits for the removal.
             let removing = self.context.session.removing();
-            let context = self.context.clone();
+            let (context, tracked) = (self.context.clone(), self.tracked.take());
             self.context.session.spawn(async move {
                 remove(&context, &*record, confirm).await;
-                drop((record, removing));
+                drop((record, removing, tracked));
             });
         }
     }

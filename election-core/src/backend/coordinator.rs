@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::pending;
+use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -79,6 +80,7 @@ impl<B: Backend> GenericCoordinator<B> {
             runtime: Handle::current(),
             observers: Observers::default(),
             statuses: Statuses::default(),
+            in_use: Arc::default(),
             clock,
         };
         Arc::new(Self(Arc::new(shared)))
@@ -121,6 +123,15 @@ impl<B: Backend> GenericCoordinator<B> {
     #[must_use]
     pub fn session_id(&self) -> Option<String> {
         self.0.sessions.get().map(|session| B::id(&session))
+    }
+}
+
+/// For the methods of `dyn Coordinator`, such as `spawn`.
+impl<B: Backend> Deref for GenericCoordinator<B> {
+    type Target = dyn Coordinator;
+
+    fn deref(&self) -> &Self::Target {
+        self
     }
 }
 
@@ -242,6 +253,8 @@ impl<B: Backend> Sealed for GenericCoordinator<B> {
         Ok(Profile {
             runtime: self.0.runtime.clone(),
             ttl: self.0.backend.options().ttl,
+            timeout: self.0.backend.options().timeout,
+            in_use: Arc::downgrade(&self.0.in_use),
             shard_limit: B::SHARD_LIMIT,
             max_waiting_value_bytes: B::MAX_WAITING_VALUE_BYTES,
         })

@@ -20,6 +20,8 @@ pub(crate) struct Shared<B: Backend> {
     pub(super) runtime: Handle,
     pub(super) observers: Observers,
     pub(super) statuses: Statuses,
+    /// Each running worker, each leadership and each campaign outside a worker holds a clone.
+    pub(super) in_use: Arc<()>,
     pub(super) clock: Arc<dyn Clock>,
 }
 

@@ -40,6 +40,10 @@ macro_rules! conformance_tests {
                 a_lead_dropped_anywhere_leaves_nothing
                 lead_drops_the_work_on_loss_and_leaves_nothing
             }
+            worker Shared {
+                a_worker_that_has_shut_down_leaves_no_record
+                a_standby_is_ready_only_while_it_reaches_the_service
+            }
             leaks Own {
                 an_observation_dropped_anywhere_leaves_nothing
             }

@@ -94,6 +94,11 @@ impl State {
         }
     }
 
+    /// Makes all later tokens higher than `floor`.
+    pub(super) fn raise_tokens(&mut self, floor: u64) {
+        self.counter = self.counter.max(floor);
+    }
+
     fn next_id(&mut self) -> u64 {
         self.counter += 1;
         self.counter

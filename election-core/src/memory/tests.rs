@@ -140,3 +140,27 @@ async fn a_checkpoint_that_was_rolled_back_has_an_age_until_it_is_saved() {
     leader.save_checkpoint("new").await.unwrap();
     assert_eq!(leader.load_checkpoint().await.unwrap(), Checkpoint::new("new", leader.token()));
 }
+
+#[tokio::test]
+async fn a_url_names_a_service_of_the_process_and_warns() -> crate::Result<()> {
+    let attempt = async |url: &str| {
+        let coordinator = super::MemoryCoordinator::connect(url.parse()?).await?;
+        coordinator.elector("e")?.try_campaign(candidate()).await
+    };
+    crate::test_log::start();
+    let leader = attempt("memory://?ttl=10m").await?.unwrap();
+    crate::test_log::assert_logged("every process with this URL leads, and forgets");
+    assert!(attempt("memory://").await?.is_none());
+    // A new service is what a restart leaves.
+    assert!(attempt("memory://new").await?.unwrap().token() > leader.token());
+    for (url, says) in [
+        ("memory://?ttl=5s", "already uses memory:// with 600s"),
+        ("memory://short?ttl=1ms", "ttl is 1ms"),
+        ("memory://?create=yes", "unknown parameter"),
+        ("memory://app:secret@db", "has no server"),
+    ] {
+        let error = attempt(url).await.unwrap_err().to_string();
+        assert!(error.contains(says) && !error.contains("secret"), "{error}");
+    }
+    Ok(())
+}

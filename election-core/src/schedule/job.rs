@@ -11,7 +11,7 @@ use crate::elector::Coordinator;
 use crate::error::Result;
 
 /// A [`Schedule`], and how its ticks are run. Get it from [`job`](crate::CoordinatorExt::job), and start it with
-/// [`lead_until`](Self::lead_until) or [`run_once`](Self::run_once).
+/// [`spawn`](Self::spawn) or [`run_once`](Self::run_once).
 ///
 /// A leader runs one tick at a time. Ticks that come while there is no leader, or while an earlier one still runs, are
 /// *missed*. By default the latest of them is run, however late.
@@ -96,7 +96,7 @@ impl Job {
     /// is [told to stop](super::Run::lost). The default is 10 s: keep it well below the time after which systemd,
     /// Docker or Kubernetes kills the process.
     ///
-    /// With [`shutdown_signal`](crate::shutdown_signal), Ctrl-C or a second signal ends this wait.
+    /// If the library [handles the signals](crate::Worker::stopping), Ctrl-C or a second signal ends this wait.
     pub fn with_drain(self, drain: Duration) -> Self {
         Self { drain, ..self }
     }

@@ -25,6 +25,7 @@ use crate::mutex::Mutex;
 use crate::shutdown::hurried;
 use crate::stop_reason::StopReason;
 use crate::worker::lead_until;
+use crate::worker::status::WorkerStatus;
 
 /// For this long after its start, a one-shot process does not count its tick as missed.
 const STARTING: Duration = Duration::from_secs(1);
@@ -99,7 +100,11 @@ impl<'a> Runner<'a> {
     }
 
     /// With a tick as the goal, it succeeds only if that has finished.
-    pub(super) async fn run(&self, shutdown: impl Future + Send) -> Result<()> {
+    pub(super) async fn run(
+        &self,
+        status: Option<&WorkerStatus>,
+        shutdown: impl Future + Send,
+    ) -> Result<()> {
         let election = self.election;
         let elector = self.coordinator.elector(election)?;
         report::begin(election);
@@ -112,7 +117,7 @@ impl<'a> Runner<'a> {
             }
         };
         let (lead, drain) = (|leadership| self.lead(leadership), |why| self.drain(why));
-        let led = lead_until(&*elector, shutdown, self.candidate.clone(), lead, drain).await;
+        let led = lead_until(&*elector, status, shutdown, self.candidate.clone(), lead, drain).await;
         if let Some(run) = self.unsaved().filter(|run| run.ending() == Some(Ending::Finished)) {
             tracing::warn!(election, tick = %run.tick(), "the work has succeeded, but saving that was not confirmed");
         }

@@ -1,5 +1,7 @@
 //! The three ways to start a [`Job`]: for every tick, for the one that is due, and for an earlier one again.
 
+use futures::FutureExt;
+
 use super::job::Job;
 use super::repair::Rerun;
 use super::run::Run;
@@ -8,6 +10,8 @@ use super::tick::Tick;
 use crate::candidate::Candidate;
 use crate::error::{Error, Result};
 use crate::failure::BoxError;
+use crate::worker::handle::Worker;
+use crate::worker::warn_if_dropped;
 #[cfg(doc)]
 use crate::{ElectorExt, Kind};
 
@@ -21,6 +25,41 @@ pub enum Once {
 }
 
 impl Job {
+    /// Starts a [`Worker`] that runs `work` for each tick while this process leads. It runs [`lead_until`](Self::lead_until)
+    /// in a task of the current runtime, for the [default](Candidate::default) candidate.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](Kind::InvalidConfig) outside a tokio runtime. [`Worker::shutdown`] returns later errors.
+    pub fn spawn<W, F, E>(&self, work: W) -> Result<Worker>
+    where
+        W: FnMut(Run) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError> + 'static,
+    {
+        self.spawn_with(Candidate::default(), work)
+    }
+
+    /// Like [`spawn`](Self::spawn), for this candidate.
+    ///
+    /// # Errors
+    /// As [`spawn`](Self::spawn).
+    pub fn spawn_with<W, F, E>(&self, candidate: Candidate, work: W) -> Result<Worker>
+    where
+        W: FnMut(Run) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError> + 'static,
+    {
+        let job = self.clone();
+        Worker::spawn(
+            self.coordinator.clone(),
+            self.election.clone(),
+            candidate,
+            |status, shutdown, candidate| {
+                async move { Runner::new(&job, Goal::Every, candidate, work).run(Some(&status), shutdown).await }.boxed()
+            },
+        )
+    }
+
     /// Campaigns, and runs `work` for each tick while this process leads, until `shutdown` completes. In a
     /// new election, the job starts with the next tick, and runs no past ones.
     ///
@@ -38,14 +77,22 @@ impl Job {
     ///
     /// # Cancel safety
     /// As [`lead`](ElectorExt::lead). A running attempt counts as one that has crashed.
-    pub async fn lead_until<S, W, F, E>(&self, shutdown: S, candidate: Candidate, work: W) -> Result<()>
+    pub fn lead_until<S, W, F, E>(
+        &self,
+        shutdown: S,
+        candidate: Candidate,
+        work: W,
+    ) -> impl Future<Output = Result<()>> + Send + use<S, W, F, E>
     where
         S: Future + Send,
         W: FnMut(Run) -> F + Send,
         F: Future<Output = Result<(), E>> + Send,
         E: Into<BoxError>,
     {
-        Runner::new(self, Goal::Every, candidate, work).run(shutdown).await
+        let job = self.clone();
+        warn_if_dropped(self.election.clone(), async move {
+            Runner::new(&job, Goal::Every, candidate, work).run(None, shutdown).await
+        })
     }
 
     /// Runs the tick that is due, unless another process has. Returns `Ok` only if that tick has finished, here or
@@ -71,23 +118,31 @@ impl Job {
     ///
     /// # Cancel safety
     /// As [`lead_until`](Self::lead_until).
-    pub async fn run_once<S, W, F, E>(&self, shutdown: S, candidate: Candidate, work: W) -> Result<Once>
+    pub fn run_once<S, W, F, E>(
+        &self,
+        shutdown: S,
+        candidate: Candidate,
+        work: W,
+    ) -> impl Future<Output = Result<Once>> + Send + use<S, W, F, E>
     where
         S: Future + Send,
         W: FnMut(Run) -> F + Send,
         F: Future<Output = Result<(), E>> + Send,
         E: Into<BoxError>,
     {
-        let tick = self.tick_at(self.clock.now()).ok_or_else(|| {
-            Error::invalid_config(format!(
-                "the schedule \"{}\" has had no tick yet: set the clock",
-                self.schedule
-            ))
-        })?;
-        self.warn_if_out_of_step(tick);
-        let runner = Runner::new(self, Goal::One(tick), candidate, work);
-        runner.run(shutdown).await?;
-        Ok(if runner.has_finished(tick) { Once::Ran(tick) } else { Once::AlreadyDone(tick) })
+        let job = self.clone();
+        async move {
+            let tick = job.tick_at(job.clock.now()).ok_or_else(|| {
+                Error::invalid_config(format!(
+                    "the schedule \"{}\" has had no tick yet: set the clock",
+                    job.schedule
+                ))
+            })?;
+            job.warn_if_out_of_step(tick);
+            let runner = Runner::new(&job, Goal::One(tick), candidate, work);
+            runner.run(None, shutdown).await?;
+            Ok(if runner.has_finished(tick) { Once::Ran(tick) } else { Once::AlreadyDone(tick) })
+        }
     }
 
     /// Makes one more attempt, in this process, at a tick that has failed or was skipped. Returns `Ok` if it succeeds.
@@ -118,13 +173,13 @@ impl Job {
     ///
     /// # Cancel safety
     /// As [`lead_until`](Self::lead_until). No process repeats an attempt that is cut short.
-    pub async fn rerun<S, W, F, E>(
+    pub fn rerun<S, W, F, E>(
         &self,
         tick: Rerun,
         shutdown: S,
         candidate: Candidate,
         work: W,
-    ) -> Result<()>
+    ) -> impl Future<Output = Result<()>> + Send + use<S, W, F, E>
     where
         S: Future + Send,
         W: FnMut(Run) -> F + Send,
@@ -133,6 +188,7 @@ impl Job {
     {
         // Otherwise the job's processes could pass it in the queue, or preempt it.
         let candidate = candidate.with_top_priority();
-        Runner::new(self, Goal::Again(tick), candidate, work).run(shutdown).await
+        let job = self.clone();
+        async move { Runner::new(&job, Goal::Again(tick), candidate, work).run(None, shutdown).await }
     }
 }

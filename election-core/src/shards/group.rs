@@ -34,7 +34,7 @@ fn parse_shard(text: &str) -> Option<u32> {
 
 /// A process's handle to a group of shards: see the [module](crate::shards).
 ///
-/// Workers get it from [`shard_group`](crate::CoordinatorExt::shard_group), and call [`lead_until`](Self::lead_until).
+/// Workers get it from [`shard_group`](crate::CoordinatorExt::shard_group), and call [`spawn`](Self::spawn).
 /// Any process can [find](crate::CoordinatorExt::find_shard_group) the group, and ask for the
 /// [shard of a key](Self::shard_of) and its [owner](Self::owner).
 #[derive(Debug, Clone)]

@@ -247,8 +247,7 @@ impl Member {
 
     async fn take_part(&mut self, leave: impl Future<Output = StopReason>) -> Result<()> {
         let group = self.group.clone();
-        let mut record =
-            pin!(keep_record(&group, self.candidate.id().clone(), self.announcer.values.subscribe()));
+        let mut record = pin!(keep_record(&group, self.candidate.clone(), self.announcer.values.subscribe()));
         let mut verified = pin!(verify_shards(&group));
         let mut leave = pin!(leave);
         let mut queues = group.coordinator.observe_candidates(group.election.as_str());

@@ -9,18 +9,18 @@ use tokio::time::sleep;
 use super::group::ShardGroup;
 use crate::backend::Retry;
 use crate::backoff::Backoff;
-use crate::candidate::{Candidate, CandidateId};
+use crate::candidate::Candidate;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::leadership::LeadershipHandle;
 
 /// Keeps a record with the latest of `values` in the group's queue. Fails when it is lost, as with its session.
 pub(super) async fn keep_record(
     group: &ShardGroup,
-    id: CandidateId,
+    candidate: Candidate,
     mut values: watch::Receiver<Bytes>,
 ) -> Result<Infallible> {
     let value = values.borrow_and_update().clone();
-    let candidate = Candidate::from(id).with_value(value)?.unyielding().with_values(values.clone());
+    let candidate = candidate.with_value(value)?.unyielding().with_values(values.clone());
     let leadership = group.coordinator.elector(group.election.as_str())?.campaign(candidate).await?;
     let announce = async {
         // The first write may be one that the campaign had not sent yet.

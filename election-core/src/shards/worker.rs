@@ -23,7 +23,9 @@ use crate::log_throttle::log_due;
 use crate::mutex::Mutex;
 use crate::runtime::run_on;
 use crate::stop_reason::{StepDown, StopReason};
-use crate::worker::{Exit, work_and_resign};
+use crate::worker::handle::Worker;
+use crate::worker::status::WorkerStatus;
+use crate::worker::{Exit, warn_if_dropped, work_and_resign};
 
 /// Leaves room for a member's random number.
 const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
@@ -32,8 +34,42 @@ const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
 type Ping = oneshot::Sender<()>;
 
 impl ShardGroup {
+    /// Starts a [`Worker`] that joins the group, and runs `work` for each shard that this process owns. It runs
+    /// [`lead_until`](Self::lead_until) in a task of the current runtime, for the [default](Candidate::default) candidate.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](Kind::InvalidConfig) if the watchdog's timeout is zero, or outside a tokio runtime.
+    /// [`Worker::shutdown`] returns later errors.
+    pub fn spawn<W, F, E>(&self, work: W) -> Result<Worker>
+    where
+        W: FnMut(u32, LeadershipHandle) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError> + 'static,
+    {
+        self.spawn_with(Candidate::default(), work)
+    }
+
+    /// Like [`spawn`](Self::spawn), for this candidate.
+    ///
+    /// # Errors
+    /// As [`spawn`](Self::spawn), and if [`lead_until`](Self::lead_until) would refuse the candidate.
+    pub fn spawn_with<W, F, E>(&self, candidate: Candidate, work: W) -> Result<Worker>
+    where
+        W: FnMut(u32, LeadershipHandle) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError> + 'static,
+    {
+        self.validate(&candidate)?;
+        Worker::spawn(
+            self.coordinator.clone(),
+            self.election.clone(),
+            candidate,
+            |status, shutdown, candidate| self.clone().run(Some(status), shutdown, candidate, work).boxed(),
+        )
+    }
+
     /// Joins the group, and runs `work` in a separate task for each shard that this process owns, until `shutdown`
-    /// completes. This is the main loop of a sharded worker.
+    /// completes. Most programs should use [`spawn`](Self::spawn) instead.
     ///
     /// The work gets the shard's number and its leadership. The requirements on it are those of
     /// [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). When the shard has to move,
@@ -62,7 +98,54 @@ impl ShardGroup {
     ///
     /// # Cancel safety
     /// Dropping the future aborts the tasks of the work. The shards are resigned and the group is left in the background.
-    pub async fn lead_until<S, W, F, E>(&self, shutdown: S, candidate: Candidate, work: W) -> Result<()>
+    pub fn lead_until<S, W, F, E>(
+        &self,
+        shutdown: S,
+        candidate: Candidate,
+        work: W,
+    ) -> impl Future<Output = Result<()>> + Send + use<S, W, F, E>
+    where
+        S: Future + Send,
+        W: FnMut(u32, LeadershipHandle) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError> + 'static,
+    {
+        let group = self.clone();
+        warn_if_dropped(self.election.clone(), async move {
+            group.validate(&candidate)?;
+            group.run(None, shutdown, candidate, work).await
+        })
+    }
+
+    fn validate(&self, candidate: &Candidate) -> Result<()> {
+        let id = candidate.id();
+        let length = id.as_str().len();
+        if length > MAX_ID_BYTES {
+            return Err(Error::invalid_config(format!(
+                "the candidate id has {length} bytes, the limit in a shard group is {MAX_ID_BYTES}: shorten {id:?}"
+            )));
+        }
+        let (priority, preempts) = (candidate.priority(), candidate.preempt_after().is_some());
+        if priority > 0 || preempts {
+            return Err(Error::invalid_config(format!(
+                "the candidate {id:?} has the priority {priority}{}, but the members of a shard group are equal: remove \
+                 that, and use with_limit to give a member fewer shards",
+                if preempts { " and preempts" } else { "" }
+            )));
+        }
+        if self.watchdog == Some(Duration::ZERO) {
+            return Err(Error::invalid_config("the shard group's watchdog is 0s: it must be above zero"));
+        }
+        Ok(())
+    }
+
+    async fn run<S, W, F, E>(
+        self,
+        status: Option<WorkerStatus>,
+        shutdown: S,
+        candidate: Candidate,
+        work: W,
+    ) -> Result<()>
     where
         S: Future + Send,
         W: FnMut(u32, LeadershipHandle) -> F + Send + 'static,
@@ -82,7 +165,6 @@ impl ShardGroup {
             assign,
             ping,
         };
-        supervisor.validate()?;
         self.set_candidate(&supervisor.candidate)?;
         gauge!("election_shards", "group" => self.name().to_owned()).set(self.shards());
         let mut supervised = pin!(run_on(&runtime, supervisor.run(stopped)));
@@ -98,7 +180,7 @@ impl ShardGroup {
                 outcome = &mut supervised => break outcome,
                 // From a task, because `block_on` polls this future even if all worker threads hang.
                 Some(ping) = pings.recv() => drop(tasks.spawn(async move { drop::<Ping>(ping); None })),
-                Some(assignment) = assignments.recv() => drop(tasks.spawn(work_on(assignment, work.clone()))),
+                Some(assignment) = assignments.recv() => drop(tasks.spawn(work_on(assignment, status.clone(), work.clone()))),
                 Some(ended) = tasks.join_next() => if shutdown.is_terminated() {
                     failure = failure.or(ended.ok().flatten());
                 },
@@ -112,7 +194,11 @@ impl ShardGroup {
 }
 
 /// Returns the error with which `lead_until` ends if the process is shutting down.
-async fn work_on<W, F, E>(assignment: Assignment, work: Arc<Mutex<W>>) -> Option<Error>
+async fn work_on<W, F, E>(
+    assignment: Assignment,
+    status: Option<WorkerStatus>,
+    work: Arc<Mutex<W>>,
+) -> Option<Error>
 where
     W: FnMut(u32, LeadershipHandle) -> F + Send,
     F: Future<Output = Result<(), E>> + Send,
@@ -134,7 +220,7 @@ where
         }
         failure.filter(|failure| !(failure.is_stop() && leadership.check().is_err()))
     };
-    let failure = match work_and_resign(&*elector, leadership, work).await {
+    let failure = match work_and_resign(&*elector, status.as_ref(), leadership, work).await {
         Exit::Returned(failure) => failure?,
         Exit::Lost(loss) => return loss.is_retryable().then(|| lost_at_shutdown(loss)),
         Exit::Panicked(panic) => Failure::of_panic(&*panic),
@@ -154,28 +240,6 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    fn validate(&self) -> Result<()> {
-        let id = self.candidate.id();
-        let length = id.as_str().len();
-        if length > MAX_ID_BYTES {
-            return Err(Error::invalid_config(format!(
-                "the candidate id has {length} bytes, the limit in a shard group is {MAX_ID_BYTES}: shorten {id:?}"
-            )));
-        }
-        let (priority, preempts) = (self.candidate.priority(), self.candidate.preempt_after().is_some());
-        if priority > 0 || preempts {
-            return Err(Error::invalid_config(format!(
-                "the candidate {id:?} has the priority {priority}{}, but the members of a shard group are equal: remove \
-                 that, and use with_limit to give a member fewer shards",
-                if preempts { " and preempts" } else { "" }
-            )));
-        }
-        if self.watchdog.is_zero() {
-            return Err(Error::invalid_config("the shard group's watchdog is 0s: it must be above zero"));
-        }
-        Ok(())
-    }
-
     async fn run(self, shutdown: oneshot::Receiver<()>) -> Result<()> {
         let group = self.group.name();
         let shutdown = shutdown.map(drop).shared();
@@ -222,7 +286,7 @@ impl Supervisor {
     /// It is in the id so that the value remains the application's.
     fn member(&self) -> Result<Member> {
         let id = format!("{}.{:08x}", self.candidate.id(), rand::random::<u32>());
-        let candidate = Candidate::new(id)?.with_value(self.candidate.value().clone())?;
+        let candidate = self.candidate.alias(id.parse()?);
         Ok(Member::new(self.group.clone(), candidate, &self.profile, self.watchdog, self.assign.clone()))
     }
 

@@ -28,8 +28,7 @@ async fn main() -> anyhow::Result<()> {
             anyhow::Ok(())
         }
     };
-    let me = Candidate::new(format!("exporter-{}", std::process::id()))?;
-    permits.lead_until(done.changed(), me, work).await?;
+    permits.lead_until(done.changed(), Candidate::default(), work).await?;
     coordinator.close().await.ok(); // if this fails, the session expires by itself
     Ok(())
 }

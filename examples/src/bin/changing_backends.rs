@@ -12,7 +12,7 @@ async fn main() -> anyhow::Result<()> {
     let ([database, name, url] | [database, name, url, _, _]) = &args[..] else {
         anyhow::bail!("usage: changing_backends DATABASE ELECTION URL [NEW_ELECTION NEW_URL]");
     };
-    let me = Candidate::new(format!("worker-{}", std::process::id()))?;
+    let me = Candidate::default();
     let coordinator = election::connect(url).await?;
     let elector = coordinator.elector(name)?;
 

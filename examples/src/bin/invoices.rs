@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use election::LeadershipHandle;
 use election::postgres::{Config, PostgresCoordinator, RecordFence};
-use election::{Candidate, Coordinator, ElectorExt, LeadershipHandle, shutdown_signal};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -15,11 +15,9 @@ async fn main() -> anyhow::Result<()> {
     config.create = true; // creates the schema `election` if it is missing
 
     let coordinator = PostgresCoordinator::connect(config).await?;
-    let elector = coordinator.elector("invoices")?;
-    let me = Candidate::new(format!("worker-{}", std::process::id()))?;
-    elector.lead_until(shutdown_signal(), me, |leadership| work(&database, leadership)).await?;
-    coordinator.close().await.ok(); // if this fails, the session expires by itself
-    Ok(())
+    let worker = coordinator.spawn("invoices", move |leadership| work(database.clone(), leadership))?;
+    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+    Ok(worker.shutdown().await?)
 }
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS invoices (number bigint PRIMARY KEY)";
@@ -27,7 +25,7 @@ const INSERT: &str =
     "INSERT INTO invoices SELECT coalesce(max(number), 0) + 1 FROM invoices RETURNING number";
 
 /// Runs each time that this process is elected.
-async fn work(database: &tokio_postgres::Config, leadership: LeadershipHandle) -> anyhow::Result<()> {
+async fn work(database: tokio_postgres::Config, leadership: LeadershipHandle) -> anyhow::Result<()> {
     leadership.restart_watchdog(Duration::from_secs(30)); // connecting can hang too
     let (mut database, connection) = database.connect(tokio_postgres::NoTls).await?;
     tokio::spawn(connection);

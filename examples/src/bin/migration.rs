@@ -18,9 +18,8 @@ async fn main() -> anyhow::Result<()> {
 
     let coordinator = PostgresCoordinator::connect(config).await?;
     let lock = coordinator.elector("migration")?;
-    let me = Candidate::new(format!("service-{}", std::process::id()))?;
     // The first `?` is for a lost lock, the second for a failed migration.
-    lock.lead(me, |leadership| migrate(&url, leadership)).await??;
+    lock.lead(Candidate::default(), |leadership| migrate(&url, leadership)).await??;
     coordinator.close().await.ok(); // if this fails, the session expires by itself
 
     println!("the schema is up to date"); // start your service here

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::{Candidate, ElectorExt, LeadershipHandle, shutdown_signal};
+use election::LeadershipHandle;
 use metrics_opentelemetry::{OpenTelemetryMetrics, OpenTelemetryRecorder};
 use opentelemetry::{metrics::MeterProvider, trace::TracerProvider};
 use opentelemetry_otlp::{MetricExporter, SpanExporter};
@@ -34,10 +34,9 @@ async fn main() -> anyhow::Result<()> {
 
     let url = std::env::args().nth(1).context("usage: opentelemetry URL")?;
     let coordinator = election::connect(&url).await?;
-    let elector = coordinator.elector("telemetry")?;
-    let me = Candidate::new(format!("worker-{}", std::process::id()))?;
-    elector.lead_until(shutdown_signal(), me, work).await?;
-    coordinator.close().await?;
+    let worker = coordinator.spawn("telemetry", work)?;
+    worker.stopping().await;
+    worker.shutdown().await?;
 
     // Flush pending telemetry.
     tracers.shutdown()?;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use election::CoordinatorExt;
 use election::schedule::Run;
-use election::{Candidate, CoordinatorExt, shutdown_signal};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -13,10 +13,9 @@ async fn main() -> anyhow::Result<()> {
 
     let coordinator = election::connect(url).await?;
     let job = coordinator.job("scheduler", schedule.parse()?)?.with_timeout(Duration::from_secs(60));
-    let me = Candidate::new(format!("scheduler-{}", std::process::id()))?;
-    job.lead_until(shutdown_signal(), me, report).await?;
-    coordinator.close().await.ok(); // if this fails, the session expires by itself
-    Ok(())
+    let worker = job.spawn(report)?;
+    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+    Ok(worker.shutdown().await?)
 }
 
 /// Runs for each tick, in one of the processes.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::{Candidate, CoordinatorExt, LeadershipHandle, shutdown_signal};
+use election::{CoordinatorExt, LeadershipHandle};
 use tracing_subscriber::{filter::Targets, prelude::*};
 
 #[tokio::main]
@@ -15,10 +15,9 @@ async fn main() -> anyhow::Result<()> {
 
     let coordinator = election::connect(&url).await?;
     let group = coordinator.shard_group("billing", 12)?;
-    let me = Candidate::new(format!("worker-{}", std::process::id()))?;
-    group.lead_until(shutdown_signal(), me, work).await?;
-    coordinator.close().await.ok(); // if this fails, the session expires by itself
-    Ok(())
+    let worker = group.spawn(work)?;
+    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+    Ok(worker.shutdown().await?)
 }
 
 /// Runs for each shard that this process owns, in a task of its own.

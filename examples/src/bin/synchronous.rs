@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::{Candidate, ElectorExt, LeadershipHandle, shutdown_signal};
+use election::LeadershipHandle;
 use tokio::runtime::{Handle, Runtime};
 use tokio::task::spawn_blocking;
 
@@ -12,12 +12,12 @@ fn main() -> anyhow::Result<()> {
     let url = std::env::args().nth(1).context("usage: synchronous URL")?;
 
     let runtime = Runtime::new()?;
-    let coordinator = runtime.block_on(election::connect(&url))?;
-    let elector = coordinator.elector("importer")?;
-    let me = Candidate::new(format!("importer-{}", std::process::id()))?;
     let on_a_thread = async |leadership| spawn_blocking(move || work(&leadership)).await?;
-    let outcome = runtime.block_on(elector.lead_until(shutdown_signal(), me, on_a_thread));
-    runtime.block_on(coordinator.close()).ok(); // if this fails, the session expires by itself
+    let outcome = runtime.block_on(async {
+        let worker = election::connect(&url).await?.spawn("importer", on_a_thread)?;
+        worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+        worker.shutdown().await
+    });
     runtime.shutdown_background(); // dropping it would wait forever for work that hangs
     Ok(outcome?)
 }

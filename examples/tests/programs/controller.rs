@@ -1,7 +1,10 @@
 //! The Kubernetes controller, with the manifests in `examples/kubernetes`. The test stands in for the kubelet and for the
 //! controllers of Deployments and Services, which a bare API server lacks.
 
+mod fence;
+
 use anyhow::{Context, Result};
+use election::FencingToken;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 use kube::api::{ListParams, ObjectMeta};
@@ -12,6 +15,7 @@ use testkit::need::{self, Tool};
 use testkit::ports::Port;
 use testkit::{READY_WITHIN, until};
 
+use self::fence::fence;
 use crate::Program;
 use crate::guide::Reader;
 
@@ -23,7 +27,7 @@ struct Replica {
 
 impl Replica {
     /// Starts the program with the Pod's arguments and its service account, and waits until its readiness probe passes.
-    async fn start(admin: &Access, name: &str) -> Result<Self> {
+    async fn start(admin: &Access, name: &str, is_labelled: bool) -> Result<Self> {
         let deployment = Api::<Deployment>::default_namespaced(admin.client()?).get("controller").await?;
         let template = deployment.spec.template;
         let metadata = ObjectMeta { name: Some(name.to_owned()), ..template.metadata.unwrap_or_default() };
@@ -32,11 +36,14 @@ impl Replica {
         Api::default_namespaced(admin.client()?).create(&Default::default(), &pod).await?;
         let account = admin.token_of_pod(&spec.service_account_name.context("no account")?, name).await?;
         account.await_right("coordination.k8s.io", "leases", "update").await?;
+        if is_labelled {
+            account.await_right("", "pods", "patch").await?;
+        }
 
         let (container, port) = (spec.containers[0].clone(), Port::lease()?);
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_controller"));
         command
-            .args(container.args.unwrap_or_default())
+            .arg(container.args.context("no URL")?.concat() + if is_labelled { "?label=yes" } else { "" })
             .arg(port.address().to_string())
             .env("HOSTNAME", name);
         let replica = Self { program: Program::spawn(&mut account.in_pod(command)?.0.into()), port };
@@ -66,8 +73,8 @@ async fn routed_to(admin: &Access, pod: &str) -> Result<()> {
     .await
 }
 
-/// Creates a ConfigMap with two keys, waits until they are counted, and returns the token that this was done under.
-async fn reconciled(admin: &Access, name: &str) -> Result<u64> {
+/// Creates a ConfigMap with two keys, and waits until they are counted.
+async fn reconciled(admin: &Access, name: &str) -> Result<ConfigMap> {
     let maps = Api::<ConfigMap>::default_namespaced(admin.client()?);
     let data = ["a", "b"].map(|key| (key.to_owned(), String::new()));
     let mut map = ConfigMap { data: Some(data.into()), ..ConfigMap::default() };
@@ -77,7 +84,7 @@ async fn reconciled(admin: &Access, name: &str) -> Result<u64> {
     until(format!("the reconciliation of {name}"), READY_WITHIN, || async {
         let map = maps.get(name).await?;
         let is_counted = map.annotations().get("example.com/keys").is_some_and(|keys| keys == "2");
-        Ok(is_counted.then(|| map.annotations()["example.com/fencing-token"].parse()).transpose()?)
+        Ok(is_counted.then_some(map))
     })
     .await
 }
@@ -90,23 +97,40 @@ async fn the_controller_runs_as_its_manifests_say() -> Result<()> {
     let kubernetes = Kubernetes::shared().await?;
     let admin = kubernetes.namespace().await?;
     admin.apply(include_str!("../../kubernetes/controller.yaml")).await?;
-    let old = Replica::start(&admin, "old").await?;
+    let plain = Replica::start(&admin, "plain", false).await?;
+    reconciled(&admin, "plain").await?;
+    plain.program.end(Signal::TERM).await;
+
+    admin.apply(include_str!("../../kubernetes/leader-service.yaml")).await?;
+    let old = Replica::start(&admin, "old", true).await?;
     routed_to(&admin, "old").await?;
-    let first_token = reconciled(&admin, "first").await?;
+    reconciled(&admin, "first").await?;
 
     // A rolling update: the new Pod becomes ready while the old one leads, and only then is the old one ended.
-    let new = Replica::start(&admin, "new").await?;
-    assert_eq!((old.status("/").await, new.status("/").await), (Some(200), Some(503)));
-    assert_eq!(reconciled(&admin, "second").await?, first_token);
+    let new = Replica::start(&admin, "new", true).await?;
+    assert_eq!((old.status("/leader").await, new.status("/leader").await), (Some(200), Some(503)));
+    reconciled(&admin, "second").await?;
     old.program.end(Signal::TERM).await;
     routed_to(&admin, "new").await?;
-    assert!(reconciled(&admin, "third").await? > first_token, "SAFETY BROKEN: tokens out of order");
-    assert_eq!(new.status("/").await, Some(200));
+    let map = reconciled(&admin, "third").await?;
+    assert_eq!(new.status("/leader").await, Some(200));
     new.program.end(Signal::TERM).await;
 
     let mut refused = kubernetes.requests(admin.namespace())?;
     refused.retain(|request| request.code == 403);
     assert_eq!(refused, [], "the Role lacks a right");
+    a_former_leader_cannot_write(&admin, map).await
+}
+
+/// Neither with what it has read before its successor's write, nor with what it reads afterwards.
+async fn a_former_leader_cannot_write(admin: &Access, mut stale: ConfigMap) -> Result<()> {
+    let maps = Api::<ConfigMap>::default_namespaced(admin.client()?);
+    let replace = async |map: &ConfigMap| maps.replace(&map.name_any(), &Default::default(), map).await;
+    let (former, successor, mut map) = (FencingToken::new(9), FencingToken::new(10), stale.clone());
+    assert!(fence(&mut stale, former) && fence(&mut map, successor));
+    let mut fresh = replace(&map).await?;
+    assert!(matches!(replace(&stale).await, Err(kube::Error::Api(status)) if status.code == 409));
+    assert!(!fence(&mut fresh, former) && fence(&mut fresh, successor));
     Ok(())
 }
 

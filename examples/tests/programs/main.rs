@@ -4,6 +4,7 @@
 
 #[cfg(feature = "kubernetes")]
 mod controller;
+mod flag;
 mod guide;
 mod testing;
 
@@ -91,11 +92,11 @@ async fn the_worker_leads_and_hands_over_on_a_signal() {
 async fn hands_over(signal: Signal) {
     let data = tempfile::tempdir().unwrap();
     let (members, node) = single_node(data.path());
-    let mut worker = Program::start(env!("CARGO_BIN_EXE_leader_worker"), &[&node]);
-    worker.wait_for_line(&["working under token"]).await;
-    let mut observer = Program::start(env!("CARGO_BIN_EXE_observer"), &[&members, "example-worker"]);
+    let mut worker = Program::start(env!("CARGO_BIN_EXE_synchronous"), &[&node]);
+    worker.wait_for_line(&["with token"]).await;
+    let mut observer = Program::start(env!("CARGO_BIN_EXE_observer"), &[&members, "importer"]);
     let seen = observer.wait_for_line(&["leads with token"]).await;
-    assert!(seen.contains("worker-") && seen.contains("127.0.0.1:8080"), "{seen}");
+    assert!(seen.contains(&format!("-{}-", worker.process.id().unwrap())), "{seen}");
     worker.end(signal).await;
     // The single-node group stops right after the resignation, so the observer may miss the vacancy.
     observer.wait_for_line(&["no leader:", "unreachable"]).await;

@@ -1,24 +1,18 @@
 //! How an application tests itself without a server. See `docs/guide/testing.md`.
 
-use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
 use election::clock::TokioClock;
 use election::memory::Service;
-use election::{Candidate, Coordinator, ElectorExt, LeadershipHandle};
+use election::{Coordinator, LeadershipHandle, Worker};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 type Charges = UnboundedSender<(&'static str, u64)>;
 
-/// Your service. In production, its coordinator comes from `election::connect`.
-async fn serve(
-    coordinator: Arc<dyn Coordinator>,
-    id: &'static str,
-    charges: Charges,
-) -> election::Result<()> {
-    let work = |leadership| charge(leadership, id, charges.clone());
-    coordinator.elector("billing")?.lead_until(pending::<()>(), Candidate::new(id)?, work).await
+/// Starts your worker. In production, its coordinator comes from `election::connect`.
+fn start(coordinator: Arc<dyn Coordinator>, id: &'static str, charges: Charges) -> election::Result<Worker> {
+    coordinator.spawn("billing", move |leadership| charge(leadership, id, charges.clone()))
 }
 
 /// Charges an invoice each hour.
@@ -40,9 +34,9 @@ async fn the_standby_goes_on_where_a_leader_was_cut_off() -> anyhow::Result<()> 
     let (charges, mut charged) = unbounded_channel();
 
     let first = service.connect(); // stands for one process
-    tokio::spawn(serve(first.clone(), "first", charges.clone()));
+    let _leader = start(first.clone(), "first", charges.clone())?;
     assert_eq!(charged.recv().await, Some(("first", 1)));
-    tokio::spawn(serve(service.connect(), "second", charges));
+    let _standby = start(service.connect(), "second", charges)?;
     assert_eq!(charged.recv().await, Some(("first", 2)));
 
     tokio::time::sleep(Duration::from_secs(600)).await;

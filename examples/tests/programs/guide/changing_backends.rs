@@ -23,12 +23,12 @@ async fn page() -> Result<Option<(Reader, Postgres)>> {
 
 /// Waits until the process has taken three more steps, and returns its name.
 async fn works(postgres: &Postgres, process: &Child) -> Result<String> {
-    let worker = format!("worker-{}", process.id().context("it has ended")?);
+    let is_its = format!("worker LIKE '%-{}-______'", process.id().context("it has ended")?);
     holds(postgres, "SELECT count(*) > 0 FROM steps").await?;
     let last = postgres.sql(0, "SELECT max(id) FROM steps").await?;
-    let query = format!("SELECT count(*) >= 3 FROM steps WHERE id > {} AND worker = '{worker}'", last.trim());
+    let query = format!("SELECT count(*) >= 3 FROM steps WHERE id > {} AND {is_its}", last.trim());
     holds(postgres, &query).await?;
-    Ok(worker)
+    Ok(postgres.sql(0, &format!("SELECT min(worker) FROM steps WHERE {is_its}")).await?.trim().to_owned())
 }
 
 #[tokio::test]

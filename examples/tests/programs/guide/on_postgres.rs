@@ -50,6 +50,25 @@ async fn all_succeed(processes: Vec<Child>) -> Result<()> {
     Ok(())
 }
 
+#[cfg(feature = "sqlx")]
+#[tokio::test]
+async fn the_service_hands_over_its_task_and_leaves_nothing() -> Result<()> {
+    let Some((mut reader, postgres)) = on_postgres("service.md", env!("CARGO_BIN_EXE_service")).await? else {
+        return Ok(());
+    };
+    reader.lease("127.0.0.1:8081")?;
+    reader.lease("127.0.0.1:8082")?;
+    let mut leader = reader.start(0)?;
+    reader.lines(1).await?;
+    let mut standby = reader.start(1)?;
+    candidates(&postgres, 2).await?;
+    end(&mut leader, Signal::TERM).await;
+    reader.lines(reader.output()?.len() + 1).await?;
+    end(&mut standby, Signal::INT).await;
+    assert_eq!(postgres.sql(0, "SELECT count(*) FROM election.sessions").await?.trim(), "0");
+    Ok(())
+}
+
 #[tokio::test]
 async fn the_leader_on_postgres_writes_under_its_fence_and_hands_over() -> Result<()> {
     let Some((reader, postgres)) = on_postgres("postgres.md", env!("CARGO_BIN_EXE_invoices")).await? else {

@@ -32,7 +32,8 @@ pub(super) async fn run(args: &Args, recorder: &Arc<Recorder>, mut stop: Stop, r
         Writer { path: args.sink.clone(), every: args.work_every, id: &id, sink: Arc::new(Mutex::new(sink)) };
     let session = Session::open(args, recorder, &mut stop).await?;
     if let Some(session) = &session {
-        let elector = RecordingElector::new(session.elector.as_ref(), recorder.clone(), &id, RESIGN_WITHIN);
+        let elector =
+            Arc::new(RecordingElector::new(session.elector.as_ref(), recorder.clone(), &id, RESIGN_WITHIN));
         let jobs = Jobs { args, coordinator: &*session.coordinator, recorder };
         let mut worker = Worker { args, stop: stop.clone(), rng, writer, jobs, backoff: backoff() };
         let member = shards::run(args, session.coordinator.clone(), recorder, stop.clone());
@@ -60,7 +61,7 @@ type Ended = election_core::Result<Result<()>>;
 
 impl Worker<'_> {
     /// Campaign after campaign on one coordinator, until the process is to stop.
-    async fn campaign(&mut self, elector: &RecordingElector<'_>) -> Result<()> {
+    async fn campaign(&mut self, elector: &Arc<RecordingElector<'_>>) -> Result<()> {
         while !self.stop.is_asked() {
             let ended = match self.rng.random_bool(self.args.by_lead) {
                 true => self.by_lead(elector).await?,
@@ -112,7 +113,7 @@ impl Worker<'_> {
     }
 
     /// One leadership through [`ElectorExt::lead`]. `None` if the future was dropped.
-    async fn by_lead(&mut self, elector: &RecordingElector<'_>) -> Result<Option<Ended>> {
+    async fn by_lead(&mut self, elector: &Arc<RecordingElector<'_>>) -> Result<Option<Ended>> {
         let drop_after = self.rng.random_bool(self.args.cancel + self.args.drop).then(|| {
             // The drop can fall in the campaign or in the leadership.
             self.args.cancel_after.draw(&mut self.rng) + self.args.hold.draw(&mut self.rng)

@@ -1,0 +1,279 @@
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::clock::TokioClock;
+use crate::memory::Service;
+use crate::test_log::{self, assert_logged};
+use crate::{
+    Candidate, Coordinator, CoordinatorExt, ElectorExt, Health, Kind, LeadershipHandle, Result, Worker,
+};
+
+const SECOND: Duration = Duration::from_secs(1);
+const TTL: Duration = Duration::from_secs(10);
+
+type Spawn = fn(&dyn Coordinator) -> Result<Worker>;
+
+/// Each kind of worker, and the election in whose queue it waits.
+const KINDS: &[(Spawn, &str)] = &[
+    (|coordinator| coordinator.spawn("plain", hold), "plain"),
+    (|coordinator| coordinator.spawn_flag("flag"), "flag"),
+    (
+        |coordinator| {
+            let group = coordinator.shard_group("group", 1)?.with_settling_time(SECOND);
+            group.spawn(|_, leadership| hold(leadership))
+        },
+        "group.shards",
+    ),
+    #[cfg(feature = "schedule")]
+    (|coordinator| coordinator.job("job", "@yearly".parse()?)?.spawn(async |_| Result::<()>::Ok(())), "job"),
+];
+
+async fn hold(leadership: LeadershipHandle) -> Result<()> {
+    Err(leadership.lost().await.into())
+}
+
+fn service() -> Service {
+    test_log::start();
+    Service::builder().clock(TokioClock::new()).ttl(TTL).build().unwrap()
+}
+
+async fn changed(worker: &mut Worker) -> Option<bool> {
+    timeout(TTL * 60, worker.changed()).await.expect("timed out waiting for a change")
+}
+
+async fn leading(worker: Result<Worker>) -> Worker {
+    let mut worker = worker.unwrap();
+    assert_eq!(changed(&mut worker).await, Some(true));
+    worker
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_kind_of_worker_hands_over_and_leaves_nothing() -> Result<()> {
+    let service = service();
+    let coordinator = service.connect();
+    for (spawn, queue) in KINDS {
+        let mut first = leading(spawn(&*coordinator)).await;
+        let (mut second, third) = (spawn(&*coordinator)?, spawn(&*service.connect())?);
+        assert!(!second.is_ready());
+        sleep(TTL).await;
+        assert!(first.is_leader() && first.is_ready() && !second.is_leader() && second.is_ready(), "{queue}");
+        third.shutdown().await?;
+        assert_eq!(service.records(&queue.parse()?), 2, "{queue}");
+
+        first.stopping_on(sleep(SECOND)).await;
+        assert!(!first.is_ready());
+        assert_eq!(changed(&mut second).await, Some(true));
+        assert_eq!((changed(&mut first).await, changed(&mut first).await), (Some(false), None));
+        first.shutdown().await?;
+        second.shutdown().await?;
+        assert!(coordinator.leaders("").await?.is_empty());
+    }
+    assert!(!test_log::text().contains("dropped"), "{}", test_log::text());
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_kind_of_worker_reports_an_outage_and_a_fatal_error() {
+    for (spawn, queue) in KINDS {
+        let coordinator = service().connect();
+        let mut worker = leading(spawn(&*coordinator)).await;
+        coordinator.sever();
+        sleep(TTL).await;
+        for _ in 0..40 {
+            assert!(!worker.is_leader() && !worker.is_ready(), "{queue}");
+            sleep(SECOND).await;
+        }
+        coordinator.heal();
+        sleep(TTL * 2).await;
+        assert!(worker.is_leader() && worker.is_ready(), "{queue}");
+        // The loss is reported, although nothing has waited for it.
+        assert_eq!((changed(&mut worker).await, changed(&mut worker).await), (Some(false), Some(true)));
+
+        coordinator.close().await.unwrap();
+        timeout(TTL, worker.stopping_on(pending::<()>())).await.expect(queue);
+        assert_logged("the worker has failed");
+        assert_eq!(worker.shutdown().await.unwrap_err().kind(), Kind::Closed);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_last_worker_of_a_process_that_exits_closes_the_coordinator() -> Result<()> {
+    for (spawn, queue) in KINDS {
+        let service = service();
+        let coordinator = service.connect();
+        let first = leading(spawn(&*coordinator)).await;
+        // It has no record while it backs off.
+        let failing = coordinator.spawn("failing", async |_| Err("it fails"))?;
+        first.stopping_on(sleep(TTL)).await;
+        first.shutdown().await?;
+        failing.shutdown().await?;
+        let last = leading(spawn(&*coordinator)).await;
+        last.stopping_on(sleep(TTL)).await;
+        last.shutdown().await?;
+        assert_eq!(service.sessions(), 0, "{queue}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_standby_that_exits_closes_the_coordinator_too() -> Result<()> {
+    for (spawn, queue) in KINDS {
+        let service = service();
+        let _leader = leading(spawn(&*service.connect())).await;
+        let coordinator = service.connect();
+        let standby = spawn(&*coordinator)?;
+        standby.stopping_on(sleep(TTL)).await;
+        standby.shutdown().await?;
+        assert_eq!((service.sessions(), service.records(&queue.parse()?)), (1, 1), "{queue}");
+    }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_worker_stops_and_warns() {
+    for (spawn, queue) in KINDS {
+        let coordinator = service().connect();
+        let status = leading(spawn(&*coordinator)).await.status();
+        assert!(!status.is_leader() && !status.is_ready(), "{queue}");
+        sleep(SECOND * 2).await;
+        assert!(coordinator.leaders("").await.unwrap().is_empty(), "{queue}");
+        assert_logged("the next leader may wait for a TTL");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_loops_can_be_spawned_and_warn_when_dropped() -> Result<()> {
+    let (coordinator, me) = (service().connect(), Candidate::default);
+    let tasks = [
+        tokio::spawn(coordinator.elector("plain")?.lead_until(pending::<()>(), me(), hold)),
+        tokio::spawn(
+            coordinator.shard_group("group", 1)?.lead_until(pending::<()>(), me(), |_, it| hold(it)),
+        ),
+        #[cfg(feature = "schedule")]
+        tokio::spawn(
+            coordinator
+                .job("job", "@yearly".parse()?)?
+                .lead_until(pending::<()>(), me(), |_| pending::<Result<()>>()),
+        ),
+    ];
+    tokio::spawn(coordinator.elector("lock")?.lead(me(), |_| sleep(TTL))).await.unwrap()?;
+    tasks.iter().for_each(|task| task.abort());
+    sleep(SECOND).await;
+    assert_eq!(test_log::text().matches("the worker was dropped").count(), tasks.len());
+    Ok(())
+}
+
+/// No task runs between the step of the clock and the question, as after a pause of the process.
+#[tokio::test(start_paused = true)]
+async fn a_worker_leads_by_its_deadline() {
+    let mut worker = leading(service().connect().spawn_flag("e")).await;
+    tokio::time::advance(TTL).now_or_never();
+    assert!(
+        !worker.is_leader() && worker.leadership().is_none(),
+        "SAFETY BROKEN: it leads after its deadline"
+    );
+    assert_eq!((worker.is_ready(), worker.changed().now_or_never()), (false, Some(Some(false))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_flag_falls_a_pause_before_the_next_one_rises() {
+    for end in ["shutdown", "transfer", "drop"] {
+        for pause in [SECOND, SECOND * 45] {
+            let coordinator = service().connect();
+            let first = leading(match pause {
+                SECOND => coordinator.spawn_flag("e"),
+                _ => coordinator.spawn_flag_with("e", Candidate::default(), pause),
+            });
+            let first = first.await;
+            let mut second = coordinator.spawn_flag("e").unwrap();
+            sleep(TTL * 20).await;
+            let flag = LeadershipHandle::clone(&first.leadership().unwrap());
+            match end {
+                "shutdown" => drop(tokio::spawn(first.shutdown())),
+                "transfer" => {
+                    drop(tokio::spawn(async move { coordinator.transfer("e", None, TTL * 9).await }))
+                }
+                _ => drop(first),
+            }
+            flag.lost().await;
+            let fell = Instant::now();
+            assert_eq!(changed(&mut second).await, Some(true));
+            assert_eq!(fell.elapsed().as_secs(), pause.as_secs(), "{end}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_holds_a_flag_for_as_long_as_the_watchdog_allows() {
+    for (watchdog, action, handover) in [(None, 20, 20), (None, 100, 31), (Some(SECOND * 200), 100, 100)] {
+        let coordinator = service().connect();
+        let first = leading(coordinator.spawn_flag("e")).await;
+        let mut second = coordinator.spawn_flag("e").unwrap();
+        let (guard, began) = (first.leadership().unwrap(), Instant::now());
+        watchdog.inspect(|timeout| guard.restart_watchdog(*timeout));
+        tokio::spawn(sleep(SECOND * action).map(|()| drop(guard)));
+        tokio::spawn(first.shutdown());
+        assert_eq!(changed(&mut second).await, Some(true));
+        assert_eq!(began.elapsed().as_secs(), handover);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_work_leaves_a_worker_ready_but_bad_health_does_not() {
+    let health = Health::new(SECOND);
+    let candidate = Candidate::default().with_health(health.clone());
+    let worker = service().connect().spawn_with("e", candidate, async |_| Err("it fails")).unwrap();
+    for _ in 0..60 {
+        sleep(SECOND).await;
+        assert!(worker.is_ready());
+    }
+    health.set_unfit("the replica lags");
+    assert!(!worker.is_ready());
+}
+
+#[tokio::test]
+async fn spawning_outside_a_runtime_is_an_error() {
+    let coordinator: Arc<dyn Coordinator> = Service::default().connect();
+    let error = std::thread::spawn(move || coordinator.spawn_flag("e")).join().unwrap().unwrap_err();
+    assert!(error.to_string().contains("needs a tokio runtime"), "{error}");
+}
+
+/// In processes of their own, because a signal is remembered.
+#[cfg(unix)]
+#[tokio::test]
+async fn a_signal_stops_every_worker_but_only_if_the_library_was_asked_to_take_it() -> Result<()> {
+    use std::os::unix::process::ExitStatusExt;
+    use std::process::{self, Command};
+    let Ok(is_asked) = std::env::var("TAKE_SIGNALS") else {
+        let run = |is_asked| {
+            let mut child = Command::new(std::env::current_exe().unwrap());
+            child.arg("a_signal_stops_every_worker").env("TAKE_SIGNALS", is_asked).output().unwrap()
+        };
+        let (asked, not_asked) = (run("yes"), run("no"));
+        assert!(String::from_utf8_lossy(&asked.stdout).contains(" 1 passed"), "{asked:?}");
+        assert_eq!(not_asked.status.signal(), Some(15), "{not_asked:?}");
+        return Ok(());
+    };
+    let service = Service::builder().ttl(TTL * 60).build()?;
+    let coordinator = service.connect();
+    let first = leading(coordinator.spawn("first", hold)).await;
+    let mut second = leading(coordinator.spawn("second", hold)).await;
+    let lock = coordinator.elector("lock")?.campaign(Candidate::default()).await?;
+    // It is not polled before the signal.
+    let _stopping = (is_asked == "yes").then(|| first.stopping());
+    Command::new("sh").args(["-c", &format!("kill {}", process::id())]).status().unwrap();
+
+    assert_eq!(changed(&mut second).await, Some(false));
+    assert!(crate::shutdown_signal().now_or_never().is_some(), "a late future has missed the signal");
+    let mut late = coordinator.spawn("late", hold)?;
+    assert_eq!(changed(&mut late).await, None);
+    first.shutdown().await?;
+    lock.resign().await?;
+    second.shutdown().await?;
+    assert_eq!(service.sessions(), 0);
+    late.shutdown().await
+}

@@ -1,0 +1,35 @@
+# In addition to controller.yaml, with the URL `kubernetes://?label=yes`: a Service that selects the leader.
+
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: controller-label
+rules:
+  - apiGroups: [""]
+    resources: [pods]
+    verbs: [list, patch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: controller-label
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: controller-label
+subjects:
+  - kind: ServiceAccount
+    name: controller
+---
+# Routes to the leader, by the label that `label=yes` puts on its Pod.
+apiVersion: v1
+kind: Service
+metadata:
+  name: controller-leader
+spec:
+  selector:
+    app: controller
+    leader.election/controller: "true"
+  ports:
+    - port: 80
+      targetPort: http

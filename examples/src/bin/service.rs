@@ -1,0 +1,32 @@
+//! An axum service with a pool of sqlx, in which only the leader reports. See `docs/guide/service.md`.
+
+use std::time::Duration;
+
+use axum::{Router, routing::get};
+use election::LeadershipHandle;
+use sqlx::PgPool;
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [url, address] = &args[..] else { anyhow::bail!("usage: service URL ADDRESS") };
+    let pool = PgPool::connect(url).await?;
+    let listener = tokio::net::TcpListener::bind(address).await?;
+    let app = Router::new().route("/", get("hello\n"));
+
+    let coordinator = election::connect(url).await?;
+    let worker = coordinator.spawn("report", move |leadership| report(pool.clone(), leadership))?;
+    axum::serve(listener, app).with_graceful_shutdown(worker.stopping()).await?;
+    Ok(worker.shutdown().await?)
+}
+
+/// Runs each time that this process is elected.
+async fn report(pool: PgPool, leadership: LeadershipHandle) -> anyhow::Result<()> {
+    loop {
+        leadership.restart_watchdog(Duration::from_secs(30)); // if this round hangs, another process leads
+        let tables: i64 = sqlx::query_scalar("SELECT count(*) FROM pg_tables").fetch_one(&pool).await?;
+        println!("the database has {tables} tables");
+        leadership.sleep(Duration::from_secs(1)).await?; // fails when this process has to stop
+    }
+}

@@ -1,0 +1,23 @@
+//! A flag for tasks that the service already has. See `docs/guide/service.md`.
+
+use election::WorkerStatus;
+
+/// A step of a task that runs in every process.
+async fn send_reminders(status: &WorkerStatus) -> bool {
+    let Some(_guard) = status.leadership() else { return false };
+    // Send them here. The next leader waits until the guard is dropped.
+    true
+}
+
+#[tokio::test]
+async fn only_the_leader_sends_reminders() -> election::Result<()> {
+    let coordinator = election::connect("memory://").await?;
+    let worker = coordinator.spawn_flag("reminders")?;
+    let mut status = worker.status(); // clone it into your tasks and handlers
+
+    assert_eq!(status.changed().await, Some(true));
+    assert!(status.is_leader() && send_reminders(&status).await);
+    worker.shutdown().await?;
+    assert!(!status.is_leader() && !send_reminders(&status).await);
+    Ok(())
+}
