@@ -105,12 +105,18 @@ pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, coun
 }
 
 /// Gives the service the time to remove a crashed leader's record. Some never do while no process watches it.
-pub(super) async fn unwatched_expiry(fixture: &dyn Fixture, election: &ElectionName) {
+///
+/// Returns the message with which to fail if that leader is then taken for alive. If its record was still there, the service
+/// may only be late: each change of its own leader extends all sessions.
+pub(super) async fn unwatched_expiry(fixture: &dyn Fixture, election: &ElectionName) -> &'static str {
     let is_gone = || async {
         sleep(QUIET).await;
         fixture.records(election).await == 0
     };
-    let _ = timeout(fixture.takeover_bound(), poll_until(is_gone)).await;
+    match timeout(fixture.takeover_bound(), poll_until(is_gone)).await {
+        Ok(()) => "a leader whose record is gone is taken for alive",
+        Err(_) => "TIMING: a dead leader is still taken for alive after the takeover bound",
+    }
 }
 
 /// Campaigns and expects to win. For uncontested elections without earlier faults.

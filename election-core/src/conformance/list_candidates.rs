@@ -79,8 +79,8 @@ pub async fn only_a_living_leader_is_listed_as_alive(fixture: &dyn Fixture) {
     let leader = lead(&*first, &election).await;
     assert_eq!(live_tokens().await, [Some(leader.token())]);
     first.crash();
-    unwatched_expiry(fixture, &election).await;
-    assert_eq!(live_tokens().await, []);
+    let failure = unwatched_expiry(fixture, &election).await;
+    assert!(live_tokens().await.is_empty(), "{failure}");
 }
 
 /// A list is complete even if it is larger than one response of the service.

@@ -178,9 +178,9 @@ pub async fn a_single_attempt_replaces_a_leader_that_died_unwatched(fixture: &dy
     early.coordinator().close().await.expect("confirmed");
     let claim = LastClaim::watch(leader.handle());
     first.crash();
-    unwatched_expiry(fixture, &election).await;
+    let failure = unwatched_expiry(fixture, &election).await;
     let late = fixture.process().await;
-    let successor = attempt(&*late).await.expect("the leader is dead");
+    let successor = attempt(&*late).await.expect(failure);
     let claimed = first_claim(&successor);
     assert_no_overlap(claim.at(fixture.ttl()).await, claimed);
 }
