@@ -490,8 +490,9 @@ async fn watch_leader(
     own: OwnNode,
     mut watch: Option<Watch>,
 ) {
+    // The larger futures are boxed, or this task would keep their size for as long as the leadership lasts.
     if watch.is_none() {
-        sleep(WATCH_DELAY).await;
+        Box::pin(sleep(WATCH_DELAY)).await;
     } else if session.upgrade().is_some_and(|session| session.watch_budget.exceeds_leader_limit()) {
         // Leave the watch budget to waiting candidates. This record is polled from now on.
         watch = None;
@@ -499,7 +500,6 @@ async fn watch_leader(
     loop {
         let set = match watch.take() {
             Some(set) => set,
-            // Boxed, or this task would keep its size for as long as the leadership lasts.
             None => match Box::pin(watch_own(&leadership, &session, &own)).await {
                 Ok(Some(set)) => set,
                 Ok(None) => return,

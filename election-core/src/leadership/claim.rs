@@ -65,8 +65,6 @@ pub(super) struct Claim {
     ended: AtomicU8,
     /// When the watchdog ends the claim, in nanoseconds on the session's clock, or [`NEVER`].
     watchdog: AtomicU64,
-    /// What `watchdog` is computed from. A check does not take this lock.
-    countdown: Mutex<Watchdog>,
     /// Wakes the tasks in [`until_err`](Self::until_err).
     pub(super) changed: Notify,
     /// Created on first use, so that a leadership that needs none of it stays small.
@@ -77,6 +75,8 @@ pub(super) struct Claim {
 
 #[derive(Default)]
 pub(super) struct Extras {
+    /// What `Claim::watchdog` is computed from. A check does not take this lock.
+    countdown: Mutex<Watchdog>,
     /// The sequence number of the latest save of the checkpoint.
     pub(super) saves: AtomicU64,
     /// Held through a save and its retries, so that none follows a later save.
@@ -112,7 +112,6 @@ impl Claim {
             session,
             ended: AtomicU8::new(0),
             watchdog: AtomicU64::new(NEVER),
-            countdown: Mutex::default(),
             changed: Notify::new(),
             extras: OnceLock::new(),
             record: Mutex::new(Some(record)),
@@ -218,7 +217,7 @@ impl Claim {
 
     /// Changes the watchdog's state, and publishes when it is due.
     pub(super) fn update_watchdog<T>(&self, change: impl FnOnce(&mut Watchdog) -> T) -> T {
-        let mut countdown = self.countdown.lock();
+        let mut countdown = self.extras().countdown.lock();
         // Records the loss if the watchdog is already due, so that the change cannot undo it.
         let _ = self.valid();
         let changed = change(&mut countdown);

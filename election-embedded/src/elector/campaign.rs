@@ -12,7 +12,7 @@ use election_core::{
     Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
 use futures::future::pending;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::time::sleep;
 
 use super::candidacies::CandidacyStatus;
@@ -53,8 +53,8 @@ pub struct Record {
     session: Arc<Session>,
     election: ElectionName,
     candidate: Candidate,
-    /// See [`registration`](Self::registration).
-    registration: OnceLock<(u64, watch::Receiver<CandidacyStatus>)>,
+    /// See [`id`](Self::id).
+    number: OnceLock<u64>,
     /// Sequence number of the last `SetValue`, so that a delayed request cannot undo a later one.
     changes: AtomicU64,
     /// Whether an earlier withdrawal, whose response was lost, may have removed the record.
@@ -74,31 +74,27 @@ impl Record {
             session,
             election: election.clone(),
             candidate: candidate.clone(),
-            registration: OnceLock::new(),
+            number: OnceLock::new(),
             changes: AtomicU64::new(0),
             withdrawn: AtomicBool::new(false),
             mailbox: Mailbox::default(),
         }
     }
 
-    /// The candidacy's number and status. It is registered with its first request and no sooner: a record that is
+    /// The candidacy is registered with its first request and no sooner: a record that is
     /// dropped before that is not removed, and its number would hold back the session's floor.
-    fn registration(&self) -> &(u64, watch::Receiver<CandidacyStatus>) {
-        self.registration.get_or_init(|| self.session.candidacies.register(self.mailbox.clone()))
-    }
-
     fn id(&self) -> CandidacyId {
-        CandidacyId { session: self.session.id, number: self.registration().0 }
+        let number = *self.number.get_or_init(|| self.session.candidacies.register(self.mailbox.clone()));
+        CandidacyId { session: self.session.id, number }
     }
 
     /// Waits for the token, from the response to the campaign or from the session's watch.
     async fn granted(&self) -> Result<FencingToken> {
-        let mut status = self.registration().1.clone();
+        let deleted = || session_lost("the candidacy's record was deleted while it waited: campaign again");
+        let mut status = self.session.candidacies.status(self.id().number).ok_or_else(deleted)?;
         match status.wait_for(|status| *status != CandidacyStatus::Waiting).await.map(|status| *status) {
             Ok(CandidacyStatus::Granted(token)) => Ok(FencingToken::new(token)),
-            Ok(CandidacyStatus::Waiting | CandidacyStatus::Deposed) | Err(_) => {
-                Err(session_lost("the candidacy's record was deleted while it waited: campaign again"))
-            }
+            Ok(CandidacyStatus::Waiting | CandidacyStatus::Deposed) | Err(_) => Err(deleted()),
         }
     }
 

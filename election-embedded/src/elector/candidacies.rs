@@ -18,24 +18,29 @@ pub(super) enum CandidacyStatus {
     Deposed,
 }
 
+/// Who is told when the record changes.
+#[derive(Debug)]
+enum Owner {
+    Campaign(watch::Sender<CandidacyStatus>),
+    Leader(LeadershipHandle),
+}
+
 #[derive(Debug)]
 struct Slot {
-    status: watch::Sender<CandidacyStatus>,
+    owner: Owner,
     /// The log position of the entry that queued the record, once known.
     queued_at: Option<u64>,
     /// The log position of the newest `SessionEvent::State` that lacked the record. At or after `queued_at` that means
     /// "removed"; before it, "not queued yet". Either may be learned first: responses race with the session's watch.
     missing_at: Option<u64>,
-    /// The leadership to end when the record is removed.
-    leadership: Option<LeadershipHandle>,
     mailbox: Mailbox,
 }
 
 impl Slot {
     fn depose(&self) {
-        self.status.send_replace(CandidacyStatus::Deposed);
-        if let Some(leadership) = &self.leadership {
-            depose(leadership);
+        match &self.owner {
+            Owner::Campaign(status) => status.send_modify(|status| *status = CandidacyStatus::Deposed),
+            Owner::Leader(leadership) => depose(leadership),
         }
     }
 
@@ -60,17 +65,23 @@ struct Inner {
 }
 
 impl Candidacies {
-    /// Registers a candidacy, and returns its number and status.
-    pub(super) fn register(&self, mailbox: Mailbox) -> (u64, watch::Receiver<CandidacyStatus>) {
+    /// Registers a candidacy, and returns its number.
+    pub(super) fn register(&self, mailbox: Mailbox) -> u64 {
         let mut inner = self.0.lock();
         let number = inner.next;
         inner.next += 1;
         inner.in_flight.insert(number);
-        let (status, receiver) = watch::channel(CandidacyStatus::Waiting);
-        inner
-            .slots
-            .insert(number, Slot { status, queued_at: None, missing_at: None, leadership: None, mailbox });
-        (number, receiver)
+        let owner = Owner::Campaign(watch::Sender::new(CandidacyStatus::Waiting));
+        inner.slots.insert(number, Slot { owner, queued_at: None, missing_at: None, mailbox });
+        number
+    }
+
+    /// Returns the status of a candidacy whose campaign has not ended.
+    pub(super) fn status(&self, number: u64) -> Option<watch::Receiver<CandidacyStatus>> {
+        match &self.0.lock().slots.get(&number)?.owner {
+            Owner::Campaign(status) => Some(status.subscribe()),
+            Owner::Leader(_) => None,
+        }
     }
 
     /// The lowest candidacy number whose `Campaign` may still be in flight. It is sent with campaigns and withdrawals:
@@ -101,10 +112,10 @@ impl Candidacies {
     pub(super) fn attach(&self, number: u64, leadership: LeadershipHandle) {
         let mut inner = self.0.lock();
         let Some(slot) = inner.slots.get_mut(&number) else { return };
-        if *slot.status.borrow() == CandidacyStatus::Deposed {
+        if matches!(&slot.owner, Owner::Campaign(status) if *status.borrow() == CandidacyStatus::Deposed) {
             depose(&leadership);
         }
-        slot.leadership = Some(leadership);
+        slot.owner = Owner::Leader(leadership);
     }
 
     /// Notes that the candidacy leads. If the response to the campaign was lost, the token stands in for `queued_at`:
@@ -115,7 +126,8 @@ impl Candidacies {
         let Some(slot) = inner.slots.get_mut(&number) else { return };
         slot.queued_at.get_or_insert(token);
         slot.depose_if_gone();
-        slot.status.send_if_modified(|status| {
+        let Owner::Campaign(status) = &slot.owner else { return };
+        status.send_if_modified(|status| {
             let waits = *status == CandidacyStatus::Waiting;
             if waits {
                 *status = CandidacyStatus::Granted(token);
@@ -166,6 +178,11 @@ impl Candidacies {
 mod tests {
     use super::*;
 
+    fn register(candidacies: &Candidacies) -> (u64, watch::Receiver<CandidacyStatus>) {
+        let number = candidacies.register(Mailbox::default());
+        (number, candidacies.status(number).unwrap())
+    }
+
     fn state(number: u64, token: Option<u64>) -> CandidacyState {
         CandidacyState { number, token }
     }
@@ -173,7 +190,7 @@ mod tests {
     #[test]
     fn a_candidacy_that_is_missing_from_a_later_state_was_removed() {
         let candidacies = Candidacies::default();
-        let status: Vec<_> = (0..4).map(|_| candidacies.register(Mailbox::default()).1).collect();
+        let status: Vec<_> = (0..4).map(|_| register(&candidacies).1).collect();
         candidacies.queued(0, 10);
         candidacies.queued(1, 11);
         candidacies.queued(2, 30);
@@ -195,7 +212,7 @@ mod tests {
     fn a_grant_is_void_if_a_later_state_lacks_the_record() {
         let read = |index, token, states: &[u64], answer_first: bool| {
             let candidacies = Candidacies::default();
-            let (number, status) = candidacies.register(Mailbox::default());
+            let (number, status) = register(&candidacies);
             let answered = || {
                 candidacies.queued(number, index);
                 candidacies.granted(number, token);
@@ -225,7 +242,7 @@ mod tests {
     #[test]
     fn the_token_stands_in_for_the_index_of_a_lost_response() {
         let candidacies = Candidacies::default();
-        let (number, status) = candidacies.register(Mailbox::default());
+        let (number, status) = register(&candidacies);
         candidacies.apply(SessionEvent::State { at: 40, candidacies: vec![] });
         candidacies.apply(SessionEvent::Granted { number, token: 41 });
         assert_eq!(*status.borrow(), CandidacyStatus::Granted(41));
@@ -236,7 +253,7 @@ mod tests {
     #[test]
     fn a_late_grant_does_not_revive_a_deposed_candidacy() {
         let candidacies = Candidacies::default();
-        let (number, status) = candidacies.register(Mailbox::default());
+        let (number, status) = register(&candidacies);
         candidacies.apply(SessionEvent::Deposed { number });
         candidacies.apply(SessionEvent::Granted { number, token: 7 });
         assert_eq!(*status.borrow(), CandidacyStatus::Deposed);
@@ -245,7 +262,7 @@ mod tests {
     #[test]
     fn the_floor_is_the_lowest_number_in_flight() {
         let candidacies = Candidacies::default();
-        let numbers = [(); 3].map(|()| candidacies.register(Mailbox::default()).0);
+        let numbers = [(); 3].map(|()| candidacies.register(Mailbox::default()));
         assert_eq!(numbers, [0, 1, 2]);
         candidacies.queued(1, 5);
         assert_eq!(candidacies.floor(), 0);

@@ -166,7 +166,7 @@ async fn a_record_that_never_joins_does_not_hold_back_the_floor() {
     let session = Arc::new(backend.open().await.unwrap());
     let election = ElectionName::new("e").unwrap();
     drop(backend.record(&session, &election, &Candidate::new("c").unwrap()).await.unwrap());
-    assert_eq!(session.candidacies.register(Mailbox::default()).0, session.candidacies.floor());
+    assert_eq!(session.candidacies.register(Mailbox::default()), session.candidacies.floor());
 }
 
 /// It could arrive after that leader has saved again and resigned.
