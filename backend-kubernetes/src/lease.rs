@@ -110,6 +110,10 @@ pub(crate) struct ElectionLease {
     pub(crate) version: u64,
     pub(crate) holder: Option<Holder>,
     pub(crate) queue: Vec<Record>,
+    /// The size of the queue as JSON. A removal counts only from the next version on.
+    ///
+    /// Candidates retry a full queue on the thread that renews. To encode all of it each time would delay the renewals.
+    queue_bytes: usize,
     object: Lease,
 }
 
@@ -120,14 +124,16 @@ impl ElectionLease {
         let version = revision(object.metadata.resource_version.as_deref())?;
         let mut take = |key| object.annotations_mut().remove(key).unwrap_or_default();
         let record = serde_json::from_str::<Record>(&take(HOLDER)).ok();
-        let queue = serde_json::from_str(&take(QUEUE)).unwrap_or_default();
+        let stored = take(QUEUE);
+        let (queue, queue_bytes) =
+            serde_json::from_str(&stored).map(|queue| (queue, stored.len())).unwrap_or_default();
         let identity = object.spec.as_ref().and_then(|spec| spec.holder_identity.clone());
         let holder = identity.filter(|identity| !identity.is_empty()).map(|identity| {
             record
                 .filter(|record| record.identity() == identity)
                 .map_or(Holder::Foreign(identity), Holder::Ours)
         });
-        Ok(Self { version, holder, queue, object })
+        Ok(Self { version, holder, queue, queue_bytes, object })
     }
 
     /// Returns the object that replaces this version. If there is no holder, it names the first in the queue.
@@ -206,6 +212,8 @@ impl ElectionLease {
     }
 
     pub(crate) fn enqueue(&mut self, record: Record) -> Result<()> {
+        let punctuation = if self.queue.is_empty() { "[]" } else { "," };
+        self.queue_bytes += to_json(&record).len() + punctuation.len();
         self.queue.push(record);
         self.check_queue_size()
     }
@@ -221,12 +229,14 @@ impl ElectionLease {
         let Some(waiting) = self.queue.iter_mut().find(|waiting| waiting.key() == key) else {
             return Ok(None);
         };
+        let before = to_json(waiting).len();
         edit(waiting);
+        self.queue_bytes = (self.queue_bytes + to_json(waiting).len()).saturating_sub(before);
         self.check_queue_size().map(Some)
     }
 
     fn check_queue_size(&self) -> Result<()> {
-        if to_json(&self.queue).len() > MAX_QUEUE_BYTES {
+        if self.queue_bytes > MAX_QUEUE_BYTES {
             let waiting = self.queue.len();
             return Err(error(
                 Kind::Unavailable,

@@ -119,3 +119,21 @@ fn a_save_replaces_all_but_the_later_ones_of_its_leadership() {
     };
     assert_eq!([save(5, 2, "a"), save(5, 1, "b"), save(5, 3, ""), save(6, 1, "c")], ["a", "a", "", "c"]);
 }
+
+#[test]
+fn the_size_of_the_queue_follows_joins_and_edits() {
+    let mut lease = ElectionLease::default();
+    for serial in 1..4 {
+        lease.enqueue(serde_json::from_value(record(serial)).unwrap()).unwrap();
+        for bytes in [100, 10] {
+            lease
+                .edit(&format!("s-{serial}"), |it| it.value = Some(ByteString(vec![7; bytes])))
+                .unwrap()
+                .unwrap();
+            assert_eq!(lease.queue_bytes, to_json(&lease.queue).len());
+        }
+        let mut stored = lease.into_object();
+        stored.metadata.resource_version = Some(serial.to_string());
+        lease = ElectionLease::parse(stored).unwrap();
+    }
+}
