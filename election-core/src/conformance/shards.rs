@@ -1,8 +1,9 @@
 //! A shard group, which uses checkpoints, requests to yield, the watch of a queue and the list of leaders together.
 
 use std::future::pending;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use futures::TryFutureExt;
 use tokio::task::JoinSet;
 
 use super::fixture::Fixture;
@@ -47,10 +48,18 @@ pub async fn a_join_and_a_crash_move_only_the_shards_that_they_must(fixture: &dy
         group.expect("a valid group").with_settling_time(fixture.ttl() / 10).with_watchdog(HANG_TIMEOUT)
     };
     let starts = Arc::new(Mutex::new(Vec::new()));
+    let timed_out = Arc::new(OnceLock::new());
     let run = |process: usize, shards| {
-        let (group, starts) = (group(process, shards), starts.clone());
+        let (group, starts, timed_out) = (group(process, shards), starts.clone(), timed_out.clone());
         let candidate = candidate("worker").with_value(process.to_string()).expect("a short value");
-        let work = move |shard, leadership| work(starts.clone(), process, shard, leadership);
+        let work = move |shard, leadership| {
+            let timed_out = timed_out.clone();
+            work(starts.clone(), process, shard, leadership).inspect_err(move |error| {
+                if error.kind() == Kind::Timeout {
+                    timed_out.get_or_init(|| error.to_string());
+                }
+            })
+        };
         async move { group.lead_until(pending::<()>(), candidate, work).await }
     };
     let shares = || {
@@ -66,6 +75,9 @@ pub async fn a_join_and_a_crash_move_only_the_shards_that_they_must(fixture: &dy
         let found = (starts.len(), starts.iter().filter(|start| start.follows_a_stop).count());
         // A session that a busy machine loses moves more.
         assert!(found.0 <= count, "TIMING: work has started {} times instead of {count}", found.0);
+        if let Some(error) = timed_out.get() {
+            assert!(found.1 >= after_a_stop, "TIMING: a checkpoint was not handed over: {error}");
+        }
         assert_eq!(
             found,
             (count, after_a_stop),
