@@ -1,8 +1,8 @@
 //! A campaign: join the queue, claim the Lease when it is our turn, and remove the record at the end.
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Once};
 
 use bytes::Bytes;
 use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, log_waiting};
@@ -46,7 +46,9 @@ pub struct Contender {
     expired: Mutex<Option<Record>>,
     /// Whether an attempt to remove the record has found it, and so may have removed it.
     removed: AtomicBool,
-    /// The tasks that receive requests, and do a leader's duties other than renewals. They end when this is dropped.
+    /// Starts the task of [`make_room`](Self::make_room).
+    making_room: Once,
+    /// The tasks that receive requests, make room, and do a leader's duties other than renewals. They end when this is dropped.
     duties: Mutex<JoinSet<()>>,
 }
 
@@ -205,6 +207,7 @@ impl Contender {
             pacer: Pacer::default(),
             expired: Mutex::default(),
             removed: false.into(),
+            making_room: Once::new(),
             duties: Mutex::new(duties),
         }
     }
@@ -226,10 +229,9 @@ impl Contender {
                         return Ok(None);
                     }
                     let new_value = self.new_value.lock().as_deref().map(|value| ByteString(value.into()));
-                    lease.enqueue(Record {
-                        value: new_value.or(self.record.value.clone()),
-                        ..self.record.clone()
-                    })?;
+                    let record =
+                        Record { value: new_value.or(self.record.value.clone()), ..self.record.clone() };
+                    lease.enqueue(record).inspect_err(|_| self.make_room())?;
                     lease.set_election(&self.name);
                 }
                 Ok(Some(self.claim(lease, view)))
@@ -246,6 +248,16 @@ impl Contender {
             }
             may_wait = true;
         }
+    }
+
+    /// Starts removing the dead from a queue that is full: no candidate in it may be alive to do that.
+    fn make_room(&self) {
+        self.making_room.call_once(|| {
+            let (backend, election, own) = (self.backend.clone(), self.election.clone(), self.record.clone());
+            self.duties
+                .lock()
+                .spawn(async move { match waiters::remove_dead(&backend, &election, &own).await {} });
+        });
     }
 
     /// Decides whether the candidate leads after a write. Being named is not enough, because the event may be old: only

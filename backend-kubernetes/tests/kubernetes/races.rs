@@ -338,7 +338,7 @@ async fn joins_that_keep_failing_do_not_block_other_elections() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let coordinator = connect(&admin, "ttl=30m&timeout=30m").await?;
     let leader = lead(&coordinator).await?;
-    let full = json!([{ "id": "a".repeat(160 * 1024), "session": "s", "serial": 1, "ttlMs": 1000 }]);
+    let full = json!([{ "id": "a".repeat(160 * 1024), "session": "s", "serial": 1, "ttlMs": 1_800_000 }]);
     patch(&admin, json!({ "metadata": { "annotations": { "election/queue": full.to_string() } } })).await?;
     // This brings the view up to date.
     leader.set_value("address").await?;
@@ -347,6 +347,16 @@ async fn joins_that_keep_failing_do_not_block_other_elections() -> Result<()> {
     sleep(Duration::from_secs(1)).await;
     let _other = Campaign::in_election(&coordinator, "other", Vec::new()).wins().await?;
     failing.iter().try_for_each(Campaign::check_waiting)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queue_that_is_full_of_dead_candidates_admits_a_newcomer() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    lead(&*connect(&admin, LONG).await?).await?.resign().await?;
+    let full = json!([{ "id": "a".repeat(160 * 1024), "session": "s", "serial": 1, "ttlMs": 500 }]);
+    patch(&admin, json!({ "metadata": { "annotations": { "election/queue": full.to_string() } } })).await?;
+    let newcomer = connect(&admin, &format!("ttl={}ms", ttl().as_millis())).await?;
+    Campaign::start(&newcomer).wins().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
