@@ -9,7 +9,7 @@ use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
 use election::{LeadershipHandle, WorkerStatus};
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::runtime::controller::{Action, Controller};
 use kube::runtime::watcher;
@@ -20,6 +20,7 @@ const KEYS: &str = "example.com/keys";
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    drop(election::shutdown_signal()); // a container's first process would miss a SIGTERM while it starts
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut args = std::env::args().skip(1);
     let url = args.next().context("usage: controller URL [ADDRESS]")?;
@@ -47,12 +48,18 @@ async fn control(maps: Api<ConfigMap>, leadership: LeadershipHandle) -> anyhow::
     // `idle` pauses the watchdog. It still fires if the runtime or the shutdown hangs.
     leadership.restart_watchdog(Duration::from_secs(30));
     let retry = |_, _: &kube::Error, _| Action::requeue(Duration::from_secs(5));
-    Controller::new(maps, watcher::Config::default().labels(LABEL))
+    let controller = Controller::new(maps, watcher::Config::default().labels(LABEL));
+    let (store, stop) = (controller.store(), leadership.clone());
+    let run = controller
         // Lets the running reconciliations finish. The next leader starts after this function has returned.
         .graceful_shutdown_on(async move { _ = leadership.idle(pending::<()>()).await })
         .run(reconcile, retry, context)
-        .for_each(async |outcome| outcome.map_or_else(|error| tracing::warn!("{error}"), drop))
-        .await;
+        .for_each(async |outcome| outcome.map_or_else(|error| tracing::warn!("{error}"), drop));
+    tokio::select! {
+        () = run => {}
+        // Until the first list has arrived, nothing is reconciled, and kube's graceful shutdown would never end.
+        None = stop.lost().map(|_| store.wait_until_ready().now_or_never()) => {}
+    }
     Ok(())
 }
 

@@ -122,6 +122,22 @@ async fn the_controller_runs_as_its_manifests_say() -> Result<()> {
     a_former_leader_cannot_write(&admin, map).await
 }
 
+#[tokio::test]
+async fn the_controller_stops_before_its_first_list_has_arrived() -> Result<()> {
+    if !need::has(Tool::Kubernetes) || !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let kubernetes = Kubernetes::shared().await?;
+    let admin = kubernetes.namespace().await?;
+    // It may not list its objects.
+    admin.apply(&include_str!("../../kubernetes/controller.yaml").replace("configmaps", "services")).await?;
+    let replica = Replica::start(&admin, "blind", false).await?;
+    let leads = || async { Ok((replica.status("/leader").await == Some(200)).then_some(())) };
+    until("the election", READY_WITHIN, leads).await?;
+    replica.program.end(Signal::TERM).await;
+    Ok(())
+}
+
 /// Neither with what it has read before its successor's write, nor with what it reads afterwards.
 async fn a_former_leader_cannot_write(admin: &Access, mut stale: ConfigMap) -> Result<()> {
     let maps = Api::<ConfigMap>::default_namespaced(admin.client()?);
