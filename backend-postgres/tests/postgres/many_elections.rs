@@ -1,15 +1,15 @@
-//! Thousands of elections on one session.
+//! Many elections on one session.
 
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use election_core::Leadership;
+use election_core::{Coordinator, Leadership, Worker};
 use futures::future::try_join_all;
 use testkit::proxy::Proxy;
 use testkit::service::slowed;
 use testkit::until;
 
-use crate::support::{Campaign, HANG, connect, renewed, start};
+use crate::support::{Campaign, HANG, LONG, connect, renewed, start};
 
 const ELECTIONS: usize = 5000;
 
@@ -54,5 +54,31 @@ async fn one_session_leads_five_thousand_elections_and_another_takes_them_all_ov
     ensure!(successors.len() == ELECTIONS);
     successors.iter().try_for_each(|leader| leader.check().map(drop))?;
     ensure!(postgres.sql(0, rows).await? == format!("{ELECTIONS}|1"));
+    Ok(())
+}
+
+#[tokio::test]
+async fn twenty_workers_share_the_connections_of_their_process() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let mut hosts: Vec<Vec<Worker>> = Vec::new();
+    for _ in 0..3 {
+        let coordinator: &dyn Coordinator = &*connect(&postgres.endpoints(), LONG).await?;
+        let workers =
+            (0..20).map(|i| coordinator.spawn(&format!("task-{i}"), async |it| Err(it.lost().await)));
+        hosts.push(workers.collect::<Result<_, _>>()?);
+        until("readiness", HANG, || async {
+            Ok(hosts.iter().flatten().all(|it| it.is_ready()).then_some(()))
+        })
+        .await?;
+    }
+    let connections = "SELECT count(*) - 1 FROM pg_stat_activity WHERE backend_type = 'client backend'";
+    let connections: usize = postgres.sql(0, connections).await?.parse()?;
+    ensure!(connections <= 2 * hosts.len(), "{connections} connections");
+    for workers in hosts {
+        until("the handover", HANG, || async { Ok(workers.iter().all(|it| it.is_leader()).then_some(())) })
+            .await?;
+        try_join_all(workers.into_iter().map(Worker::shutdown)).await?;
+    }
+    ensure!(postgres.sql(0, "SELECT count(*) FROM election.candidates").await? == "0");
     Ok(())
 }
