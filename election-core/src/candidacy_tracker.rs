@@ -16,7 +16,8 @@ struct State {
     /// Each has its session once the service has confirmed its record.
     candidacies: BTreeMap<u64, Option<Arc<SessionState>>>,
     next_key: u64,
-    /// Whether the candidacy that ended last had joined the queue, and still had its session.
+    /// What holds while there is no record: whether the last candidacy had joined the queue and still had its session, or
+    /// what an observer has seen since.
     last_was_connected: bool,
 }
 
@@ -43,6 +44,11 @@ impl CandidacyTracker {
             Some(_) => sessions.any(|session| session.valid().is_ok()),
             None => state.last_was_connected,
         }
+    }
+
+    /// Sets the answer of [`is_connected`](Self::is_connected) for the time without a record.
+    pub(crate) fn set_connected(&self, is_connected: bool) {
+        self.0.send_modify(|state| state.last_was_connected = is_connected);
     }
 
     /// Waits until every record has been removed, or is left to expire with its session.

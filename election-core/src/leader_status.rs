@@ -51,6 +51,9 @@ impl LeaderStatus {
     /// The worker does not resign until all guards are dropped, even if its work panics or it is dropped itself. So the
     /// next leader does not start in the middle of a request. A guard cannot prevent the loss of the leadership: call
     /// [`check`](LeadershipHandle::check) before every action.
+    ///
+    /// The [watchdog](LeadershipHandle::restart_watchdog) limits that wait. If there is none, a worker or `lead_until` waits
+    /// for 30 s, and `lead` without a limit.
     #[must_use]
     pub fn leadership(&self) -> Option<LeadershipGuard> {
         self.0.lock().guards.iter().find(|guard| guard.check().is_ok()).cloned()

@@ -3,24 +3,27 @@
 pub(crate) mod handle;
 mod spawn;
 pub(crate) mod status;
+pub(crate) mod stop_timeout;
 #[cfg(test)]
 mod tests;
 
 use std::any::Any;
-use std::future::{pending, poll_fn};
+use std::convert::Infallible;
+use std::future::{pending, poll_fn, ready};
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use futures::{FutureExt, TryFutureExt};
+use futures::{FutureExt, StreamExt, TryFutureExt};
 use tokio::task::unconstrained;
 use tracing::Instrument;
 
 use self::status::WorkerStatus;
+use self::stop_timeout::with_stop_timeout;
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
 use crate::deadline::Loss;
-use crate::elector::Elector;
+use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, Kind, Result};
 use crate::failure::{BoxError, Failure, lost_at_shutdown};
 use crate::leadership::{Leadership, LeadershipHandle};
@@ -44,9 +47,25 @@ pub(crate) enum Exit<T> {
     Lost(Error),
 }
 
-/// Implements [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). At a shutdown or a request to step down, the
-/// work is told to stop once `drain` has completed. A worker in the background passes its `status`.
-pub(crate) async fn lead_until<L, F, E, D>(
+/// Implements [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). A worker in the background passes its `status`.
+pub(crate) async fn lead_until<L, F, E>(
+    elector: &L,
+    status: Option<&WorkerStatus>,
+    shutdown: impl Future + Send,
+    candidate: Candidate,
+    mut work: impl FnMut(LeadershipHandle) -> F + Send,
+) -> Result<()>
+where
+    L: Elector + ?Sized,
+    F: Future<Output = Result<(), E>> + Send,
+    E: Into<BoxError>,
+{
+    let work = move |handle: LeadershipHandle| with_stop_timeout(work(handle.clone()), handle);
+    lead_with_drain(elector, status, shutdown, candidate, work, |_| ready(())).await
+}
+
+/// Like [`lead_until`], but the work is told to stop only once `drain` has completed, and has no stop timeout.
+pub(crate) async fn lead_with_drain<L, F, E, D>(
     elector: &L,
     status: Option<&WorkerStatus>,
     shutdown: impl Future + Send,
@@ -125,6 +144,22 @@ where
         tokio::select! {
             () = shutdown.clone() => return Ok(()),
             () = tokio::time::sleep(backoff.next_delay()) => {}
+            never = follow_connection(elector, status) => match never {},
+        }
+    }
+}
+
+/// Tells `status` whether the service is reachable, while the worker has no record that would show it.
+async fn follow_connection<L: Elector + ?Sized>(elector: &L, status: Option<&WorkerStatus>) -> Infallible {
+    let Some(status) = status else { return pending().await };
+    loop {
+        // Most backoffs are over by then.
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let mut events = elector.observe();
+        while let Some(event) = events.next().await {
+            status
+                .candidacies
+                .set_connected(matches!(event, Ok(LeaderEvent::Elected(_) | LeaderEvent::Vacant)));
         }
     }
 }
@@ -195,15 +230,18 @@ where
     };
     published.withdraw();
     let holders = published.released();
+    let what = "waiting for leadership guards to be dropped before resigning, or for the watchdog";
     tokio::select! {
         biased;
         _ = claim.lost() => {}
-        () = warn_while_waiting(election, "waiting for leadership guards to be dropped before resigning", holders) => {}
+        () = warn_while_waiting(election, what, holders) => {}
     }
     match elector.resign(published.into_leadership()).await {
         Ok(()) => tracing::info!(%election, %token, "resigned"),
         Err(error) if error.kind() == Kind::NotLeader => {
-            tracing::warn!(%election, %token, %error, "leadership was lost");
+            // The error speaks of a resignation that the application has not asked for.
+            let loss = claim.check().err().filter(|loss| *loss != Loss::Resigned).unwrap_or(Loss::Deposed);
+            tracing::warn!(%election, %token, error = %loss, "leadership was lost");
         }
         Err(error) => tracing::warn!(%election, %token, %error, "resignation not confirmed"),
     }

@@ -28,7 +28,7 @@ use crate::timing::Timing;
 /// leadership reports [`Loss::Resigned`], unless the leadership was lost first.
 ///
 /// A handle tells the work of two things. When the leadership has ended, another process may already lead. When the work
-/// is [told to stop](Loss::Stopped), as at a shutdown, the process leads until the work has returned. Most work treats
+/// is [told to stop](Loss::Stopped), as at a shutdown, the process leads until the work has ended. Most work treats
 /// both alike. [`claim`](Self::claim) returns a handle that reports only the first.
 pub struct LeadershipHandle {
     pub(super) claim: Arc<Claim>,
@@ -323,6 +323,8 @@ impl LeadershipHandle {
     /// when the work starts and whenever it makes progress. When the watchdog fires, [`check`](Self::check) fails with
     /// [`Loss::Stalled`], and the record is removed after the [margin](Timing::margin), or `timeout / 100` if that is longer.
     ///
+    /// The longest `timeout` so far is also added to the 20 s that a worker's work has [to stop](crate::ElectorExt::lead_until).
+    ///
     /// A blocked call cannot be interrupted, and may return while the next process leads. Send the
     /// [token](Self::token) with every write.
     ///
@@ -346,13 +348,34 @@ impl LeadershipHandle {
     /// }
     /// ```
     pub fn restart_watchdog(&self, timeout: Duration) {
+        self.change_watchdog(timeout, |watchdog| {
+            self.set_busy(watchdog, true);
+            watchdog.restart(timeout);
+        });
+    }
+
+    /// Starts the watchdog, unless it was started before.
+    pub(crate) fn start_watchdog(&self, timeout: Duration) {
+        self.change_watchdog(timeout, |watchdog| {
+            if watchdog.timeout().is_none() {
+                watchdog.restart(timeout);
+            }
+        });
+    }
+
+    /// Returns the longest timeout that the watchdog has had, or zero.
+    pub(crate) fn longest_watchdog(&self) -> Duration {
+        self.claim.update_watchdog(|watchdog| watchdog.longest)
+    }
+
+    /// Applies `change`, after which the watchdog must be started, and spawns the watchdog's task the first time.
+    fn change_watchdog(&self, timeout: Duration, change: impl FnOnce(&mut Watchdog)) {
         if self.claim.valid().is_err() {
             return;
         }
         let first = self.claim.update_watchdog(|watchdog| {
             let first = watchdog.timeout().is_none();
-            self.set_busy(watchdog, true);
-            watchdog.restart(timeout);
+            change(watchdog);
             first
         });
         if first {

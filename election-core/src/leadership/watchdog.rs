@@ -10,6 +10,8 @@ use crate::clock::Instant;
 pub(super) struct Watchdog {
     /// The timeout of the latest restart; `None` before the first.
     timeout: Option<Duration>,
+    /// The longest timeout of any restart.
+    pub(super) longest: Duration,
     /// The time that was left when the countdown last started or paused.
     left: Duration,
     /// When the countdown last started; `None` while it is paused.
@@ -31,6 +33,7 @@ impl Watchdog {
 
     pub(super) fn restart(&mut self, timeout: Duration) {
         self.timeout = Some(timeout);
+        self.longest = self.longest.max(timeout);
         self.left = timeout;
         self.running_since = None;
     }

@@ -65,7 +65,7 @@ impl Job {
     ///
     /// The requirements on the work are those of [`lead`](ElectorExt::lead). At a shutdown or a transfer, running work
     /// may continue for the [drain time](Self::with_drain). It is then [told to stop](Run::lost), and the leader waits
-    /// for it to return. If the leadership is lost, the work is dropped.
+    /// for it to return, within the job's [timeout](Self::with_timeout). If the leadership is lost, the work is dropped.
     ///
     /// A waiting process checks once a minute that the leader runs this job, and logs a warning if it does not.
     ///

@@ -125,7 +125,8 @@ impl Worker {
     /// Stops the worker, and waits until it has resigned or left the queue. The process may exit when this has returned.
     ///
     /// The work is told to stop, and the worker resigns once the work has returned and every
-    /// [guard](WorkerStatus::leadership) is dropped, however long that takes.
+    /// [guard](WorkerStatus::leadership) is dropped. Work that ignores this is dropped after 20 s, plus the timeout of
+    /// its watchdog: see [`lead_until`](crate::ElectorExt::lead_until). A job's tick is limited only by the job's timeout.
     ///
     /// After a signal, or when [`stopping`](Self::stopping) or [`stopping_on`](Self::stopping_on) has completed, the
     /// process is about to exit. This then also [closes](Coordinator::close) the coordinator, unless another worker,

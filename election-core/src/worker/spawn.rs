@@ -1,6 +1,6 @@
 //! How a coordinator starts a [`Worker`]: with the leader's work, or as a flag.
 
-use std::future::{pending, ready};
+use std::future::pending;
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -8,6 +8,7 @@ use tokio::time::timeout;
 
 use super::handle::Worker;
 use super::lead_until;
+use super::stop_timeout::GUARD_TIMEOUT;
 use crate::candidate::Candidate;
 use crate::elector::Coordinator;
 use crate::error::Result;
@@ -16,9 +17,6 @@ use crate::leadership::LeadershipHandle;
 
 /// The default time from the fall of a flag to the resignation.
 const FLAG_PAUSE: Duration = Duration::from_secs(1);
-
-/// The timeout of a flag's watchdog, in addition to its pause.
-const FLAG_WATCHDOG: Duration = Duration::from_secs(30);
 
 // Not in a trait, so that they need no import.
 impl dyn Coordinator + '_ {
@@ -56,7 +54,7 @@ impl dyn Coordinator + '_ {
             elector.election().clone(),
             candidate,
             |status, shutdown, candidate| {
-                async move { lead_until(&*elector, Some(&status), shutdown, candidate, work, |_| ready(())).await }.boxed()
+                async move { lead_until(&*elector, Some(&status), shutdown, candidate, work).await }.boxed()
             },
         )
     }
@@ -108,7 +106,7 @@ impl dyn Coordinator + '_ {
                     let _ = timeout(pause, guard.claim().lost()).await;
                 });
             }
-            leadership.restart_watchdog(FLAG_WATCHDOG.saturating_add(pause));
+            leadership.restart_watchdog(GUARD_TIMEOUT.saturating_add(pause));
             async move {
                 let _ = leadership.idle(pending::<()>()).await;
                 Ok::<(), BoxError>(())

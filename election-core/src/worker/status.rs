@@ -67,8 +67,9 @@ impl WorkerStatus {
 
     /// Returns a guard, which has the fencing token, or `None` unless the worker [leads](Self::is_leader).
     ///
-    /// The worker does not resign until all guards are dropped. A guard cannot prevent the loss of the leadership, as by
-    /// the [watchdog](LeadershipHandle::restart_watchdog): call [`check`](LeadershipHandle::check) before every action.
+    /// The worker waits for all guards before it resigns: until the [watchdog](LeadershipHandle::restart_watchdog) fires, or
+    /// for 30 s if there is none. A guard cannot prevent the loss of the leadership: call
+    /// [`check`](LeadershipHandle::check) before every action.
     ///
     /// In a shard group this is the guard of any shard. For a certain one, use `group.elector(shard)?.status()`.
     #[must_use]
@@ -86,7 +87,7 @@ impl WorkerStatus {
     /// - once the worker is stopping or has failed.
     ///
     /// It does not judge the work: it stays `true` through the delay of up to 30 s before work that has failed campaigns
-    /// again. An outage that begins in that delay shows when that campaign fails.
+    /// again. Nor does it try a write: a service that still renews sessions counts as reachable.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.phase() == Phase::Running

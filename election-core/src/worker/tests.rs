@@ -222,6 +222,92 @@ async fn a_guard_holds_a_flag_for_as_long_as_the_watchdog_allows() {
     }
 }
 
+/// Starts `work` in a plain worker or for a shard, and a standby. Then stops it, by a shutdown or by a step-down. Returns
+/// the seconds until the standby leads, and the outcome of the shutdown.
+async fn hand_over<F: Future<Output = Result<()>> + Send + 'static>(
+    (is_shard, is_shutdown): (bool, bool),
+    work: impl Fn(LeadershipHandle) -> F + Copy + Send + 'static,
+    keeps_guard: bool,
+) -> (u64, Result<()>) {
+    let (service, health) = (service(), Health::new(SECOND));
+    let spawn = |candidate| match service.connect() {
+        it if is_shard => it.shard_group("e", 1)?.spawn_with(candidate, move |_, it| work(it)),
+        it => it.spawn_with("e", candidate, work),
+    };
+    let first = leading(spawn(Candidate::default().with_health(health.clone()))).await;
+    let mut second = spawn(Candidate::default()).unwrap();
+    sleep(TTL * 9).await;
+    let (guard, began) = (first.leadership().filter(|_| keeps_guard), Instant::now());
+    if is_shutdown {
+        first.stopping_on(async {}).await;
+    } else {
+        health.set_unfit("the replica lags");
+    }
+    assert_eq!(changed(&mut second).await, Some(true));
+    assert!(guard.is_none_or(|guard| guard.claim().check().is_err()), "SAFETY BROKEN: both lead");
+    (began.elapsed().as_secs(), first.shutdown().await)
+}
+
+const STOPS: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];
+
+#[tokio::test(start_paused = true)]
+async fn work_that_ignores_its_stop_is_dropped() {
+    for stop @ (_, is_shutdown) in STOPS {
+        for (watchdog, expected) in [(None, 20), (Some(SECOND * 100), 120)] {
+            let work = move |leadership: LeadershipHandle| async move {
+                loop {
+                    watchdog.inspect(|timeout| leadership.restart_watchdog(*timeout));
+                    sleep(SECOND).await;
+                }
+            };
+            let (seconds, outcome) = hand_over(stop, work, false).await;
+            assert_eq!((seconds, outcome.is_err()), (expected, is_shutdown), "{stop:?}");
+            assert_logged(&format!("it was dropped {expected}s after"));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn work_that_is_stopping_can_ask_for_more_time() {
+    let work = |leadership: LeadershipHandle| async move {
+        leadership.lost().await;
+        for step in [SECOND * 15, SECOND * 10, SECOND * 10, SECOND * 10, SECOND * 80] {
+            leadership.restart_watchdog(step * 2);
+            sleep(step).await;
+        }
+        Ok(())
+    };
+    for stop in STOPS {
+        assert!(matches!(hand_over(stop, work, false).await, (125, Ok(()))), "{stop:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_guard_that_is_never_dropped_does_not_block_the_election() {
+    for stop in STOPS {
+        assert_eq!(hand_over(stop, hold, true).await.0, 30, "{stop:?}");
+    }
+    for (spawn, _) in KINDS {
+        let service = service();
+        let _guard = leading(spawn(&*service.connect())).await.leadership().unwrap();
+        drop(leading(spawn(&*service.connect())).await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_sees_an_outage_while_its_failing_work_backs_off() {
+    let coordinator = service().connect();
+    let worker = coordinator.spawn("e", async |_| Err("it fails")).unwrap();
+    for _ in 0..20 {
+        sleep(TTL * 9).await;
+        assert!(worker.is_ready());
+        coordinator.sever();
+        sleep(TTL).await;
+        assert!(!worker.is_ready());
+        coordinator.heal();
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn failing_work_leaves_a_worker_ready_but_bad_health_does_not() {
     let health = Health::new(SECOND);

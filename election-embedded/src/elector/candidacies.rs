@@ -18,7 +18,7 @@ pub(super) enum CandidacyStatus {
     Deposed,
 }
 
-/// Who is told when the record changes.
+/// What is notified when the record changes.
 #[derive(Debug)]
 enum Owner {
     Campaign(watch::Sender<CandidacyStatus>),

@@ -312,6 +312,8 @@ impl Worker {
         }
         let stop_time = self.ledger.lock().shards[shard].stop_time;
         if !stop_time.is_zero() {
+            // Keeps the shard for all of that time.
+            leadership.restart_watchdog(Duration::MAX);
             sleep(stop_time).await;
         }
         self.count(shard, count + 1, &leadership).await?;
