@@ -404,6 +404,8 @@ impl LeadershipHandle {
     /// Ends the leadership as if a watchdog with this timeout had fired.
     pub(crate) fn stall(&self, timeout: Duration) {
         if self.claim.valid().is_ok() && self.claim.end(Loss::Stalled) {
+            // The record's removal is delayed by a share of this timeout, not of a longer one that the work has set.
+            self.claim.update_watchdog(|watchdog| watchdog.restart(timeout));
             self.claim.session.spawn(self.claim.clone().give_up_if_stalled(timeout));
         }
     }
