@@ -8,6 +8,7 @@ use election_embedded::network::Security;
 use openraft::async_runtime::WatchReceiver;
 use testkit::proxy::{Proxy, Told};
 use tokio::net::TcpListener;
+use tokio::time::sleep;
 
 use super::open;
 use crate::config::{Config, NodeConfig, Profile, RaftTiming};
@@ -51,7 +52,24 @@ impl Group {
             let node = Node::run(&config, &own, &Security::Plaintext, listener.into(), store).await.unwrap();
             (id, Member { node, disk, link, _data: data })
         };
-        Self(futures::future::join_all((1..).zip(ends).map(start)).await.into_iter().collect())
+        let group = Self(futures::future::join_all((1..).zip(ends).map(start)).await.into_iter().collect());
+        tokio::select! {
+            _ = group.leader() => {}
+            () = group.repeat_failed_elections() => {}
+        }
+        group
+    }
+
+    /// Stands in for the election timeout: two members that form the group at once can both lose the first election.
+    async fn repeat_failed_elections(&self) {
+        let rafts = || self.0.values().map(|member| &member.node.ctx.raft);
+        loop {
+            sleep(Duration::from_secs(2)).await;
+            if rafts().all(|raft| !raft.metrics().borrow_watched().state.is_leader()) {
+                let longest_log = rafts().max_by_key(|raft| raft.metrics().borrow_watched().last_log_index);
+                longest_log.unwrap().trigger().elect(false).await.unwrap();
+            }
+        }
     }
 
     /// Waits until a member serves, and all have its whole log.
@@ -62,7 +80,9 @@ impl Group {
             let is_followed = |leader| self.0.values().all(|member| applied(member) == applied(leader));
             Ok(leader.filter(|(_, leader)| is_followed(leader)).map(|(id, _)| *id))
         };
-        testkit::until("a Raft leader", PATIENCE, found).await.unwrap()
+        let metrics = |member: &Member| member.node.ctx.raft.metrics().borrow_watched().to_string();
+        let leader = testkit::until("a Raft leader", PATIENCE, found).await;
+        leader.unwrap_or_else(|error| panic!("{error}: {:#?}", Vec::from_iter(self.0.values().map(metrics))))
     }
 
     fn term(&self) -> u64 {
@@ -86,6 +106,8 @@ async fn a_follower_whose_connections_are_reset_deposes_no_leader() {
     for (key, follower) in (1..).zip(group.0.keys().filter(|id| **id != leader)) {
         group.0[follower].link.forget(Told::Server);
         open(&group.0[&leader].node, key, 60_000).await;
+        // The other follower holds its request for a vote for a heartbeat, and would grant it if it were reset meanwhile.
+        sleep(NO_TIMEOUTS.heartbeat * 4).await;
         // The leader has connected to that follower again by now.
         assert_eq!((group.leader().await, group.term()), (leader, term));
     }
