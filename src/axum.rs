@@ -138,7 +138,7 @@ impl LeaderLayer {
     /// Sets the *drain time*: how long requests in progress may continue at a shutdown or a transfer. The default is 2 s.
     ///
     /// No process accepts new requests meanwhile, so one slow client can cause 503 for all others for this long. The
-    /// worker's [watchdog](LeadershipHandle::restart_watchdog) limits the time too, by default to 30 s.
+    /// [watchdog](LeadershipHandle::restart_watchdog), if you have set one, limits the time too.
     #[must_use]
     pub fn with_drain(self, drain: Duration) -> Self {
         Self { drain, ..self }

@@ -104,12 +104,10 @@ pub trait ElectorExt: Elector {
     /// # Shutdown
     /// When `shutdown` completes, a waiting process leaves the queue. A leader tells its work to stop:
     /// [`check`](LeadershipHandle::check) fails and [`lost`](LeadershipHandle::lost) returns, with
-    /// [`Loss::Stopped`](crate::Loss::Stopped). It resigns once the work has returned and every [`LeadershipGuard`] is
-    /// dropped. If the process is killed before then, the next leader starts when the session expires.
-    ///
-    /// The work has 20 s to return, plus the longest timeout that it has given its [watchdog](LeadershipHandle::restart_watchdog).
-    /// After that it is dropped, which counts as a failure. Guards then have until the watchdog fires, or 30 s if there is
-    /// none. As after a loss, a thread or task that goes on may run beside the next leader, so set a watchdog for long steps.
+    /// [`Loss::Stopped`](crate::Loss::Stopped). It resigns once the work
+    /// has returned and every [`LeadershipGuard`] is dropped, however long that takes. If the process is killed before
+    /// then, the next leader starts when the session expires. Only a worker has a
+    /// [stop timeout](crate::Worker#work-that-does-not-stop).
     ///
     /// # Stepping down
     /// When it is [asked to step down](LeadershipHandle::step_down_requested), the work is stopped in the same way. The
@@ -141,7 +139,7 @@ pub trait ElectorExt: Elector {
     ///
     /// Two more errors can occur during the shutdown:
     ///
-    /// - [`Kind::Unexpected`] if the work fails, panics or does not return in time. Returning the error of
+    /// - [`Kind::Unexpected`] if the work fails or panics, for example in its last flush. Returning the error of
     ///   `leadership.check()?` is not a failure, nor is any error that has that [`Loss`](crate::Loss) as a cause or
     ///   includes its message.
     /// - [`Kind::SessionLost`] if the leadership is lost before the work has returned, for example while its last save
@@ -163,7 +161,7 @@ pub trait ElectorExt: Elector {
     {
         let elector = self.clone();
         warn_if_dropped(self.election().clone(), async move {
-            worker::lead_until(&*elector, None, shutdown, candidate, work).await
+            worker::lead_until(&*elector, None, shutdown, candidate, work, |_| std::future::ready(())).await
         })
     }
 

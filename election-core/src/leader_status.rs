@@ -1,19 +1,20 @@
 //! [`LeaderStatus`] and [`LeadershipGuard`]: how other tasks, such as request handlers, act under a worker's leadership.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
 use std::fmt;
+use std::future::pending;
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 
 use crate::candidate::{Candidate, ElectionName};
 use crate::error::Result;
 use crate::fencing::FencingToken;
 use crate::leader::Leader;
 use crate::leadership::{Leadership, LeadershipHandle};
+use crate::log_throttle::warn_while_waiting;
 use crate::mutex::Mutex;
 use crate::shutdown::{ShutdownNotice, Shutdowns};
 use crate::stop_reason::StopReason;
@@ -51,9 +52,6 @@ impl LeaderStatus {
     /// The worker does not resign until all guards are dropped, even if its work panics or it is dropped itself. So the
     /// next leader does not start in the middle of a request. A guard cannot prevent the loss of the leadership: call
     /// [`check`](LeadershipHandle::check) before every action.
-    ///
-    /// The [watchdog](LeadershipHandle::restart_watchdog) limits that wait. If there is none, a worker or `lead_until` waits
-    /// for 30 s, and `lead` without a limit.
     #[must_use]
     pub fn leadership(&self) -> Option<LeadershipGuard> {
         self.0.lock().guards.iter().find(|guard| guard.check().is_ok()).cloned()
@@ -85,7 +83,7 @@ impl LeaderStatus {
     pub(crate) fn publish(&self, leadership: Leadership) -> (PublishedLeadership, LeadershipGuard) {
         let handle = leadership.handle();
         let leadership = Arc::new(Mutex::new(Some(leadership)));
-        let (held, released) = mpsc::channel(1);
+        let (guards, held) = watch::channel(());
         let mut state = self.0.lock();
         let before = state.token.replace(handle.token());
         let guard = LeadershipGuard { handle: handle.clone(), leadership: leadership.clone(), _held: held };
@@ -98,7 +96,7 @@ impl LeaderStatus {
                  resources that have seen the higher token refuse this one"
             );
         }
-        (PublishedLeadership { status: self.clone(), handle, leadership, released }, guard)
+        (PublishedLeadership { status: self.clone(), handle, leadership, guards }, guard)
     }
 }
 
@@ -141,7 +139,7 @@ pub struct LeadershipGuard {
     /// Keeps the leadership if the worker is dropped: the last guard then resigns by dropping it.
     leadership: Arc<Mutex<Option<Leadership>>>,
     /// The channel closes when the last guard is dropped.
-    _held: mpsc::Sender<Infallible>,
+    _held: watch::Receiver<()>,
 }
 
 impl LeadershipGuard {
@@ -179,19 +177,42 @@ pub(crate) struct PublishedLeadership {
     status: LeaderStatus,
     handle: LeadershipHandle,
     leadership: Arc<Mutex<Option<Leadership>>>,
-    released: mpsc::Receiver<Infallible>,
+    /// Has a receiver in each guard.
+    guards: watch::Sender<()>,
 }
 
 impl PublishedLeadership {
+    pub(crate) fn handle(&self) -> &LeadershipHandle {
+        &self.handle
+    }
+
     /// Makes checks fail, and stops issuing guards.
     pub(crate) fn withdraw(&self) {
         self.handle.stop(StopReason::Ended);
         self.status.0.lock().guards.retain(|guard| !Arc::ptr_eq(&guard.leadership, &self.leadership));
+        if !self.guards.is_closed() {
+            let (election, released) = (self.handle.election().clone(), self.released());
+            let what = "waiting for leadership guards to be dropped before resigning";
+            // The guards may outlast the worker.
+            self.handle
+                .wait_in_background(async move { warn_while_waiting(&election, what, released).await });
+        }
     }
 
     /// Waits until all guards are dropped. Call [`withdraw`](Self::withdraw) first.
-    pub(crate) async fn released(&mut self) {
-        self.released.recv().await;
+    pub(crate) fn released(&self) -> impl Future<Output = ()> + use<> {
+        let guards = self.guards.clone();
+        async move { guards.closed().await }
+    }
+
+    /// From now on, dropping this and the guards does not resign. When `main` returns, tokio drops all tasks, and only then
+    /// waits for the threads that they have started.
+    pub(crate) fn keep(&self) {
+        let leadership = self.leadership.clone();
+        self.handle.wait_in_background(async move {
+            let _kept = leadership;
+            pending().await
+        });
     }
 
     /// Takes the leadership away from the guards that are left.

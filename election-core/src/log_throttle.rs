@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
+use crate::candidate::ElectionName;
 use crate::clock::{Instant, rounded};
 use crate::fencing::FencingToken;
 use crate::mutex::Mutex;
@@ -66,6 +67,23 @@ pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: FencingT
         }
         if let Ok(output) = timeout(PERIOD, &mut wait).await {
             return output;
+        }
+    }
+}
+
+/// Awaits `future`, and logs `what` every ten seconds until it completes.
+pub(crate) async fn warn_while_waiting<F: Future>(
+    election: &ElectionName,
+    what: &str,
+    future: F,
+) -> F::Output {
+    tokio::pin!(future);
+    loop {
+        tokio::select! {
+            // The future is polled last, because it may use up the task's budget.
+            biased;
+            () = sleep(Duration::from_secs(10)) => tracing::warn!(%election, "{what}"),
+            done = &mut future => return done,
         }
     }
 }

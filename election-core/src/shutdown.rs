@@ -4,7 +4,7 @@ use std::io;
 use std::sync::{LazyLock, Once};
 
 use tokio::runtime::Handle;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use crate::clock::Instant;
 use crate::mutex::Mutex;
@@ -22,6 +22,8 @@ enum Request {
 
 /// Like the signals, it belongs to the process.
 static REQUEST: LazyLock<watch::Sender<Request>> = LazyLock::new(watch::Sender::default);
+
+static CTRL_C: Notify = Notify::const_new();
 
 /// Completes once the process has received Ctrl-C or SIGTERM (as sent by systemd, Docker and Kubernetes).
 ///
@@ -66,7 +68,15 @@ pub(crate) async fn hurried() {
     let _ = REQUEST.subscribe().wait_for(|request| *request == Request::StopNow).await;
 }
 
+/// Waits for a Ctrl-C that has not come yet.
+pub(crate) async fn next_ctrl_c() {
+    CTRL_C.notified().await;
+}
+
 fn record(request: Request) {
+    if request == Request::StopNow {
+        CTRL_C.notify_waiters();
+    }
     REQUEST.send_replace(if is_signalled() { Request::StopNow } else { request });
 }
 

@@ -3,13 +3,13 @@
 pub(crate) mod handle;
 mod spawn;
 pub(crate) mod status;
-pub(crate) mod stop_timeout;
+mod stop_timeout;
 #[cfg(test)]
 mod tests;
 
 use std::any::Any;
 use std::convert::Infallible;
-use std::future::{pending, poll_fn, ready};
+use std::future::{pending, poll_fn};
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use tokio::task::unconstrained;
 use tracing::Instrument;
 
 use self::status::WorkerStatus;
-use self::stop_timeout::with_stop_timeout;
+use self::stop_timeout::StopTimeout;
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
@@ -27,7 +27,7 @@ use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, Kind, Result};
 use crate::failure::{BoxError, Failure, lost_at_shutdown};
 use crate::leadership::{Leadership, LeadershipHandle};
-use crate::log_throttle::log_due;
+use crate::log_throttle::{log_due, warn_while_waiting};
 use crate::stop_reason::StopReason;
 
 /// The maximum backoff after repeated failures of the work.
@@ -47,25 +47,9 @@ pub(crate) enum Exit<T> {
     Lost(Error),
 }
 
-/// Implements [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). A worker in the background passes its `status`.
-pub(crate) async fn lead_until<L, F, E>(
-    elector: &L,
-    status: Option<&WorkerStatus>,
-    shutdown: impl Future + Send,
-    candidate: Candidate,
-    mut work: impl FnMut(LeadershipHandle) -> F + Send,
-) -> Result<()>
-where
-    L: Elector + ?Sized,
-    F: Future<Output = Result<(), E>> + Send,
-    E: Into<BoxError>,
-{
-    let work = move |handle: LeadershipHandle| with_stop_timeout(work(handle.clone()), handle);
-    lead_with_drain(elector, status, shutdown, candidate, work, |_| ready(())).await
-}
-
-/// Like [`lead_until`], but the work is told to stop only once `drain` has completed, and has no stop timeout.
-pub(crate) async fn lead_with_drain<L, F, E, D>(
+/// Implements [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). At a shutdown or a request to step down, the
+/// work is told to stop once `drain` has completed. A worker in the background passes its `status`.
+pub(crate) async fn lead_until<L, F, E, D>(
     elector: &L,
     status: Option<&WorkerStatus>,
     shutdown: impl Future + Send,
@@ -210,7 +194,8 @@ where
         || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
     );
     let claim = handle.claim();
-    let (mut published, guard) = elector.status().publish(leadership);
+    let (published, guard) = elector.status().publish(leadership);
+    let mut stop_timeout = StopTimeout::new(status);
     let done = {
         let _leading = status.map(|status| status.publish(guard));
         // The span tags the work's log lines with the election and the token.
@@ -224,17 +209,20 @@ where
             Loss::Stopped(why) = handle.lost() => {
                 tracing::info!(%election, %token, "{why}: telling the work to stop");
                 let what = format!("{why}: still waiting for the work, which must return when leadership.check() fails");
-                warn_while_waiting(election, &what, work).await
+                tokio::select! {
+                    biased;
+                    never = stop_timeout.for_work(&published, why) => match never {},
+                    done = warn_while_waiting(election, &what, work) => done,
+                }
             }
         }
     };
     published.withdraw();
-    let holders = published.released();
-    let what = "waiting for leadership guards to be dropped before resigning, or for the watchdog";
     tokio::select! {
         biased;
         _ = claim.lost() => {}
-        () = warn_while_waiting(election, what, holders) => {}
+        () = published.released() => {}
+        never = stop_timeout.for_guards(&published) => match never {},
     }
     match elector.resign(published.into_leadership()).await {
         Ok(()) => tracing::info!(%election, %token, "resigned"),
@@ -272,18 +260,6 @@ pub(crate) fn warn_if_dropped<F: Future>(
 
     let mut warning = Warning(Some(election));
     worker.inspect(move |_| drop(warning.0.take()))
-}
-
-/// Awaits `future`, and logs `what` every ten seconds until it completes.
-async fn warn_while_waiting<F: Future>(election: &ElectionName, what: &str, future: F) -> F::Output {
-    tokio::pin!(future);
-    loop {
-        tokio::select! {
-            biased;
-            done = &mut future => return done,
-            () = tokio::time::sleep(Duration::from_secs(10)) => tracing::warn!(%election, "{what}"),
-        }
-    }
 }
 
 /// Awaits `future`, which wakes at the leadership's deadline. Warns if one poll blocks the thread, or if the task runs

@@ -325,8 +325,6 @@ impl Tracker {
         // A shutdown, or stepping down. `answer` makes no more promises, and the next leader must not start before those made have run out.
         let promised_until = self.known.borrow().promised_until;
         if let Some(until) = promised_until {
-            // Or the stop timeout would cut a long promise short.
-            leadership.restart_watchdog(Duration::MAX);
             tokio::time::sleep_until(until).await;
         }
         Ok(())
@@ -490,19 +488,6 @@ mod tests {
     use election::memory::Service;
 
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn a_promise_outlasts_the_stop_timeout() -> Result<()> {
-        let service = Service::builder().clock(election::clock::TokioClock::new()).build()?;
-        let tracker = Tracker::new("e".parse()?, None, Duration::ZERO);
-        let until = tokio::time::Instant::now() + Duration::from_secs(90);
-        tracker.update(|known| known.promised_until = Some(until));
-        let (elector, shutdown) =
-            (service.connect().elector("e")?, tokio::time::sleep(Duration::from_secs(1)));
-        elector.lead_until(shutdown, Candidate::default(), |it| tracker.lead(it)).await?;
-        assert!(tokio::time::Instant::now() >= until);
-        Ok(())
-    }
 
     #[tokio::test]
     async fn a_read_ends_the_failure_of_an_observer_but_not_of_a_candidate() -> Result<()> {

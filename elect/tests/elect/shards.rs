@@ -143,10 +143,7 @@ async fn a_group_with_work_that_does_not_stop_is_not_healthy() -> Result<()> {
     let name = site.election("billing");
     let group = election::connect(&site.lasting_url()).await?.shard_group(&name, 16)?;
     let group = group.with_settling_time(Duration::ZERO).with_watchdog(Duration::from_secs(10));
-    let hang = |_, leadership: election::LeadershipHandle| {
-        leadership.restart_watchdog(Duration::MAX);
-        pending::<election::Result<()>>()
-    };
+    let hang = |_, _| pending::<election::Result<()>>();
     let candidate = Candidate::new("deadlocked")?;
     let _first =
         JoinSet::from_iter([async move { group.lead_until(pending::<()>(), candidate, hang).await }]);

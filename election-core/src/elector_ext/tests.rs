@@ -284,7 +284,7 @@ async fn the_value_can_be_changed_during_a_shutdown() {
 async fn hands_over_after(guard: LeadershipGuard, successor: &dyn Elector) {
     assert_eq!(guard.check(), Err(Loss::Stopped(StopReason::Ended)));
     let mut campaign = successor.campaign(candidate("b"));
-    assert!(timeout(SECOND * 29, &mut campaign).await.is_err(), "it has resigned in the middle of a request");
+    assert!(timeout(SECOND * 60, &mut campaign).await.is_err(), "it has resigned in the middle of a request");
     drop(guard);
     drop(timeout(SECOND / 100, campaign).await.unwrap().unwrap());
 }

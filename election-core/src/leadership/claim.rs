@@ -52,7 +52,7 @@ pub(crate) trait LeaderRecord: Send + Sync {
 /// Receives the outcome of a record's removal.
 pub(crate) type Removed = oneshot::Receiver<Result<()>>;
 
-/// A value of `Claim::watchdog`: the watchdog was never started.
+/// A value of `Claim::watchdog`: no timeout applies.
 const NEVER: u64 = u64::MAX;
 
 /// A process's claim to lead. It ends once, with the session, the record, the watchdog or the resignation.

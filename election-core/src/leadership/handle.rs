@@ -28,7 +28,7 @@ use crate::timing::Timing;
 /// leadership reports [`Loss::Resigned`], unless the leadership was lost first.
 ///
 /// A handle tells the work of two things. When the leadership has ended, another process may already lead. When the work
-/// is [told to stop](Loss::Stopped), as at a shutdown, the process leads until the work has ended. Most work treats
+/// is [told to stop](Loss::Stopped), as at a shutdown, the process leads until the work has returned. Most work treats
 /// both alike. [`claim`](Self::claim) returns a handle that reports only the first.
 pub struct LeadershipHandle {
     pub(super) claim: Arc<Claim>,
@@ -323,8 +323,6 @@ impl LeadershipHandle {
     /// when the work starts and whenever it makes progress. When the watchdog fires, [`check`](Self::check) fails with
     /// [`Loss::Stalled`], and the record is removed after the [margin](Timing::margin), or `timeout / 100` if that is longer.
     ///
-    /// The longest `timeout` so far is also added to the 20 s that a worker's work has [to stop](crate::ElectorExt::lead_until).
-    ///
     /// A blocked call cannot be interrupted, and may return while the next process leads. Send the
     /// [token](Self::token) with every write.
     ///
@@ -348,39 +346,42 @@ impl LeadershipHandle {
     /// }
     /// ```
     pub fn restart_watchdog(&self, timeout: Duration) {
-        self.change_watchdog(timeout, |watchdog| {
-            self.set_busy(watchdog, true);
-            watchdog.restart(timeout);
-        });
+        self.restart(timeout, false);
     }
 
-    /// Starts the watchdog, unless it was started before.
-    pub(crate) fn start_watchdog(&self, timeout: Duration) {
-        self.change_watchdog(timeout, |watchdog| {
-            if watchdog.timeout().is_none() {
-                watchdog.restart(timeout);
-            }
-        });
+    /// Restarts the watchdog for the library's own loop. This timeout does not limit the wait for guards.
+    pub(crate) fn restart_internal_watchdog(&self, timeout: Duration) {
+        self.restart(timeout, true);
     }
 
-    /// Returns the longest timeout that the watchdog has had, or zero.
-    pub(crate) fn longest_watchdog(&self) -> Duration {
-        self.claim.update_watchdog(|watchdog| watchdog.longest)
-    }
-
-    /// Applies `change`, after which the watchdog must be started, and spawns the watchdog's task the first time.
-    fn change_watchdog(&self, timeout: Duration, change: impl FnOnce(&mut Watchdog)) {
+    fn restart(&self, timeout: Duration, is_internal: bool) {
         if self.claim.valid().is_err() {
             return;
         }
         let first = self.claim.update_watchdog(|watchdog| {
             let first = watchdog.timeout().is_none();
-            change(watchdog);
+            self.set_busy(watchdog, true);
+            watchdog.restart(timeout);
+            watchdog.is_internal = is_internal;
             first
         });
         if first {
             self.claim.session.spawn(self.claim.clone().give_up_if_stalled(timeout));
         }
+    }
+
+    pub(crate) fn watchdog_timeout(&self) -> Option<Duration> {
+        self.claim.update_watchdog(|watchdog| watchdog.timeout())
+    }
+
+    /// Runs `future` on the library's runtime, until it completes or the claim ends. An internal watchdog pauses meanwhile.
+    pub(crate) fn wait_in_background(&self, future: impl Future<Output = ()> + Send + 'static) {
+        let handle = self.clone();
+        self.claim.update_watchdog(|watchdog| watchdog.background_waits += 1);
+        self.claim.session.spawn(async move {
+            let _ = handle.run_while_leading(future).await;
+            handle.claim.update_watchdog(|watchdog| watchdog.background_waits -= 1);
+        });
     }
 
     /// Lets other handles pause the watchdog, as if this one were dropped, until it restarts the watchdog again.

@@ -10,8 +10,10 @@ use crate::clock::Instant;
 pub(super) struct Watchdog {
     /// The timeout of the latest restart; `None` before the first.
     timeout: Option<Duration>,
-    /// The longest timeout of any restart.
-    pub(super) longest: Duration,
+    /// Whether the library has chosen that timeout, for code of its own.
+    pub(super) is_internal: bool,
+    /// An internal timeout does not apply while there are any.
+    pub(super) background_waits: u8,
     /// The time that was left when the countdown last started or paused.
     left: Duration,
     /// When the countdown last started; `None` while it is paused.
@@ -33,7 +35,6 @@ impl Watchdog {
 
     pub(super) fn restart(&mut self, timeout: Duration) {
         self.timeout = Some(timeout);
-        self.longest = self.longest.max(timeout);
         self.left = timeout;
         self.running_since = None;
     }
@@ -48,9 +49,13 @@ impl Watchdog {
         self.waits.remove(&wait);
     }
 
-    /// Pauses or resumes the countdown after a change, and returns when it ends. `None` if it was never started.
+    /// Pauses or resumes the countdown after a change, and returns when it ends. `None` if no timeout applies.
     pub(super) fn due(&mut self, now: Instant) -> Option<Instant> {
         self.timeout?;
+        if self.is_internal && self.background_waits > 0 {
+            self.running_since = None;
+            return None;
+        }
         match self.waits.first() {
             Some(&(until, _)) if self.busy == 0 => {
                 if let Some(since) = self.running_since.take() {

@@ -24,7 +24,7 @@ use crate::failure::{BoxError, Failure};
 use crate::mutex::Mutex;
 use crate::shutdown::hurried;
 use crate::stop_reason::StopReason;
-use crate::worker::lead_with_drain;
+use crate::worker::lead_until;
 use crate::worker::status::WorkerStatus;
 
 /// For this long after its start, a one-shot process does not count its tick as missed.
@@ -117,8 +117,7 @@ impl<'a> Runner<'a> {
             }
         };
         let (lead, drain) = (|leadership| self.lead(leadership), |why| self.drain(why));
-        // No stop timeout: a tick ends by itself, and would run twice if it were dropped.
-        let led = lead_with_drain(&*elector, status, shutdown, self.candidate.clone(), lead, drain).await;
+        let led = lead_until(&*elector, status, shutdown, self.candidate.clone(), lead, drain).await;
         if let Some(run) = self.unsaved().filter(|run| run.ending() == Some(Ending::Finished)) {
             tracing::warn!(election, tick = %run.tick(), "the work has succeeded, but saving that was not confirmed");
         }

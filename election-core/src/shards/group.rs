@@ -109,7 +109,7 @@ impl ShardGroup {
     /// TTLs by default. A hang is noticed up to a quarter of that time later. It joins again when the runtime recovers.
     ///
     /// Work that takes longer than this to stop, and longer than 10 s, is shown as
-    /// [overdue](super::MemberSummary::overdue). To end the work of one shard that hangs, or to give it more than 20 s to stop, use
+    /// [overdue](super::MemberSummary::overdue). It keeps its shard. To end the work of one shard that hangs, use
     /// [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
     #[must_use]
     pub fn with_watchdog(self, timeout: Duration) -> Self {

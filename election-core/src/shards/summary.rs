@@ -43,8 +43,8 @@ pub struct MemberSummary {
     /// Kubernetes the list must fit in a 256-byte record, so it is truncated if it has dozens of separate ranges.
     pub failing: Vec<u32>,
     /// The shards that it owns whose work was told to stop, and has not returned within the group's
-    /// [watchdog](ShardGroup::with_watchdog) timeout, at least 10 s. They cannot move until it has, or is dropped.
-    /// In ascending order, and truncated in the same way.
+    /// [watchdog](ShardGroup::with_watchdog) timeout, at least 10 s. They cannot move until it has. In ascending order,
+    /// and truncated in the same way.
     pub overdue: Vec<u32>,
 }
 

@@ -25,7 +25,6 @@ use crate::runtime::run_on;
 use crate::stop_reason::{StepDown, StopReason};
 use crate::worker::handle::Worker;
 use crate::worker::status::WorkerStatus;
-use crate::worker::stop_timeout::with_stop_timeout;
 use crate::worker::{Exit, warn_if_dropped, work_and_resign};
 
 /// Leaves room for a member's random number.
@@ -74,7 +73,7 @@ impl ShardGroup {
     ///
     /// The work gets the shard's number and its leadership. The requirements on it are those of
     /// [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). When the shard has to move,
-    /// [`check`](LeadershipHandle::check) fails, and the next owner starts once the work has returned or was dropped.
+    /// [`check`](LeadershipHandle::check) fails, and the next owner starts once the work has returned.
     ///
     /// If the work returns, fails or panics at any other time, or its [watchdog](LeadershipHandle::restart_watchdog)
     /// fires, this process resigns the shard and takes it again, after a delay that grows to 30 s with repeated
@@ -87,8 +86,8 @@ impl ShardGroup {
     ///
     /// # Shutdown
     /// Each shard's work is told to stop as soon as another member is waiting for that shard, or after a third of the
-    /// TTL at the latest. A slow shard does not delay the others. This returns once all work has returned, or was dropped for
-    /// ignoring the stop. [Close](crate::Coordinator::close) the coordinator before the process exits, or the group may list
+    /// TTL at the latest. A slow shard does not delay the others. This returns once all work has returned, however long
+    /// that takes. [Close](crate::Coordinator::close) the coordinator before the process exits, or the group may list
     /// it as a member for another TTL.
     ///
     /// # Errors
@@ -215,7 +214,7 @@ where
     }
     let work = move |leadership: LeadershipHandle| async move {
         let work = work.lock()(shard, leadership.clone());
-        let failure = with_stop_timeout(work, leadership.clone()).await.err().map(Failure::new);
+        let failure = work.await.err().map(Failure::new);
         if failure.is_none() {
             let _ = succeeded.send(());
         }

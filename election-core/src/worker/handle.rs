@@ -42,6 +42,17 @@ use crate::shutdown::{ShutdownNotice, is_signalled, shutdown_signal, signalled};
 ///
 /// It dereferences to its [`WorkerStatus`], which says whether it leads.
 ///
+/// # Work that does not stop
+/// A worker does not resign while its work runs or a [guard](WorkerStatus::leadership) is held, because the next leader would
+/// run beside them. It waits, and warns every ten seconds. Only a watchdog gives up the leadership meanwhile: one that
+/// [you have set](crate::LeadershipHandle::restart_watchdog), or that of a flag, job or shard group whose runtime hangs.
+///
+/// The *stop timeout* is five minutes, plus the timeout of the watchdog or of a job's tick, which by default has no limit. It
+/// applies to the work at a shutdown, unless that blocks its task, and again to guards whenever the work has ended. When it
+/// expires, or at another Ctrl-C, the worker fails: [`stopping`](Self::stopping) completes, and [`shutdown`](Self::shutdown)
+/// returns an error. The work is not dropped, and the process keeps the leadership. So exit, and do not close the coordinator.
+/// If the work and the guards end while the runtime still runs, the worker resigns after all.
+///
 /// # Dropping it
 /// Call [`shutdown`](Self::shutdown) before `main` returns. Dropping the handle instead drops the work at its current
 /// `await`, resigns in the background, and logs a warning: if the process exits first, the next leader waits for a TTL.
@@ -125,8 +136,7 @@ impl Worker {
     /// Stops the worker, and waits until it has resigned or left the queue. The process may exit when this has returned.
     ///
     /// The work is told to stop, and the worker resigns once the work has returned and every
-    /// [guard](WorkerStatus::leadership) is dropped. Work that ignores this is dropped after 20 s, plus the timeout of
-    /// its watchdog: see [`lead_until`](crate::ElectorExt::lead_until). A job's tick is limited only by the job's timeout.
+    /// [guard](WorkerStatus::leadership) is dropped. This waits until the [stop timeout](Self#work-that-does-not-stop).
     ///
     /// After a signal, or when [`stopping`](Self::stopping) or [`stopping_on`](Self::stopping_on) has completed, the
     /// process is about to exit. This then also [closes](Coordinator::close) the coordinator, unless another worker,
@@ -142,8 +152,19 @@ impl Worker {
     /// Dropping the future [drops the worker](Self#dropping-it).
     pub async fn shutdown(mut self) -> Result<()> {
         self.status.stop();
-        let outcome =
-            (&mut self.outcome).await.unwrap_or_else(|_| Err(task_stopped().during(Operation::Lead)));
+        let outcome = tokio::select! {
+            biased;
+            outcome = &mut self.outcome => {
+                self.leave().await;
+                outcome.unwrap_or_else(|_| Err(task_stopped().during(Operation::Lead)))
+            }
+            () = self.status.timed_out() => Ok(()),
+        };
+        self.status.timeout_error().map_or(outcome, Err)
+    }
+
+    /// Waits until the records are removed. The last worker of a process that exits closes the coordinator.
+    async fn leave(&mut self) {
         let is_exiting = is_signalled() || self.is_exiting.load(Ordering::SeqCst);
         if is_exiting
             && self.coordinator.profile().is_ok_and(|profile| profile.in_use.strong_count() == 1)
@@ -153,7 +174,6 @@ impl Worker {
         }
         // After the close, so that in an outage their timeouts do not add up.
         let _ = (&mut self.task).await;
-        outcome
     }
 }
 
@@ -200,7 +220,10 @@ impl Drop for Running {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        self.task.abort();
+        // After the stop timeout the task stays, to resign if the work ends before the process does.
+        if self.status.timeout_error().is_none() {
+            self.task.abort();
+        }
         self.status.end();
     }
 }

@@ -1,6 +1,6 @@
 //! How a coordinator starts a [`Worker`]: with the leader's work, or as a flag.
 
-use std::future::pending;
+use std::future::{pending, ready};
 use std::time::Duration;
 
 use futures::FutureExt;
@@ -8,7 +8,6 @@ use tokio::time::timeout;
 
 use super::handle::Worker;
 use super::lead_until;
-use super::stop_timeout::GUARD_TIMEOUT;
 use crate::candidate::Candidate;
 use crate::elector::Coordinator;
 use crate::error::Result;
@@ -17,6 +16,9 @@ use crate::leadership::LeadershipHandle;
 
 /// The default time from the fall of a flag to the resignation.
 const FLAG_PAUSE: Duration = Duration::from_secs(1);
+
+/// The timeout of a flag's watchdog, in addition to its pause.
+const FLAG_WATCHDOG: Duration = Duration::from_secs(30);
 
 // Not in a trait, so that they need no import.
 impl dyn Coordinator + '_ {
@@ -54,7 +56,7 @@ impl dyn Coordinator + '_ {
             elector.election().clone(),
             candidate,
             |status, shutdown, candidate| {
-                async move { lead_until(&*elector, Some(&status), shutdown, candidate, work).await }.boxed()
+                async move { lead_until(&*elector, Some(&status), shutdown, candidate, work, |_| ready(())).await }.boxed()
             },
         )
     }
@@ -80,9 +82,9 @@ impl dyn Coordinator + '_ {
     /// after a pause of one second, in which an action that has just begun can finish. Only a
     /// [guard](crate::WorkerStatus::leadership) protects a longer action. A leadership that is lost has no pause.
     ///
-    /// The worker sets a [watchdog](LeadershipHandle::restart_watchdog) of 30 s plus the pause. It gives up the leadership if
-    /// the runtime hangs, or a guard holds up the resignation, for that long. For a still longer action, call
-    /// `restart_watchdog` on its guard. All guards share that watchdog, so give the same timeout everywhere.
+    /// The worker sets a [watchdog](LeadershipHandle::restart_watchdog) of 30 s plus the pause, which gives up the leadership
+    /// if the runtime hangs. It does not limit the wait for guards. To set such a limit, call `restart_watchdog` on a guard.
+    /// All guards share that watchdog, so give the same timeout everywhere.
     ///
     /// # Errors
     /// As [`spawn`](#method.spawn).
@@ -106,7 +108,7 @@ impl dyn Coordinator + '_ {
                     let _ = timeout(pause, guard.claim().lost()).await;
                 });
             }
-            leadership.restart_watchdog(GUARD_TIMEOUT.saturating_add(pause));
+            leadership.restart_internal_watchdog(FLAG_WATCHDOG.saturating_add(pause));
             async move {
                 let _ = leadership.idle(pending::<()>()).await;
                 Ok::<(), BoxError>(())

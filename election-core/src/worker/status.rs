@@ -7,6 +7,7 @@ use futures::future::OptionFuture;
 use tokio::sync::watch;
 
 use crate::candidacy_tracker::CandidacyTracker;
+use crate::error::Error;
 use crate::health::Health;
 use crate::leader_status::LeadershipGuard;
 use crate::leadership::LeadershipHandle;
@@ -42,6 +43,10 @@ struct State {
     serials: u64,
     /// Counts how often the worker has gone from no valid leadership to one.
     term: u64,
+    /// The number of leaderships that are neither resigned nor past their stop timeout.
+    awaited: usize,
+    /// The error of the first one that has passed it.
+    timeout_error: Option<Error>,
 }
 
 impl State {
@@ -67,9 +72,9 @@ impl WorkerStatus {
 
     /// Returns a guard, which has the fencing token, or `None` unless the worker [leads](Self::is_leader).
     ///
-    /// The worker waits for all guards before it resigns: until the [watchdog](LeadershipHandle::restart_watchdog) fires, or
-    /// for 30 s if there is none. A guard cannot prevent the loss of the leadership: call
-    /// [`check`](LeadershipHandle::check) before every action.
+    /// The worker waits for all guards before it resigns, and [fails](crate::Worker#work-that-does-not-stop) if that takes
+    /// more than five minutes. A guard cannot prevent the loss of the leadership, as by a
+    /// [watchdog](LeadershipHandle::restart_watchdog) that you have set: call [`check`](LeadershipHandle::check) before every action.
     ///
     /// In a shard group this is the guard of any shard. For a certain one, use `group.elector(shard)?.status()`.
     #[must_use]
@@ -154,6 +159,31 @@ impl WorkerStatus {
         let _ = self.state.subscribe().wait_for(|state| state.phase > Phase::Running).await;
     }
 
+    /// Delays [`timed_out`](Self::timed_out) until the result is dropped.
+    pub(super) fn awaited(&self) -> Awaited<'_> {
+        self.state.send_modify(|state| state.awaited += 1);
+        Awaited(self)
+    }
+
+    /// Stops the worker, because a leadership has passed its stop timeout.
+    pub(super) fn time_out(&self, error: Error) {
+        self.state.send_modify(|state| _ = state.timeout_error.get_or_insert(error));
+        self.stop();
+    }
+
+    pub(super) fn timeout_error(&self) -> Option<Error> {
+        self.state.borrow().timeout_error.clone()
+    }
+
+    /// Waits until a leadership has passed its stop timeout, and all others have too, or are resigned.
+    pub(super) async fn timed_out(&self) {
+        let _ = self
+            .state
+            .subscribe()
+            .wait_for(|state| state.timeout_error.is_some() && state.awaited == 0)
+            .await;
+    }
+
     /// Marks the worker as ended. Checks fail at once, also if its task has yet to be dropped.
     pub(super) fn end(&self) {
         self.state.send_modify(|state| {
@@ -197,5 +227,14 @@ pub(super) struct Leading<'a> {
 impl Drop for Leading<'_> {
     fn drop(&mut self) {
         self.status.state.send_modify(|state| drop(state.guards.remove(&self.serial)));
+    }
+}
+
+/// A leadership for whose resignation the shutdown waits.
+pub(super) struct Awaited<'a>(&'a WorkerStatus);
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        self.0.state.send_modify(|state| state.awaited -= 1);
     }
 }

@@ -1,61 +1,79 @@
-//! How long a worker waits for work that was told to stop, and for the guards that outlast it.
+//! How long a [`Worker`](crate::Worker) waits for work that was told to stop, and for the guards that outlast it.
+//!
+//! It cannot resign at the timeout, because a thread or a guard's holder may still act. Only the end of the process stops
+//! those. So the worker fails, which makes the application exit, and it keeps the leadership until then.
 
+use std::convert::Infallible;
+use std::future::pending;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::status::{Awaited, WorkerStatus};
 use crate::clock::rounded;
-use crate::failure::BoxError;
-use crate::leadership::LeadershipHandle;
+use crate::error::{Error, Kind, Operation};
+use crate::leader_status::PublishedLeadership;
+use crate::shutdown::next_ctrl_c;
+use crate::stop_reason::StopReason;
 
-/// How long work may take to stop, in addition to the longest timeout of its watchdog. So work without one is dropped
-/// before Kubernetes kills its pod, after 30 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// The watchdog's timeout is added. An exit in the middle of a step is no better than being killed, so this is longer than
+/// systemd (90 s) and Kubernetes (30 s) wait by default.
+const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The timeout of the watchdog that limits the wait for guards, unless the application has set one.
-pub(super) const GUARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// One Ctrl-C can arrive twice within this time: from the terminal, and from a parent that forwards it.
+const SAME_CTRL_C: Duration = Duration::from_secs(1);
 
-/// Runs `work`. Drops it and fails if it outlasts its stop by the stop timeout.
-///
-/// That happens in the work's own task, so the worker never resigns while the work blocks that task.
-pub(crate) async fn with_stop_timeout<E: Into<BoxError>>(
-    work: impl Future<Output = Result<(), E>>,
-    leadership: LeadershipHandle,
-) -> Result<(), BoxError> {
-    let _guards = WatchdogOnDrop(&leadership);
-    let timeout = tokio::select! {
-        // The work is polled last, because it may use up the task's budget.
-        biased;
-        timeout = timed_out(&leadership) => rounded(timeout),
-        returned = work => return returned.map_err(Into::into),
-    };
-    // It may have just sent a request.
-    sleep(leadership.timing().margin).await;
-    Err(format!(
-        "it was dropped {timeout:?} after the request to stop: return when leadership.check() fails, and wait with \
-         leadership.sleep or leadership.idle. If stopping takes longer, pass all of that time to leadership.restart_watchdog"
-    )
-    .into())
-}
+/// The stop timeout of one leadership. `None` without a worker, and once it has expired.
+pub(super) struct StopTimeout<'a>(Option<(&'a WorkerStatus, Awaited<'a>)>);
 
-/// Waits for the stop, and then for the stop timeout, which it returns. The work can still lengthen that meanwhile.
-async fn timed_out(leadership: &LeadershipHandle) -> Duration {
-    leadership.lost().await;
-    let stopped = Instant::now();
-    loop {
-        let timeout = STOP_TIMEOUT.saturating_add(leadership.longest_watchdog());
-        match timeout.saturating_sub(stopped.elapsed()) {
-            Duration::ZERO => return timeout,
-            left => sleep(left).await,
-        }
+impl<'a> StopTimeout<'a> {
+    pub(super) fn new(status: Option<&'a WorkerStatus>) -> Self {
+        Self(status.map(|status| (status, status.awaited())))
     }
-}
 
-/// Puts the guards under a watchdog, however the work ends.
-struct WatchdogOnDrop<'a>(&'a LeadershipHandle);
+    /// A step-down can wait, because the work is still being done. It counts only from a shutdown on.
+    pub(super) async fn for_work(&mut self, leadership: &PublishedLeadership, why: StopReason) -> Infallible {
+        if let (Some((status, _)), StopReason::StepDown(_)) = (&self.0, why) {
+            status.stop_requested().await;
+        }
+        let remedy =
+            "Return when leadership.check() fails, and wait with leadership.sleep or leadership.idle";
+        self.run(leadership, "the work has not returned", remedy).await
+    }
 
-impl Drop for WatchdogOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.start_watchdog(GUARD_TIMEOUT);
+    /// Counts however the work has ended, because no process does it meanwhile.
+    pub(super) async fn for_guards(&mut self, leadership: &PublishedLeadership) -> Infallible {
+        self.run(leadership, "a leadership guard is still held", "Drop each guard after its action").await
+    }
+
+    async fn run(&mut self, leadership: &PublishedLeadership, fault: &str, remedy: &str) -> Infallible {
+        let Some((status, _)) = self.0 else { return pending().await };
+        let (handle, began) = (leadership.handle(), Instant::now());
+        let timeout = async {
+            sleep(STOP_TIMEOUT).await;
+            sleep(handle.watchdog_timeout().unwrap_or_default()).await;
+        };
+        let ctrl_c_again = async {
+            status.stop_requested().await;
+            sleep(SAME_CTRL_C).await;
+            next_ctrl_c().await;
+        };
+        tokio::select! {
+            () = timeout => {}
+            () = ctrl_c_again => {}
+        }
+        let error = Error::new(Kind::Unexpected, Operation::Lead)
+            .with_election(handle.election())
+            .with_message(format!(
+                "{fault} after {:?} of waiting, so no other process can lead until this one exits (with \
+                 std::process::exit, if a thread hangs). {remedy}. If stopping takes more than {STOP_TIMEOUT:?}, \
+                 pass that time to restart_watchdog",
+                rounded(began.elapsed())
+            ));
+        leadership.keep();
+        tracing::error!(election = %handle.election(), %error, "the worker has failed, and campaigns no more");
+        status.time_out(error);
+        self.0 = None;
+        pending().await
     }
 }

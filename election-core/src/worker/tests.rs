@@ -29,8 +29,14 @@ const KINDS: &[(Spawn, &str)] = &[
         "group.shards",
     ),
     #[cfg(feature = "schedule")]
-    (|coordinator| coordinator.job("job", "@yearly".parse()?)?.spawn(async |_| Result::<()>::Ok(())), "job"),
+    (|coordinator| job(coordinator)?.spawn(async |_| Result::<()>::Ok(())), "job"),
 ];
+
+#[cfg(feature = "schedule")]
+fn job(coordinator: &dyn Coordinator) -> Result<crate::schedule::Job> {
+    let clock = crate::schedule::WallClock::starting_at(std::time::UNIX_EPOCH + SECOND * 1_800_000_001);
+    Ok(coordinator.job("job", "* * * * *".parse()?)?.with_clock(clock))
+}
 
 async fn hold(leadership: LeadershipHandle) -> Result<()> {
     Err(leadership.lost().await.into())
@@ -209,7 +215,9 @@ async fn a_flag_falls_a_pause_before_the_next_one_rises() {
 
 #[tokio::test(start_paused = true)]
 async fn a_guard_holds_a_flag_for_as_long_as_the_watchdog_allows() {
-    for (watchdog, action, handover) in [(None, 20, 20), (None, 100, 31), (Some(SECOND * 200), 100, 100)] {
+    for (watchdog, action, handover) in
+        [(None, 100, 100), (Some(SECOND * 50), 100, 50), (Some(SECOND * 200), 100, 100)]
+    {
         let coordinator = service().connect();
         let first = leading(coordinator.spawn_flag("e")).await;
         let mut second = coordinator.spawn_flag("e").unwrap();
@@ -222,76 +230,119 @@ async fn a_guard_holds_a_flag_for_as_long_as_the_watchdog_allows() {
     }
 }
 
-/// Starts `work` in a plain worker or for a shard, and a standby. Then stops it, by a shutdown or by a step-down. Returns
-/// the seconds until the standby leads, and the outcome of the shutdown.
-async fn hand_over<F: Future<Output = Result<()>> + Send + 'static>(
-    (is_shard, is_shutdown): (bool, bool),
-    work: impl Fn(LeadershipHandle) -> F + Copy + Send + 'static,
-    keeps_guard: bool,
-) -> (u64, Result<()>) {
-    let (service, health) = (service(), Health::new(SECOND));
-    let spawn = |candidate| match service.connect() {
-        it if is_shard => it.shard_group("e", 1)?.spawn_with(candidate, move |_, it| work(it)),
-        it => it.spawn_with("e", candidate, work),
-    };
-    let first = leading(spawn(Candidate::default().with_health(health.clone()))).await;
-    let mut second = spawn(Candidate::default()).unwrap();
-    sleep(TTL * 9).await;
-    let (guard, began) = (first.leadership().filter(|_| keeps_guard), Instant::now());
-    if is_shutdown {
-        first.stopping_on(async {}).await;
-    } else {
-        health.set_unfit("the replica lags");
+/// Ignores the request to stop, and returns 1,000 s after it.
+async fn stop_late(leadership: LeadershipHandle, watchdog: Option<Duration>) -> Result<()> {
+    leadership.lost().await;
+    for _ in 0..100 {
+        watchdog.inspect(|timeout| leadership.restart_watchdog(*timeout));
+        sleep(SECOND * 10).await;
     }
-    assert_eq!(changed(&mut second).await, Some(true));
-    assert!(guard.is_none_or(|guard| guard.claim().check().is_err()), "SAFETY BROKEN: both lead");
-    (began.elapsed().as_secs(), first.shutdown().await)
+    Ok(())
 }
 
-const STOPS: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];
-
 #[tokio::test(start_paused = true)]
-async fn work_that_ignores_its_stop_is_dropped() {
-    for stop @ (_, is_shutdown) in STOPS {
-        for (watchdog, expected) in [(None, 20), (Some(SECOND * 100), 120)] {
-            let work = move |leadership: LeadershipHandle| async move {
-                loop {
-                    watchdog.inspect(|timeout| leadership.restart_watchdog(*timeout));
-                    sleep(SECOND).await;
-                }
+async fn work_that_ignores_its_stop_fails_the_shutdown_and_keeps_the_leadership() {
+    for is_shard in [false, true] {
+        for (steps_down, watchdog, expected) in [
+            (false, None, Err(300)),
+            (true, None, Err(800)),
+            (false, Some(SECOND * 30), Err(330)),
+            (false, Some(SECOND * 1000), Ok(1000)),
+        ] {
+            let (service, health) = (service(), Health::new(SECOND));
+            let work = move |leadership| stop_late(leadership, watchdog);
+            let spawn = |candidate| match service.connect() {
+                it if is_shard => it.shard_group("e", 1)?.spawn_with(candidate, move |_, it| work(it)),
+                it => it.spawn_with("e", candidate, work),
             };
-            let (seconds, outcome) = hand_over(stop, work, false).await;
-            assert_eq!((seconds, outcome.is_err()), (expected, is_shutdown), "{stop:?}");
-            assert_logged(&format!("it was dropped {expected}s after"));
+            let first = leading(spawn(Candidate::default().with_health(health.clone()))).await;
+            let mut second = spawn(Candidate::default()).unwrap();
+            sleep(TTL * 9).await;
+            let began = Instant::now();
+            let seconds = || began.elapsed().as_secs();
+            if steps_down {
+                health.set_unfit("the replica lags");
+            }
+            let shutdown = async {
+                first.stopping_on(sleep(SECOND * if steps_down { 500 } else { 0 })).await;
+                first.shutdown().await.map(|()| seconds()).map_err(|_| seconds())
+            };
+            let (outcome, handover) =
+                tokio::join!(shutdown, timeout(TTL * 200, second.changed()).map(|_| seconds()));
+            assert_eq!((outcome, handover), (expected, 1000), "is_shard: {is_shard}");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn work_that_is_stopping_can_ask_for_more_time() {
-    let work = |leadership: LeadershipHandle| async move {
-        leadership.lost().await;
-        for step in [SECOND * 15, SECOND * 10, SECOND * 10, SECOND * 10, SECOND * 80] {
-            leadership.restart_watchdog(step * 2);
-            sleep(step).await;
+async fn every_kind_of_worker_waits_for_a_guard_also_when_it_has_failed_or_was_dropped() {
+    for (spawn, queue) in KINDS {
+        for is_dropped in [false, true] {
+            let service = service();
+            let first = leading(spawn(&*service.connect())).await;
+            sleep(TTL * 7).await; // the job runs a tick
+            let (guard, mut second) = (first.leadership().unwrap(), spawn(&*service.connect()).unwrap());
+            let shutdown = (!is_dropped).then(|| tokio::spawn(first.shutdown()));
+            assert!(timeout(TTL * 60, second.changed()).await.is_err(), "SAFETY BROKEN: two act in {queue}");
+            if let Some(shutdown) = shutdown {
+                let error = shutdown.now_or_never().expect(queue).unwrap().unwrap_err();
+                assert!(error.to_string().contains("a leadership guard is still held"), "{error}");
+            }
+            assert_logged("waiting for leadership guards");
+            drop(guard);
+            assert_eq!(timeout(TTL, second.changed()).await, Ok(Some(true)), "{queue}");
         }
-        Ok(())
-    };
-    for stop in STOPS {
-        assert!(matches!(hand_over(stop, work, false).await, (125, Ok(()))), "{stop:?}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_guard_that_is_never_dropped_does_not_block_the_election() {
-    for stop in STOPS {
-        assert_eq!(hand_over(stop, hold, true).await.0, 30, "{stop:?}");
-    }
-    for (spawn, _) in KINDS {
-        let service = service();
-        let _guard = leading(spawn(&*service.connect())).await.leadership().unwrap();
-        drop(leading(spawn(&*service.connect())).await);
-    }
+async fn a_guard_that_is_never_dropped_fails_the_worker_after_its_other_shards_have_stopped() -> Result<()> {
+    let group = service().connect().shard_group("e", 2)?;
+    let worker = group.spawn(async |shard, leadership: LeadershipHandle| {
+        if shard == 1 {
+            leadership.lost().await;
+        }
+        sleep(TTL * 6).await;
+        Result::<()>::Ok(())
+    });
+    let worker = leading(worker).await;
+    sleep(TTL).await;
+    let guard = group.elector(0)?.status().leadership().unwrap();
+    timeout(TTL * 40, worker.stopping_on(pending::<()>())).await.expect("no process works on the shard");
+    assert_eq!(worker.shutdown().await.unwrap_err().kind(), Kind::Unexpected);
+    assert!(guard.claim().check().is_ok() && group.elector(1)?.leader().await?.is_none());
+    Ok(())
+}
+
+#[cfg(feature = "schedule")]
+#[tokio::test(start_paused = true)]
+async fn a_shutdown_waits_for_a_tick_without_a_timeout() -> Result<()> {
+    let (start, mut started) = tokio::sync::mpsc::unbounded_channel();
+    let worker = job(&*service().connect())?.spawn(move |_| {
+        let sent = start.send(());
+        sleep(TTL * 100).map(move |()| sent)
+    })?;
+    started.recv().await;
+    worker.shutdown().await
+}
+
+/// As when `main` returns the error, and a thread of the work goes on.
+#[test]
+fn a_leadership_that_has_timed_out_outlasts_the_runtime() {
+    let service = Service::builder().ttl(TTL * 60).build().unwrap();
+    let library = tokio::runtime::Runtime::new().unwrap();
+    let coordinator = library.block_on(async { service.connect() });
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+    let claim = runtime.block_on(async move {
+        let worker = leading(coordinator.spawn("e", |_| pending::<Result<()>>())).await;
+        let claim = worker.leadership().unwrap().claim();
+        tokio::time::pause();
+        worker.stopping_on(async {}).await;
+        worker.shutdown().await.unwrap_err();
+        claim
+    });
+    drop(runtime);
+    assert!(claim.check().is_ok(), "SAFETY BROKEN: it has resigned while the thread may act");
 }
 
 #[tokio::test(start_paused = true)]
@@ -362,4 +413,29 @@ async fn a_signal_stops_every_worker_but_only_if_the_library_was_asked_to_take_i
     second.shutdown().await?;
     assert_eq!(service.sessions(), 0);
     late.shutdown().await
+}
+
+/// In a process of its own, because a signal is remembered.
+#[cfg(unix)]
+#[tokio::test]
+async fn another_ctrl_c_ends_the_wait_for_the_work() {
+    use std::process::{self, Command};
+    if std::env::var("TAKE_SIGNALS").is_err() {
+        let mut child = Command::new(std::env::current_exe().unwrap());
+        let output = child.arg("another_ctrl_c_ends_the_wait").env("TAKE_SIGNALS", "yes").output().unwrap();
+        return assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
+    }
+    let service = Service::builder().ttl(TTL * 60).build().unwrap();
+    let worker = leading(service.connect().spawn("e", |_| pending::<Result<()>>())).await;
+    let shutdown = worker.stopping().then(|()| worker.shutdown());
+    let press = async {
+        for _ in 0..100 {
+            Command::new("sh").args(["-c", &format!("kill -INT {}", process::id())]).status().unwrap();
+            sleep(SECOND / 4).await;
+        }
+    };
+    tokio::select! {
+        outcome = shutdown => assert!(outcome.unwrap_err().to_string().contains("the work has not returned")),
+        () = press => panic!("Ctrl-C has no effect"),
+    }
 }

@@ -36,7 +36,6 @@ async fn main() -> anyhow::Result<()> {
 /// If the permit is lost, this future is dropped.
 async fn export(permit: u32, leadership: &LeadershipHandle) -> anyhow::Result<()> {
     println!("permit {permit}: exporting");
-    leadership.restart_watchdog(Duration::MAX); // it may take any time to pass the permit on
     for _table in ["customers", "invoices"] {
         leadership.restart_watchdog(Duration::from_secs(30));
         tokio::time::sleep(Duration::from_secs(1)).await; // export the table here

@@ -365,7 +365,7 @@ async fn undo_if_stopping(store: &Store, before: State) -> Result<()> {
 
 /// Lets the watchdog end the leadership if the scheduler hangs for much longer than `wait`.
 fn expect_progress(leadership: &LeadershipHandle, wait: Duration) {
-    leadership.restart_watchdog(wait.saturating_add(leadership.timing().ttl * 2 + PATIENCE));
+    leadership.restart_internal_watchdog(wait.saturating_add(leadership.timing().ttl * 2 + PATIENCE));
 }
 
 /// Lasts as long as the scheduler runs under one leadership.

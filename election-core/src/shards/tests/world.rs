@@ -312,7 +312,7 @@ impl Worker {
         }
         let stop_time = self.ledger.lock().shards[shard].stop_time;
         if !stop_time.is_zero() {
-            // Keeps the shard for all of that time.
+            // The work's timeout must not delay the group's watchdog.
             leadership.restart_watchdog(Duration::MAX);
             sleep(stop_time).await;
         }
