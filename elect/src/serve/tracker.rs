@@ -489,6 +489,19 @@ mod tests {
 
     use super::*;
 
+    #[tokio::test(start_paused = true)]
+    async fn a_shutdown_waits_for_a_long_promise() -> Result<()> {
+        let service = Service::builder().clock(election::clock::TokioClock::new()).build()?;
+        let tracker = Tracker::new("e".parse()?, None, Duration::ZERO);
+        let until = tokio::time::Instant::now() + Duration::from_secs(90);
+        tracker.update(|known| known.promised_until = Some(until));
+        let (elector, shutdown) =
+            (service.connect().elector("e")?, tokio::time::sleep(Duration::from_secs(1)));
+        elector.lead_until(shutdown, Candidate::default(), |it| tracker.lead(it)).await?;
+        assert!(tokio::time::Instant::now() >= until);
+        Ok(())
+    }
+
     #[tokio::test]
     async fn a_read_ends_the_failure_of_an_observer_but_not_of_a_candidate() -> Result<()> {
         let service = Service::builder().build()?;
