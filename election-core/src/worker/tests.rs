@@ -379,17 +379,25 @@ async fn spawning_outside_a_runtime_is_an_error() {
     assert!(error.to_string().contains("needs a tokio runtime"), "{error}");
 }
 
-/// In processes of their own, because a signal is remembered.
+/// Runs a test in a process of its own, because a signal is remembered.
+#[cfg(unix)]
+fn run_alone(test: &str, take_signals: &str) -> std::process::Output {
+    let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+    child.arg(test).env("TAKE_SIGNALS", take_signals).output().unwrap()
+}
+
+#[cfg(unix)]
+fn raise(signal: &str) {
+    let kill = format!("kill -{signal} {}", std::process::id());
+    std::process::Command::new("sh").args(["-c", &kill]).status().unwrap();
+}
+
 #[cfg(unix)]
 #[tokio::test]
 async fn a_signal_stops_every_worker_but_only_if_the_library_was_asked_to_take_it() -> Result<()> {
     use std::os::unix::process::ExitStatusExt;
-    use std::process::{self, Command};
     let Ok(is_asked) = std::env::var("TAKE_SIGNALS") else {
-        let run = |is_asked| {
-            let mut child = Command::new(std::env::current_exe().unwrap());
-            child.arg("a_signal_stops_every_worker").env("TAKE_SIGNALS", is_asked).output().unwrap()
-        };
+        let run = |is_asked| run_alone("a_signal_stops_every_worker", is_asked);
         let (asked, not_asked) = (run("yes"), run("no"));
         assert!(String::from_utf8_lossy(&asked.stdout).contains(" 1 passed"), "{asked:?}");
         assert_eq!(not_asked.status.signal(), Some(15), "{not_asked:?}");
@@ -402,7 +410,7 @@ async fn a_signal_stops_every_worker_but_only_if_the_library_was_asked_to_take_i
     let lock = coordinator.elector("lock")?.campaign(Candidate::default()).await?;
     // It is not polled before the signal.
     let _stopping = (is_asked == "yes").then(|| first.stopping());
-    Command::new("sh").args(["-c", &format!("kill {}", process::id())]).status().unwrap();
+    raise("TERM");
 
     assert_eq!(changed(&mut second).await, Some(false));
     assert!(crate::shutdown_signal().now_or_never().is_some(), "a late future has missed the signal");
@@ -415,14 +423,11 @@ async fn a_signal_stops_every_worker_but_only_if_the_library_was_asked_to_take_i
     late.shutdown().await
 }
 
-/// In a process of its own, because a signal is remembered.
 #[cfg(unix)]
 #[tokio::test]
 async fn another_ctrl_c_ends_the_wait_for_the_work() {
-    use std::process::{self, Command};
     if std::env::var("TAKE_SIGNALS").is_err() {
-        let mut child = Command::new(std::env::current_exe().unwrap());
-        let output = child.arg("another_ctrl_c_ends_the_wait").env("TAKE_SIGNALS", "yes").output().unwrap();
+        let output = run_alone("another_ctrl_c_ends_the_wait", "yes");
         return assert!(String::from_utf8_lossy(&output.stdout).contains(" 1 passed"), "{output:?}");
     }
     let service = Service::builder().ttl(TTL * 60).build().unwrap();
@@ -430,7 +435,7 @@ async fn another_ctrl_c_ends_the_wait_for_the_work() {
     let shutdown = worker.stopping().then(|()| worker.shutdown());
     let press = async {
         for _ in 0..100 {
-            Command::new("sh").args(["-c", &format!("kill -INT {}", process::id())]).status().unwrap();
+            raise("INT");
             sleep(SECOND / 4).await;
         }
     };
