@@ -38,14 +38,19 @@
 //!
 //! | feature | enables |
 //! | --- | --- |
-//! | `postgres`, `kubernetes`, `etcd`, `zk`, `raft`, `paxos` | a backend, and the module of that name with its `Config` |
-//! | `zk-tls` | `zk`, and TLS for it (`zks://`) |
-//! | `kubernetes-any-version` | in place of `kubernetes`, if your application selects a version feature of k8s-openapi other than `latest` |
+//! | `postgres`, `kubernetes`, `etcd`, `zk`, `raft`, `paxos` | a backend [by URL](connect), and the module of that name with its `Config` |
+//! | `sqlx`, `tokio-postgres` | PostgreSQL through your sqlx 0.9 (Rust 1.94) or tokio-postgres, and the fences in its transactions. `postgres` implies the second |
+//! | `postgres-adapter`, `kubernetes-adapter` | that backend through your client of any version, with `Config::with_client`. They bring no client |
+//! | `tls-ring`, `tls-aws-lc-rs` | TLS for URLs with that provider, unless the process has installed one for rustls |
+//! | `zk-tls-aws-lc-rs` | `zk`, and TLS for it. Your program must install a default provider |
 //! | `schedule` | `election::schedule`: jobs that run once per tick of a cron expression or a period |
 //! | `axum` | `election::axum`: middleware that rejects or redirects requests on non-leaders |
 //! | `axum-forward` | the same, and `NotLeader::Forward`, which forwards them to the leader |
-//! | `sqlite`, `sqlx`, `tokio-postgres` | `fencing::SqlFence`: makes a database reject writes from former leaders. `sqlx` needs Rust 1.94 |
+//! | `sqlite` | [`fencing::SqlFence`] in a transaction of rusqlite, from 0.32 on |
 //! | `tokio-util` | `LeadershipHandle::cancellation_token` |
+//!
+//! For TLS, name the provider that your program's rustls already has, or either if it has none. With two compiled in and
+//! none installed, rustls's own builders panic.
 //!
 //! To write another backend, see the crate `election-core`.
 
@@ -54,6 +59,7 @@
 
 #[cfg(feature = "axum")]
 pub mod axum;
+pub mod fencing;
 mod scheme;
 
 /// Clocks: the one that all deadlines use, which keeps counting during suspend, and two for tests with [`memory`].
@@ -72,15 +78,15 @@ pub use election_core::{
     CoordinatorExt, Credential, ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader,
     LeaderEvent, LeaderEvents, LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss,
     MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown,
-    StopReason, Timing, TlsOptions, Worker, WorkerStatus, fencing, memory, shards, shutdown_signal,
+    StopReason, Timing, TlsOptions, Worker, WorkerStatus, memory, shards, shutdown_signal,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
-#[cfg(feature = "kubernetes-any-version")]
+#[cfg(feature = "kubernetes-adapter")]
 pub use election_kubernetes as kubernetes;
 #[cfg(feature = "paxos")]
 pub use election_paxos as paxos;
-#[cfg(feature = "postgres")]
+#[cfg(feature = "postgres-adapter")]
 pub use election_postgres as postgres;
 #[cfg(feature = "raft")]
 pub use election_raft as raft;
@@ -94,10 +100,13 @@ pub use election_zk as zk;
 /// | `postgres://`, `postgresql://` | `postgres` | a PostgreSQL primary and its standbys |
 /// | `kubernetes://` | `kubernetes` | the Leases of a Kubernetes cluster, from a pod or through a kubeconfig |
 /// | `etcds://`, `etcd://` | `etcd` | an etcd cluster, over TLS or plain |
-/// | `zks://`, `zk://` | `zk-tls`, `zk` | a ZooKeeper ensemble, over TLS or plain |
+/// | `zks://`, `zk://` | `zk-tls-aws-lc-rs`, `zk` | a ZooKeeper ensemble, over TLS or plain |
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 /// | `memory://` | | [none](memory#the-url): every such process leads. For a single instance, and for tests |
+///
+/// TLS also needs [a provider](crate#features), and `kubernetes://` always does. Without one, `postgres://` connects in
+/// plain text unless its `sslmode` requires TLS.
 ///
 /// All but `memory://` accept all parameters of [`SessionOptions`], such as `ttl=5s`. A backend's own parameters are
 /// documented on its `Config`: `postgres::Config`, `etcd::Config` and so on. Use that type to read the settings with
@@ -108,8 +117,9 @@ pub use election_zk as zk;
 /// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which a [`Worker`] retries.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`] if the scheme is unknown, its feature is disabled, a parameter is invalid, or the servers do
-/// not belong to one cluster. [`Kind::PermissionDenied`] if the service rejects the credentials.
+/// [`Kind::InvalidConfig`] if the scheme is unknown, its feature is disabled, TLS has no provider, a parameter is
+/// invalid, or the servers do not belong to one cluster. [`Kind::PermissionDenied`] if the service rejects the
+/// credentials.
 ///
 /// # Cancel safety
 /// Cancel safe: a session that was being opened expires with its TTL.

@@ -15,7 +15,7 @@ const SCHEMES: [(&str, &str); 12] = [
     ("etcd", "etcd"),
     ("etcds", "etcd"),
     ("zk", "zk"),
-    ("zks", "zk-tls"),
+    ("zks", "zk-tls-aws-lc-rs"),
     ("raft", "raft"),
     ("rafts", "raft"),
     ("paxos", "paxos"),
@@ -35,14 +35,14 @@ pub(crate) fn backend_of(url: &str) -> Result<Functions> {
     let enabled: &[(&str, Functions)] = &[
         #[cfg(feature = "postgres")]
         ("postgres", Functions::of::<election_postgres::Postgres>()),
-        #[cfg(feature = "kubernetes-any-version")]
+        #[cfg(feature = "kubernetes")]
         ("kubernetes", Functions::of::<election_kubernetes::Kubernetes>()),
         #[cfg(feature = "etcd")]
         ("etcd", Functions::of::<election_etcd::Etcd>()),
         #[cfg(feature = "zk")]
         ("zk", Functions::of::<election_zk::Zk>()),
-        #[cfg(feature = "zk-tls")]
-        ("zk-tls", Functions::of::<election_zk::Zk>()),
+        #[cfg(feature = "zk-tls-aws-lc-rs")]
+        ("zk-tls-aws-lc-rs", Functions::of::<election_zk::Zk>()),
         #[cfg(feature = "raft")]
         ("raft", Functions::of::<election_raft::Raft>()),
         #[cfg(feature = "paxos")]

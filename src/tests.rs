@@ -38,11 +38,11 @@ async fn a_scheme_whose_feature_is_off_names_the_feature() {
     assert!(error.to_string().contains("--features etcd"), "{error}");
 }
 
-#[cfg(not(feature = "zk-tls"))]
+#[cfg(not(feature = "zk-tls-aws-lc-rs"))]
 #[tokio::test]
 async fn zks_without_its_feature_names_the_feature() {
     let error = connect("zks://h:2281?ca=ca.pem").await.unwrap_err();
-    assert!(error.to_string().contains("--features zk-tls"), "{error}");
+    assert!(error.to_string().contains("--features zk-tls-aws-lc-rs"), "{error}");
 }
 
 #[tokio::test]

@@ -79,7 +79,7 @@ jobs:
         version=$(jq -r .rust_version <<< "$package")
         features=$(jq -r '.features | keys - ["sqlx"] | map("election/" + .) | join(",")' <<< "$package")
         rustup toolchain install "$version" --profile minimal --no-self-update
-        cargo "+$version" check --locked -p election -p elect -p election-raft --features "$features"
+        cargo "+$version" check --locked -p election -p elect -p election-raft --features "$features,election-raft/cli"
 
   advisories:
     uses: ./.github/workflows/debian.yml

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use election_core::backend::{Credentials, Mutex, Secrets, runtime};
 use election_core::{Error, Kind, Operation, Result};
-use etcd_client::{Certificate, Client, ConnectOptions, Error as EtcdError, Identity, TlsOptions};
+use etcd_client::{Client, Error as EtcdError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use tokio::task::AbortHandle;
 use tokio::time::timeout;
-use tonic::transport::Channel;
 
 use crate::config::{Config, SYNTAX};
+use crate::connector::Connector;
 use crate::error;
 
 /// The timeout for connecting and logging in. After it, a new connection is attempted.
@@ -25,8 +25,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 /// One server, or all those of the application's client.
 pub(crate) struct Endpoint {
     pub(crate) name: String,
-    /// The URL and the credentials. `None` for the application's client, which is never replaced.
-    source: Option<(String, Arc<Credentials<ConnectOptions>>)>,
+    /// `None` for the application's client, which is never replaced.
+    source: Option<Arc<Credentials<Connector>>>,
     state: Mutex<State>,
 }
 
@@ -35,7 +35,7 @@ struct State {
     /// Created on first use, because logging in needs a reachable server.
     client: Option<Arc<Client>>,
     /// What the client was built from.
-    options: Option<Arc<ConnectOptions>>,
+    connector: Option<Arc<Connector>>,
     /// The latest attempt to connect, and its task.
     connecting: Option<(Connecting, AbortHandle)>,
 }
@@ -63,15 +63,12 @@ impl Endpoint {
         let build = {
             let config = config.clone();
             let names = names.clone();
-            move |secrets: &Secrets| connect_options(&config, &names, secrets)
+            move |secrets: &Secrets| Connector::new(&config, &names, secrets)
         };
         let credentials = Arc::new(Credentials::new(config.password.as_ref(), config.tls.as_ref(), build));
         credentials.check().await?;
-        let scheme = if config.tls.is_some() { "https" } else { "http" };
-        let endpoint = |name| {
-            let source = Some((format!("{scheme}://{name}"), credentials.clone()));
-            Arc::new(Self { name, source, state: Mutex::default() })
-        };
+        let endpoint =
+            |name| Arc::new(Self { name, source: Some(credentials.clone()), state: Mutex::default() });
         Ok(names.into_iter().map(endpoint).collect())
     }
 
@@ -135,58 +132,21 @@ impl Endpoint {
     }
 
     async fn update(&self) -> Result<Arc<Client>> {
-        if let Some((url, credentials)) = &self.source {
-            let options = credentials.load().await?;
-            if !self.state.lock().options.as_ref().is_some_and(|used| Arc::ptr_eq(used, &options)) {
-                let client = Client::connect([url], Some((*options).clone())).await;
+        if let Some(credentials) = &self.source {
+            let connector = credentials.load().await?;
+            if !self.state.lock().connector.as_ref().is_some_and(|used| Arc::ptr_eq(used, &connector)) {
+                let client = connector.connect(&self.name).await;
                 let client =
                     client.map_err(|error| error::from_server(&self.name, error, Operation::Connect))?;
                 let mut state = self.state.lock();
                 state.client = Some(Arc::new(client));
-                state.options = Some(options);
+                state.connector = Some(connector);
             }
         }
-        Ok(self.client().expect("it was given, or built from the options"))
+        Ok(self.client().expect("it was given, or built by the connector"))
     }
 
     fn silence(&self) -> Error {
         error::new(Kind::Timeout, Operation::Connect).with_source(format!("{} did not answer", self.name))
     }
-}
-
-fn connect_options(config: &Config, servers: &[String], secrets: &Secrets) -> Result<ConnectOptions> {
-    let mut options = ConnectOptions::new()
-        // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. We cannot ping much more
-        // often: etcd answers pings less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`). The watch stream has
-        // its own heartbeat, which detects a failure sooner.
-        .with_keep_alive(Duration::from_secs(6), Duration::from_secs(3))
-        .with_keep_alive_while_idle(true)
-        .with_connect_timeout(config.session.timeout)
-        // Otherwise a stream on a member without a leader stays silent forever.
-        .with_require_leader(true)
-        .with_auto_token_refresh(true);
-    if let (Some(user), Some(password)) = (&config.user, &secrets.password) {
-        options = options.with_user(user, password.text()?);
-    }
-    let Some(ca) = &secrets.ca else { return Ok(options) };
-    let mut tls = TlsOptions::new().ca_certificate(Certificate::from_pem(ca.bytes()));
-    if let Some((cert, key)) = &secrets.identity {
-        tls = tls.identity(Identity::from_pem(cert.bytes(), key.bytes()));
-    }
-    if let Some(domain) = &config.domain {
-        tls = tls.domain_name(domain);
-    }
-    // Validate them now. etcd-client does so only when it connects, and reports a fault like a server that is down.
-    secrets.tls_client()?;
-    for server in servers {
-        let endpoint = Channel::from_shared(format!("https://{server}")).map_err(|error| error.to_string());
-        let usable = endpoint.and_then(|it| it.tls_config(tls.clone()).map_err(|error| error::chain(&error)));
-        usable.map_err(|why| {
-            let name = config.domain.as_ref().unwrap_or(server);
-            let message =
-                format!("TLS cannot verify the name {name:?}: give a DNS name or an IP address as domain");
-            Error::invalid_config(message).with_source(why)
-        })?;
-    }
-    Ok(options.with_tls(tls))
 }

@@ -60,6 +60,7 @@ mod backend;
 mod campaign;
 mod checkpoint;
 mod config;
+mod connector;
 mod coordinator;
 mod endpoint;
 mod error;

@@ -3,26 +3,28 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::url::encode;
 use election_core::backend::{Mutex, Retry};
 use election_core::clock::rounded;
 use election_core::{Kind, Result};
-use futures::StreamExt;
-use futures::stream::BoxStream;
-use http::header::RETRY_AFTER;
-use kube::api::{DeleteParams, ListParams, ObjectList, PostParams, Preconditions, WatchEvent, WatchParams};
-use kube::client::Body;
-use kube::core::request;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, future};
+use http::Method;
+use http::header::{CONTENT_TYPE, RETRY_AFTER};
+use http_body_util::BodyExt;
+use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use crate::client::{Client, Response};
 use crate::config::Config;
 use crate::connection::Connection;
-use crate::error::{error, from_client, from_status, is_transient, is_unauthenticated};
-use crate::object::Lease;
+use crate::error::{Failure, error, from_status, is_transient};
+use crate::object::{Lease, List, WatchEvent};
 
-/// A request as kube's builder returns it.
-pub(crate) type Request = Result<http::Request<Vec<u8>>, request::Error>;
+/// A request that is being built.
+pub(crate) type Request = http::Result<crate::client::Request>;
 
 /// The Leases that a list or a watch covers.
 #[derive(Debug, Clone, Copy)]
@@ -64,11 +66,9 @@ impl Api {
     ///
     /// Single Leases are read this way too, because the response to a `get` does not say when a Lease was absent.
     pub(crate) async fn list(&self, selector: Selector<'_>) -> Result<(Vec<Lease>, u64)> {
-        let (field_selector, label_selector) = selector.fields_and_labels();
-        let request =
-            self.leases().list(&ListParams { field_selector, label_selector, ..Default::default() });
-        let list: ObjectList<Lease> = self.send(&self.action("list"), request).await?;
-        Ok((list.items, revision(list.metadata.resource_version.as_deref())?))
+        let request = http::Request::get(self.leases(&format!("?{}", selector.query()))).body(Vec::new());
+        let list: List<Lease> = self.send(&self.action("list"), request).await?;
+        Ok((list.items.unwrap_or_default(), revision(list.metadata.resource_version.as_deref())?))
     }
 
     pub(crate) async fn read(&self, name: &str) -> Result<Option<Lease>> {
@@ -77,7 +77,7 @@ impl Api {
 
     /// Returns `None` if the Lease already exists.
     pub(crate) async fn create(&self, lease: &Lease) -> Result<Option<Lease>> {
-        let request = json(lease).and_then(|body| self.leases().create(&PostParams::default(), body));
+        let request = with_json(Method::POST, &self.leases(""), lease);
         self.send_unless(&[409], &self.action("create"), request).await
     }
 
@@ -85,20 +85,19 @@ impl Api {
     ///
     /// Without the `uid`, the server would create a deleted Lease anew and compare nothing.
     pub(crate) async fn replace(&self, lease: Lease) -> Result<Option<Lease>> {
-        let name = lease.metadata.name.as_deref().unwrap_or_default();
-        let request = json(&lease).and_then(|body| self.leases().replace(name, &PostParams::default(), body));
+        let request = with_json(Method::PUT, &self.leases(&format!("/{}", lease.metadata.name)), &lease);
         self.send_unless(&[404, 409], &self.action("update"), request).await
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {
-        let request = self.leases().delete(name, &DeleteParams::default());
+        let request = with_json(Method::DELETE, &self.leases(&format!("/{name}")), &json!({}));
         self.send_unless::<IgnoredAny>(&[404], &self.action("delete"), request).await.map(drop)
     }
 
     /// Deletes a Lease, unless it has changed since `version`.
     pub(crate) async fn delete_version(&self, name: &str, version: u64) -> Result<()> {
-        let unchanged = Preconditions { resource_version: Some(version.to_string()), uid: None };
-        let request = self.leases().delete(name, &DeleteParams::default().preconditions(unchanged));
+        let unchanged = json!({ "preconditions": { "resourceVersion": version.to_string() } });
+        let request = with_json(Method::DELETE, &self.leases(&format!("/{name}")), &unchanged);
         self.send_unless::<IgnoredAny>(&[404, 409], &self.action("delete"), request).await.map(drop)
     }
 
@@ -107,15 +106,13 @@ impl Api {
         &self,
         selector: Selector<'_>,
         after: u64,
-    ) -> Result<BoxStream<'static, WatchEvent<Lease>>> {
-        let (field_selector, label_selector) = selector.fields_and_labels();
-        let parameters =
-            WatchParams { field_selector, label_selector, bookmarks: false, ..Default::default() };
-        let request = self.leases().watch(&parameters, &after.to_string());
+    ) -> Result<BoxStream<'static, WatchEvent>> {
+        // Shorter than the time after which kube closes a silent connection.
+        let query = format!("?watch=true&timeoutSeconds=290&resourceVersion={after}&{}", selector.query());
+        let request = http::Request::get(self.leases(&query)).body(Vec::new());
         let open =
-            |client: kube::Client, request| async move { client.request_events::<Lease>(request).await };
-        let events = self.call(&self.action("watch"), request, open).await?;
-        Ok(events.scan((), |(), event| std::future::ready(event.ok())).boxed())
+            |client: Client, request| async move { self.successful(client.send(request).await?).await };
+        Ok(events(self.call(&self.action("watch"), request, open).await?))
     }
 
     /// Sends a request. `action` describes it in errors.
@@ -132,34 +129,39 @@ impl Api {
         request: Request,
     ) -> Result<Option<T>> {
         let body = self.call(action, request, |client, request| async move {
-            let response = client.send(request.map(Body::from)).await?;
-            let (head, body) = response.into_parts();
-            let code = head.status.as_u16();
-            let body = body.collect_bytes().await?;
-            if head.status.is_success() {
-                return serde_json::from_slice(&body).map(Some).map_err(kube::Error::SerdeError);
-            }
-            if statuses.contains(&code) {
-                return Ok(None);
-            }
-            if let Some(seconds) =
-                head.headers.get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.parse().ok())
-            {
-                let pause = Duration::from_secs(seconds).min(self.longest_pause);
-                *self.resumes.lock() = Instant::now() + pause;
-            }
-            let status = serde_json::from_slice::<Value>(&body).unwrap_or_default();
-            let message =
-                status["message"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
-            Err(kube::Error::Api(kube::core::Status::failure(&message, "").with_code(code).boxed()))
+            let response = client.send(request).await?;
+            let is_excepted = statuses.contains(&response.status().as_u16());
+            let response = if is_excepted { response } else { self.successful(response).await? };
+            // Read in any case, so that the connection can be used again.
+            let body = response.into_body().collect().await?.to_bytes();
+            (!is_excepted)
+                .then(|| serde_json::from_slice(&body))
+                .transpose()
+                .map_err(|why| Failure::Malformed(why.into()))
         });
         body.await
+    }
+
+    /// Turns a response with an error status into a failure, and obeys its `Retry-After`.
+    async fn successful(&self, response: Response) -> Result<Response, Failure> {
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let (head, body) = response.into_parts();
+        let body = body.collect().await?.to_bytes();
+        if let Some(seconds) = head.headers.get(RETRY_AFTER).and_then(|text| text.to_str().ok()?.parse().ok())
+        {
+            *self.resumes.lock() = Instant::now() + Duration::from_secs(seconds).min(self.longest_pause);
+        }
+        let status = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+        let message = status["message"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
+        Err(Failure::Status { code: head.status.as_u16(), message: message.into() })
     }
 
     /// Checks that the server has started. Until then it has not loaded the Roles, and forbids everything.
     pub(crate) async fn check_ready(&self) -> Result<()> {
         let (generation, client) = self.connection.client().await?;
-        let mut request = http::Request::new(Body::empty());
+        let mut request = http::Request::new(Vec::new());
         *request.uri_mut() = http::Uri::from_static("/readyz");
         match timeout(self.timeout, client.send(request)).await {
             Ok(Ok(response)) if response.status().is_success() => Ok(()),
@@ -172,28 +174,28 @@ impl Api {
 
     /// Runs an exchange with the server. If the credentials or the server's certificate are rejected, the request has had
     /// no effect, and is sent once more by a new client: they may have been rotated.
-    async fn call<T, F: Future<Output = kube::Result<T>>>(
+    async fn call<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         action: &str,
         request: Request,
-        exchange: impl Fn(kube::Client, http::Request<Vec<u8>>) -> F,
+        exchange: impl Fn(Client, crate::client::Request) -> F,
     ) -> Result<T> {
-        let request = request.map_err(|cause| from_client(action, &kube::Error::BuildRequest(cause)))?;
+        let request = request.map_err(|cause| Failure::Malformed(cause.into()).during(action))?;
         let outcome = match self.attempt(action, |client| exchange(client, request.clone())).await? {
-            Err(cause) if is_unauthenticated(&cause) => {
+            Err(cause) if cause.is_unauthenticated() => {
                 self.attempt(action, |client| exchange(client, request)).await?
             }
             outcome => outcome,
         };
-        outcome.map_err(|cause| from_client(action, &cause))
+        outcome.map_err(|cause| cause.during(action))
     }
 
     /// Runs one exchange, and replaces the client if another one may do better.
-    async fn attempt<T, F: Future<Output = kube::Result<T>>>(
+    async fn attempt<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         action: &str,
-        exchange: impl FnOnce(kube::Client) -> F,
-    ) -> Result<kube::Result<T>> {
+        exchange: impl FnOnce(Client) -> F,
+    ) -> Result<Result<T, Failure>> {
         let resumes = *self.resumes.lock();
         if resumes > Instant::now() {
             sleep_until(resumes).await;
@@ -208,22 +210,23 @@ impl Api {
                 return Err(error(Kind::Timeout, format!("cannot {action}: {why}: check the API server")));
             }
         };
-        if is_unauthenticated(&cause) {
+        if cause.is_unauthenticated() {
             self.connection.replace(generation);
         }
         match &cause {
-            kube::Error::Api(status) if status.code == 403 => {
-                let forbidden = from_status(action, 403, &status.message);
+            Failure::Status { code: 403, message } => {
+                let forbidden = from_status(action, 403, message);
                 self.check_ready().await.map_err(|error| error.with_source(forbidden.reason()))?;
             }
-            kube::Error::Api(status) if (401..500).contains(&status.code) => {}
+            Failure::Status { code: 401..500, .. } => {}
             _ => self.connection.replace(generation),
         }
         Ok(Err(cause))
     }
 
-    fn leases(&self) -> request::Request {
-        request::Request::new(format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases", self.namespace))
+    /// Returns the path of the Leases, followed by `rest`.
+    fn leases(&self, rest: &str) -> String {
+        format!("/apis/coordination.k8s.io/v1/namespaces/{}/leases{rest}", self.namespace)
     }
 
     fn action(&self, verb: &str) -> String {
@@ -232,12 +235,28 @@ impl Api {
 }
 
 impl Selector<'_> {
-    fn fields_and_labels(self) -> (Option<String>, Option<String>) {
+    pub(crate) fn query(self) -> String {
         match self {
-            Self::Name(name) => (Some(format!("metadata.name={name}")), None),
-            Self::Labels(labels) => (None, Some(labels.into())),
+            Self::Name(name) => format!("fieldSelector={}", encode(&format!("metadata.name={name}"))),
+            Self::Labels(labels) => format!("labelSelector={}", encode(labels)),
         }
     }
+}
+
+/// Returns the events of a watch, each of which is a line of JSON, up to the first error.
+fn events(response: Response) -> BoxStream<'static, WatchEvent> {
+    let chunks = response.into_body().into_data_stream();
+    let lines = chunks.scan(Vec::new(), |line, chunk| {
+        let lines = chunk.ok().map(|chunk| {
+            let complete = chunk.split_inclusive(|byte| *byte == b'\n').filter_map(|part| {
+                line.extend_from_slice(part);
+                part.ends_with(b"\n").then(|| std::mem::take(line))
+            });
+            stream::iter(complete.collect::<Vec<_>>())
+        });
+        future::ready(lines)
+    });
+    lines.flatten().scan((), |(), line| future::ready(serde_json::from_slice(&line).ok())).boxed()
 }
 
 /// Repeats failed attempts, until `limit` has passed.
@@ -255,6 +274,7 @@ pub(crate) fn revision(version: Option<&str>) -> Result<u64> {
     })
 }
 
-pub(crate) fn json(object: &impl serde::Serialize) -> Result<Vec<u8>, request::Error> {
-    serde_json::to_vec(object).map_err(request::Error::SerializeBody)
+pub(crate) fn with_json(method: Method, uri: &str, body: &impl Serialize) -> Request {
+    let body = serde_json::to_vec(body).expect("an object has only strings as keys");
+    http::Request::builder().method(method).uri(uri).header(CONTENT_TYPE, "application/json").body(body)
 }

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use election_core::backend::RequestLimiter;
 use election_core::clock::Instant;
 use election_core::{Result, SessionOptions, Timing};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use tokio::sync::Mutex;
 use tokio::task::AbortHandle;
 
 use crate::api::{Api, retry};
+use crate::object::OwnerReference;
 use crate::pod_label::LeaderLabel;
 use crate::rights::Rights;
 use crate::watch::Elections;

@@ -10,7 +10,6 @@ use election_core::clock::Instant;
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
 };
-use k8s_openapi::ByteString;
 use tokio::task::JoinSet;
 
 use crate::api::retry;
@@ -21,6 +20,7 @@ use crate::election::{Election, View, Written};
 use crate::error::{error, is_transient};
 use crate::lease::{ElectionLease, Holder, Position, Record};
 use crate::names::is_hidden;
+use crate::object::ByteString;
 use crate::pod_label::LeaderLabel;
 use crate::session::Session;
 use crate::session_leases::MAX_QUEUED_VALUE_BYTES;

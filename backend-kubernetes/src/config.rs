@@ -1,14 +1,15 @@
 //! [`Config`] and its URL.
 
-use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use bytes::Bytes;
 use election_core::backend::url::{Syntax, Url};
-use election_core::{Credential, Error, Result, SessionOptions, Timing, TlsOptions};
+use election_core::{BoxError, Credential, Error, Result, SessionOptions, Timing, TlsOptions};
 use serde::{Deserialize, Deserializer};
 
+use crate::client::Client;
 use crate::error::{BACKEND, invalid};
 use crate::names::is_object_name;
 
@@ -17,7 +18,9 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// The settings of a [`KubernetesCoordinator`](crate::KubernetesCoordinator). Parse them from a URL, deserialise them
 /// from a URL or a map of its parameters, or set the fields of `Config::default()`.
 ///
-/// In a pod, `kubernetes://` is a complete URL. Elsewhere it uses the kubeconfig that `kubectl` would use.
+/// In a pod, `kubernetes://` is a complete URL. Elsewhere it uses the kubeconfig that `kubectl` would use. That needs the
+/// feature `url`, which is `kubernetes` in `election`, and a feature for TLS. Without them, give the application's
+/// [client](Self::with_client).
 ///
 /// | URL | field | default |
 /// | --- | --- | --- |
@@ -69,17 +72,8 @@ pub struct Config {
     pub label: bool,
     /// The pod to [`label`](Self::label), in [`namespace`](Self::namespace).
     pub pod: Option<String>,
-    pub(crate) client: Option<GivenClient>,
-}
-
-/// The application's client, which is not `Debug`.
-#[derive(Clone)]
-pub(crate) struct GivenClient(pub(crate) kube::Client);
-
-impl fmt::Debug for GivenClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Client")
-    }
+    /// The application's client, and its namespace.
+    pub(crate) client: Option<(Client, String)>,
 }
 
 impl Default for Config {
@@ -139,15 +133,43 @@ impl Config {
         Ok(config)
     }
 
-    /// Uses the application's client, instead of the servers, credentials and kubeconfig of this `Config`. The
-    /// namespace defaults to the client's. Avoid this if you can, because your own client has drawbacks:
+    /// Sends all requests through the application's client, instead of using the servers, credentials and kubeconfig of
+    /// this `Config`. The Leases are in `namespace`, unless the [field](Self::namespace) is set.
     ///
-    /// - Requests pass through the runtime on which the client was created. If that is blocked, the leadership is lost.
+    /// `send` gets a clone of `client`, and a request whose URI has only a path and a query. It returns the response
+    /// whatever its status, without waiting for the body. This works with every version of kube on `http` 1:
+    ///
+    /// ```no_run
+    /// # async fn connect(client: kube::Client) -> election_core::Result<()> {
+    /// use election_kubernetes::{Config, KubernetesCoordinator};
+    ///
+    /// let config = Config::default().with_client(client.default_namespace(), client.clone(), |client, request| {
+    ///     async move { client.send(request.map(Into::into)).await }
+    /// });
+    /// let coordinator = KubernetesCoordinator::connect(config).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// What a URL can promise, and a client cannot:
+    ///
+    /// - Requests pass through the runtime on which the client was created. If that is blocked for most of a TTL, the
+    ///   leadership is lost.
     /// - The client cannot be replaced. If its API server is cut off, each of its pooled connections costs a timeout,
     ///   and it may take a minute to read a token that has been replaced.
     #[must_use]
-    pub fn with_client(self, client: kube::Client) -> Self {
-        Self { client: Some(GivenClient(client)), ..self }
+    pub fn with_client<C, F, B, E>(
+        self,
+        namespace: &str,
+        client: C,
+        send: impl Fn(C, http::Request<Vec<u8>>) -> F + Send + Sync + 'static,
+    ) -> Self
+    where
+        C: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<http::Response<B>, E>> + Send + 'static,
+        B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+        E: Into<BoxError>,
+    {
+        Self { client: Some((Client::new(client, send), namespace.trim().into())), ..self }
     }
 
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
@@ -161,7 +183,7 @@ impl Config {
         self.tls.iter().try_for_each(TlsOptions::validate_identity)?;
         self.session.validate()?;
         self.timing().validate(0)?;
-        if let Some(name) = &self.namespace
+        if let Some(name) = self.namespace.as_ref().or(self.client.as_ref().map(|(_, namespace)| namespace))
             && (!is_object_name(name) || name.len() > 63 || name.contains('.'))
         {
             return Err(invalid(format!(

@@ -29,9 +29,6 @@ const IN_FLIGHT: usize = 16;
 /// Connecting writes nothing. It checks the rights, and fails with
 /// [`PermissionDenied`](election_core::Kind::PermissionDenied), naming the missing verbs, if they do not even allow
 /// observing. The session's id is part of `holderIdentity`; a coordinator without candidates may have no session.
-///
-/// kube uses the process's default `CryptoProvider` of rustls. If there is none yet, connecting installs ring's. To use
-/// another, install it first.
 pub type KubernetesCoordinator = GenericCoordinator<Kubernetes>;
 
 impl Backend for Kubernetes {

@@ -7,14 +7,13 @@ use std::time::Duration;
 use election_core::backend;
 use election_core::clock::Instant;
 use election_core::{Backoff, Result, Timing};
-use kube::api::ObjectMeta;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::api::{Api, Selector};
 use crate::clock::sleep_until;
 use crate::lease::{ElectionLease, Holder};
-use crate::object::Lease;
+use crate::object::{Lease, ObjectMeta};
 use crate::timers::Timers;
 
 /// A write is slow if no more than this many fit into a TTL, one after another.
@@ -249,7 +248,7 @@ impl Election {
             }
         } else {
             // Created empty, because a create compares nothing and has no version that could be the token.
-            let metadata = ObjectMeta { name: Some(self.name.clone()), ..ObjectMeta::default() };
+            let metadata = ObjectMeta { name: self.name.clone(), ..ObjectMeta::default() };
             api.create(&Lease { metadata, spec: None }).await?
         };
         let Some(stored) = stored else {

@@ -1,12 +1,13 @@
-//! Translates the API server's statuses and kube's errors. Callers set the operation.
+//! Translates the API server's statuses and the client's errors. Callers set the operation.
 
 use std::error::Error as StdError;
 use std::iter::successors;
 
-use election_core::{Error, Kind, Operation};
-use kube::client::{AuthError, RustlsTlsError};
+use election_core::{BoxError, Error, Kind, Operation};
 
 pub(crate) const BACKEND: &str = "kubernetes";
+
+pub(crate) const NO_CREDENTIAL: &str = "the kubeconfig's credential plugin printed no ExecCredential";
 
 const OVER_QUOTA: &str =
     "the namespace's quota has no room: raise count/leases.coordination.k8s.io in its ResourceQuota";
@@ -47,20 +48,50 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
     error(kind, format!("cannot {action}: {advice}")).with_source(format!("{code}: {message}"))
 }
 
-/// Translates the error of a request that got no response, or whose response kube has already read.
-pub(crate) fn from_client(action: &str, cause: &kube::Error) -> Error {
-    let (kind, advice) = match cause {
-        kube::Error::Api(status) => return from_status(action, status.code, &status.message),
-        kube::Error::SerdeError(_) | kube::Error::BuildRequest(_) => {
-            (Kind::Unexpected, "a malformed message")
+/// Why a request has failed.
+pub(crate) enum Failure {
+    Status {
+        code: u16,
+        message: String,
+    },
+    /// The request or its response.
+    Malformed(BoxError),
+    NoResponse(BoxError),
+}
+
+impl From<BoxError> for Failure {
+    fn from(cause: BoxError) -> Self {
+        Self::NoResponse(cause)
+    }
+}
+
+impl Failure {
+    /// `action` is as for [`from_status`].
+    pub(crate) fn during(&self, action: &str) -> Error {
+        let (kind, advice, cause) = match self {
+            Self::Status { code, message } => return from_status(action, *code, message),
+            Self::Malformed(cause) => (Kind::Unexpected, "a malformed message", cause),
+            Self::NoResponse(cause) if self.is_unauthenticated() => (
+                Kind::PermissionDenied,
+                "the API server's certificate is not trusted: check ca or the kubeconfig",
+                cause,
+            ),
+            Self::NoResponse(cause) => {
+                (Kind::Unavailable, "the API server is unreachable: check that it is running", cause)
+            }
+        };
+        error(kind, format!("cannot {action}: {advice}")).with_source(with_causes(&**cause))
+    }
+
+    /// Returns whether the server does not know who we are, or we do not trust its certificate.
+    pub(crate) fn is_unauthenticated(&self) -> bool {
+        match self {
+            // Without any credentials, as from a kubeconfig that was half written, the status is 403.
+            Self::Status { code, message } => *code == 401 || message.contains("\"system:anonymous\""),
+            Self::Malformed(_) => false,
+            Self::NoResponse(cause) => with_causes(&**cause).contains("invalid peer certificate"),
         }
-        _ if is_unauthenticated(cause) => (
-            Kind::PermissionDenied,
-            "the API server's certificate is not trusted: check ca or the kubeconfig",
-        ),
-        _ => (Kind::Unavailable, "the API server is unreachable: check that it is running"),
-    };
-    error(kind, format!("cannot {action}: {advice}")).with_source(with_causes(cause))
+    }
 }
 
 /// Returns whether an attempt is repeated. A refusal is: a token may be about to be rotated, or a Role to be bound.
@@ -70,15 +101,6 @@ pub(crate) fn is_transient(error: &Error) -> bool {
 
 pub(crate) fn is_over_quota(error: &Error) -> bool {
     error.reason().contains(OVER_QUOTA)
-}
-
-/// Returns whether the server does not know who we are, or we do not trust its certificate.
-pub(crate) fn is_unauthenticated(cause: &kube::Error) -> bool {
-    match cause {
-        // Without any credentials, as from a kubeconfig that was half written, the status is 403.
-        kube::Error::Api(status) => status.code == 401 || status.message.contains("\"system:anonymous\""),
-        _ => with_causes(cause).contains("invalid peer certificate"),
-    }
 }
 
 /// Formats an error with its causes: hyper's own message is only "client error (Connect)".
@@ -98,21 +120,18 @@ pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
     text
 }
 
-/// Describes those errors of kube that quote a credential plugin's arguments, variables or output, or a private key.
+/// Describes those errors of kube that quote a credential plugin's arguments, variables or output.
 fn without_secret(error: &(dyn StdError + 'static)) -> Option<String> {
-    if let Some(RustlsTlsError::InvalidIdentityPem(_)) = error.downcast_ref() {
-        return Some("the client's certificate or key is not valid PEM".into());
+    #[cfg(feature = "url")]
+    if let Some(kube::client::AuthError::AuthExecRun { out, .. }) = error.downcast_ref() {
+        return Some(crate::tls::plugin_failed(out));
     }
-    match error.downcast_ref()? {
-        AuthError::AuthExecRun { out, .. } => {
-            // `kubectl` shows this too.
-            let said: String = String::from_utf8_lossy(&out.stderr).trim().chars().take(500).collect();
-            Some(format!("the kubeconfig's credential plugin failed with {}: {said:?}", out.status))
-        }
-        AuthError::AuthExecParse(_) => {
-            Some("the kubeconfig's credential plugin printed no ExecCredential".into())
-        }
-        _ => None,
+    // By their text, because the application's kube may be of any version.
+    let text = error.to_string();
+    if text.starts_with("auth exec command") {
+        Some("the kubeconfig's credential plugin failed: `kubectl get leases` shows why".into())
+    } else {
+        text.starts_with("failed to parse auth exec output").then(|| NO_CREDENTIAL.into())
     }
 }
 

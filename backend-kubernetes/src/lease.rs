@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use election_core::{Checkpoint, ElectionName, FencingToken, Kind, Result};
-use k8s_openapi::ByteString;
-use kube::ResourceExt;
 use serde::{Deserialize, Serialize};
 
 use crate::api::revision;
 use crate::clock::{renew_time, whole_seconds};
 use crate::error::error;
 use crate::names::{is_hidden, lease_name};
-use crate::object::{Lease, LeaseSpec};
+use crate::object::{ByteString, Lease, LeaseSpec};
 
 /// The annotation with the holder's record. It counts only while `holderIdentity` is that record's.
 const HOLDER: &str = "election/holder";
@@ -122,7 +120,7 @@ impl ElectionLease {
     /// candidates join again.
     pub(crate) fn parse(mut object: Lease) -> Result<Self> {
         let version = revision(object.metadata.resource_version.as_deref())?;
-        let mut take = |key| object.annotations_mut().remove(key).unwrap_or_default();
+        let mut take = |key| object.metadata.annotations.remove(key).unwrap_or_default();
         let record = serde_json::from_str::<Record>(&take(HOLDER)).ok();
         let stored = take(QUEUE);
         let (queue, queue_bytes) =
@@ -141,7 +139,7 @@ impl ElectionLease {
         if self.holder.is_none() {
             self.name_next();
         }
-        let annotations = self.object.annotations_mut();
+        let annotations = &mut self.object.metadata.annotations;
         annotations.insert(REPLACES.into(), self.version.to_string());
         if let Some(Holder::Ours(record)) = &self.holder {
             annotations.insert(HOLDER.into(), to_json(record));
@@ -175,7 +173,7 @@ impl ElectionLease {
     /// Returns whether candidates can have made this version of `earlier`. They lower neither of two counters, whereas a
     /// manifest or an old copy that replaces the Lease does.
     pub(crate) fn descends_from(&self, earlier: &Self) -> bool {
-        let replaces = |lease: &Self| lease.object.annotations().get(REPLACES)?.parse::<u64>().ok();
+        let replaces = |lease: &Self| lease.object.metadata.annotations.get(REPLACES)?.parse::<u64>().ok();
         let transitions = |lease: &Self| lease.object.spec.as_ref()?.lease_transitions;
         self.uid() == earlier.uid()
             && replaces(self) >= replaces(earlier)
@@ -299,28 +297,29 @@ impl ElectionLease {
 
     /// Returns the election's name, unless it is hidden, or the Lease has one that no election can have.
     pub(crate) fn election(&self) -> Option<ElectionName> {
-        let own = self.object.metadata.name.as_ref()?;
-        let stored = self.object.annotations().get(NAME).filter(|stored| lease_name(stored) == *own);
+        let own = &self.object.metadata.name;
+        let stored = self.object.metadata.annotations.get(NAME).filter(|stored| lease_name(stored) == *own);
         ElectionName::new(stored.unwrap_or(own)).ok()
     }
 
     pub(crate) fn set_election(&mut self, name: &ElectionName) {
-        if self.object.metadata.name.as_deref() != Some(name.as_str()) {
-            self.object.annotations_mut().insert(NAME.into(), name.to_string());
+        if self.object.metadata.name != name.as_str() {
+            self.object.metadata.annotations.insert(NAME.into(), name.to_string());
         }
     }
 
     /// Returns whether the last candidate deletes the Lease: the election is hidden, and has no checkpoint to keep.
     pub(crate) fn is_temporary(&self) -> bool {
-        self.object.annotations().get(NAME).is_some_and(|name| is_hidden(name)) && !self.has_checkpoint()
+        self.object.metadata.annotations.get(NAME).is_some_and(|name| is_hidden(name))
+            && !self.has_checkpoint()
     }
 
     pub(crate) fn has_checkpoint(&self) -> bool {
-        self.object.annotations().contains_key(CHECKPOINT)
+        self.object.metadata.annotations.contains_key(CHECKPOINT)
     }
 
     pub(crate) fn has_same_checkpoint(&self, other: &Self) -> bool {
-        self.object.annotations().get(CHECKPOINT) == other.object.annotations().get(CHECKPOINT)
+        self.object.metadata.annotations.get(CHECKPOINT) == other.object.metadata.annotations.get(CHECKPOINT)
     }
 
     /// A damaged checkpoint is an error: a leader that took it for none would repeat its predecessors' work.
@@ -329,7 +328,7 @@ impl ElectionLease {
             Some(save) => Ok(Checkpoint::new(save.value.0, save.token)),
             None if !self.has_checkpoint() => Ok(Checkpoint::default()),
             None => {
-                let lease = self.object.name_any();
+                let lease = &self.object.metadata.name;
                 let why = format!(
                     "the annotation {CHECKPOINT} of the Lease {lease} is damaged: restore it, or remove it with \
                      `kubectl annotate lease {lease} {CHECKPOINT}-`"
@@ -343,17 +342,17 @@ impl ElectionLease {
     pub(crate) fn save_checkpoint(&mut self, token: FencingToken, sequence: u64, value: &[u8]) {
         if self.last_save().is_none_or(|last| last.token != token || last.sequence < sequence) {
             let save = Save { token, sequence, value: ByteString(value.into()) };
-            self.object.annotations_mut().insert(CHECKPOINT.into(), to_json(&save));
+            self.object.metadata.annotations.insert(CHECKPOINT.into(), to_json(&save));
         }
     }
 
     /// Returns `None` if there was none.
     pub(crate) fn remove_checkpoint(&mut self) -> Option<()> {
-        self.object.annotations_mut().remove(CHECKPOINT).map(drop)
+        self.object.metadata.annotations.remove(CHECKPOINT).map(drop)
     }
 
     fn last_save(&self) -> Option<Save> {
-        serde_json::from_str(self.object.annotations().get(CHECKPOINT)?).ok()
+        serde_json::from_str(self.object.metadata.annotations.get(CHECKPOINT)?).ok()
     }
 
     fn spec(&mut self) -> &mut LeaseSpec {

@@ -2,7 +2,7 @@
 //!
 //! | our word | in Kubernetes |
 //! | --- | --- |
-//! | coordinator | a `kube::Client` for one namespace, and one watch |
+//! | coordinator | a client for one namespace, and one watch |
 //! | election | a Lease of the [same name](lease_name), with the fields that client-go and `kubectl` know |
 //! | candidacy, record | an entry of the annotation `election/queue`; the holder's is in `election/holder` |
 //! | session | an id in each record. A waiting process renews a Lease of its own, `election-session-ID` |
@@ -30,7 +30,7 @@
 //! # }
 //! ```
 //!
-//! [`Config`] lists the parameters. [`Config::with_client`] takes a client of your own.
+//! [`Config`] lists the parameters. [`Config::with_client`] takes the application's client, of any version of kube.
 //!
 //! # How it works
 //!
@@ -119,21 +119,25 @@
 //!
 //! # Versions of kube and k8s-openapi
 //!
-//! k8s-openapi needs exactly one version feature in a build. This crate's default feature `latest` selects one, as does
-//! the feature `kubernetes` of `election`. If your application selects another, such as `v1_34`, turn the default
-//! features off, or use `election`'s feature `kubernetes-any-version`. The choice does not limit the servers that this
+//! With [`Config::with_client`], this crate needs neither. For `kubernetes://` (the feature `url`, which is `kubernetes` in
+//! `election`) it brings kube 5, and selects the feature `latest` of k8s-openapi 0.29. That crate allows only one version
+//! feature in a build: if your application selects another, give its client. The choice does not limit the servers that this
 //! crate works with: it is tested on Kubernetes 1.33 and 1.34.
 
 mod api;
 mod backend;
 mod campaign;
 mod checkpoint;
+mod client;
 mod clock;
 mod config;
 mod connection;
+#[cfg(feature = "url")]
+mod connector;
 mod coordinator;
 mod election;
 mod error;
+#[cfg(feature = "url")]
 mod kubeconfig;
 mod lease;
 mod mailbox;
@@ -142,16 +146,18 @@ mod object;
 mod observe;
 mod pod;
 mod pod_label;
+#[cfg(feature = "url")]
 mod proxy;
 mod rights;
 mod session;
 mod session_leases;
 mod timers;
+#[cfg(feature = "url")]
+mod tls;
 mod waiters;
 mod watch;
 
 pub use backend::Kubernetes;
 pub use config::Config;
 pub use coordinator::KubernetesCoordinator;
-pub use kube;
 pub use names::lease_name;

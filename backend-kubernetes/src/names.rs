@@ -1,6 +1,6 @@
 //! The names that Kubernetes accepts for objects.
 
-use ring::digest::{SHA256, digest};
+use sha2::{Digest, Sha256};
 
 /// Returns the name of an election's Lease.
 ///
@@ -19,8 +19,8 @@ pub fn lease_name(election: &str) -> String {
         return election.into();
     }
     let simplified = election.to_ascii_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    let hash = digest(&SHA256, election.as_bytes());
-    let hash = hash.as_ref()[..8].iter().fold(0, |hash, byte| hash << 8 | u64::from(*byte));
+    let hash = Sha256::digest(election);
+    let hash = hash[..8].iter().fold(0, |hash, byte| hash << 8 | u64::from(*byte));
     // At most 63 bytes, so that the name also fits into a label.
     format!("{simplified:.46}-{hash:016x}").trim_start_matches('-').into()
 }

@@ -1,21 +1,19 @@
-//! [`Lease`]: the API's object, in a form that can hold every value that the server accepts.
+//! The API's objects, as far as this crate needs them, in a form that can hold every value that the server accepts.
 //!
-//! The types of k8s-openapi reject a time on the last day of the year 9999, and deeply nested `managedFields`. One such
-//! object would fail the list and the watch of its whole namespace.
+//! The types of k8s-openapi would tie the application to its version. They also reject a time on the last day of the year
+//! 9999, and deeply nested `managedFields`. One such object would fail the list and the watch of its whole namespace.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use k8s_openapi::NamespaceResourceScope;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::Resource;
-use kube::api::ObjectMeta;
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
+use serde::de::{self, IgnoredAny};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::{Map, Value};
 
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct Lease {
-    #[serde(deserialize_with = "metadata")]
     pub(crate) metadata: ObjectMeta,
     pub(crate) spec: Option<LeaseSpec>,
 }
@@ -30,80 +28,87 @@ pub(crate) struct LeaseSpec {
     pub(crate) lease_transitions: Option<i32>,
     pub(crate) renew_time: Option<String>,
     #[serde(flatten)]
-    pub(crate) other: serde_json::Map<String, serde_json::Value>,
+    pub(crate) other: Map<String, Value>,
+}
+
+/// Without the fields that the server keeps if an update leaves them out, such as the times and `managedFields`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ObjectMeta {
+    pub(crate) name: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) generate_name: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) resource_version: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) uid: Option<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) annotations: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) labels: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) finalizers: Vec<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) owner_references: Vec<OwnerReference>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub(crate) struct OwnerReference {
+    pub(crate) api_version: String,
+    pub(crate) kind: String,
+    pub(crate) name: String,
+    pub(crate) uid: String,
+    #[serde(flatten)]
+    pub(crate) other: Map<String, Value>,
 }
 
 /// The metadata of an object of any kind.
-#[derive(Clone, Deserialize)]
+#[derive(Deserialize)]
 pub(crate) struct PartialObject {
-    #[serde(deserialize_with = "metadata")]
     pub(crate) metadata: ObjectMeta,
 }
 
-/// Skips the fields that the server keeps if an update leaves them out, such as the times and `managedFields`.
-fn metadata<'de, D: Deserializer<'de>>(deserializer: D) -> Result<ObjectMeta, D::Error> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "camelCase")]
-    struct Needed {
-        annotations: Option<BTreeMap<String, String>>,
-        finalizers: Option<Vec<String>>,
-        generate_name: Option<String>,
-        labels: Option<BTreeMap<String, String>>,
-        name: Option<String>,
-        owner_references: Option<Vec<OwnerReference>>,
-        resource_version: Option<String>,
-        uid: Option<String>,
-    }
-    let needed = Needed::deserialize(deserializer)?;
-    Ok(ObjectMeta {
-        annotations: needed.annotations,
-        finalizers: needed.finalizers,
-        generate_name: needed.generate_name,
-        labels: needed.labels,
-        name: needed.name,
-        owner_references: needed.owner_references,
-        resource_version: needed.resource_version,
-        uid: needed.uid,
-        ..ObjectMeta::default()
-    })
+#[derive(Deserialize)]
+pub(crate) struct List<T> {
+    pub(crate) metadata: ObjectMeta,
+    /// An empty list of partial objects has `null` here.
+    pub(crate) items: Option<Vec<T>>,
 }
+
+#[derive(Deserialize)]
+#[serde(tag = "type", content = "object", rename_all = "UPPERCASE")]
+pub(crate) enum WatchEvent {
+    Added(Lease),
+    Modified(Lease),
+    Deleted(Lease),
+    Bookmark(IgnoredAny),
+    Error(IgnoredAny),
+}
+
+/// Bytes, which are base64 in JSON.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct ByteString(pub(crate) Vec<u8>);
 
 impl Serialize for Lease {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut object = serializer.serialize_map(None)?;
-        object.serialize_entry("apiVersion", &Self::api_version(&()))?;
-        object.serialize_entry("kind", &Self::kind(&()))?;
+        object.serialize_entry("apiVersion", "coordination.k8s.io/v1")?;
+        object.serialize_entry("kind", "Lease")?;
         object.serialize_entry("metadata", &self.metadata)?;
         object.serialize_entry("spec", &self.spec)?;
         object.end()
     }
 }
 
-impl Resource for Lease {
-    type DynamicType = ();
-    type Scope = NamespaceResourceScope;
-
-    fn kind(_: &()) -> Cow<'_, str> {
-        "Lease".into()
+impl Serialize for ByteString {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&BASE64_STANDARD.encode(&self.0))
     }
+}
 
-    fn group(_: &()) -> Cow<'_, str> {
-        "coordination.k8s.io".into()
-    }
-
-    fn version(_: &()) -> Cow<'_, str> {
-        "v1".into()
-    }
-
-    fn plural(_: &()) -> Cow<'_, str> {
-        "leases".into()
-    }
-
-    fn meta(&self) -> &ObjectMeta {
-        &self.metadata
-    }
-
-    fn meta_mut(&mut self) -> &mut ObjectMeta {
-        &mut self.metadata
+impl<'de> Deserialize<'de> for ByteString {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        BASE64_STANDARD.decode(String::deserialize(deserializer)?).map(Self).map_err(de::Error::custom)
     }
 }

@@ -5,17 +5,16 @@ use std::time::Duration;
 
 use election_core::backend::log_due;
 use election_core::{ElectionName, Kind, LeadershipHandle, Result};
-use kube::api::{ListParams, ObjectList, Patch, PatchParams};
-use kube::core::request::Request;
+use http::header::{ACCEPT, CONTENT_TYPE};
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::api::{Api, retry};
+use crate::api::{Api, Selector, retry};
 use crate::config::Config;
 use crate::error::{error, invalid};
-use crate::object::PartialObject;
+use crate::object::{List, PartialObject};
 use crate::pod::Pod;
 
 pub(crate) struct LeaderLabel {
@@ -90,9 +89,11 @@ impl LeaderLabel {
         let Some(leadership) = leaderships.iter().find(|leadership| leadership.election() == election) else {
             return self.set(&self.pod, key, None).await.map(drop);
         };
-        let request = self.pods().list_metadata(&ListParams::default().labels(key));
-        let labelled: ObjectList<PartialObject> = self.api.send(&self.action("list"), request).await?;
-        let labelled: Vec<_> = labelled.into_iter().filter_map(|pod| pod.metadata.name).collect();
+        let request = http::Request::get(self.pods(&format!("?{}", Selector::Labels(key).query())))
+            .header(ACCEPT, "application/json;as=PartialObjectMetadataList;g=meta.k8s.io;v=v1");
+        let labelled: List<PartialObject> =
+            self.api.send(&self.action("list"), request.body(Vec::new())).await?;
+        let labelled: Vec<_> = labelled.items.into_iter().flatten().map(|pod| pod.metadata.name).collect();
         // Check before each patch: after a slow request, the other pod may be the successor's.
         let leads = || leadership.check().is_ok();
         for other in labelled.iter().filter(|pod| **pod != self.pod && leads()) {
@@ -107,13 +108,16 @@ impl LeaderLabel {
 
     /// Sets or removes a label. Returns whether the pod exists.
     async fn set(&self, pod: &str, key: &str, value: Option<&str>) -> Result<bool> {
-        let patch = Patch::Merge(json!({ "metadata": { "labels": { key: value } } }));
-        let request = self.pods().patch_metadata(pod, &PatchParams::default(), &patch);
+        let request = http::Request::patch(self.pods(&format!("/{pod}")))
+            .header(ACCEPT, "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1")
+            .header(CONTENT_TYPE, "application/merge-patch+json")
+            .body(json!({ "metadata": { "labels": { key: value } } }).to_string().into_bytes());
         Ok(self.api.send_unless::<IgnoredAny>(&[404], &self.action("patch"), request).await?.is_some())
     }
 
-    fn pods(&self) -> Request {
-        Request::new(format!("/api/v1/namespaces/{}/pods", self.namespace))
+    /// Returns the path of the pods, followed by `rest`.
+    fn pods(&self, rest: &str) -> String {
+        format!("/api/v1/namespaces/{}/pods{rest}", self.namespace)
     }
 
     fn action(&self, verb: &str) -> String {

@@ -3,12 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use election_core::{Kind, Result};
-use kube::api::PostParams;
-use kube::core::request::Request;
+use http::Method;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-use crate::api::{Api, json, retry};
+use crate::api::{Api, retry, with_json};
 use crate::error::error;
 
 /// What observers need.
@@ -81,9 +80,9 @@ async fn review(
     for &verb in needed {
         let attributes =
             json!({ "group": group, "resource": resource, "namespace": namespace, "verb": verb });
-        let body = json(&json!({ "spec": { "resourceAttributes": attributes } }));
-        let reviews = Request::new("/apis/authorization.k8s.io/v1/selfsubjectaccessreviews");
-        let request = body.and_then(|body| reviews.create(&PostParams::default(), body));
+        let body = json!({ "spec": { "resourceAttributes": attributes } });
+        let request =
+            with_json(Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &body);
         // Every user may ask, unless an administrator has changed that. Then the requests themselves will tell.
         let review: Option<Value> = api.send_unless(&[403, 404], "check the rights", request).await?;
         if review.is_some_and(|review| review["status"]["allowed"] != true) {

@@ -12,21 +12,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use election_core::backend::{Mutex, SessionService, SessionState, depose, log_due, malformed_handle};
+use election_core::backend::{
+    Mutex, SessionService, SessionState, depose, log_due, malformed_handle, random,
+};
 use election_core::clock::{BootClock, Instant};
 use election_core::{Candidate, LeadershipHandle, Operation, Result, Timing};
 use futures::future::join;
 use futures::{StreamExt, stream};
-use k8s_openapi::ByteString;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::ResourceExt;
 
 use crate::api::{Api, Selector, retry};
 use crate::backend::Kubernetes;
 use crate::election::Election;
 use crate::error::{BACKEND, is_over_quota};
 use crate::lease::{ElectionLease, Record};
-use crate::object::Lease;
+use crate::object::{ByteString, Lease, OwnerReference};
 use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES, NOT_OF_A_SESSION};
 
 /// How many Leases are renewed or released at a time. Each request in flight takes a connection.
@@ -195,7 +194,7 @@ impl SessionService for Kubernetes {
     /// Sends nothing: a session without records has nothing to prove.
     async fn open(&self) -> Result<Session> {
         Ok(Session {
-            id: format!("{:016x}", rand::random::<u64>()),
+            id: format!("{:016x}", random()),
             state: SessionState::new(Arc::new(BootClock), self.timing, Instant::now()),
             api: self.api.clone(),
             owner: self.owner.clone(),
@@ -253,7 +252,7 @@ pub(crate) async fn end(api: &Api, timing: Timing, session: &str) -> Result<()> 
     let (leases, revision) = retry(api.timeout).run(|| api.list(Selector::Labels(NOT_OF_A_SESSION))).await?;
     let mut elections = Vec::new();
     for lease in leases {
-        let election = Election::new(lease.name_any(), api.clone(), timing);
+        let election = Election::new(lease.metadata.name.clone(), api.clone(), timing);
         election.learn(Some(lease), revision, None)?;
         elections.push(election);
     }

@@ -8,15 +8,12 @@ use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use election_core::Result;
 use election_core::backend::log_due;
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
-use kube::ResourceExt;
-use kube::api::ObjectMeta;
 use tokio::time::sleep;
 
 use crate::api::{Api, Selector};
 use crate::clock::{renew_time, whole_seconds};
 use crate::lease::Record;
-use crate::object::{Lease, LeaseSpec};
+use crate::object::{Lease, LeaseSpec, ObjectMeta, OwnerReference};
 
 /// The label with the session's id.
 const SESSION: &str = "election/session";
@@ -77,8 +74,9 @@ pub(crate) async fn versions(api: &Api, sessions: &BTreeSet<String>) -> Result<H
         _ => api.list(Selector::Labels(&format!("{SESSION},!{VALUE}"))).await?,
     };
     let version = |lease: Lease| {
-        let session = lease.labels().get(SESSION).filter(|session| lease.name_any() == name(session))?;
-        Some((session.clone(), lease.resource_version()?))
+        let session =
+            lease.metadata.labels.get(SESSION).filter(|session| lease.metadata.name == name(session))?;
+        Some((session.clone(), lease.metadata.resource_version?))
     };
     Ok(leases.into_iter().filter_map(version).collect())
 }
@@ -90,8 +88,8 @@ pub(crate) async fn store_value(
     owner: Option<&OwnerReference>,
 ) -> Result<()> {
     let mut lease = Lease { metadata: metadata(value_name(record), &record.session, owner), spec: None };
-    lease.labels_mut().insert(VALUE.into(), "true".into());
-    lease.annotations_mut().insert(VALUE.into(), BASE64_STANDARD.encode(value));
+    lease.metadata.labels.insert(VALUE.into(), "true".into());
+    lease.metadata.annotations.insert(VALUE.into(), BASE64_STANDARD.encode(value));
     api.create(&lease).await.map(drop)
 }
 
@@ -104,7 +102,7 @@ pub(crate) async fn value(api: &Api, record: &Record) -> Result<Option<Vec<u8>>>
         return Ok(None);
     }
     let lease = api.read(&value_name(record)).await?;
-    Ok(lease.and_then(|lease| BASE64_STANDARD.decode(lease.annotations().get(VALUE)?).ok()))
+    Ok(lease.and_then(|lease| BASE64_STANDARD.decode(lease.metadata.annotations.get(VALUE)?).ok()))
 }
 
 pub(crate) async fn delete_value(api: &Api, record: &Record) -> Result<()> {
@@ -136,8 +134,10 @@ async fn delete_unless_renewed(api: &Api, session: &str, wait: Duration) -> Resu
     if leases.is_empty() {
         return Ok(());
     }
-    let before =
-        leases.iter().find(|lease| lease.name_any() == name(session)).and_then(Lease::resource_version);
+    let before = leases
+        .iter()
+        .find(|lease| lease.metadata.name == name(session))
+        .and_then(|lease| lease.metadata.resource_version.clone());
     sleep(wait).await;
     if version(api, session).await? == before {
         delete_all(api, leases).await?;
@@ -151,7 +151,7 @@ async fn list(api: &Api, session: &str) -> Result<Vec<Lease>> {
 
 async fn delete_all(api: &Api, leases: Vec<Lease>) -> Result<()> {
     for lease in leases {
-        api.delete(&lease.name_any()).await?;
+        api.delete(&lease.metadata.name).await?;
     }
     Ok(())
 }
@@ -170,9 +170,9 @@ fn value_name(record: &Record) -> String {
 
 fn metadata(name: String, session: &str, owner: Option<&OwnerReference>) -> ObjectMeta {
     ObjectMeta {
-        name: Some(name),
-        labels: Some([(SESSION.into(), session.into())].into()),
-        owner_references: owner.map(|owner| vec![owner.clone()]),
+        name,
+        labels: [(SESSION.into(), session.into())].into(),
+        owner_references: owner.into_iter().cloned().collect(),
         ..ObjectMeta::default()
     }
 }

@@ -18,14 +18,13 @@ use election_core::clock::Instant;
 use election_core::{Backoff, ElectionName, Error, Result, Timing};
 use futures::StreamExt;
 use futures::future::join;
-use kube::ResourceExt;
-use kube::api::WatchEvent;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::api::{Api, Selector, retry, revision};
 use crate::election::Election;
 use crate::names::lease_name;
+use crate::object::WatchEvent;
 use crate::session_leases::NOT_OF_A_SESSION;
 
 /// How long a watch may outlive its last user, so that the next campaign need not open another.
@@ -247,7 +246,7 @@ impl Elections {
                 Err(_) => continue,
             };
             delivered = revision(lease.metadata.resource_version.as_deref())?;
-            let election = self.remember(lease.name_any(), |known| known.election.clone());
+            let election = self.remember(lease.metadata.name.clone(), |known| known.election.clone());
             election.learn((!is_deleted).then_some(lease), delivered, None)?;
         }
     }
@@ -256,9 +255,11 @@ impl Elections {
     async fn list(&self, selector: Selector<'_>) -> Result<(u64, u64)> {
         let sent = Instant::now();
         let (leases, read_at) = self.api.list(selector).await?;
-        let versions = leases.iter().filter_map(|lease| revision(lease.resource_version().as_deref()).ok());
+        let versions =
+            leases.iter().filter_map(|lease| revision(lease.metadata.resource_version.as_deref()).ok());
         let newest = versions.max().unwrap_or(0);
-        let mut leases: HashMap<_, _> = leases.into_iter().map(|lease| (lease.name_any(), lease)).collect();
+        let mut leases: HashMap<_, _> =
+            leases.into_iter().map(|lease| (lease.metadata.name.clone(), lease)).collect();
         leases.keys().for_each(|name| self.remember(name.clone(), |_| ()));
         for election in self.all() {
             if !matches!(selector, Selector::Name(name) if name != election.name) {

@@ -12,7 +12,7 @@ use election_core::{
 };
 use tokio::sync::watch;
 
-use crate::database::{Row, bytea};
+use crate::row::{Row, bytea};
 use crate::session_row::Session;
 use crate::watches::{Ahead, Status, Subject, WatchGuard};
 use crate::{checkpoint, mailbox};

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
 
-use crate::database::{Row, bytea, literal};
 use crate::observe;
+use crate::row::{Row, bytea, literal};
 use crate::session_row::Session;
 
 const OPERATION: Operation = Operation::Checkpoint;

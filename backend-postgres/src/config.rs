@@ -1,23 +1,21 @@
-//! [`Config`], its URL, and the migration that creates the schema.
+//! [`Config`], and the migration that creates the schema.
 
-use std::net::IpAddr;
-use std::str::FromStr;
-use std::sync::Arc;
+#[cfg(feature = "url")]
+mod url;
+
 use std::time::Duration;
 
 use election_core::backend::check_range;
-use election_core::backend::url::Url;
-use election_core::{Credential, Error, Result, SessionOptions, Timing, TlsOptions};
-use serde::{Deserialize, Deserializer};
+#[cfg(feature = "url")]
+use election_core::{Credential, TlsOptions};
+use election_core::{Result, SessionOptions, Timing};
 
+use crate::adapter::{Adapter, SharedAdapter};
 use crate::error::invalid;
-use crate::libpq::{Parameters, SYNTAX};
-use crate::passfile;
-use crate::pool::{Pool, SharedPool};
-use crate::tls::Tls;
 
 /// The settings of a [`PostgresCoordinator`](crate::PostgresCoordinator). Parse them from a URL, deserialise them from
-/// a URL or a map of its parameters, or set the fields of `Config::default()`.
+/// a URL or a map of its parameters, or set the fields of `Config::default()`. URLs need the feature `url`, which is
+/// `postgres` in `election`. Without it, give the application's [client](Self::with_client).
 ///
 /// `postgres://user:password@h1:5432,h2:5432/database?ttl=5s`
 ///
@@ -54,6 +52,7 @@ use crate::tls::Tls;
 /// - The primary is used, wherever it is in the list. `target_session_attrs=read-only` and `standby` are refused.
 /// - With `sslrootcert` in the URL, `sslmode` defaults to `verify-full`. A certificate file that you specify must
 ///   exist, unless it is specified by `PGSSLCERT`. The permissions of a key file are not checked.
+/// - With `verify-ca` or `verify-full` and no root certificate, the system's roots verify the certificate and the name.
 /// - A `?` in a password must be written as `%3F`.
 /// - Without a host, the socket is in `/var/run/postgresql` on Linux, and in `/tmp` elsewhere.
 /// - `connect_timeout` limits only the TCP connection, which never gets more than a third of `timeout`. `timeout` limits
@@ -62,7 +61,13 @@ use crate::tls::Tls;
 ///   `requirepeer`, `sslcertmode=require`, abstract sockets, a server's certificate of version 1 from an intermediate
 ///   authority, keys on the curve P-521, and strings of the form `host=db user=app`.
 ///
-/// The URL parameters of other tools are refused too. **If you reuse a Prisma URL, remove its `schema` parameter.**
+/// # As in sqlx
+///
+/// sqlx's parameters are understood too: `ssl-mode`, `ssl-root-cert`, `ssl-ca`, `ssl-cert`, `ssl-key`, `options[name]` and
+/// `statement-cache-capacity`. Any other is ignored with a warning, as sqlx does. It is refused if it is one letter away
+/// from a known one, or stands beside `schema`. A `+` is a plus sign, as in libpq, except between options.
+///
+/// **If you reuse a Prisma URL, remove its `schema` parameter.**
 /// Here it selects the schema of the elections, so processes with and without it would elect separate leaders. As a
 /// safeguard, a schema without the election tables is refused if it is `public` or has other tables. But if it is
 /// missing or empty, `create=yes` uses it and only logs a warning.
@@ -89,18 +94,23 @@ pub struct Config {
     /// List only physical standbys. Unrelated servers or logical replicas each elect their own leader, with the same
     /// tokens. So at startup a process asks every server which cluster it belongs to, waits up to a quarter of the
     /// timeout, and rejects the list if two answers differ. A running process refuses to move to another cluster.
+    #[cfg(feature = "url")]
     pub servers: Vec<String>,
     /// The role to log in as.
+    #[cfg(feature = "url")]
     pub user: Option<String>,
     /// Its password.
+    #[cfg(feature = "url")]
     pub password: Option<Credential>,
     /// If set, TLS is required, and the server's certificate and name are verified, as with libpq's
     /// `sslmode=verify-full`. It overrides `sslmode` and libpq's files. A Unix socket never has TLS.
+    #[cfg(feature = "url")]
     pub tls: Option<TlsOptions>,
     /// The TTL of the session, and the other settings that all backends have.
     pub session: SessionOptions,
     /// The database and other connection settings. It must name no host or port. Its `ssl_mode` can require TLS, but not
     /// turn it off.
+    #[cfg(feature = "url")]
     pub connection: tokio_postgres::Config,
     /// The schema of the tables and functions: up to 63 of `a-z`, `0-9` and `_`. Give them a schema of their own.
     pub schema: String,
@@ -111,111 +121,64 @@ pub struct Config {
     pub max_ttl: Option<Duration>,
     /// The interval between polls. It adds to the time of a takeover, and without notifications also to a handover.
     pub poll: Option<Duration>,
-    /// Whether to `LISTEN` for changes. This is turned off when a pooler such as PgBouncer is detected, because in
-    /// transaction mode its other clients would receive the notifications. For a pooler in session mode, put
-    /// `listen=yes` in the URL to keep it on.
-    pub listen: bool,
-    pub(crate) listens_through_pooler: bool,
-    pub(crate) libpq: Libpq,
-    pub(crate) client: Option<SharedPool>,
-}
-
-/// The settings of libpq that have no public field.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Libpq {
-    pub(crate) tls: Tls,
-    pub(crate) passfile: Option<Credential>,
-    /// Empty, or one for each server.
-    pub(crate) hostaddrs: Vec<Option<IpAddr>>,
-    /// For the log.
-    pub(crate) location_outside_url: Vec<String>,
+    /// Whether to `LISTEN` for changes. `None` means yes, unless a pooler such as PgBouncer is detected: in transaction
+    /// mode its other clients would receive the notifications. For a pooler in session mode, set it to `Some(true)`.
+    pub listen: Option<bool>,
+    #[cfg(feature = "url")]
+    pub(crate) libpq: url::Libpq,
+    pub(crate) client: Option<SharedAdapter>,
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
+            #[cfg(feature = "url")]
             servers: Vec::new(),
+            #[cfg(feature = "url")]
             user: None,
+            #[cfg(feature = "url")]
             password: None,
+            #[cfg(feature = "url")]
             tls: None,
             session: SessionOptions::new(Duration::from_secs(5), Duration::from_secs(4)),
+            #[cfg(feature = "url")]
             connection: tokio_postgres::Config::new(),
             schema: "election".into(),
             create: false,
             max_ttl: None,
             poll: None,
-            listen: true,
-            listens_through_pooler: false,
-            libpq: Libpq::default(),
+            listen: None,
+            #[cfg(feature = "url")]
+            libpq: url::Libpq::default(),
             client: None,
         }
     }
 }
 
-impl FromStr for Config {
-    type Err = Error;
-
-    fn from_str(url: &str) -> Result<Self> {
-        SYNTAX.parse(url, Self::read)
-    }
-}
-
-impl<'de> Deserialize<'de> for Config {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        SYNTAX.deserialize(deserializer)
-    }
-}
-
 impl Config {
-    fn read(url: &mut Url<'_>) -> Result<Self> {
-        let mut config = Self { max_ttl: url.take("max_ttl")?, poll: url.take("poll")?, ..Self::default() };
-        url.read_session(&mut config.session)?;
-        url.read("schema", &mut config.schema)?;
-        url.read("create", &mut config.create)?;
-        if let Some(listen) = url.take("listen")? {
-            config.listen = listen;
-            config.listens_through_pooler = listen;
-        }
-        config.read_connection(url)?;
-        url.defer(config.validate());
-        Ok(config)
-    }
-
-    /// Takes all that is left in `url`.
-    fn read_connection(&mut self, url: &mut Url<'_>) -> Result<()> {
-        let password_file: Option<Credential> = url.take("password_file")?;
-        let files = url.tls()?.unwrap_or_default();
-        let parameters = Parameters::read(url)?;
-        if password_file.is_some() && parameters.is_in_url("password") {
-            return Err(invalid("both password and password_file are given: give one of them"));
-        }
-        self.servers = parameters.servers()?;
-        self.user = parameters.get("user").map(Into::into);
-        self.password = password_file.or_else(|| parameters.get("password").map(Credential::new));
-        self.connection = parameters.connection()?;
-        let has_ca = files.ca.is_some();
-        self.libpq = Libpq {
-            tls: Tls::read(&parameters, files)?,
-            passfile: self.password.is_none().then(|| passfile::find(&parameters)).flatten(),
-            hostaddrs: parameters.addresses()?,
-            location_outside_url: parameters.location_outside_url(),
-        };
-        self.tls = has_ca.then(|| self.libpq.tls.files.clone());
-        Ok(())
-    }
-
-    /// Uses the application's client or pool, instead of the servers, credentials and connection settings of this
-    /// `Config`. Avoid this if you can, because your own client has drawbacks:
+    /// Connects through the application's own client, instead of the servers, credentials and connection settings of this
+    /// `Config`. The coordinator opens two connections beside the application's, so that a busy pool delays no renewal.
     ///
-    /// - Renewals wait for a connection like any query, so an exhausted pool or a blocked runtime costs the leadership.
-    ///   A single `Client` does not reconnect, and must not be used for transactions.
-    /// - There are no notifications, so a handover takes up to [`poll`](Self::poll).
-    /// - **We cannot see the server's warning that a wait for a synchronous standby was cancelled.** A former primary
-    ///   on which `pg_cancel_backend` is called can then keep a leader valid beside its successor. Stop the old primary
-    ///   before you promote a standby.
+    /// ```no_run
+    /// # #[cfg(feature = "sqlx")]
+    /// # async fn connect(pool: sqlx::PgPool) -> election_core::Result<()> {
+    /// use election_postgres::{Config, PostgresCoordinator};
+    ///
+    /// let mut config = Config::default().with_client(pool.clone());
+    /// config.create = true;
+    /// let coordinator = PostgresCoordinator::connect(config).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// What a URL can promise, and a client cannot:
+    ///
+    /// - The client chooses the server. After a failover, it must find the new primary.
+    /// - **Except with `(tokio_postgres::Config, tls)`, we cannot see the server's warning that a wait for a synchronous
+    ///   standby was cancelled.** A former primary on which `pg_cancel_backend` is called can then keep a leader valid
+    ///   beside its successor. Stop the old primary before you promote a standby.
     #[must_use]
-    pub fn with_client(self, client: impl Pool) -> Self {
-        Self { client: Some(SharedPool(Arc::new(client))), ..self }
+    pub fn with_client(self, client: impl Adapter) -> Self {
+        Self { client: Some(SharedAdapter::new(client)), ..self }
     }
 
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
@@ -224,33 +187,21 @@ impl Config {
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         let ttl = self.session.ttl;
-        self.servers.iter().try_for_each(|server| SYNTAX.address(server).map(drop))?;
-        self.tls.iter().try_for_each(TlsOptions::validate)?;
+        #[cfg(feature = "url")]
+        self.validate_connection()?;
         self.session.validate()?;
         self.timing().validate(0)?;
         quoted(&self.schema)?;
         check_range("poll", self.poll_interval(), Duration::from_millis(1), ttl)?;
         check_range("max_ttl", self.longest_ttl(), ttl, Timing::MAX_TTL)?;
-        let (hostaddrs, servers) = (self.libpq.hostaddrs.len(), self.servers.len());
-        if hostaddrs != 0 && hostaddrs != servers {
-            return Err(invalid(format!(
-                "hostaddr has {hostaddrs} addresses for {servers} hosts: give one each"
-            )));
-        }
-        let connection = &self.connection;
-        if connection.get_hosts().len() + connection.get_hostaddrs().len() + connection.get_ports().len() > 0
-        {
-            return Err(invalid(
-                "connection has a host, a hostaddr or a port: list the servers as host:port",
-            ));
-        }
         Ok(())
     }
 
     /// Returns the SQL that creates the tables and functions, for your own migration tool.
     ///
     /// ```
-    /// let config: election_postgres::Config = "postgres://?schema=leaders".parse()?;
+    /// let mut config = election_postgres::Config::default();
+    /// config.schema = "leaders".into();
     /// print!("{}", config.migration()?);
     /// # Ok::<(), election_core::Error>(())
     /// ```
@@ -289,6 +240,3 @@ pub(crate) fn quoted(schema: &str) -> Result<String> {
     }
     Err(invalid(format!("schema is {schema:?}: give 1 to 63 of a-z, 0-9 and _")))
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,66 +1,32 @@
 //! [`Connection`]: a connection to the current primary, replaced when it fails.
 
 use std::collections::BTreeMap;
-use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use election_core::backend::url::Address;
 use election_core::backend::{ServerList, log_due};
-use election_core::clock::rounded;
-use election_core::{Error, Kind, Operation, Result};
+use election_core::{BoxError, Error, Operation, Result};
 use futures::stream::{FuturesUnordered, StreamExt};
-use tokio::sync::{Mutex, broadcast};
-use tokio::task::AbortHandle;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::config::TargetSessionAttrs;
-use tokio_postgres::{AsyncMessage, Client};
 
+use crate::adapter::Notifications;
+use crate::adapter::tokio_postgres::Client;
 use crate::config::quoted;
-use crate::connector::{Connector, Driver};
-use crate::error::{ClientError, from_client, invalid};
-use crate::pool::{Pool, Rows};
-
-/// The time that a request has left.
-#[derive(Clone, Copy)]
-pub(crate) struct TimeLimit {
-    operation: Operation,
-    timeout: Duration,
-    deadline: Instant,
-}
-
-impl TimeLimit {
-    pub(crate) fn start(operation: Operation, timeout: Duration) -> Self {
-        Self { operation, timeout, deadline: Instant::now() + timeout }
-    }
-
-    /// The same limit, but at least `timeout` from now.
-    fn at_least(self, timeout: Duration) -> Self {
-        if timeout > self.timeout { Self::start(self.operation, timeout) } else { self }
-    }
-
-    /// Awaits one step of the request, and translates its error.
-    pub(crate) async fn wait<T>(self, step: impl Future<Output = Result<T, ClientError>>) -> Result<T> {
-        let outcome = timeout_at(self.deadline, step).await.map_err(|_| {
-            Error::new(Kind::Timeout, self.operation).with_message(format!(
-                "no answer within {:?}: check that the primary and its synchronous standbys are reachable, and that no \
-                 other program holds a lock in the elections' schema; if they are only slow, raise {}",
-                rounded(self.timeout),
-                if self.operation == Operation::Renew { "ttl" } else { "timeout" }
-            ))
-        })?;
-        outcome.map_err(|error| from_client(error, self.operation))
-    }
-}
+use crate::connector::Connector;
+use crate::error::{invalid, is_connection_useless};
+use crate::row::Row;
+use crate::time_limit::TimeLimit;
 
 /// One pipelined connection, opened on first use.
 pub(crate) struct Connection {
     connector: Arc<Connector>,
     /// The current server is the one to try first.
     servers: ServerList<Address>,
-    /// If set, the connection listens and sends the payloads of notifications here.
-    notifications: Option<broadcast::Sender<String>>,
+    notifications: Notifications,
     /// Whether the last connection got no `LISTEN`, because it leads to a pooler.
     is_pooled: AtomicBool,
     current: Mutex<Option<Arc<Open>>>,
@@ -72,20 +38,10 @@ pub(crate) struct Connection {
 struct Open {
     client: Client,
     server: usize,
-    /// Set once the server has acknowledged a commit without waiting for its synchronous standbys.
-    unreplicated: Arc<AtomicBool>,
-    driver: AbortHandle,
-}
-
-impl Drop for Open {
-    fn drop(&mut self) {
-        // Otherwise it would wait for outstanding responses, which a partitioned server never sends.
-        self.driver.abort();
-    }
 }
 
 impl Connection {
-    pub(crate) fn new(connector: Arc<Connector>, notifications: Option<broadcast::Sender<String>>) -> Self {
+    pub(crate) fn new(connector: Arc<Connector>, notifications: Notifications) -> Self {
         let servers = ServerList::new(connector.addresses.clone());
         Self {
             connector,
@@ -102,25 +58,20 @@ impl Connection {
         self.notifications.is_some() && !self.is_pooled.load(Ordering::Relaxed)
     }
 
-    pub(crate) async fn run(&self, sql: &str, limit: TimeLimit) -> Result<Rows> {
-        let is_open =
-            self.current.try_lock().is_ok_and(|it| it.as_ref().is_some_and(|it| !it.client.is_closed()));
-        let limit = if is_open {
-            limit
-        } else {
-            limit.at_least(Duration::from_millis(self.open_millis.load(Ordering::Relaxed).into()) * 2)
-        };
-        let open = self.get(limit).await?;
-        let mut response = limit.wait(open.client.run(sql)).await;
-        if open.unreplicated.load(Ordering::SeqCst) {
-            let why = "the wait for a synchronous standby was cancelled, so a failover may lose the commit";
-            response = Err(Error::new(Kind::Unavailable, limit.operation).with_message(why));
+    pub(crate) async fn run(&self, sql: &str, mut limit: TimeLimit) -> Result<Vec<String>> {
+        let is_open = self
+            .current
+            .try_lock()
+            .is_ok_and(|it| it.as_ref().is_some_and(|it| !it.client.inner.is_closed()));
+        let to_open = Duration::from_millis(self.open_millis.load(Ordering::Relaxed).into()) * 2;
+        if !is_open && to_open > limit.timeout {
+            limit = TimeLimit::start(limit.operation, to_open);
         }
-        // A former primary may accept connections and answer reads, so prefer the next server after any of these.
-        let is_useless = |error: &Error| matches!(error.kind(), Kind::Unavailable | Kind::Timeout);
-        if response.as_ref().is_err_and(is_useless) && !open.driver.is_finished() {
+        let open = self.get(limit).await?;
+        let response = limit.wait(open.client.query(sql)).await;
+        if response.as_ref().is_err_and(is_connection_useless) && !open.client.driver.is_finished() {
             self.servers.fail_over(open.server);
-            open.driver.abort();
+            open.client.driver.abort();
         }
         response
     }
@@ -144,8 +95,10 @@ impl Connection {
         let timeout = self.connector.config.session.timeout;
         let (began, limit) = (Instant::now(), TimeLimit::start(Operation::Connect, timeout));
         let identify = |server| async move {
-            let sql = "SELECT system_identifier, pg_is_in_recovery() FROM pg_control_system()";
-            Ok(self.open(server, TargetSessionAttrs::Any, limit).await?.client.run(sql).await?.concat())
+            let sql = "SELECT (system_identifier, pg_is_in_recovery())::text FROM pg_control_system()";
+            let rows = self.open(server, TargetSessionAttrs::Any, limit).await?.client.query(sql).await?;
+            let row = Row::only(Row::parse(&rows)?)?;
+            Ok((row.get::<i64>(0)?, row.flag(1)?))
         };
         let mut asked: FuturesUnordered<_> = (0..self.servers.len())
             .map(async |server| (server, limit.wait(identify(server)).await))
@@ -169,16 +122,16 @@ impl Connection {
         let mut has_primary = false;
         let mut rejection = None;
         for (server, answer) in answers {
-            match answer.as_deref() {
-                Ok([system, in_recovery]) => {
-                    let (other, others_system) = first.get_or_insert((server, system.clone()));
+            match &answer {
+                Ok((system, in_recovery)) => {
+                    let (other, others_system) = first.get_or_insert((server, *system));
                     if system != others_system {
                         let [a, b] = [*other, server].map(|server| &self.servers[server]);
                         return Err(invalid(format!(
                             "{a} and {b} are different clusters: list one primary and its physical standbys"
                         )));
                     }
-                    has_primary |= in_recovery.as_deref() == Some("f");
+                    has_primary |= !in_recovery;
                 }
                 Err(error) if !error.is_retryable() => {
                     rejection = Some(
@@ -197,7 +150,7 @@ impl Connection {
 
     async fn get(&self, limit: TimeLimit) -> Result<Arc<Open>> {
         let mut current = limit.wait(async { Ok(self.current.lock().await) }).await?;
-        if let Some(open) = current.as_ref().filter(|open| !open.client.is_closed()) {
+        if let Some(open) = current.as_ref().filter(|open| !open.client.inner.is_closed()) {
             return Ok(open.clone());
         }
         // Staggered attempts, as in Happy Eyeballs: a silent server does not use up the time of the others.
@@ -243,40 +196,17 @@ impl Connection {
         server: usize,
         role: TargetSessionAttrs,
         limit: TimeLimit,
-    ) -> Result<Open, ClientError> {
+    ) -> Result<Open, BoxError> {
         // The limit is per address, so a name whose first address is silent leaves time for the next.
-        let open = self.drive(server, self.connector.connect(server, role, limit.timeout / 3).await?);
+        let client = self.connector.connect(server, role, limit.timeout / 3, &self.notifications).await?;
         if let (Some(_), Ok(channel)) = (&self.notifications, quoted(&self.connector.config.schema)) {
-            let may_listen = self.connector.may_listen(&open.client).await;
-            self.is_pooled.store(!may_listen && !open.client.is_closed(), Ordering::Relaxed);
+            let may_listen = self.connector.may_listen(&client).await;
+            self.is_pooled.store(!may_listen && !client.inner.is_closed(), Ordering::Relaxed);
             if may_listen {
-                open.client.batch_execute(&format!("LISTEN {channel}")).await?;
+                client.query(&format!("LISTEN {channel}")).await?;
             }
         }
-        Ok(open)
-    }
-
-    /// Spawns the task that does the connection's I/O.
-    fn drive(&self, server: usize, (client, mut connection): (Client, Driver)) -> Open {
-        let unreplicated = Arc::<AtomicBool>::default();
-        let flag = unreplicated.clone();
-        let notifications = self.notifications.clone();
-        let driver = tokio::spawn(async move {
-            while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
-                match (message, &notifications) {
-                    // The warning precedes the response. Its text is translated, the name of its routine is not.
-                    (AsyncMessage::Notice(notice), _) if notice.routine() == Some("SyncRepWaitForLSN") => {
-                        flag.store(true, Ordering::SeqCst);
-                    }
-                    (AsyncMessage::Notification(notification), Some(notifications)) => {
-                        // Fails only while there is no session, and the next one begins with a poll.
-                        let _ = notifications.send(notification.payload().to_owned());
-                    }
-                    _ => {}
-                }
-            }
-        });
-        Open { client, server, unreplicated, driver: driver.abort_handle() }
+        Ok(Open { client, server })
     }
 }
 

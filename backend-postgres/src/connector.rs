@@ -6,23 +6,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use election_core::backend::url::Address;
-use election_core::backend::{Credentials, log_due};
-use election_core::{Error, Operation, Result};
+use election_core::backend::{Credentials, crypto_provider};
+use election_core::{BoxError, Error, Operation, Result};
 use tokio::net::lookup_host;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
-use tokio_postgres::{Client, Socket};
+use tokio_postgres::{NoTls, Socket};
 use tokio_postgres_rustls::MakeRustlsConnect;
 
+use crate::adapter::Notifications;
+use crate::adapter::tokio_postgres::Client;
 use crate::config::Config;
-use crate::error::{BACKEND, ClientError, from_client, invalid};
+use crate::error::{BACKEND, from_client, has_code, invalid, log_pooler};
 use crate::libpq::SYNTAX;
 use crate::passfile;
-use crate::pool::Pool;
 use crate::tls::{Mode, Tls};
-
-pub(crate) type Driver =
-    tokio_postgres::Connection<Socket, <MakeRustlsConnect as MakeTlsConnect<Socket>>::Stream>;
 
 /// What the connections of a coordinator share.
 pub(crate) struct Connector {
@@ -39,7 +37,8 @@ pub(crate) struct Connector {
 struct Login {
     /// For each server.
     passwords: Vec<Option<Vec<u8>>>,
-    tls: MakeRustlsConnect,
+    /// The error says that the program has no TLS. That is fatal only where TLS is required.
+    tls: Result<MakeRustlsConnect>,
 }
 
 impl Connector {
@@ -61,6 +60,9 @@ impl Connector {
                 config.libpq.location_outside_url.join(" and ")
             );
         }
+        if !config.libpq.ignored.is_empty() {
+            tracing::warn!(parameters = ?config.libpq.ignored, "ignoring unknown parameters of the URL, as sqlx does");
+        }
         let mut tls = match &config.tls {
             _ if addresses.iter().all(is_socket) => Tls::default(),
             Some(files) => config.libpq.tls.clone().verified_by(files.clone()),
@@ -69,6 +71,8 @@ impl Connector {
         if settings.get_ssl_mode() == SslMode::Require {
             tls.mode = tls.mode.max(Mode::Require);
         }
+        let needs_tls =
+            tls.mode >= Mode::Require || settings.get_channel_binding() == ChannelBinding::Require;
         let has_password = config.password.is_some() || settings.get_password().is_some();
         let database = settings.get_dbname().unwrap_or(&user).to_owned();
         let credentials = Credentials::new(
@@ -85,7 +89,11 @@ impl Connector {
                             passfile::look_up(secret, server, &database, &user)
                         }
                     };
-                    let tls = MakeRustlsConnect::new(tls.client(secrets)?);
+                    let tls = match crypto_provider() {
+                        Ok(provider) => Ok(MakeRustlsConnect::new(tls.client(provider, secrets)?)),
+                        Err(error) if needs_tls => return Err(error),
+                        Err(error) => Err(error),
+                    };
                     Ok(Login { passwords: addresses.iter().map(password).collect(), tls })
                 }
             },
@@ -100,7 +108,8 @@ impl Connector {
         server: usize,
         role: TargetSessionAttrs,
         patience: Duration,
-    ) -> Result<(Client, Driver), ClientError> {
+        notifications: &Notifications,
+    ) -> Result<Client, BoxError> {
         let login = self.credentials.load().await?;
         let address = &self.addresses[server];
         let mut settings = self.settings.clone();
@@ -115,14 +124,20 @@ impl Connector {
         let ips = match self.config.libpq.hostaddrs.get(server) {
             _ if is_socket(address) => {
                 settings.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
-                return Ok(settings.connect(login.tls.clone()).await?);
+                return Ok(Client::drive(settings.connect(NoTls).await?, notifications.clone()));
             }
             Some(Some(ip)) => vec![*ip],
             _ => lookup_host((&*address.host, address.port)).await?.map(|found| found.ip()).collect(),
         };
         let mut failure = "the name has no address".into();
         for ip in ips {
-            match self.negotiate(settings.clone(), ip, &login.tls).await {
+            let mut settings = settings.clone();
+            settings.hostaddr(ip);
+            let connected = match &login.tls {
+                Ok(tls) => self.negotiate(settings, ip, tls, notifications).await,
+                Err(no_tls) => self.connect_without_tls(settings, ip, no_tls, notifications).await,
+            };
+            match connected {
                 Ok(connected) => return Ok(connected),
                 Err(error) if error.is_retryable() => failure = error.into(),
                 Err(error) => return Err(error.into()),
@@ -131,14 +146,42 @@ impl Connector {
         Err(failure)
     }
 
-    /// `prefer` tries again without TLS if the handshake fails or the server rejects us, and `allow` the other way round.
-    async fn negotiate(
+    /// For a program that has no TLS, which `no_tls` says how to get.
+    async fn connect_without_tls(
         &self,
         mut settings: tokio_postgres::Config,
         ip: IpAddr,
+        no_tls: &Error,
+        notifications: &Notifications,
+    ) -> Result<Client> {
+        let is_asked_for = self.tls.mode == Mode::Disable;
+        let connected = settings.ssl_mode(SslMode::Disable).connect(NoTls).await.map_err(|error| {
+            let error = from_client(error.into(), Operation::Connect);
+            // How the server and PgBouncer refuse plain text, among other things.
+            if is_asked_for || error.is_retryable() || !has_code(&error, &["28000", "08P01"]) {
+                return error;
+            }
+            let why = format!("{}. If the server requires it: {}", error.reason(), no_tls.reason());
+            error.with_message(why)
+        })?;
+        if !is_asked_for && !ip.is_loopback() && !self.has_warned.swap(true, Ordering::Relaxed) {
+            tracing::warn!(
+                address = %ip,
+                "the connection is not encrypted: {}. On a trusted network, give sslmode=disable",
+                no_tls.reason()
+            );
+        }
+        Ok(Client::drive(connected, notifications.clone()))
+    }
+
+    /// `prefer` tries again without TLS if the handshake fails or the server rejects us, and `allow` the other way round.
+    async fn negotiate(
+        &self,
+        settings: tokio_postgres::Config,
+        ip: IpAddr,
         tls: &MakeRustlsConnect,
-    ) -> Result<(Client, Driver)> {
-        settings.hostaddr(ip);
+        notifications: &Notifications,
+    ) -> Result<Client> {
         let attempt = |mode| {
             let mut settings = settings.clone();
             async move {
@@ -149,7 +192,7 @@ impl Connector {
                 if connected.is_ok() {
                     self.warn_unless_verified(ip, is_encrypted);
                 }
-                (connected, is_encrypted)
+                (connected.map(|connected| Client::drive(connected, notifications.clone())), is_encrypted)
             }
         };
         let (first, is_encrypted) = attempt(match self.tls.mode {
@@ -198,7 +241,7 @@ impl Connector {
     /// A pooler opens its connections before it knows their clients. So the server has our `application_name` from the
     /// startup message only if there is none.
     pub(crate) async fn may_listen(&self, client: &Client) -> bool {
-        if self.config.listens_through_pooler {
+        if self.config.listen == Some(true) {
             return true;
         }
         let sql = "SELECT setting FROM pg_catalog.pg_settings WHERE name = 'application_name' AND source = 'client'";
@@ -206,11 +249,9 @@ impl Connector {
         // The server shortens a name, and replaces what is not ASCII.
         let is_ours = |name: &String| ours.starts_with(name) || !ours.is_ascii();
         // The view may be denied to us. Polls work in any case.
-        let is_direct = client.run(sql).await.is_ok_and(|rows| rows.iter().flatten().flatten().any(is_ours));
-        if !is_direct && log_due("a pooler is in front of PostgreSQL") {
-            tracing::info!(
-                "connected through a pooler: a handover takes up to one poll, unless listen=yes in session mode"
-            );
+        let is_direct = client.query(sql).await.is_ok_and(|rows| rows.iter().any(is_ours));
+        if !is_direct {
+            log_pooler();
         }
         is_direct
     }

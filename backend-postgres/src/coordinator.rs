@@ -18,8 +18,7 @@ use crate::{checkpoint, mailbox, observe, session};
 
 /// The coordinator on PostgreSQL: `PostgresCoordinator::connect(config)`.
 ///
-/// It has two connections, one for renewals and one for the rest, unless it uses the application's
-/// [client](Config::with_client).
+/// It has two connections, one for renewals and one for the rest.
 pub type PostgresCoordinator = GenericCoordinator<Postgres>;
 
 impl Backend for Postgres {
@@ -100,7 +99,7 @@ impl Backend for Postgres {
     }
 
     async fn end_session(mut config: Config, handle: &str) -> Result<()> {
-        config.listen = false;
+        config.listen = Some(false);
         session::end(&Database::new(config).await?, handle).await
     }
 }

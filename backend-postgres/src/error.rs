@@ -1,9 +1,11 @@
 //! Translates the errors of the server and of the client libraries.
 
 use std::error::Error as StdError;
+use std::fmt;
+use std::iter::successors;
 
-use election_core::{Error, Kind, Operation};
-use tokio_postgres::error::DbError;
+use election_core::backend::log_due;
+use election_core::{BoxError, Error, Kind, Operation};
 
 pub(crate) const BACKEND: &str = "postgres";
 
@@ -12,72 +14,129 @@ const SESSION_ENDED: &str = "EL001";
 pub(crate) const EARLIER_EPOCH: &str = "EL002";
 const NOT_LEADER: &str = "EL003";
 pub(crate) const REJECTED_SETTING: &str = "EL004";
-const FOREIGN_TRANSACTION: &str = "EL005";
 const NOT_OWNER: &str = "EL007";
 const SUPERSEDED: &str = "EL008";
 
 const DENIED: &str = "42501";
+/// `request` cannot commit.
+const FOREIGN_TRANSACTION: &str = "2D000";
 
 /// The SQLSTATEs for a missing schema, function or table, and for a `cluster` without its row.
 pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", "42883", "42P01", "P0002"];
-
-/// An error of a client library or of a [`Pool`](crate::Pool).
-pub type ClientError = Box<dyn StdError + Send + Sync>;
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::invalid_config(message).with_backend(BACKEND)
 }
 
+/// An error that the server has sent.
+#[derive(Debug)]
+struct ServerError {
+    code: String,
+    message: String,
+    /// The client's form of it.
+    source: BoxError,
+}
+
+impl fmt::Display for ServerError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} [{}]", self.message, self.code)
+    }
+}
+
+impl StdError for ServerError {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(&*self.source)
+    }
+}
+
 /// Returns the SQLSTATE and the message of the server's error, if `error` or one of its sources is one.
-pub(crate) fn server_error<'a>(error: &'a (dyn StdError + 'static)) -> Option<(String, &'a str)> {
-    if let Some(error) = error.downcast_ref::<DbError>() {
-        return Some((error.code().code().to_owned(), error.message()));
+fn sqlstate(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
+    let causes = || successors(Some(error), |&error| error.source());
+    let typed = causes().find_map(of_known_client);
+    let mut texts = typed.iter().map(|(_, message)| message.clone()).chain(causes().map(ToString::to_string));
+    let written = texts.find_map(|text| {
+        let (code, message) = text.split_once("SQLSTATE ")?.1.lines().next()?.split_once(": ")?;
+        (code.len() == 5).then(|| (code.into(), message.into()))
+    });
+    written.or(typed)
+}
+
+#[allow(unused_variables, reason = "used only with a client's feature")]
+fn of_known_client(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
+    #[cfg(feature = "tokio-postgres")]
+    if let Some(error) = error.downcast_ref::<tokio_postgres::error::DbError>() {
+        return Some((error.code().code().into(), error.message().into()));
     }
     #[cfg(feature = "sqlx")]
     if let Some(sqlx::Error::Database(error)) = error.downcast_ref() {
-        return Some((error.code()?.into_owned(), error.message()));
+        return Some((error.code()?.into(), error.message().into()));
     }
-    server_error(error.source()?)
+    None
+}
+
+pub(crate) fn has_sqlstate(error: &(dyn StdError + 'static)) -> bool {
+    sqlstate(error).is_some()
+}
+
+/// Returns one statement that runs all of `sql`, and writes the SQLSTATE into the message of an error, as `request` does.
+pub(crate) fn with_sqlstate(sql: &str) -> String {
+    format!(
+        "DO $block$ BEGIN EXECUTE $sql${sql}$sql$; \
+         EXCEPTION WHEN OTHERS THEN RAISE 'SQLSTATE %: %', SQLSTATE, SQLERRM USING ERRCODE = SQLSTATE; END $block$"
+    )
 }
 
 /// Returns the server's own message, if `error` has one of these SQLSTATEs.
 pub(crate) fn message_with_code<'a>(error: &'a Error, codes: &[&str]) -> Option<&'a str> {
-    let found = error.downcast_ref::<DbError>().and_then(|error| server_error(error));
-    #[cfg(feature = "sqlx")]
-    let found = found.or_else(|| server_error(error.downcast_ref::<sqlx::Error>()?));
-    found.filter(|(code, _)| codes.contains(&code.as_str())).map(|(_, message)| message)
+    let found = error.downcast_ref::<ServerError>()?;
+    codes.contains(&found.code.as_str()).then_some(&found.message)
+}
+
+/// A former primary may accept connections and answer reads, so a connection is replaced after any of these.
+pub(crate) fn is_connection_useless(error: &Error) -> bool {
+    matches!(error.kind(), Kind::Unavailable | Kind::Timeout)
+}
+
+pub(crate) fn log_pooler() {
+    if log_due("a pooler is in front of PostgreSQL") {
+        tracing::info!(
+            "connected through a pooler: a handover takes up to one poll, unless listen=yes in session mode"
+        );
+    }
 }
 
 pub(crate) fn has_code(error: &Error, codes: &[&str]) -> bool {
     message_with_code(error, codes).is_some()
 }
 
-pub(crate) fn from_client(error: ClientError, operation: Operation) -> Error {
+pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
     // Such as a credential that could not be read.
     if let Some(ours) = error.downcast_ref::<Error>() {
         return ours.clone().during(operation);
     }
-    let (kind, message) = match server_error(&*error) {
-        Some((code, message)) => {
-            let (kind, advice) = classify_pooler(&code, message)
-                .or_else(|| classify_denial(&code, message))
-                .unwrap_or_else(|| classify(&code));
-            (kind, format!("{message} [{code}]: {advice}"))
-        }
-        None => {
-            // tokio-postgres names only the step that failed; the reason is in its source.
-            let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-            let is_login = error.to_string() == "authentication error" || cause.contains("password missing");
-            if is_login || cause.contains("certificate") {
-                (Kind::PermissionDenied, format!("{cause}: check the credentials and the certificates"))
-            } else if cause.contains("does not support TLS") {
-                (Kind::Unavailable, format!("{cause}: turn it on in the server, or give sslmode=prefer"))
-            } else {
-                (Kind::Unavailable, format!("{cause}: check that the primary is running and reachable"))
-            }
-        }
+    if let Some((code, message)) = sqlstate(&*error) {
+        let (kind, advice) = classify_pooler(&code, &message)
+            .or_else(|| classify_denial(&code, &message))
+            .unwrap_or_else(|| classify(&code));
+        let error = ServerError { code, message, source: error };
+        let message = format!("{error}: {advice}");
+        return Error::new(kind, operation).with_backend(BACKEND).with_message(message).with_source(error);
+    }
+    // tokio-postgres names only the step that failed; the reason is in its source.
+    let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+    let is_login = error.to_string() == "authentication error"
+        || ["password missing", "password authentication failed"].iter().any(|words| cause.contains(words));
+    let (kind, advice) = if is_login || cause.contains("certificate") {
+        (Kind::PermissionDenied, "check the credentials and the certificates")
+    } else if cause.contains("does not support TLS") {
+        (Kind::Unavailable, "turn it on in the server, or give sslmode=prefer")
+    } else {
+        (Kind::Unavailable, "check that the primary is running and reachable")
     };
-    Error::new(kind, operation).with_backend(BACKEND).with_message(message).with_source(error)
+    Error::new(kind, operation)
+        .with_backend(BACKEND)
+        .with_message(format!("{cause}: {advice}"))
+        .with_source(error)
 }
 
 /// PgBouncer has one SQLSTATE for all its errors. These will not pass by themselves. Its messages are not translated.
@@ -130,13 +189,13 @@ fn classify(code: &str) -> (Kind, &'static str) {
             "use the version of the library that created the schema; or stop all processes and give them a new schema, \
              where tokens start again and there are no checkpoints",
         ),
-        // Retryable: the pool's next connection may be clean.
+        // Retryable: the next connection may be clean.
         (FOREIGN_TRANSACTION, _) => {
-            (Kind::Unavailable, "the pool must not return a connection that is in a transaction")
+            (Kind::Unavailable, "the adapter must not return a connection that is in a transaction")
         }
         _ if NO_SCHEMA.contains(&code) => (
             Kind::InvalidConfig,
-            "on first use, start a process with create=yes in its URL, or apply Config::migration; if a restore is under \
+            "on first use, start a process with create=yes in its URL or `create = true` in its Config, or apply Config::migration; if a restore is under \
              way, wait for it; if a table was dropped, restore it from a backup",
         ),
         // A table or function of the same name exists, or lacks a column.
@@ -182,7 +241,7 @@ mod tests {
             (Kind::Unavailable, &["53100", "54000"]),
             (Kind::PermissionDenied, &["EL007", "42501", "28P01", "28000"]),
             (Kind::Timeout, &["55P03", "57014", "40001", "40P01"]),
-            (Kind::Unavailable, &["EL002", "EL005", "08P01", "25006", "53300", "55000", "57P01", "57P03"]),
+            (Kind::Unavailable, &["EL002", "2D000", "08P01", "25006", "53300", "55000", "57P01", "57P03"]),
             (Kind::Unexpected, &["XX000", "22003", ""]),
         ] {
             codes.iter().for_each(|code| assert_eq!(classify(code).0, kind, "{code}"));

@@ -1,11 +1,11 @@
 //! [`RecordFence`]: makes a transaction and the election of the next leader exclude each other.
 
 use election_core::backend::{leader_record, next_save};
-use election_core::{Error, LeadershipHandle, Operation, Result};
+use election_core::{BoxError, LeadershipHandle, Operation, Result};
 
 use crate::backend::Postgres;
-use crate::database::bytea;
-use crate::error::{ClientError, from_client};
+use crate::error::from_client;
+use crate::row::bytea;
 
 /// Ties a transaction to a leadership: it commits before the next leader is elected, or not at all.
 ///
@@ -15,7 +15,8 @@ use crate::error::{ClientError, from_client};
 ///
 /// ```no_run
 /// use election_core::LeadershipHandle;
-/// use election_postgres::{RecordFence, tokio_postgres::Client};
+/// use election_postgres::RecordFence;
+/// use tokio_postgres::Client;
 ///
 /// async fn bill(client: &mut Client, leadership: &LeadershipHandle) -> Result<(), Box<dyn std::error::Error>> {
 ///     let transaction = client.transaction().await?;
@@ -72,7 +73,8 @@ impl RecordFence {
         &self.sql
     }
 
-    /// Fences a transaction of tokio-postgres.
+    /// Fences a transaction: `&transaction` of tokio-postgres, or `&mut transaction` of sqlx 0.9. With another client,
+    /// execute [`sql`](Self::sql).
     ///
     /// # Errors
     /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended. Above READ COMMITTED that can also
@@ -80,27 +82,16 @@ impl RecordFence {
     ///
     /// # Cancel safety
     /// If the future is dropped, roll the transaction back.
-    pub async fn lock(&self, transaction: &tokio_postgres::Transaction<'_>) -> Result<()> {
-        transaction.batch_execute(&self.sql).await.map_err(|error| self.failed(error, Operation::Fence))
+    pub async fn lock(&self, transaction: impl Transaction) -> Result<()> {
+        self.execute(transaction, &self.sql, Operation::Fence).await
     }
 
-    /// Fences a transaction of sqlx.
-    ///
-    /// # Errors
-    /// As [`lock`](Self::lock).
-    ///
-    /// # Cancel safety
-    /// As [`lock`](Self::lock).
-    #[cfg(feature = "sqlx")]
-    pub async fn lock_sqlx(&self, transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>) -> Result<()> {
-        execute(transaction, self.sql.clone()).await.map_err(|error| self.failed(error, Operation::Fence))
-    }
-
-    /// Saves the election's [checkpoint](election_core::Checkpoint) in a transaction of tokio-postgres, so that the
+    /// Saves the election's [checkpoint](election_core::Checkpoint) in a transaction, so that the
     /// cursor and the data commit together or not at all. It also fences the transaction, as [`lock`](Self::lock) does.
     ///
     /// ```no_run
-    /// use election_postgres::{RecordFence, tokio_postgres::Client};
+    /// use election_postgres::RecordFence;
+    /// use tokio_postgres::Client;
     ///
     /// async fn bill(client: &mut Client, fence: &RecordFence, id: i64) -> Result<(), Box<dyn std::error::Error>> {
     ///     let transaction = client.transaction().await?;
@@ -122,31 +113,8 @@ impl RecordFence {
     ///
     /// # Cancel safety
     /// As [`lock`](Self::lock).
-    pub async fn save_checkpoint(
-        &self,
-        transaction: &tokio_postgres::Transaction<'_>,
-        value: &[u8],
-    ) -> Result<()> {
-        let sql = self.save_checkpoint_sql(value)?;
-        transaction.batch_execute(&sql).await.map_err(|error| self.failed(error, Operation::Checkpoint))
-    }
-
-    /// Saves the checkpoint in a transaction of sqlx, as [`save_checkpoint`](Self::save_checkpoint) does. Do not use it in
-    /// the election of a scheduled job.
-    ///
-    /// # Errors
-    /// As [`save_checkpoint`](Self::save_checkpoint).
-    ///
-    /// # Cancel safety
-    /// As [`lock`](Self::lock).
-    #[cfg(feature = "sqlx")]
-    pub async fn save_checkpoint_sqlx(
-        &self,
-        transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>,
-        value: &[u8],
-    ) -> Result<()> {
-        let sql = self.save_checkpoint_sql(value)?;
-        execute(transaction, sql).await.map_err(|error| self.failed(error, Operation::Checkpoint))
+    pub async fn save_checkpoint(&self, transaction: impl Transaction, value: &[u8]) -> Result<()> {
+        self.execute(transaction, &self.save_checkpoint_sql(value)?, Operation::Checkpoint).await
     }
 
     /// Returns the leadership's next save as a statement for any client:
@@ -165,8 +133,9 @@ impl RecordFence {
         Ok(format!("SELECT {schema}.save_checkpoint('{election}', {token}, {sequence}, {})", bytea(value)))
     }
 
-    fn failed(&self, error: impl Into<ClientError>, operation: Operation) -> Error {
-        from_client(error.into(), operation).with_election(self.leadership.election())
+    async fn execute(&self, transaction: impl Transaction, sql: &str, operation: Operation) -> Result<()> {
+        let executed = transaction.execute(sql).await;
+        executed.map_err(|error| from_client(error, operation).with_election(self.leadership.election()))
     }
 }
 
@@ -174,9 +143,40 @@ fn fence_sql(schema: &str, leadership: &LeadershipHandle, more_arguments: &str) 
     format!("SELECT {schema}.fence('{}', {}{more_arguments})", leadership.election(), leadership.token())
 }
 
-#[cfg(feature = "sqlx")]
-async fn execute(transaction: &mut sqlx::Transaction<'_, sqlx::Postgres>, sql: String) -> sqlx::Result<()> {
-    use sqlx::Executor;
+/// An open transaction, for a [`RecordFence`]. The features `tokio-postgres` and `sqlx` implement it for those clients.
+#[diagnostic::on_unimplemented(
+    note = "the feature `sqlx` of `election` serves `&mut Transaction` of sqlx 0.9, and `tokio-postgres` serves `&Transaction`",
+    note = "with another client or version, execute `fence.sql()` as the first statement of the transaction"
+)]
+pub trait Transaction: sealed::Sealed {
+    /// Executes one statement, which has no parameters, in the transaction.
+    ///
+    /// # Errors
+    /// The client's error.
+    fn execute(self, sql: &str) -> impl Future<Output = Result<(), BoxError>> + Send;
+}
 
-    transaction.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(sql))).await.map(drop)
+mod sealed {
+    /// Another client's errors would lose their SQLSTATE, and so their kind.
+    pub trait Sealed {}
+
+    #[cfg(feature = "tokio-postgres")]
+    impl Sealed for &tokio_postgres::Transaction<'_> {}
+    #[cfg(feature = "sqlx")]
+    impl Sealed for &mut sqlx::Transaction<'_, sqlx::Postgres> {}
+}
+
+#[cfg(feature = "tokio-postgres")]
+impl Transaction for &tokio_postgres::Transaction<'_> {
+    async fn execute(self, sql: &str) -> Result<(), BoxError> {
+        Ok(self.batch_execute(sql).await?)
+    }
+}
+
+#[cfg(feature = "sqlx")]
+impl Transaction for &mut sqlx::Transaction<'_, sqlx::Postgres> {
+    async fn execute(self, sql: &str) -> Result<(), BoxError> {
+        sqlx::Executor::execute(&mut **self, sqlx::raw_sql(sqlx::AssertSqlSafe(sql))).await?;
+        Ok(())
+    }
 }

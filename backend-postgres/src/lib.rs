@@ -2,7 +2,7 @@
 //!
 //! | our word | in PostgreSQL |
 //! | --- | --- |
-//! | coordinator | two connections, or the application's [`Pool`] |
+//! | coordinator | two connections: from a URL, or of the application's client through an [`Adapter`] |
 //! | session | a row of `sessions` with a counter of renewals; other processes end it when the counter stops increasing |
 //! | candidacy, record | a row of `candidates` |
 //! | queue | an election's rows in token order |
@@ -55,8 +55,8 @@
 //! GRANT EXECUTE ON ALL ROUTINES IN SCHEMA election TO app;
 //! ```
 //!
-//! The last grant is needed if `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because one of the
-//! routines is a procedure. A role that is subject to row-level security on these tables is refused.
+//! The last grant is needed if `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because some of the
+//! routines are procedures. A role that is subject to row-level security on these tables is refused.
 //!
 //! The schema has format 5. Both the library and the migration refuse a schema of another format, and leave it unchanged.
 //!
@@ -106,32 +106,39 @@
 //! of the schema. Until new tokens exceed it, each campaign begins a new epoch if it joins that row's queue, or if its
 //! process has seen the token. Delete the row, then restart the processes that log "was issued after the token".
 
+mod adapter;
 mod backend;
 mod campaign;
 mod checkpoint;
 mod config;
+#[cfg(feature = "url")]
 mod connection;
+#[cfg(feature = "url")]
 mod connector;
 mod coordinator;
 mod database;
 mod error;
 mod fence;
+#[cfg(feature = "url")]
 mod libpq;
 mod mailbox;
 mod observe;
+#[cfg(feature = "url")]
 mod passfile;
 mod poller;
-mod pool;
+mod row;
 mod session;
 mod session_row;
+mod time_limit;
 mod timers;
+#[cfg(feature = "url")]
 mod tls;
 mod watches;
 
+pub use adapter::Adapter;
 pub use backend::Postgres;
 pub use config::Config;
 pub use coordinator::PostgresCoordinator;
-pub use error::ClientError;
-pub use fence::RecordFence;
-pub use pool::{Pool, Rows};
+pub use fence::{RecordFence, Transaction};
+#[cfg(feature = "tokio-postgres")]
 pub use tokio_postgres;

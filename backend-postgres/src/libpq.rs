@@ -1,4 +1,4 @@
-//! [`Parameters`]: libpq's connection parameters, from the URL, a service file and the environment, in that order.
+//! [`Parameters`]: libpq's connection parameters, and sqlx's, from the URL, a service file and the environment, in that order.
 
 use std::collections::BTreeMap;
 use std::env::{self, VarError};
@@ -93,9 +93,22 @@ const PARAMETERS: &[(&str, &str, Use)] = &[
     ("require_auth", "PGREQUIREAUTH", Use::Only(&[], "only channel_binding=require can restrict the login")),
 ];
 
+/// sqlx's other names for libpq's parameters.
+const OF_SQLX: [(&str, &str); 5] = [
+    ("ssl-mode", "sslmode"),
+    ("ssl-root-cert", "sslrootcert"),
+    ("ssl-ca", "sslrootcert"),
+    ("ssl-cert", "sslcert"),
+    ("ssl-key", "sslkey"),
+];
+
 /// Not `Debug`, because it may hold a password.
 #[derive(Default)]
-pub(crate) struct Parameters(BTreeMap<&'static str, Value>);
+pub(crate) struct Parameters {
+    values: BTreeMap<&'static str, Value>,
+    /// The names in the URL that are meant for another tool.
+    pub(crate) ignored: Vec<String>,
+}
 
 struct Value {
     /// An empty one stands for the default, and hides the sources that come later.
@@ -119,7 +132,10 @@ impl Parameters {
         }
         for (name, variable_name, _) in PARAMETERS.iter().filter(|(_, variable, _)| !variable.is_empty()) {
             if let Some(text) = variable(variable_name)? {
-                parameters.0.entry(name).or_insert(Value { text, source: Source::Variable(variable_name) });
+                parameters
+                    .values
+                    .entry(name)
+                    .or_insert(Value { text, source: Source::Variable(variable_name) });
             }
         }
         for (name, _, usage) in PARAMETERS {
@@ -155,18 +171,31 @@ impl Parameters {
                     ));
                 }
                 // JDBC's name, and an old one.
-                ("ssl", "true") | ("requiressl", "1") => ("sslmode", "require".into()),
-                _ => (name, text),
+                ("ssl", "true" | "1") | ("requiressl", "1") => ("sslmode", "require".into()),
+                // asyncpg's.
+                ("ssl", "require" | "verify-ca" | "verify-full") => ("sslmode", text),
+                ("statement-cache-capacity", _) => continue,
+                _ => (
+                    OF_SQLX.iter().find(|(theirs, _)| *theirs == name).map_or(name, |(_, libpqs)| libpqs),
+                    text,
+                ),
+            };
+            let (name, text) = match option(name, &text) {
+                Some(option) => {
+                    // To libpq, `options` replaces the variable. To sqlx, its own form adds to that.
+                    let inherited = variable("PGOPTIONS")?.filter(|_| name != "options");
+                    let earlier = self.get("options").map(Into::into).or(inherited);
+                    ("options", earlier.map_or(option.clone(), |earlier| format!("{earlier} {option}")))
+                }
+                None => (name, text),
             };
             let Some(name) = known(name) else {
-                url.check_quotable(name)?;
-                return Err(invalid(format!(
-                    "unknown option `{name}` in the URL: known are those of psql, and {}. Remove what is meant for \
-                     another tool, such as Prisma, JDBC or sqlx, and also Prisma's `schema`",
-                    url.known()
-                )));
+                refuse_misspelling(name, &url.known())?;
+                self.ignored
+                    .push(url.check_quotable(name).map_or("what follows the password", |()| name).into());
+                continue;
             };
-            self.0.insert(name, Value { text, source: Source::Url });
+            self.values.insert(name, Value { text, source: Source::Url });
         }
         Ok(())
     }
@@ -200,7 +229,7 @@ impl Parameters {
                         "line {number} of {file:?} is invalid: give one of libpq's parameters as name=value"
                     ))
                 })?;
-                self.0
+                self.values
                     .entry(name)
                     .or_insert(Value { text: text.into(), source: Source::Service(file.clone()) });
             }
@@ -213,15 +242,15 @@ impl Parameters {
     }
 
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).map(|value| value.text.as_str()).filter(|text| !text.is_empty())
+        self.values.get(name).map(|value| value.text.as_str()).filter(|text| !text.is_empty())
     }
 
     pub(crate) fn is_in_url(&self, name: &str) -> bool {
-        self.get(name).is_some() && matches!(self.0[name].source, Source::Url)
+        self.get(name).is_some() && matches!(self.values[name].source, Source::Url)
     }
 
     pub(crate) fn is_from_variable(&self, name: &str) -> bool {
-        self.0.get(name).is_some_and(|value| matches!(value.source, Source::Variable(_)))
+        self.values.get(name).is_some_and(|value| matches!(value.source, Source::Variable(_)))
     }
 
     /// Describes the settings that decide where the election is, and are not in the URL.
@@ -234,7 +263,7 @@ impl Parameters {
 
     /// Returns what the value of `name` stands for among `choices`. An empty value is refused.
     pub(crate) fn choose<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>> {
-        let Some(Value { text, .. }) = self.0.get(name) else { return Ok(None) };
+        let Some(Value { text, .. }) = self.values.get(name) else { return Ok(None) };
         let chosen = choices.iter().find(|(choice, _)| choice.eq_ignore_ascii_case(text));
         chosen.map(|(_, meaning)| Some(*meaning)).ok_or_else(|| {
             let choices: Vec<_> = choices.iter().map(|(choice, _)| *choice).collect();
@@ -248,7 +277,7 @@ impl Parameters {
     }
 
     fn describe(&self, name: &str) -> String {
-        let origin = match self.0.get(name).map(|value| &value.source) {
+        let origin = match self.values.get(name).map(|value| &value.source) {
             Some(Source::Variable(variable)) => (*variable).to_owned(),
             Some(Source::Service(file)) => format!("{name} in {file:?}"),
             Some(Source::Url) | None => name.to_owned(),
@@ -317,6 +346,34 @@ pub(crate) fn user_file(in_home: &str, on_windows: &str) -> Option<PathBuf> {
 
 fn known(name: &str) -> Option<&'static str> {
     PARAMETERS.iter().map(|(known, ..)| *known).find(|known| *known == name)
+}
+
+/// Returns what a parameter adds to `options`, if anything. As in sqlx, `options[name]=value` is a setting of the server.
+fn option(name: &str, text: &str) -> Option<String> {
+    if name == "options" {
+        // sqlx reads a '+' as a space. Elsewhere it can be part of a value, as libpq reads it.
+        return Some(text.replace("-c+", "-c ").replace("+-", " -"));
+    }
+    let name = decode("options", name).ok()?;
+    let setting = name.strip_prefix("options[")?.strip_suffix(']')?;
+    Some(format!(
+        "-c {}",
+        format!("{setting}={text}").replace(",+", ", ").replace('\\', r"\\").replace(' ', r"\ ")
+    ))
+}
+
+/// To ignore a misspelt `sslmode` or `schema` would weaken TLS, or move the election. `ours` has commas between its names.
+fn refuse_misspelling(name: &str, ours: &str) -> Result<()> {
+    let mut names =
+        ours.split(", ").chain(PARAMETERS.iter().map(|(known, ..)| *known)).chain(OF_SQLX.map(|it| it.0));
+    let letters = |name: &str| name.to_lowercase().replace(['-', '_'], "");
+    // `pool` is a parameter of Rails.
+    match names.find(|known| name != "pool" && strsim::osa_distance(&letters(name), &letters(known)) <= 1) {
+        Some(meant) => {
+            Err(invalid(format!("unknown option `{name}` in the URL: write `{meant}`, or remove it")))
+        }
+        None => Ok(()),
+    }
 }
 
 /// An empty variable counts as unset.

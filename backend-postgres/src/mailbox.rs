@@ -2,7 +2,7 @@
 
 use election_core::{ElectionName, Operation, Result};
 
-use crate::database::bytea;
+use crate::row::bytea;
 use crate::session_row::Session;
 
 /// Returns the key of a candidacy. Not its token, which can repeat after a restore.

@@ -11,8 +11,8 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::backend::Postgres;
-use crate::database::Row;
 use crate::mailbox;
+use crate::row::Row;
 use crate::session_row::Session;
 use crate::watches::{Place, Status, Subject, WatchGuard};
 

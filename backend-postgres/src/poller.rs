@@ -14,8 +14,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
-use crate::database::{Row, literal};
 use crate::error::{NO_SCHEMA, has_code};
+use crate::row::{Row, literal};
 use crate::session_row::Session;
 use crate::watches::{Key, Place, Status};
 
@@ -210,7 +210,7 @@ impl Poller<'_> {
             }
             expired.flag(0)
         };
-        // A few at a time, so that they do not take all connections of a pool.
+        // A few at a time, so that other requests do not wait behind all of them.
         let deleted: Vec<bool> = stream::iter(dead).map(expire).buffer_unordered(2).try_collect().await?;
         let deleted = deleted.contains(&true);
         // If nothing was deleted, a fence may hold the row, and no notification announces its release.

@@ -164,15 +164,36 @@ BEGIN
         AND EXISTS (SELECT FROM @schema@.cluster c WHERE c.singleton AND c.open_epoch = _epoch);
 END $$;
 
+-- Every request is one call of this, which any client can send: it runs _first, if there is one, and then _query, in a
+-- transaction of their own. _rows has the text of all rows. Without a _query it only shows that it can be called.
+--
+-- The transaction commits after the call has ended. A COMMIT in here would run under statement_timeout, which would cancel
+-- the wait for a synchronous standby with only a warning.
+CREATE OR REPLACE PROCEDURE @schema@.request(_lock_timeout_ms bigint, _first text, _query text, INOUT _rows text)
+LANGUAGE plpgsql AS $$
+BEGIN
+    IF _query IS NULL THEN RETURN; END IF;
+    -- This fails inside a transaction of the caller, where a response would not imply a commit.
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    BEGIN
+        PERFORM set_config('lock_timeout', _lock_timeout_ms::text, true);
+        IF _first IS NOT NULL THEN EXECUTE _first; END IF;
+        EXECUTE 'SELECT coalesce(string_agg(r::text, ''''), '''') FROM (' || _query || ') r' INTO _rows;
+    EXCEPTION WHEN OTHERS THEN
+        -- Some clients show only the message.
+        RAISE 'SQLSTATE %: %', SQLSTATE, SQLERRM USING ERRCODE = SQLSTATE;
+    END;
+END $$;
+
 -- Begins every request. Returns the current epoch, which must be at least the highest that the client knows.
 CREATE OR REPLACE FUNCTION @schema@.prepare(_known_epoch bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     _epoch bigint;
     _address text := format('%s port %s', inet_server_addr(), current_setting('port'));
 BEGIN
-    -- The timestamps differ inside a transaction that began earlier, where a response would not imply a commit.
-    IF current_setting('transaction_isolation') <> 'read committed' OR now() <> statement_timestamp() THEN
-        RAISE 'an election request must be a READ COMMITTED transaction of its own' USING ERRCODE = 'EL005';
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        RAISE 'an election request must be a READ COMMITTED transaction' USING ERRCODE = 'EL005';
     END IF;
     PERFORM set_config('synchronous_commit', 'on', true),
             -- The client must get the warning that the wait for a synchronous standby was cancelled.
@@ -640,7 +661,7 @@ BEGIN
 END $$;
 
 -- The same as a request of a session, which can be repeated. Returns false if another transaction holds the checkpoint's
--- row: to wait for it would hold up the polls on the same connection, and on an application's client the renewals.
+-- row: to wait for it would hold up the polls on the same connection.
 CREATE OR REPLACE FUNCTION @schema@.try_save_checkpoint(_session bigint, _epoch bigint, _election text, _token bigint,
                                              _sequence bigint, _value bytea) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN

@@ -27,16 +27,18 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use election_core::backend::{Mutex, SessionService, SessionState, malformed_handle};
+use election_core::backend::{Mutex, SessionService, SessionState, malformed_handle, random};
 use election_core::clock::{BootClock, Instant};
 use election_core::{Error, Kind, Operation, Result};
-use rand::RngExt;
 
 use crate::backend::Postgres;
 use crate::config::millis;
-use crate::database::{Database, Row};
-use crate::error::{BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, message_with_code};
+use crate::database::Database;
+use crate::error::{
+    BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, message_with_code, with_sqlstate,
+};
 use crate::poller;
+use crate::row::Row;
 use crate::session_row::Session;
 use crate::timers::Timers;
 
@@ -46,7 +48,7 @@ const FORMAT: u32 = 5;
 impl Postgres {
     async fn try_open(&self) -> Result<Session> {
         let config = &self.database.config;
-        let id = rand::rng().random_range(1..i64::MAX);
+        let id = (random() >> 1).max(1).cast_signed();
         let known = *self.known.epoch.lock();
         let (known_epoch, system) = known.unwrap_or_default();
         let ttl = millis(config.session.ttl);
@@ -79,7 +81,8 @@ impl Postgres {
 
     /// Creates or repairs the schema, and opens a session.
     async fn create_and_open(&self) -> Result<Session> {
-        let created = self.database.run(Operation::Connect, &self.database.config.migration()?).await;
+        let created =
+            self.database.run(Operation::Connect, &with_sqlstate(&self.database.config.migration()?)).await;
         // The migration also fails if another process was faster, so try the session in any case.
         match (self.try_open().await, created) {
             // After a retryable error the connection is closed, which is all that `error` may say.

@@ -7,7 +7,8 @@ use election_core::backend::{Mutex, SessionState};
 use election_core::{Error, Kind, Loss, Operation, Result};
 
 use crate::backend::Known;
-use crate::database::{Database, Row};
+use crate::database::Database;
+use crate::row::Row;
 use crate::timers::Timers;
 use crate::watches::Watches;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use election_core::clock::Instant;
 
 use crate::config::millis;
-use crate::database::literal;
+use crate::row::literal;
 
 pub(crate) struct Timers {
     drift: f64,

@@ -10,11 +10,10 @@ use std::sync::Arc;
 use election_core::backend::Secrets;
 use election_core::backend::url::Parameter;
 use election_core::{Credential, Result, TlsOptions};
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::version::{TLS12, TLS13};
-use tokio_rustls::rustls::{ClientConfig, SupportedProtocolVersion};
+use tokio_rustls::rustls::{ALL_VERSIONS, ClientConfig, ProtocolVersion, SupportedProtocolVersion};
 
 use crate::error::invalid;
 use crate::libpq::{Parameters, user_file};
@@ -56,7 +55,7 @@ impl Default for Tls {
             mode: Mode::Prefer,
             files: TlsOptions::default(),
             uses_system_roots: false,
-            versions: vec![&TLS13, &TLS12],
+            versions: ALL_VERSIONS.into(),
             sends_name: true,
         }
     }
@@ -65,13 +64,17 @@ impl Default for Tls {
 impl Tls {
     /// `ours` has the URL's `ca`, `cert` and `key`, which come before libpq's names for them.
     pub(crate) fn read(parameters: &Parameters, ours: TlsOptions) -> Result<Self> {
-        let uses_system_roots = ours.ca.is_none() && parameters.get("sslrootcert") == Some("system");
-        let mode = read_mode(parameters, ours.ca.is_some(), uses_system_roots)?;
+        let mut uses_system_roots = ours.ca.is_none() && parameters.get("sslrootcert") == Some("system");
+        let mut mode = read_mode(parameters, ours.ca.is_some(), uses_system_roots)?;
         if mode == Mode::Disable {
             return Ok(Self { mode, ..Self::default() });
         }
         // libpq also skips a missing file that was named. Here that is an error, or a typo would turn verification off.
         let file = |name, default| match parameters.get(name) {
+            // sqlx takes these from the variables.
+            Some(pem) if parameters.is_from_variable(name) && pem.trim_start().starts_with("-----BEGIN") => {
+                Ok(Some(Credential::new(pem)))
+            }
             Some(path) => Credential::parse(name, path.into()).map(Some),
             None => Ok(default_file(default).map(Credential::file)),
         };
@@ -79,11 +82,17 @@ impl Tls {
         if files.ca.is_none() && !uses_system_roots {
             files.ca = file("sslrootcert", "root.crt")?;
         }
+        // As in sqlx, where libpq fails. Anyone can get a certificate of a public authority, so the name is checked too.
+        if files.ca.is_none() && mode >= Mode::VerifyCa {
+            (mode, uses_system_roots) = (Mode::VerifyFull, true);
+        }
         if parameters.choose("sslcertmode", &[("allow", true), ("disable", false)])? != Some(false) {
             let cert = file("sslcert", "postgresql.crt")?;
             // Containers set `PGSSLCERT` to a missing file, to keep libpq out of a home that it cannot read.
-            let is_skipped =
-                parameters.is_from_variable("sslcert") && parameters.get("sslcert").is_some_and(is_missing);
+            let is_skipped = parameters.is_from_variable("sslcert")
+                && parameters
+                    .get("sslcert")
+                    .is_some_and(|path| !path.contains("-----BEGIN") && is_missing(path));
             files.cert = files.cert.or(cert.filter(|_| !is_skipped));
             if files.cert.is_some() || parameters.is_in_url("sslkey") {
                 files.key = files.key.or(file("sslkey", "postgresql.key")?);
@@ -105,19 +114,11 @@ impl Tls {
         self.uses_system_roots || self.files.ca.is_some()
     }
 
-    pub(crate) fn client(&self, secrets: &Secrets) -> Result<ClientConfig> {
-        #[allow(deprecated)] // Later releases of rustls discourage ring: see SECURITY.md.
-        let provider = Arc::new(ring::default_provider());
+    pub(crate) fn client(&self, provider: Arc<CryptoProvider>, secrets: &Secrets) -> Result<ClientConfig> {
         let roots = match &secrets.ca {
             Some(ca) => Some(ca.roots().and(ca.certificates())?),
             None if self.uses_system_roots => Some(system_roots()?),
-            None if self.mode < Mode::VerifyCa => None,
-            None => {
-                return Err(invalid(
-                    "sslmode asks to verify the server, and there is no ~/.postgresql/root.crt: give sslrootcert=FILE, \
-                     or sslrootcert=system for a public authority",
-                ));
-            }
+            None => None,
         };
         let verifier =
             Verifier::new(roots, self.mode == Mode::VerifyFull, provider.signature_verification_algorithms);
@@ -175,7 +176,8 @@ fn read_versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtoc
     if highest < lowest {
         return Err(parameters.refuse("ssl_max_protocol_version", &format!("give at least TLSv1.{lowest}")));
     }
-    Ok((lowest..=highest).map(|minor| if minor == 2 { &TLS12 } else { &TLS13 }).collect())
+    let minor = |version| if version == ProtocolVersion::TLSv1_2 { 2 } else { 3 };
+    Ok(ALL_VERSIONS.iter().copied().filter(|it| (lowest..=highest).contains(&minor(it.version))).collect())
 }
 
 fn refuse_revocation_lists(parameters: &Parameters) -> Result<()> {
@@ -196,6 +198,6 @@ fn default_file(name: &str) -> Option<PathBuf> {
 
 fn system_roots() -> Result<Vec<CertificateDer<'static>>> {
     Some(rustls_native_certs::load_native_certs().certs).filter(|roots| !roots.is_empty()).ok_or_else(|| {
-        invalid("sslrootcert is \"system\", which has no certificates: install ca-certificates, or set SSL_CERT_FILE")
+        invalid("the system has no certificates to verify the server: give sslrootcert=FILE, or install ca-certificates")
     })
 }

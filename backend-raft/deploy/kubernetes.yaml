@@ -103,7 +103,7 @@ spec:
                 matchLabels: { app: raft }
       containers:
         - name: raft-node
-          # Your own image, with `raft-node` (built with the feature `prometheus`), `sh` and `cat`.
+          # Your own image, with `raft-node` (built with `--features cli,prometheus`), `sh` and `cat`.
           image: registry.example.org/raft-node:0.1.0
           command: [/bin/sh, /etc/raft/raft.sh, run]
           env:

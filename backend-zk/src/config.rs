@@ -53,15 +53,14 @@ pub struct Config {
     /// a record of the other identity fails with
     /// [`PermissionDenied`](election_core::Kind::PermissionDenied).
     pub password: Option<Credential>,
-    /// If set, TLS is required, and the servers' certificates and names are verified. It needs the feature `tls` of this
-    /// crate, which is `zk-tls` in `election`. List each server by its own name.
+    /// If set, TLS is required, and the servers' certificates and names are verified. It needs the feature `tls-aws-lc-rs`
+    /// of this crate, which is `zk-tls-aws-lc-rs` in `election`. List each server by its own name.
     ///
     /// The certificates are read for each new session, when a connection breaks, and three times per TTL. The client
     /// reconnects at once, so just after a rotation its first attempt may still use the previous ones.
     ///
-    /// The client uses rustls's default provider. If the application has installed none, connecting installs ring. The
-    /// feature also compiles aws-lc-rs in, so rustls no longer picks a default itself: an application that relies on one
-    /// should install it at its start.
+    /// ZooKeeper's client takes only the default provider of rustls, and the library never installs one. So begin `main`
+    /// with `rustls::crypto::aws_lc_rs::default_provider().install_default()`, or the same for another provider.
     pub tls: Option<TlsOptions>,
     /// The TTL of the session, and the other settings that all backends have.
     ///
@@ -219,9 +218,9 @@ impl Config {
             (.., Some(_)) if self.clients.is_some() => {
                 "tls does not apply to the application's clients: leave it out, and set up TLS in them"
             }
-            (.., Some(_)) if !cfg!(feature = "tls") => {
-                "zks:// needs the feature \"zk-tls\" (\"tls\" of the crate `election-zk`), which is disabled: add it to \
-                 `features` in Cargo.toml, or build `elect` with `--features zk-tls`"
+            (.., Some(_)) if !cfg!(feature = "tls-aws-lc-rs") => {
+                "zks:// needs the feature \"zk-tls-aws-lc-rs\" of the crate `election`, which is disabled: add it to \
+                 `features` in Cargo.toml, or build `elect` with `--features zk-tls-aws-lc-rs`"
             }
             _ => return self.tls.iter().try_for_each(TlsOptions::validate),
         };

@@ -1,6 +1,6 @@
 //! [`Connector`]: opens clients, with the password and the certificates.
 
-#[cfg(feature = "tls")]
+#[cfg(feature = "tls-aws-lc-rs")]
 mod tls;
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::config::{Clients, Config};
 pub(crate) struct Connector {
     pub(crate) config: Arc<Config>,
     template: zk::Connector,
-    #[cfg(feature = "tls")]
+    #[cfg(feature = "tls-aws-lc-rs")]
     tls: Option<tokio_rustls::TlsConnector>,
 }
 
@@ -23,11 +23,11 @@ impl Connector {
     /// Returns the source of connectors. Loading it also gives the current certificates to all earlier clients.
     pub(crate) fn credentials(config: &Arc<Config>) -> Credentials<Self> {
         let shared = config.clone();
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-aws-lc-rs")]
         let certificates = std::sync::OnceLock::new();
         Credentials::new(config.password.as_ref(), config.tls.as_ref(), move |secrets| {
             let connector = Self::new(shared.clone(), secrets);
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-aws-lc-rs")]
             let connector = connector.with_tls(secrets, &certificates)?;
             Ok(connector)
         })
@@ -42,7 +42,7 @@ impl Connector {
         Self {
             config,
             template,
-            #[cfg(feature = "tls")]
+            #[cfg(feature = "tls-aws-lc-rs")]
             tls: None,
         }
     }

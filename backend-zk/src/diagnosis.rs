@@ -74,7 +74,7 @@ async fn diagnose(connector: &Connector, server: &str) -> String {
         return "has a name that cannot be resolved".into();
     }
     let answer = match TcpStream::connect(server).await {
-        #[cfg(feature = "tls")]
+        #[cfg(feature = "tls-aws-lc-rs")]
         Ok(stream) if connector.config.tls.is_some() => match connector.handshake(server, stream).await {
             Ok(stream) => status(stream).await,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error),

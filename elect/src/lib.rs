@@ -131,6 +131,9 @@ pub fn main() -> ExitCode {
         Err(help) => help.exit(),
     };
     output::start_log(global.json);
+    // ZooKeeper's client takes only the default provider.
+    #[cfg(feature = "zk-tls-aws-lc-rs")]
+    let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let code = command.execute(&global).unwrap_or_else(|error| {
         if error.is::<output::Unread>() {
             return exit::SUCCESS;

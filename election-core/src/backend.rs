@@ -15,6 +15,7 @@
 //!
 //! - [`SessionState`]: the deadline shared by all leaderships of a session.
 //! - [`url`]: settings from a URL or through serde. [`Credentials`]: passwords and certificates that rotate.
+//! - `crypto_provider`, with the feature `tls`: the cryptography that the application has chosen. A backend never chooses.
 //! - [`Retry`] and [`ServerList`]: when and where to repeat a request.
 //! - [`RequestLimiter`]: bounds the requests in flight, so that campaigns cannot starve renewals.
 //! - [`about`] and [`at_most`]: sleeps that cost fewer wake-ups.
@@ -59,12 +60,15 @@ pub use crate::deadline::SessionState;
 pub use crate::leadership::{depose, next_save, until_renewed};
 pub use crate::log_throttle::{log_due, log_waiting};
 pub use crate::mutex::Mutex;
+pub use crate::random::random;
 pub use crate::runtime::{runtime, try_runtime};
 pub use crate::session_options::check_range;
 pub use crate::shutdown::{ShutdownNotice, Shutdowns};
 pub use crate::timer_slots::{about, at_most, one_thread};
 pub use candidacy::leader_record;
 pub use coordinator::GenericCoordinator;
+#[cfg(feature = "tls")]
+pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};
 pub use feed::{LeaderFeed, ReadTicket};
 pub use limiter::{RequestLimiter, RequestPermit};

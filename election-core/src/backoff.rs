@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use rand::RngExt;
+use crate::random::random;
 
 /// Exponential backoff with jitter.
 ///
@@ -33,7 +33,7 @@ impl Backoff {
     pub fn next_delay(&mut self) -> Duration {
         let ceiling = self.next.min(Duration::from_secs(24 * 60 * 60));
         self.next = (ceiling * 2).min(self.max);
-        if self.has_jitter { ceiling.mul_f64(rand::rng().random_range(0.5..=1.0)) } else { ceiling }
+        if self.has_jitter { ceiling.mul_f64(0.5 + random() as f64 / u64::MAX as f64 / 2.0) } else { ceiling }
     }
 
     /// Resets the ceiling to `min`. Call this after a success.

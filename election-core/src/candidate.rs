@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use crate::candidacy_tracker::CandidacyTracker;
 use crate::error::{Error, Kind, Operation};
 use crate::health::Health;
+use crate::random::random;
 
 /// The maximum length of an [`ElectionName`] or [`CandidateId`], in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
@@ -192,8 +193,7 @@ struct Preferences {
 /// `web-0-1-9f3a61`. It is the same in every call. The digits tell apart containers that share the other two.
 impl Default for Candidate {
     fn default() -> Self {
-        static PARTS: LazyLock<(String, u32)> =
-            LazyLock::new(|| (host_name(), rand::random_range(..1 << 24)));
+        static PARTS: LazyLock<(String, u64)> = LazyLock::new(|| (host_name(), random() % (1 << 24)));
         let (host, random) = &*PARTS;
         CandidateId(format!("{}-{}-{random:06x}", host_label(host), std::process::id()).into()).into()
     }

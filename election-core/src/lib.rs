@@ -46,6 +46,7 @@ mod log_throttle;
 pub mod memory;
 mod mutex;
 mod query;
+mod random;
 mod runtime;
 #[cfg(feature = "schedule")]
 pub mod schedule;

@@ -28,14 +28,12 @@ pub fn without(url: &str, name: &str) -> String {
     if kept.is_empty() { start.to_owned() } else { format!("{start}?{}", kept.join("&")) }
 }
 
-/// Decodes the percent-encoded value of the parameter `name`.
+/// Decodes the percent-encoded value of the parameter `name`. A `%` without two hexadecimal digits stays, as in a browser.
 ///
 /// # Errors
 /// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig). The message omits `text`, which may be a password.
 pub fn decode(name: &str, text: &str) -> Result<String> {
-    let two_digits = |rest: &str| rest.bytes().take(2).filter(u8::is_ascii_hexdigit).count() == 2;
     let decoded = percent_decode_str(text).decode_utf8().ok();
-    let decoded = decoded.filter(|_| text.split('%').skip(1).all(two_digits));
     decoded.map(Into::into).ok_or_else(|| {
         let why = format!("{name} is not percent-encoded UTF-8: write %25 for a percent sign");
         Error::invalid_config(why)

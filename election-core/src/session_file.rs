@@ -23,6 +23,7 @@ use tokio::time::timeout;
 use crate::error::{Error, Result};
 use crate::log_throttle::log_due;
 use crate::query;
+use crate::random::random;
 use crate::timing::Timing;
 pub use owner::{Owner, ProcessId};
 
@@ -137,7 +138,7 @@ impl SessionFile {
         }
         // A name of its own, or two processes could mix their contents.
         let mut temporary = self.path.clone().into_os_string();
-        temporary.push(format!(".{:016x}", rand::random::<u64>()));
+        temporary.push(format!(".{:016x}", random()));
         let mut options = OpenOptions::new();
         // `new` fails on every system but Linux, so no file is written without its mode.
         #[cfg(unix)]

@@ -94,7 +94,7 @@ async fn url_errors_name_the_problem_and_hide_the_password() {
         ("etcds://h?ca=/x&cert=/y", "key is missing"),
         ("etcd://hunter2@h", "a user without a password"),
         ("etcd://u@h?password_file=/nowhere", "/nowhere"),
-        ("etcd://u:hunter2%zz@h", "password is not percent-encoded"),
+        ("etcd://u:hunter2%ff@h", "password is not percent-encoded"),
         ("etcd://:hunter2@h", "the user name is empty"),
         ("etcd://u:hunter2@h?x=hunter2", "unknown parameter \"x\""),
     ] {

@@ -2,7 +2,6 @@ use std::collections::HashSet;
 
 use election_core::backend::MAX_REQUEST_BYTES;
 use election_core::{MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES};
-use k8s_openapi::jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::*;
@@ -36,7 +35,7 @@ fn each_renewal_changes_the_second_and_the_duration_is_rounded_up() {
     assert_eq!((lease.spec().lease_duration_seconds, lease.spec().lease_transitions), (Some(2), Some(0)));
     let seconds = [(); 3].map(|()| {
         lease.renew();
-        lease.spec().renew_time.as_ref().unwrap().parse::<Timestamp>().unwrap().as_second()
+        crate::clock::second(lease.spec().renew_time.as_ref().unwrap()).unwrap()
     });
     assert!(seconds.is_sorted_by(|a, b| a < b), "{seconds:?}");
 }
@@ -71,8 +70,8 @@ fn a_write_keeps_what_it_does_not_know() {
     later["zone"] = json!("eu");
     let annotations = json!({ QUEUE: json!([later]).to_string(), "team": "billing" });
     let written = lease("other", annotations).into_object();
-    assert_eq!(serde_json::from_str::<Value>(&written.annotations()[QUEUE]).unwrap(), json!([later]));
-    assert_eq!(written.annotations()["team"], "billing");
+    assert_eq!(serde_json::from_str::<Value>(&written.metadata.annotations[QUEUE]).unwrap(), json!([later]));
+    assert_eq!(written.metadata.annotations["team"], "billing");
 }
 
 #[test]
@@ -90,7 +89,7 @@ fn a_full_queue_leaves_room_for_the_largest_value() {
     lease.name_next();
     lease.set_value(&[0; MAX_VALUE_BYTES]);
     let bytes = |lease: ElectionLease| -> usize {
-        lease.into_object().annotations().iter().map(|(key, value)| key.len() + value.len()).sum()
+        lease.into_object().metadata.annotations.iter().map(|(key, value)| key.len() + value.len()).sum()
     };
     assert!(bytes(lease.clone()) < 250 * 1024, "{}", bytes(lease));
 

@@ -130,6 +130,26 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
             config["users"][0]["user"] = json!({ "client-certificate-data": cert, "client-key-data": key });
         })
     };
+    // Its credential plugin prints this file.
+    let (credential, with_plugin) = (NamedTempFile::new()?, NamedTempFile::new()?);
+    let issue = || {
+        let [_, cert, key] = files.each_ref().map(|path| fs::read_to_string(path).unwrap());
+        fs::write(
+            &credential,
+            json!({ "status": { "clientCertificateData": cert, "clientKeyData": key } }).to_string(),
+        )?;
+        write_kubeconfig(with_plugin.path(), &admin, |config| {
+            let variable = json!({ "name": "FILE", "value": credential.path() });
+            let exec = json!({ "command": "sh", "args": ["-c", "cat $FILE"], "env": [variable] });
+            config["users"][0]["user"] = json!({ "exec": exec });
+        })
+    };
+    let in_files = NamedTempFile::new()?;
+    let in_files = write_kubeconfig(in_files.path(), &admin, |config| {
+        config["clusters"][0]["cluster"]["certificate-authority"] = Value::Null;
+        config["clusters"][0]["cluster"]["insecure-skip-tls-verify"] = json!(true);
+        config["users"][0]["user"] = json!({ "client-certificate": files[1], "client-key": files[2] });
+    })?;
     let mut fixed = with_tls(|path| Credential::new(fs::read(path).unwrap()))?;
     fixed.session.timeout = ttl();
     let fixed = KubernetesCoordinator::connect(fixed).await?;
@@ -138,6 +158,8 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
         lead_in("file", with_tls(|path| Credential::file(path))?).await?,
         lead_in("callback", with_tls(callback)?).await?,
         lead_in("kubeconfig", embed()?.parse()?).await?,
+        lead_in("plugin", issue()?.parse()?).await?,
+        lead_in("unverified", in_files.parse()?).await?,
     ];
 
     for old in [servers, &clients] {
@@ -147,6 +169,7 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
         }
     }
     embed()?;
+    issue()?;
     kubernetes.restart(0).await?;
     assert_eq!(fixed.candidates(ELECTION).await.unwrap_err().kind(), Kind::PermissionDenied);
     for leader in leaders {

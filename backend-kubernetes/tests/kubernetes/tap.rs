@@ -53,13 +53,12 @@ impl Tap {
         let server = access.client()?;
         let state = Arc::<Mutex<State>>::default();
         let tapped = state.clone();
-        let service = tower::service_fn(move |request| {
-            // On a task, because a request that is on its way still arrives when its sender gives up.
-            let forwarded = tokio::spawn(forward(server.clone(), tapped.clone(), request));
-            async { anyhow::Ok(forwarded.await??) }
-        });
-        let client = Client::new(service, access.namespace());
-        let mut config = config(access, parameters)?.with_client(client);
+        let mut config =
+            config(access, parameters)?.with_client(access.namespace(), server, move |server, request| {
+                // On a task, because a request that is on its way still arrives when its sender gives up.
+                let forwarded = tokio::spawn(forward(server, tapped.clone(), request.map(Body::from)));
+                async { anyhow::Ok(forwarded.await??) }
+            });
         config.namespace = None;
         Ok(Self { coordinator: KubernetesCoordinator::connect(config).await?, state })
     }

@@ -4,39 +4,31 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use async_trait::async_trait;
 use election_core::{Candidate, Checkpoint, Coordinator, ElectorExt, Kind};
-use election_postgres::{ClientError, Config, Pool, PostgresCoordinator, RecordFence, Rows};
+use election_postgres::{Config, PostgresCoordinator, RecordFence};
 use testkit::postgres::PostgresOptions;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
-use tokio_postgres::Client;
 
 use crate::support::{
-    Campaign, LONG, client, connect, first_process, lead, renewed, shows, start, start_with, ttl,
+    Campaign, LONG, Plain, client, connect, first_process, lead, renewed, shows, start, start_with, ttl,
 };
 
 /// A client that keeps a copy of each request about a checkpoint.
-struct Recording {
-    client: Client,
-    sent: Arc<Mutex<Vec<String>>>,
-}
-
-#[async_trait]
-impl Pool for Recording {
-    async fn run(&self, sql: &str) -> Result<Rows, ClientError> {
+fn recording(url: &str, sent: Arc<Mutex<Vec<String>>>) -> Plain {
+    Plain::inspecting(url, move |sql| {
         if sql.contains("checkpoint(") && !sql.contains("CREATE") {
-            self.sent.lock().unwrap().push(sql.to_owned());
+            sent.lock().unwrap().push(sql.to_owned());
         }
-        self.client.run(sql).await
-    }
+        Ok(())
+    })
 }
 
 #[tokio::test]
 async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let sent = Arc::<Mutex<Vec<String>>>::default();
-    let pool = Recording { client: client(&postgres.url()).await?, sent: sent.clone() };
+    let pool = recording(&postgres.url(), sent.clone());
     let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
     let coordinator = PostgresCoordinator::connect(config.with_client(pool)).await?;
     let leader = lead(&coordinator, "e").await?;
@@ -46,13 +38,13 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     ensure!(saves.len() == 2, "{saves:?}");
 
     // A retry of the last save succeeds.
-    ensure!(postgres.sql(0, &saves[1]).await? == "t");
+    ensure!(postgres.sql(0, &saves[1]).await? == "(t)");
     postgres.sql(0, &saves[0]).await?;
     ensure!(leader.load_checkpoint().await?.value == "second", "SAFETY BROKEN: an earlier save took effect");
 
     // So does that of one which a save in a transaction has overtaken.
     postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"overtaking")?).await?;
-    ensure!(postgres.sql(0, &saves[1]).await? == "t");
+    ensure!(postgres.sql(0, &saves[1]).await? == "(t)");
     ensure!(
         leader.load_checkpoint().await?.value == "overtaking",
         "SAFETY BROKEN: an acknowledged save was lost"
@@ -76,7 +68,7 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
 async fn a_late_removal_spares_a_newer_save() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let sent = Arc::<Mutex<Vec<String>>>::default();
-    let pool = Recording { client: client(&postgres.url()).await?, sent: sent.clone() };
+    let pool = recording(&postgres.url(), sent.clone());
     let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
     let coordinator = PostgresCoordinator::connect(config.with_client(pool)).await?;
     // The removals read no save, and then saves that differ from the last in the token, the number, or both.
@@ -92,7 +84,7 @@ async fn a_late_removal_spares_a_newer_save() -> Result<()> {
     removals.retain(|sql| sql.contains("remove_checkpoint("));
     ensure!(removals.len() == 4, "{removals:?}");
     for removal in removals {
-        ensure!(postgres.sql(0, &removal).await? == "f", "SAFETY BROKEN: {removal} removed a newer save");
+        ensure!(postgres.sql(0, &removal).await? == "(f)", "SAFETY BROKEN: {removal} removed a newer save");
     }
     ensure!(
         coordinator.checkpoint("e").await?.value == "newer",
@@ -159,14 +151,9 @@ async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()>
         stop.notify_one();
         leader.lost().await;
         let fence = RecordFence::new(&leader)?;
-        #[cfg(feature = "sqlx")]
-        {
-            let mut transaction = sqlx::PgPool::connect(url).await?.begin().await?;
-            fence.save_checkpoint_sqlx(&mut transaction, b"last").await?;
-            transaction.commit().await?;
-        }
-        #[cfg(not(feature = "sqlx"))]
-        client(url).await?.batch_execute(&fence.save_checkpoint_sql(b"last")?).await?;
+        let mut transaction = sqlx::PgPool::connect(url).await?.begin().await?;
+        fence.save_checkpoint(&mut transaction, b"last").await?;
+        transaction.commit().await?;
         anyhow::Ok(())
     });
     worker.await?;
@@ -174,12 +161,12 @@ async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()>
     Ok(())
 }
 
-/// On the application's single client, saves and renewals share one connection.
+/// A session is not renewed while its polls fail, and they share a connection with the saves.
 #[tokio::test]
 async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let url = format!("{}?create=yes&ttl={}ms&timeout=30s", postgres.url(), ttl().as_millis());
-    let config = url.parse::<Config>()?.with_client(client(&postgres.url()).await?);
+    let config = url.parse::<Config>()?.with_client(Plain::new(&postgres.url()));
     let coordinator = PostgresCoordinator::connect(config).await?;
     let leader = lead(&coordinator, "e").await?;
     let mut connection = client(&postgres.url()).await?;

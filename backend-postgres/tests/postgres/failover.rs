@@ -5,13 +5,14 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use election_core::clock::Instant;
 use election_core::{Coordinator, FencingToken, LeaderEvent, Loss};
-use election_postgres::RecordFence;
+use election_postgres::{Config, PostgresCoordinator, RecordFence};
 use futures::{StreamExt, TryStreamExt, future::ready};
 use testkit::postgres::PostgresOptions;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Campaign, HANG, client, connect, first_process, lead, make_fail, renewed, shows, start, start_with, ttl,
+    Campaign, HANG, adapter, client, connect, first_process, lead, make_fail, renewed, shows, start,
+    start_with, ttl,
 };
 
 #[tokio::test]
@@ -83,6 +84,22 @@ async fn a_commit_whose_wait_for_the_standby_was_cancelled_proves_nothing() -> R
     }?;
     ensure!(cancelled > 0, "not exercised: no renewal was cancelled");
     Ok(())
+}
+
+/// A cancelled wait is what `statement_timeout` would make of a commit inside the statement. sqlx hides that warning.
+#[tokio::test]
+async fn a_statement_timeout_does_not_cancel_the_wait_for_the_standby() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let (servers, ttl) = (postgres.endpoints(), ttl().as_millis() * 2);
+    first_process(&servers[..1]).await?.close().await?;
+    let pool =
+        sqlx::PgPool::connect_lazy(&format!("{}?options[statement_timeout]={}", postgres.url(), ttl / 10))?;
+    let config: Config = format!("{}?ttl={ttl}ms", postgres.url()).parse()?;
+    let leader = lead(&PostgresCoordinator::connect(config.with_client(pool)).await?, "e").await?;
+    postgres.promote(1).await?;
+    let config: Config = format!("{}?ttl={ttl}ms", postgres.url()).parse()?;
+    let second = PostgresCoordinator::connect(config.with_client(adapter(&postgres.url_of(1))?)).await?;
+    Campaign::start(&second, "e").succeeds(&leader).await.map(drop)
 }
 
 #[tokio::test]

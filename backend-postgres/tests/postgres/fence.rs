@@ -85,7 +85,6 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
     Ok(())
 }
 
-#[cfg(feature = "sqlx")]
 #[tokio::test]
 async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
     let Some(postgres) = with_table().await? else { return Ok(()) };
@@ -95,13 +94,13 @@ async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
     let (handle, mut waiting) = (leader.handle(), Campaign::queued(&coordinator, "e").await?);
     let fence = RecordFence::new(&leader)?;
     let mut transaction = pool.begin().await?;
-    fence.lock_sqlx(&mut transaction).await?;
+    fence.lock(&mut transaction).await?;
     drop(leader);
     waiting.keeps_waiting(MOMENT).await?;
     sqlx::raw_sql(sqlx::AssertSqlSafe(write(&handle))).execute(&mut *transaction).await?;
     transaction.commit().await?;
     let _successor = waiting.wins().await?;
-    let error = fence.lock_sqlx(&mut pool.begin().await?).await.expect_err("SAFETY BROKEN");
+    let error = fence.lock(&mut pool.begin().await?).await.expect_err("SAFETY BROKEN");
     ensure!(error.kind() == Kind::NotLeader, "{error}");
     ensure!(writes_of(&postgres, &handle).await? == 1, "SAFETY BROKEN");
     Ok(())

@@ -2,6 +2,7 @@
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 
+mod adapters;
 mod advisory_locks;
 mod checkpoints;
 mod cost;
@@ -10,7 +11,6 @@ mod fence;
 mod many_elections;
 mod notifications;
 mod pgbouncer;
-mod pool_faults;
 mod queues;
 mod races;
 mod restores;
@@ -18,4 +18,5 @@ mod schema;
 mod server_faults;
 mod setup;
 mod short_lived;
+mod sqlx_urls;
 mod support;

@@ -4,7 +4,7 @@
 use anyhow::{Result, ensure};
 use election_core::conformance::{self, run};
 use election_core::{Coordinator, Kind};
-use election_postgres::{Pool, RecordFence};
+use election_postgres::{Config, PostgresCoordinator, RecordFence};
 use testkit::conformance::postgres::pooled;
 use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
@@ -103,15 +103,21 @@ async fn a_pooler_gets_no_listen_unless_the_url_insists() -> Result<()> {
     let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
     let pooler = PgBouncer::start(&postgres, 1).await?;
     let other = client(&format!("postgres://postgres@{}/postgres", pooler.endpoint())).await?;
-    for (parameter, channels) in [("", "0"), ("listen=yes", "1")] {
-        let coordinator = connect(&[pooler.endpoint()], &format!("{LONG}&{parameter}")).await?;
+    let url = format!("postgres://postgres@{}/postgres", pooler.endpoint());
+    for (parameter, is_adapted, channels) in
+        [("", false, "0"), ("", true, "0"), ("listen=yes", true, "1"), ("listen=yes", false, "1")]
+    {
+        other.batch_execute("UNLISTEN *").await?;
+        let config: Config = format!("{url}?create=yes&{LONG}&{parameter}").parse()?;
+        let config = if is_adapted { config.with_client(sqlx::PgPool::connect_lazy(&url)?) } else { config };
+        let coordinator = PostgresCoordinator::connect(config).await?;
         let leader = lead(&coordinator, "e").await?;
         let waiting = Campaign::queued(&coordinator, "e").await?;
         leader.resign().await?;
         waiting.wins().await?.resign().await?;
-        let found = other.run("SELECT count(*) FROM pg_listening_channels()").await;
-        let found = found.map_err(anyhow::Error::from_boxed)?.concat();
-        ensure!(found == [Some(channels.to_owned())], "{parameter}: {found:?}");
+        let found: i64 =
+            other.query_typed("SELECT count(*) FROM pg_listening_channels()", &[]).await?[0].get(0);
+        ensure!(found.to_string() == channels, "{parameter} {is_adapted}: {found}");
         shows(&postgres, "SELECT count(*) FROM election.sessions WHERE listens", channels).await?;
         coordinator.close().await?;
     }

@@ -3,16 +3,14 @@
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, ensure};
-use async_trait::async_trait;
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator};
-use election_postgres::{ClientError, Config, Pool, PostgresCoordinator, Rows};
+use election_postgres::{Config, PostgresCoordinator};
 use testkit::proxy::{Direction, Proxy};
 use testkit::until;
 use tokio::time::sleep;
-use tokio_postgres::Client;
 
-use crate::support::{Campaign, HANG, LONG, client, connect, lead, renewed, shows, start, ttl};
+use crate::support::{Campaign, HANG, LONG, Plain, client, connect, lead, renewed, shows, start, ttl};
 
 #[tokio::test]
 async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
@@ -39,30 +37,20 @@ async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
     Ok(())
 }
 
-/// A client that fails the requests for one function, and keeps them so that the test can deliver them late.
-struct Delaying {
-    client: Client,
-    function: &'static str,
-    held: Arc<Mutex<Vec<String>>>,
-}
-
-#[async_trait]
-impl Pool for Delaying {
-    async fn run(&self, sql: &str) -> Result<Rows, ClientError> {
-        if !sql.contains(&format!(".{}(", self.function)) {
-            return self.client.run(sql).await;
-        }
-        self.held.lock().unwrap().push(sql.to_owned());
-        Err("the connection broke".into())
-    }
-}
-
+/// A coordinator whose client fails the requests for one function, and keeps them so that the test can deliver them late.
 async fn delaying(
     url: &str,
     function: &'static str,
 ) -> Result<(Arc<PostgresCoordinator>, Arc<Mutex<Vec<String>>>)> {
-    let (client, held) = (client(url).await?, Arc::<Mutex<_>>::default());
-    let pool = Delaying { client, function, held: held.clone() };
+    let held = Arc::<Mutex<Vec<String>>>::default();
+    let kept = held.clone();
+    let pool = Plain::inspecting(url, move |sql| {
+        if !sql.contains(&format!(".{function}(")) {
+            return Ok(());
+        }
+        kept.lock().unwrap().push(sql.to_owned());
+        Err("the connection broke".into())
+    });
     Ok((
         PostgresCoordinator::connect(format!("{url}?{LONG}").parse::<Config>()?.with_client(pool)).await?,
         held,

@@ -1,10 +1,10 @@
-//! The schema, roles, TLS, and the application's own clients.
+//! The schema, roles and TLS.
 
 use std::fs;
 
 use anyhow::{Result, ensure};
-use election_core::{Candidate, Coordinator, Credential, Kind, TlsOptions};
-use election_postgres::{Config, Pool, PostgresCoordinator, RecordFence};
+use election_core::{Coordinator, Credential, Kind, TlsOptions};
+use election_postgres::{Config, PostgresCoordinator, RecordFence};
 use futures::future::try_join_all;
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
@@ -60,48 +60,6 @@ async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
     let leader = waiting.wins().await?;
     RecordFence::new(&leader)?.lock(&connection.transaction().await?).await?;
     Ok(guest.close().await?)
-}
-
-#[tokio::test]
-async fn the_printed_migration_serves_the_applications_own_client_and_pool() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
-    let mut config = format!("{}?{LONG}", postgres.url()).parse::<Config>()?;
-    postgres.sql(0, &config.migration()?).await?;
-    let first =
-        PostgresCoordinator::connect(config.clone().with_client(client(&postgres.url()).await?)).await?;
-    #[cfg(feature = "sqlx")]
-    let pool = sqlx::PgPool::connect(&postgres.url()).await?;
-    #[cfg(not(feature = "sqlx"))]
-    let pool = client(&postgres.url()).await?;
-    let second = PostgresCoordinator::connect(config.clone().with_client(pool)).await?;
-
-    let leader = first.elector("e")?.campaign(Candidate::new("a")?.with_value(&b"\0'\\"[..])?).await?;
-    let waiting = Campaign::queued(&second, "e").await?;
-    let queue = second.candidates("e").await?;
-    ensure!(queue[0].value == b"\0'\\"[..] && queue[0].token == Some(leader.token()), "{queue:?}");
-    first.close().await?;
-    let successor = waiting.succeeds(&leader).await?;
-    // The server's errors keep their meaning through a pool.
-    let mut too_long = config.clone();
-    too_long.session.ttl *= 2;
-    #[cfg(feature = "sqlx")]
-    let pool = sqlx::PgPool::connect(&postgres.url()).await?;
-    #[cfg(not(feature = "sqlx"))]
-    let pool = client(&postgres.url()).await?;
-    ensure!(
-        PostgresCoordinator::connect(too_long.with_client(pool)).await.unwrap_err().kind()
-            == Kind::InvalidConfig
-    );
-    successor.resign().await?;
-
-    // Inside the application's transaction a response would not mean a commit.
-    let in_transaction = client(&postgres.url()).await?;
-    in_transaction.run("BEGIN").await.map_err(anyhow::Error::from_boxed)?;
-    config.session.timeout = std::time::Duration::from_millis(500);
-    let coordinator = PostgresCoordinator::connect(config.with_client(in_transaction)).await?;
-    let won = coordinator.elector("e")?.campaign(Candidate::new("a")?).await;
-    ensure!(won.is_err(), "SAFETY BROKEN: elected by a transaction that was never committed");
-    Ok(())
 }
 
 #[tokio::test]

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use election_core::conformance::assert_not_expired;
-use election_core::{Candidate, Coordinator, Leadership};
-use election_postgres::PostgresCoordinator;
+use election_core::{BoxError, Candidate, Coordinator, Leadership};
+use election_postgres::{Adapter, PostgresCoordinator};
 use testkit::need::{self, Tool};
 use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::service::slowed;
@@ -50,6 +50,50 @@ pub(crate) async fn client(url: &str) -> Result<Client> {
     let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
     tokio::spawn(connection);
     Ok(client)
+}
+
+/// The adapter for tokio-postgres.
+pub(crate) fn adapter(url: &str) -> Result<(tokio_postgres::Config, NoTls)> {
+    Ok((url.parse()?, NoTls))
+}
+
+type Inspect = Arc<dyn Fn(&str) -> Result<(), BoxError> + Send + Sync>;
+
+/// An adapter that can do as little as diesel-async: it prepares each statement, gets no notifications, and has only the
+/// message of an error.
+pub(crate) struct Plain {
+    url: String,
+    inspect: Inspect,
+}
+
+impl Plain {
+    pub(crate) fn new(url: &str) -> Self {
+        Self::inspecting(url, |_| Ok(()))
+    }
+
+    /// `inspect` sees each statement first, and may fail it.
+    pub(crate) fn inspecting(
+        url: &str,
+        inspect: impl Fn(&str) -> Result<(), BoxError> + Send + Sync + 'static,
+    ) -> Self {
+        Self { url: url.into(), inspect: Arc::new(inspect) }
+    }
+}
+
+impl Adapter for Plain {
+    type Connection = (Client, Inspect);
+
+    async fn connect(&self) -> Result<Self::Connection, BoxError> {
+        Ok((client(&self.url).await?, self.inspect.clone()))
+    }
+
+    async fn query((client, inspect): &mut Self::Connection, sql: &str) -> Result<Vec<String>, BoxError> {
+        inspect(sql)?;
+        let rows = client.query(sql, &[]).await;
+        let rows =
+            rows.map_err(|error| error.as_db_error().map_or(error.to_string(), |it| it.message().into()))?;
+        Ok(rows.iter().map(|row| row.get(0)).collect())
+    }
 }
 
 /// A campaign on its own task, which retries what is retryable.

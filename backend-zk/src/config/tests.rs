@@ -89,7 +89,7 @@ fn url_errors_name_the_problem_and_hide_the_password() {
         ("zk://hush@h1", "no password"),
         ("zk://u:hush?@h1", "write %3F"),
         ("zk://u:pass?hush@h1", "write %3F"),
-        ("zk://u:hush%zz@h1", "password is not percent-encoded"),
+        ("zk://u:hush%ff@h1", "password is not percent-encoded"),
         ("zk://:hush@h1", "must not be empty"),
     ] {
         let error = Config::from_str(url).unwrap_err();

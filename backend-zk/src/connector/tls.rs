@@ -1,4 +1,4 @@
-//! What a [`Connector`] does only with the feature `tls`.
+//! What a [`Connector`] does only with the feature `tls-aws-lc-rs`.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -7,20 +7,24 @@ use election_core::Result;
 use election_core::backend::Secrets;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::CryptoProvider;
 use zookeeper_client as zk;
 
 use super::Connector;
 use crate::config::SYNTAX;
+use crate::error::invalid;
 
 impl Connector {
     /// Adds TLS, if it is configured, and updates the certificates that all clients share.
     pub(super) fn with_tls(self, secrets: &Secrets, shared: &OnceLock<zk::TlsDynamicCerts>) -> Result<Self> {
         let (Some(tls), Some(ca)) = (secrets.tls_client()?, &secrets.ca) else { return Ok(self) };
-        // The client uses the process's default provider, and rustls panics if there is none and two are compiled in.
-        // This fails, and changes nothing, if the application has installed one.
-        #[allow(deprecated)] // Later releases of rustls discourage ring: see SECURITY.md.
-        let _ = ring::default_provider().install_default();
+        // The client cannot be given a provider. It would install one, or panic if two are compiled in.
+        if CryptoProvider::get_default().is_none() {
+            return Err(invalid(
+                "zks:// needs a default provider for rustls: add `rustls = \"0.23\"` to Cargo.toml, and call \
+                 `rustls::crypto::aws_lc_rs::default_provider().install_default()` before connecting",
+            ));
+        }
         let roots = zk::TlsCa::from_pem(ca.text()?).map_err(|why| ca.invalid(why))?;
         let mut current = zk::TlsCerts::builder().with_ca(roots);
         if let Some((cert, key)) = &secrets.identity {

@@ -1,4 +1,4 @@
-//! TLS. No test installs a provider for rustls: the backend must.
+//! TLS.
 
 use std::fs;
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use testkit::zk::{Zk, ZkOptions};
 use zookeeper_client::Client;
 
 fn url(servers: &str, authority: &Certificates, own: &Certificates) -> String {
+    let _ = tokio_rustls::rustls::crypto::aws_lc_rs::default_provider().install_default();
     format!(
         "zks://{servers}?ttl=40s&ca={}&cert={}&key={}",
         authority.authority().display(),

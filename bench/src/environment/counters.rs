@@ -105,14 +105,15 @@ pub(super) async fn of_zk(zk: &Zk) -> Result<(Option<f64>, Option<f64>)> {
 /// Starts servers that count their statements.
 pub(super) async fn start_postgres(options: PostgresOptions) -> Result<Postgres> {
     let options = options.setting("shared_preload_libraries = 'pg_stat_statements'");
-    let postgres = Postgres::start_with(options.setting("pg_stat_statements.track_utility = off")).await?;
+    // A request is a `CALL` with literals, which would get a row of its own. The query inside it is counted instead.
+    let options = options.setting("pg_stat_statements.track_utility = off");
+    let postgres = Postgres::start_with(options.setting("pg_stat_statements.track = all")).await?;
     postgres.sql(postgres.primary(), "CREATE EXTENSION pg_stat_statements").await?;
     Ok(postgres)
 }
 
 pub(super) async fn requests_of_postgres(postgres: &Postgres) -> Result<f64> {
-    let calls =
-        r#"SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query LIKE '%FROM "election".%'"#;
+    let calls = r#"SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query LIKE '%(SELECT * FROM "election".%) r'"#;
     Ok(postgres.sql(postgres.primary(), calls).await?.parse()?)
 }
 

@@ -174,9 +174,7 @@ async fn servers_users_and_passwords() -> Result<()> {
         fails   | PGGSSENCMODE=require              | postgres://postgres@SERVER
         fails   | PGTARGETSESSIONATTRS=read-only    | postgres://postgres@SERVER
         fails   |                                   | postgres://postgres@SERVER?schema=public
-        fails   |                                   | postgres://postgres@SERVER?pgbouncer=true&connection_limit=1
-        fails   |                                   | postgres://postgres@SERVER?currentSchema=app
-        fails   |                                   | postgres://postgres@SERVER?statement-cache-capacity=0
+        fails   |                                   | postgres://postgres@SERVER?sslmod=require
     ";
     compare(None, table).await
 }
@@ -254,6 +252,7 @@ async fn one_warning_tells_what_may_move_the_election() -> Result<()> {
         ("PGUSER=postgres", "postgres://SERVER", "PGUSER is", 1),
         ("PGUSER=postgres PGHOST=db.test", "postgres://SERVER/shop", "where the election is", 0),
         ("PGSERVICE=shop HOME=known", "postgres://postgres@SERVER", "dbname in", 1),
+        ("", "postgres://postgres@SERVER?currentSchema=app", "ignoring unknown parameters", 1),
         ("", "postgres://postgres@SERVER?schema=app", "Prisma", 1),
         ("", "postgres://postgres@SERVER?schema=app", "Prisma", 0),
     ] {
@@ -272,6 +271,8 @@ async fn the_systems_roots_verify_a_server_and_one_warning_tells_if_nothing_does
         ("SSL_CERT_FILE=ca.pem", "sslrootcert=system", 0, 0),
         ("SSL_CERT_FILE=foreign.pem", "sslrootcert=system", 125, 0),
         ("SSL_CERT_FILE=ca.pem", "sslrootcert=system&host=other.test&hostaddr=127.0.0.1", 125, 0),
+        ("SSL_CERT_FILE=ca.pem", "sslmode=verify-full", 0, 0),
+        ("SSL_CERT_FILE=ca.pem", "sslmode=verify-ca&host=other.test&hostaddr=127.0.0.1", 125, 0),
         ("PGSSLMODE=disable", "ca=foreign.pem", 125, 0),
         ("", "sslmode=require", 0, 1),
         ("", "sslmode=disable", 0, 0),

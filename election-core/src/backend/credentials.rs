@@ -18,6 +18,8 @@ use crate::credential::{Credential, Source, TlsOptions};
 use crate::error::{Error, Kind, Operation, Result};
 use crate::log_throttle::log_due;
 use crate::mutex::Mutex;
+#[cfg(feature = "tls")]
+pub use tls::crypto_provider;
 
 /// After this time a read is given up, and the next one starts anew.
 const READ_LIMIT: Duration = Duration::from_secs(30);

@@ -75,8 +75,11 @@ fn a_query_is_split_into_parameters() {
 }
 
 #[test]
-fn a_decoding_error_does_not_quote_the_value() {
-    for text in ["hush%", "hush%2", "hush%zz", "hush%+1", "hush%ff", "%€hush"] {
+fn a_bare_percent_sign_stays_and_a_decoding_error_does_not_quote_the_value() {
+    for text in ["%", "%2", "%zz", "%+1", "%€"] {
+        assert_eq!(decode("password", text).unwrap(), text);
+    }
+    for text in ["hush%ff", "%c3hush"] {
         let error = decode("password", text).unwrap_err();
         assert_eq!(error.kind(), Kind::InvalidConfig);
         let says = format!("{error} {error:?}");

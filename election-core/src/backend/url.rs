@@ -88,8 +88,13 @@ impl Syntax {
         let mut given = Vec::new();
         if self.has_login {
             // The '?' is then probably part of a password, which would be mistaken for a host name and logged.
-            let is_login = |pair: &str| pair.starts_with("user=") || pair.starts_with("password=");
-            if query.split('&').any(|pair| pair.contains('@') && !is_login(pair)) {
+            // It is not if a login or a path has come before it, and the '@' is in a value.
+            let is_value = |pair: &str| match pair.split_once('=') {
+                Some(("user" | "password", _)) => true,
+                Some((name, _)) => !name.contains('@') && rest.contains(['@', '/']),
+                None => false,
+            };
+            if query.split('&').any(|pair| pair.contains('@') && !is_value(pair)) {
                 return Err(Error::invalid_config(
                     "there is an '@' after the '?': write %3F for a question mark in a password, and %40 for an '@' in a \
                      parameter",

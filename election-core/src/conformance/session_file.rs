@@ -5,6 +5,7 @@ use std::{env, fs};
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{Campaign, HANG_TIMEOUT, eventually, lead, records, renewed, setup};
+use crate::random::random;
 use crate::session_file::Contents;
 
 /// A path for a session file, which is removed on drop.
@@ -13,7 +14,7 @@ struct Temporary(PathBuf);
 impl Temporary {
     /// Starts a process with this session file.
     async fn with_process(fixture: &dyn Fixture) -> Option<(Self, Box<dyn Process>)> {
-        let file = Self(env::temp_dir().join(format!("session-{:016x}", rand::random::<u64>())));
+        let file = Self(env::temp_dir().join(format!("session-{:016x}", random())));
         let process = fixture.process_with_session_file(&file.0).await?;
         Some((file, process))
     }

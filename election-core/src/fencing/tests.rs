@@ -7,9 +7,6 @@ use proptest::prelude::*;
 
 use super::*;
 
-#[cfg(feature = "sqlite")]
-mod sql;
-
 fn name(name: &str) -> ElectionName {
     ElectionName::new(name).unwrap()
 }

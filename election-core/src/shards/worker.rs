@@ -21,6 +21,7 @@ use crate::failure::{BoxError, Failure, lost_at_shutdown};
 use crate::leadership::LeadershipHandle;
 use crate::log_throttle::log_due;
 use crate::mutex::Mutex;
+use crate::random::random;
 use crate::runtime::run_on;
 use crate::stop_reason::{StepDown, StopReason};
 use crate::worker::handle::Worker;
@@ -285,7 +286,7 @@ impl Supervisor {
     /// Each member has an id of its own, so that processes with one id, and the records of a lost session, are told apart.
     /// It is in the id so that the value remains the application's.
     fn member(&self) -> Result<Member> {
-        let id = format!("{}.{:08x}", self.candidate.id(), rand::random::<u32>());
+        let id = format!("{}.{:08x}", self.candidate.id(), random() as u32);
         let candidate = self.candidate.alias(id.parse()?);
         Ok(Member::new(self.group.clone(), candidate, &self.profile, self.watchdog, self.assign.clone()))
     }

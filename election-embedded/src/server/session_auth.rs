@@ -1,6 +1,6 @@
 //! Session ownership: only the client that opened a session may use it.
 
-use ring::digest::{Context, SHA256};
+use sha2::{Digest, Sha256};
 
 use crate::network::{Principal, SessionKey};
 use crate::state_machine::KEY_BITS;
@@ -32,12 +32,12 @@ fn key_digest(key: SessionKey, principal: &Principal) -> u128 {
 }
 
 fn digest(of: &[u8], parts: &[&[u8]]) -> u128 {
-    let mut context = Context::new(&SHA256);
+    let mut context = Sha256::new();
     context.update(of);
     parts.iter().for_each(|part| context.update(part));
-    let digest = context.finish();
+    let digest = context.finalize();
     let mut first = [0; 16];
-    first.copy_from_slice(&digest.as_ref()[..16]);
+    first.copy_from_slice(&digest[..16]);
     u128::from_be_bytes(first)
 }
 

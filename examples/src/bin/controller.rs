@@ -8,6 +8,7 @@ use anyhow::Context;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
+use election::kubernetes::{Config, KubernetesCoordinator};
 use election::{LeadershipHandle, WorkerStatus};
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::ConfigMap;
@@ -26,9 +27,14 @@ async fn main() -> anyhow::Result<()> {
     let url = args.next().context("usage: controller URL [ADDRESS]")?;
     let address = args.next().unwrap_or_else(|| "0.0.0.0:8080".to_owned());
     let listener = tokio::net::TcpListener::bind(&address).await.context("cannot listen")?;
+    let client = kube::Client::try_default().await?;
+    let maps = Api::<ConfigMap>::default_namespaced(client.clone());
 
-    let coordinator = election::connect(&url).await?;
-    let maps = Api::<ConfigMap>::default_namespaced(kube::Client::try_default().await?);
+    let config: Config = url.parse()?; // or Config::default()
+    let config = config.with_client(client.default_namespace(), client.clone(), async |client, request| {
+        client.send(request.map(Into::into)).await
+    });
+    let coordinator = KubernetesCoordinator::connect(config).await?;
     let worker = coordinator.spawn("controller", move |leadership| control(maps.clone(), leadership))?;
     let probe = |test: fn(&WorkerStatus) -> bool| {
         let status = worker.status();

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use axum::{Router, routing::get};
 use election::LeadershipHandle;
+use election::postgres::{Config, PostgresCoordinator};
 use sqlx::PgPool;
 
 #[tokio::main]
@@ -15,7 +16,9 @@ async fn main() -> anyhow::Result<()> {
     let listener = tokio::net::TcpListener::bind(address).await?;
     let app = Router::new().route("/", get("hello\n"));
 
-    let coordinator = election::connect(url).await?;
+    let mut config = Config::default().with_client(pool.clone());
+    config.create = true; // creates the schema `election` if it is missing
+    let coordinator = PostgresCoordinator::connect(config).await?;
     let worker = coordinator.spawn("report", move |leadership| report(pool.clone(), leadership))?;
     axum::serve(listener, app).with_graceful_shutdown(worker.stopping()).await?;
     Ok(worker.shutdown().await?)

@@ -74,7 +74,7 @@ async fn routed_to(admin: &Access, pod: &str) -> Result<()> {
 }
 
 /// Creates a ConfigMap with two keys, and waits until they are counted.
-async fn reconciled(admin: &Access, name: &str) -> Result<ConfigMap> {
+pub(crate) async fn reconciled(admin: &Access, name: &str) -> Result<ConfigMap> {
     let maps = Api::<ConfigMap>::default_namespaced(admin.client()?);
     let data = ["a", "b"].map(|key| (key.to_owned(), String::new()));
     let mut map = ConfigMap { data: Some(data.into()), ..ConfigMap::default() };

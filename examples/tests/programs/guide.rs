@@ -18,9 +18,9 @@ use tokio::process::{Child, Command};
 
 use crate::end;
 
-const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
+pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-fn read(path: impl AsRef<Path>) -> Result<String> {
+pub(crate) fn read(path: impl AsRef<Path>) -> Result<String> {
     let path = Path::new(ROOT).join(path);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     Ok(text.replace("\r\n", "\n"))
@@ -39,7 +39,7 @@ fn pages() -> Result<Vec<(String, String)>> {
 }
 
 /// The blocks of code in a language, each with the line before it.
-fn blocks<'a>(page: &'a str, language: &str) -> Vec<(&'a str, &'a str)> {
+pub(crate) fn blocks<'a>(page: &'a str, language: &str) -> Vec<(&'a str, &'a str)> {
     let parts: Vec<&str> = page.split("```").collect();
     let blocks = parts.as_chunks().0.iter().filter(|[_, code]| code.starts_with(language));
     blocks.filter_map(|[text, code]| Some((text.lines().last()?, code.split_once('\n')?.1))).collect()
@@ -152,7 +152,8 @@ fn the_pages_list_the_dependencies_of_their_programs() -> Result<()> {
     let (ours, facade, locked) = (read("examples/Cargo.toml")?, read("Cargo.toml")?, read("Cargo.lock")?);
     let (_, dependencies) = ours.split_once("[dependencies]").context("no dependencies")?;
     let crates: Vec<&str> = dependencies.lines().filter_map(|line| line.split([' ', '.']).next()).collect();
-    for (name, page) in pages()? {
+    // That page's program is on an older client, and is built as a project of its own.
+    for (name, page) in pages()?.into_iter().filter(|(name, _)| name != "postgres-client.md") {
         let (manifest, code) = (blocks(&page, "toml")[0].1, blocks(&page, "rust")[0].1);
         let tokens = code.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
         let roots = tokens.filter_map(|token| Some(token.split_once("::")?.0.replace('_', "-")));

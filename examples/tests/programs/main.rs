@@ -3,6 +3,8 @@
 #![cfg(feature = "raft")]
 
 #[cfg(feature = "kubernetes")]
+mod applications;
+#[cfg(feature = "kubernetes")]
 mod controller;
 mod flag;
 mod guide;

@@ -20,6 +20,7 @@ use election_core::{
     Candidate, Coordinator, ElectionName, FencingToken,
     conformance::{Fixture, Process},
 };
+use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
 use crate::{
@@ -39,7 +40,11 @@ const TRIES: usize = 5;
 pub struct ServerFixture<S> {
     service: Arc<S>,
     root: String,
+    connect: Connect,
 }
+
+/// Makes a process's coordinator from its URL.
+pub type Connect = fn(String) -> BoxFuture<'static, election::Result<Arc<dyn Coordinator>>>;
 
 impl<S: Service> ServerFixture<S> {
     /// A fixture whose elections live under a root (path prefix) that no other fixture of this program uses. With
@@ -50,7 +55,17 @@ impl<S: Service> ServerFixture<S> {
         let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let root = format!("law-{}", NEXT.fetch_add(1, Ordering::Relaxed));
-        Self { service: Arc::new(service), root }
+        Self {
+            service: Arc::new(service),
+            root,
+            connect: |url| Box::pin(async move { election::connect(&url).await }),
+        }
+    }
+
+    /// Replaces `election::connect`, as with a client of the application.
+    #[must_use]
+    pub fn connecting_with(self, connect: Connect) -> Self {
+        Self { connect, ..self }
     }
 
     /// `url` makes its URL from the addresses of its proxies.
@@ -66,7 +81,7 @@ impl<S: Service> ServerFixture<S> {
             links.push(link.expect("a proxy"));
         }
         let authority = links.iter().map(Proxy::endpoint).collect::<Vec<_>>().join(",");
-        let connected = election::connect(&url(&authority)).await;
+        let connected = (self.connect)(url(&authority)).await;
         let coordinator = connected.context("connecting a process").expect("a service that runs");
         let (service, root) = (self.service.clone(), self.root.clone());
         Box::new(ServerProcess { service, root, coordinator, links, crashed: AtomicBool::new(false) })

@@ -359,7 +359,8 @@ impl PgBouncer {
         let settings = format!(
             "[databases]\npostgres = host={} port={} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
              listen_port = {}\nunix_socket_dir =\nauth_type = {auth_type}\nauth_file = {}\npool_mode = transaction\n\
-             default_pool_size = {connections}\nserver_round_robin = 1\nserver_login_retry = 1\n",
+             default_pool_size = {connections}\nserver_round_robin = 1\nserver_login_retry = 1\n\
+             ignore_startup_parameters = extra_float_digits\n",
             primary.ip(),
             primary.port(),
             port.number(),

@@ -682,7 +682,7 @@ impl Service for PostgresService {
     /// The server holds no watches, so this counts the connections whose latest request was for an observer: a read,
     /// or a poll with a NULL token.
     async fn watches(&self) -> Result<usize> {
-        let sql = r"SELECT FROM pg_stat_activity WHERE query ~ '^SET .*\.(list\(|poll\(.*NULL)'";
+        let sql = r"SELECT FROM pg_stat_activity WHERE query ~ '^CALL .*\.(list\(|poll\([^$]*NULL)'";
         Ok(self.ask(sql).await?.len())
     }
 }

@@ -62,7 +62,30 @@ const TREES: &[(&str, &[&str], &str, &[&str])] = &[
         "election-core",
         &["--all-features"],
         "normal",
-        &["etcd-client", "zookeeper-client", "openraft", "tonic", "kube"],
+        &[
+            "etcd-client",
+            "zookeeper-client",
+            "openraft",
+            "tonic",
+            "kube",
+            "rusqlite",
+            "sqlx",
+            "tokio-postgres",
+        ],
+    ),
+    // No backend turns on a provider for rustls.
+    (
+        "election",
+        &["--features=postgres,kubernetes,etcd,zk,raft,paxos,axum-forward"],
+        "normal",
+        &["ring", "aws-lc-rs"],
+    ),
+    // An adapter brings no client.
+    (
+        "election",
+        &["--features=postgres-adapter,kubernetes-adapter"],
+        "normal",
+        &["tokio-postgres", "sqlx", "kube", "k8s-openapi", "rustls"],
     ),
     (
         "election",

@@ -17,8 +17,7 @@ pub(super) fn clippy(provided: &Provided) -> Result<()> {
 /// is the testkit, as the backends' tests build it.
 pub(super) fn long(steps: &mut Steps, provided: &Provided) {
     steps.run("clippy, every backend alone and none", || {
-        // `kubernetes-any-version` builds only in an application that selects a version, as `kubernetes` does.
-        each_feature_alone(provided, FACADE, &["default", "kubernetes-any-version"])?;
+        each_feature_alone(provided, FACADE, &["default"])?;
         // No code of the testkit depends on `faketime`.
         each_feature_alone(provided, "testkit", &["default", "faketime"])
     });

@@ -51,6 +51,9 @@ const GATE: Suite = Suite {
         (
             "election-postgres postgres",
             &[
+                "adapters::a_client_that_prepares_*",
+                "adapters::a_connection_that_is_in_a_transaction_*",
+                "adapters::a_handover_needs_no_poll_*",
                 "checkpoints::*",
                 "failover::*",
                 "fence::*",
@@ -257,6 +260,16 @@ const SUITES: &[Suite] = &[
         about: "the demo on every backend, the other examples and the guide",
         programs: &[("examples *", ALL)],
         needs: &[ZOOKEEPER, POSTGRES, KUBERNETES, NAMESPACES],
+        ..LONG
+    },
+    Suite {
+        name: "applications",
+        about: "what the library adds to projects on other versions of sqlx, kube and rustls, and that they run",
+        programs: &[("examples programs", &["applications::*"])],
+        needs: &[POSTGRES, KUBERNETES],
+        // Each test compiles.
+        environment: &[("RUST_TEST_THREADS", "1")],
+        options: &["--include-ignored"],
         ..LONG
     },
     Suite {

@@ -1,11 +1,39 @@
-//! Parses certificates and keys for rustls.
+//! The provider of cryptography, and certificates and keys, for rustls.
 
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
 use super::{Secret, Secrets};
 use crate::error::{Error, Result};
+
+/// The providers that the application has named by a feature. ring comes first, as in sqlx and tonic.
+#[allow(deprecated)] // Later releases of rustls discourage ring: see SECURITY.md.
+const NAMED: &[fn() -> CryptoProvider] = &[
+    #[cfg(feature = "tls-ring")]
+    rustls::crypto::ring::default_provider,
+    #[cfg(feature = "tls-aws-lc-rs")]
+    rustls::crypto::aws_lc_rs::default_provider,
+];
+
+/// Returns the provider that the process has installed, or else the one that a feature names. It installs none.
+///
+/// Pass it to every builder of rustls. Those without a provider install one, or panic if two are compiled in.
+///
+/// # Errors
+/// [`InvalidConfig`](crate::Kind::InvalidConfig) if there is neither. The message names the features.
+pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
+    let named = || NAMED.first().map(|provider| Arc::new(provider()));
+    CryptoProvider::get_default().cloned().or_else(named).ok_or_else(|| {
+        Error::invalid_config(
+            "TLS needs the feature \"tls-ring\" or \"tls-aws-lc-rs\" of the crate `election`: add the one that your \
+             program's rustls uses already, or either if it has none. Or install a CryptoProvider before connecting",
+        )
+    })
+}
 
 impl Secret {
     /// Parses a chain or a bundle of certificates.
@@ -41,16 +69,15 @@ impl Secret {
 }
 
 impl Secrets {
-    /// Returns the configuration of a TLS client, with ring as its provider; `None` without a `ca`. For a client library
-    /// that parses PEM itself, call it all the same: few of them say what is wrong with a file.
+    /// Returns the configuration of a TLS client; `None` without a `ca`. For a client library that parses PEM
+    /// itself, call it all the same: few of them say what is wrong with a file.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the setting that cannot be used, or the key if it does not
-    /// belong to the certificate.
+    /// belong to the certificate. Also as [`crypto_provider`].
     pub fn tls_client(&self) -> Result<Option<ClientConfig>> {
         let Some(ca) = &self.ca else { return Ok(None) };
-        #[allow(deprecated)] // Later releases of rustls discourage ring: see SECURITY.md.
-        let builder = ClientConfig::builder_with_provider(rustls::crypto::ring::default_provider().into())
+        let builder = ClientConfig::builder_with_provider(crypto_provider()?)
             .with_safe_default_protocol_versions()
             .map_err(|why| Error::invalid_config(why.to_string()))?
             .with_root_certificates(ca.roots()?);

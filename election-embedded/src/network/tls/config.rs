@@ -4,10 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::Secrets;
+use election_core::backend::{Secrets, crypto_provider};
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::client::{Resumption, WebPkiServerVerifier};
-use tokio_rustls::rustls::crypto::ring;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
@@ -50,8 +49,12 @@ impl TlsConfig {
         let roots = Arc::new(ca.roots()?);
         let chain = cert.certificates()?;
         let secret = key.private_key()?;
-        #[allow(deprecated)] // Later releases of rustls discourage ring: see SECURITY.md.
-        let provider = Arc::new(ring::default_provider());
+        let provider = crypto_provider()?;
+        let unfit = |why| {
+            election_core::Error::invalid_config(format!(
+                "the process's CryptoProvider lacks TLS 1.3 ({why}): add it"
+            ))
+        };
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
             .build()
             .map_err(|why| ca.invalid(why))?;
@@ -65,14 +68,14 @@ impl TlsConfig {
         // These two builders fail if the key does not match the certificate.
         let mut client = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&[&TLS13])
-            .expect("ring supports TLS 1.3")
+            .map_err(unfit)?
             .dangerous()
             .with_custom_certificate_verifier(server_verifier.clone())
             .with_client_auth_cert(chain.clone(), secret.clone_key())
             .map_err(|why| key.invalid(why))?;
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
-            .expect("ring supports TLS 1.3")
+            .map_err(unfit)?
             .with_client_cert_verifier(client_verifier.clone())
             .with_single_cert(chain.clone(), secret)
             .map_err(|why| key.invalid(why))?;

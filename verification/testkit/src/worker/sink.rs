@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::fencing::SqlFence;
+use election::fencing::SqlFence;
 use election_core::{ElectionName, FencingToken};
 use history::checker::SinkRow;
 use rusqlite::{Connection, TransactionBehavior};

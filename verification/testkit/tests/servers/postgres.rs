@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use election_core::fencing::{Fenced, SqlFence};
+use election::fencing::{Fenced, SqlFence};
 use election_core::{ElectionName, FencingToken, Kind};
 use sqlx::{AnyPool, PgPool, Row, SqlitePool};
 use testkit::{
@@ -147,6 +147,22 @@ async fn the_fence_through_tokio_postgres() -> Result<()> {
     drop(postgres);
     let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(40)).await.unwrap_err();
     ensure!(error.kind() == Kind::Unavailable, "{error}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_statement_for_any_client_aborts_the_transaction_of_a_former_leader() -> Result<()> {
+    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let mut client = connect(&postgres).await?;
+    for (election, token, expected) in OFFERS {
+        let sql = SqlFence::postgres_sql(&ElectionName::new(election)?, FencingToken::new(token))?;
+        let tx = client.transaction().await?;
+        // Prepared, as some clients do with every statement.
+        let state = tx.execute(&sql, &[]).await.err().and_then(|error| error.code().cloned());
+        ensure!(state == (!expected).then(|| SqlState::from_code("EL003")), "{token}: {state:?}");
+        ensure!(tx.batch_execute("SELECT 1").await.is_ok() == expected, "SAFETY BROKEN: {token}");
+        tx.commit().await?;
+    }
     Ok(())
 }
 

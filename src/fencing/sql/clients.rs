@@ -1,82 +1,11 @@
-//! [`SqlFence`]: a fence stored in the SQL database that it protects.
+//! [`SqlFence`] in the transactions of rusqlite, tokio-postgres and sqlx.
 
-use std::fmt;
+use election_core::fencing::Fenced;
+use election_core::{ElectionName, Error, FencingToken, Kind, Operation, Result};
 
-use super::{FencingToken, fenced};
-use crate::candidate::ElectionName;
-use crate::error::{Error, Kind, Operation, Result};
-
-/// A token fence inside one SQL transaction: the check and the writes that follow commit together or not at all.
-///
-/// | feature | crate | fence | databases |
-/// | --- | --- | --- | --- |
-/// | `sqlite` | `rusqlite` 0.40 | `SqlFence::new(&tx)` | SQLite |
-/// | `tokio-postgres` | `tokio-postgres` 0.7 | `SqlFence::new(&tx)` | Postgres |
-/// | `sqlx` | `sqlx` 0.9 (Rust 1.94) | `SqlFence::new(&mut tx)` | Postgres, SQLite |
-///
-/// Create the table once, with [`CREATE_TABLE`](Self::CREATE_TABLE). Then begin every transaction of a leader with
-/// `check_token`, and roll back if that fails.
-///
-/// # Postgres
-/// The fence works at every isolation level. Its row stays locked until the transaction ends, so a successor waits for
-/// a write in progress. `check_token` ends the transactions of earlier leaders once they are five seconds old, and
-/// closes their connections. If its role may not, it fails with [`Kind::Timeout`], and the cause names the server process. A
-/// transaction that must not be ended, such as a long migration's, executes [`CHECK_TOKEN`](Self::CHECK_TOKEN) itself.
-/// `check_token` waits five seconds for such a one, and then fails in the same way.
-///
-/// Above READ COMMITTED, the successor may get a serialization failure ([`Kind::Timeout`]) and must retry its
-/// transaction.
-///
-/// # MySQL
-/// MySQL is not supported or tested, but a fence can be written by hand:
-///
-/// - Declare the election column `VARCHAR(128) COLLATE utf8mb4_bin`, because the default collation ignores case.
-/// - Its upsert has no `WHERE`, and an unchanged row does not count as affected. So create the row first
-///   (`INSERT IGNORE … VALUES (?, 0)`). In the write transaction, run `SELECT token … FOR UPDATE`, reject a lower
-///   token, and `UPDATE`.
-/// - Set `wait_timeout`, to release the lock of a partitioned leader.
-pub struct SqlFence<T> {
-    tx: T,
-}
-
-impl SqlFence<()> {
-    /// The statement that creates the fence's table, which has one row per election.
-    pub const CREATE_TABLE: &'static str = "CREATE TABLE IF NOT EXISTS election_fence (\
-         election VARCHAR(128) NOT NULL PRIMARY KEY, token BIGINT NOT NULL CHECK (token >= 0))";
-
-    /// The statement that checks and stores a token (`$2`) of an election (`$1`). It affects one row, or none if the
-    /// token is too low.
-    pub const CHECK_TOKEN: &'static str = "INSERT INTO election_fence (election, token) VALUES ($1, $2) \
-         ON CONFLICT (election) DO UPDATE SET token = excluded.token \
-         WHERE excluded.token >= election_fence.token";
-}
+use super::{SqlFence, to_column};
 
 const HIGHEST: &str = "SELECT token FROM election_fence WHERE election = $1";
-
-/// [`SqlFence::CHECK_TOKEN`] for Postgres. While it waits for the row, it ends the transactions with lower tokens. It
-/// selects 1 if the token is accepted, and otherwise 0.
-#[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
-fn check_token_on_postgres(election: &ElectionName, token: i64) -> String {
-    // Both values are safe as literals.
-    include_str!("check_token.sql")
-        .replace("@upsert@", &SqlFence::CHECK_TOKEN.replace("$1", "'@election@'").replace("$2", "_token"))
-        .replace("@election@", election.as_str())
-        .replace("@token@", &token.to_string())
-}
-
-impl<T> SqlFence<T> {
-    /// Creates a fence on a transaction.
-    #[must_use]
-    pub fn new(tx: T) -> Self {
-        Self { tx }
-    }
-}
-
-impl<T> fmt::Debug for SqlFence<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SqlFence").finish_non_exhaustive()
-    }
-}
 
 #[cfg(feature = "sqlite")]
 mod sqlite {
@@ -85,8 +14,8 @@ mod sqlite {
     use super::*;
 
     /// ```
-    /// use election_core::fencing::SqlFence;
-    /// use election_core::{ElectionName, FencingToken};
+    /// use election::fencing::SqlFence;
+    /// use election::{ElectionName, FencingToken};
     /// # let mut ledger = rusqlite::Connection::open_in_memory()?;
     /// # ledger.execute_batch("CREATE TABLE invoices (id TEXT, paid INTEGER); INSERT INTO invoices VALUES ('7', 0)")?;
     /// ledger.execute_batch(SqlFence::CREATE_TABLE)?;
@@ -108,8 +37,7 @@ mod sqlite {
         pub fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
             // Takes the database's write lock and holds it until the commit.
-            let mut upsert = self.tx.prepare_cached(SqlFence::CHECK_TOKEN).map_err(failed)?;
-            if upsert.execute((election.as_str(), column)).map_err(failed)? > 0 {
+            if self.tx.execute(SqlFence::CHECK_TOKEN, (election.as_str(), column)).map_err(failed)? > 0 {
                 return Ok(());
             }
             Err(fenced(election, token, self.highest(election)?.unwrap_or(token)))
@@ -120,9 +48,11 @@ mod sqlite {
         /// # Errors
         /// If the fence's table cannot be read.
         pub fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
-            let mut select = self.tx.prepare_cached(HIGHEST).map_err(failed)?;
-            let column =
-                select.query_row([election.as_str()], |row| row.get(0)).optional().map_err(failed)?;
+            let column = self
+                .tx
+                .query_row(HIGHEST, [election.as_str()], |row| row.get(0))
+                .optional()
+                .map_err(failed)?;
             column.map(from_column).transpose()
         }
     }
@@ -154,9 +84,9 @@ mod tokio_postgres {
     use super::*;
 
     /// ```
-    /// # use election_core::LeadershipHandle;
+    /// # use election::LeadershipHandle;
     /// # type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
-    /// use election_core::fencing::SqlFence;
+    /// use election::fencing::SqlFence;
     ///
     /// async fn pay(database: &mut tokio_postgres::Client, leadership: &LeadershipHandle) -> Result<()> {
     ///     let tx = database.transaction().await?;
@@ -274,16 +204,15 @@ mod sqlx {
     }
 }
 
-/// Converts a token for the `BIGINT` column. Rejects tokens above 2^63 − 1, because a wrapped number would disable the
-/// fence. etcd and ZooKeeper count in signed 64 bits, so they issue none. A Raft token could be that high only through
-/// its epoch, which forms its high bits.
-fn to_column(token: FencingToken) -> Result<i64> {
-    i64::try_from(token.get()).map_err(|_| {
-        Error::new(Kind::InvalidConfig, Operation::Fence).with_message(format!(
-            "token {token} does not fit into an SQL BIGINT (at most {}): use a smaller epoch",
-            i64::MAX
-        ))
-    })
+/// Two statements, which select 1 if the token is accepted, and otherwise 0.
+#[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
+fn check_token_on_postgres(election: &ElectionName, token: i64) -> String {
+    super::postgres_block(election, token, "NULL")
+        + "; SELECT current_setting('election.is_accepted')::bigint"
+}
+
+fn fenced(election: &ElectionName, token: FencingToken, highest: FencingToken) -> Error {
+    Error::from(Fenced { token, highest }).with_election(election)
 }
 
 fn from_column(column: i64) -> Result<FencingToken> {

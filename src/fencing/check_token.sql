@@ -19,6 +19,7 @@ BEGIN
             PERFORM set_config('lock_timeout',
                 greatest(1, ceil(1000 * extract(epoch FROM least(_wait, _give_up - clock_timestamp()))))::text, true);
             @upsert@;
+            IF NOT FOUND THEN @rejected@; END IF;
             PERFORM set_config('election.is_accepted', FOUND::int::text, true), set_config('lock_timeout', _lock_timeout, true);
             RETURN;
         EXCEPTION WHEN lock_not_available THEN
@@ -65,5 +66,4 @@ BEGIN
         -- It grows until the server looks for a deadlock.
         _wait := least(_wait * 2, current_setting('deadlock_timeout')::interval * 2);
     END LOOP;
-END $$;
-SELECT current_setting('election.is_accepted')::bigint
+END $$

@@ -28,7 +28,9 @@ fn a_url_sets_our_settings_and_those_of_the_connection() {
 async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
     for (rest, reason) in [
         ("h:0", "invalid port"),
-        ("h?tll=5s", "unknown option `tll`"),
+        ("h?tll=5s", "unknown option `tll` in the URL: write `ttl`"),
+        ("h?sslMode=require", "write `sslmode`"),
+        ("h?shcema=app", "write `schema`"),
         ("h?ttl=5", "unit"),
         ("h?ttl=5s&max_ttl=4s", "max_ttl is 4s"),
         ("h?poll=6s", "poll is 6s"),
@@ -49,13 +51,14 @@ async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
         ("h?target_session_attrs=standby", "needs the primary"),
         ("h?connect_timeout=soon", "connect_timeout is \"soon\""),
         ("h?password=top&secret", "write %26"),
-        ("h?password=top&secret=1", "write %26"),
-        ("h?sslpassword=top&secret=1", "write %26"),
-        ("h?password=top&ttl=5s&tll=5s", "`tll` in the URL: known are those of psql, and max_ttl, poll, ttl"),
+        ("h?schema=app&password=top&secret=1", "what follows the password"),
+        ("h?schema=app&sslpassword=top&secret=1", "what follows the password"),
+        ("h?ssl-mod=verify-full", "write `sslmode`"),
+        ("h?ssl_root_cert=ca.pem", "write `sslrootcert`"),
+        ("h?password=top&ttl=5s&tll=5s", "unknown option `tll`"),
         ("h?password_file=file", "give one of them"),
         ("h?schema=app&pgbouncer=true", "Prisma's `schema`"),
-        ("h?currentSchema=app", "another tool"),
-        ("h?ssl-mode=require", "another tool"),
+        ("h?ssl-mode=strict", "give one of disable, allow"),
         ("h?sslrootcert=missing.pem", "missing.pem"),
     ] {
         let connect =

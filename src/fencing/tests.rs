@@ -1,21 +1,22 @@
 //! Tests of [`SqlFence`] on SQLite, including the race that defeats a check outside the transaction.
 
+use std::collections::HashMap;
 use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use election_core::{ElectionName, Kind, Result};
+use proptest::prelude::*;
+use rusqlite::{Connection, TransactionBehavior};
 
 use super::*;
 
-impl Fence for SqlFence<&Transaction<'_>> {
-    fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
-        Self::check_token(self, election, token)
-    }
+fn name(name: &str) -> ElectionName {
+    ElectionName::new(name).unwrap()
+}
 
-    fn highest(&mut self, election: &ElectionName) -> Result<Option<FencingToken>> {
-        Self::highest(self, election)
-    }
+const fn token(value: u64) -> FencingToken {
+    FencingToken::new(value)
 }
 
 fn open(path: &Path) -> Connection {
@@ -49,14 +50,6 @@ fn write(connection: &mut Connection, value: u64) -> Result<()> {
     insert(&tx, value);
     tx.commit().unwrap();
     Ok(())
-}
-
-#[test]
-fn the_sql_fence_passes_the_scenario() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut connection = open(&dir.path().join("ledger.db"));
-    let tx = connection.transaction().unwrap();
-    assert_eq!(deviation(&mut SqlFence::new(&tx)), None);
 }
 
 #[test]
@@ -164,7 +157,7 @@ fn a_check_outside_the_transaction_loses_the_race() {
         checked();
         insert(connection, 1);
     });
-    assert_eq!(out_of_order(&order), Some((2, 1)), "the schedule must find the defect");
+    assert_eq!(order, [2, 1], "the schedule must find the defect");
 }
 
 #[test]
@@ -186,7 +179,7 @@ fn connections_never_write_out_of_order() {
         }
     });
     let order = writes(&open(&path));
-    assert_eq!(out_of_order(&order), None);
+    assert!(order.is_sorted(), "{order:?}");
     assert_eq!(order.last(), Some(&199));
 }
 

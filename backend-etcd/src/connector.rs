@@ -1,0 +1,78 @@
+//! [`Connector`]: builds clients from one version of the credentials.
+//!
+//! It makes the TLS handshakes itself. tonic would need a feature that turns on a provider of cryptography.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use election_core::backend::Secrets;
+use election_core::{Error, Result};
+use etcd_client::{Channel, Client, ConnectOptions, Error as EtcdError};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tonic::transport::Endpoint;
+use tower::{BoxError, ServiceExt};
+
+use crate::config::{Config, SYNTAX};
+
+pub(crate) struct Connector {
+    options: ConnectOptions,
+    timeout: Duration,
+    /// With TLS, for each server: the client, and the name that the certificate must have.
+    tls: HashMap<String, (TlsConnector, ServerName<'static>)>,
+}
+
+impl Connector {
+    pub(crate) fn new(config: &Config, servers: &[String], secrets: &Secrets) -> Result<Self> {
+        // Without a required leader, a stream on a member that has none stays silent forever.
+        let mut options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(true);
+        if let (Some(user), Some(password)) = (&config.user, &secrets.password) {
+            options = options.with_user(user, password.text()?);
+        }
+        let mut tls = HashMap::new();
+        if let Some(mut client) = secrets.tls_client()? {
+            client.alpn_protocols = vec![b"h2".into()];
+            let client = TlsConnector::from(Arc::new(client));
+            for server in servers {
+                let name = config.domain.clone().unwrap_or(SYNTAX.address(server)?.host);
+                let name = ServerName::try_from(name.clone()).map_err(|_| {
+                    Error::invalid_config(format!(
+                        "TLS cannot verify the name {name:?}: give a DNS name or an IP address as domain"
+                    ))
+                })?;
+                tls.insert(server.clone(), (client.clone(), name));
+            }
+        }
+        Ok(Self { options, timeout: config.session.timeout, tls })
+    }
+
+    /// Sends no request, except to log in.
+    pub(crate) async fn connect(&self, server: &str) -> Result<Client, EtcdError> {
+        // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. We cannot ping much more
+        // often: etcd answers pings less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`). The watch stream has
+        // its own heartbeat, which detects a failure sooner.
+        let endpoint = Endpoint::from_shared(format!("http://{server}"))?
+            .http2_keep_alive_interval(Duration::from_secs(6))
+            .keep_alive_timeout(Duration::from_secs(3))
+            .keep_alive_while_idle(true)
+            .connect_timeout(self.timeout);
+        let channel = match self.tls.get(server).cloned() {
+            None => endpoint.connect_lazy(),
+            Some((tls, name)) => {
+                let mut tcp = HttpConnector::new();
+                tcp.set_nodelay(true);
+                tcp.set_connect_timeout(Some(self.timeout));
+                let handshake = move |stream: TokioIo<TcpStream>| async move {
+                    Ok::<_, BoxError>(TokioIo::new(tls.connect(name, stream.into_inner()).await?))
+                };
+                let endpoint = endpoint.origin(format!("https://{server}").parse()?);
+                endpoint.connect_with_connector_lazy(tcp.map_err(BoxError::from).and_then(handshake))
+            }
+        };
+        Client::from_channel(Channel::Tonic(channel), Some(self.options.clone())).await
+    }
+}

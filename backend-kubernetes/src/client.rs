@@ -1,0 +1,46 @@
+//! [`Client`]: sends requests of the crate `http` to the API server, through the application's client or our own.
+
+use std::fmt;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use election_core::BoxError;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use http_body::Body;
+use http_body_util::BodyExt;
+use http_body_util::combinators::UnsyncBoxBody;
+
+/// Its URI has only a path and a query.
+pub(crate) type Request = http::Request<Vec<u8>>;
+pub(crate) type Response = http::Response<UnsyncBoxBody<Bytes, BoxError>>;
+
+type Sending = BoxFuture<'static, Result<Response, BoxError>>;
+
+#[derive(Clone)]
+pub(crate) struct Client(Arc<dyn Fn(Request) -> Sending + Send + Sync>);
+
+impl Client {
+    pub(crate) fn new<C, F, B, E>(client: C, send: impl Fn(C, Request) -> F + Send + Sync + 'static) -> Self
+    where
+        C: Clone + Send + Sync + 'static,
+        F: Future<Output = Result<http::Response<B>, E>> + Send + 'static,
+        B: Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
+        E: Into<BoxError>,
+    {
+        let erase = |response: Result<http::Response<B>, E>| {
+            Ok(response.map_err(Into::into)?.map(|body| body.map_err(Into::into).boxed_unsync()))
+        };
+        Self(Arc::new(move |request| send(client.clone(), request).map(erase).boxed()))
+    }
+
+    pub(crate) fn send(&self, request: Request) -> Sending {
+        self.0(request)
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Client")
+    }
+}

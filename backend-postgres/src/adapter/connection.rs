@@ -1,0 +1,268 @@
+//! [`AdaptedConnection`]: one connection of an [`Adapter`], replaced when it fails.
+//!
+//! A task owns it, and runs one request at a time. So a caller that gives up never leaves it in the middle of a response.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use election_core::clock::rounded;
+use election_core::{BoxError, Error, Kind, Result};
+use futures::FutureExt;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::{AbortHandle, JoinSet};
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::{Adapter, Notifications};
+use crate::error::{BACKEND, from_client, has_sqlstate, is_connection_useless, log_pooler, with_sqlstate};
+use crate::time_limit::TimeLimit;
+
+/// After this time an attempt to open a connection is given up.
+const LONGEST_OPEN: Duration = Duration::from_secs(30);
+
+const NO_CONNECTION: &str = "check that the primary is reachable and has a connection to spare, and that the adapter \
+                             does not wait for a busy pool";
+
+#[derive(Clone)]
+pub(crate) struct Settings {
+    /// As an SQL identifier.
+    pub(crate) schema: String,
+    pub(crate) notifications: Notifications,
+    pub(crate) listens_through_pooler: bool,
+}
+
+pub(crate) struct AdaptedConnection {
+    requests: mpsc::UnboundedSender<Request>,
+    status: Arc<Status>,
+    task: AbortHandle,
+}
+
+struct Status {
+    is_opening: AtomicBool,
+    /// Whether notifications may arrive. It holds until a connection shows the opposite.
+    listens: AtomicBool,
+}
+
+struct Request {
+    /// `None` only opens the connection.
+    sql: Option<String>,
+    limit: TimeLimit,
+    response: oneshot::Sender<Result<Vec<String>>>,
+}
+
+impl AdaptedConnection {
+    pub(super) fn spawn<A: Adapter>(adapter: Arc<A>, settings: Settings) -> Self {
+        let (requests, queue) = mpsc::unbounded_channel();
+        let status =
+            Arc::new(Status { is_opening: false.into(), listens: settings.notifications.is_some().into() });
+        let task = Task { adapter, settings, status: status.clone(), open: None, attempts: JoinSet::new() };
+        Self { requests, status, task: tokio::spawn(task.run(queue)).abort_handle() }
+    }
+
+    pub(crate) fn listens(&self) -> bool {
+        self.status.listens.load(Ordering::Relaxed)
+    }
+
+    pub(crate) async fn run(&self, sql: &str, limit: TimeLimit) -> Result<Vec<String>> {
+        self.send(Some(sql.into()), limit).await
+    }
+
+    pub(crate) async fn connect(&self, limit: TimeLimit) -> Result<()> {
+        self.send(None, limit).await.map(drop)
+    }
+
+    async fn send(&self, sql: Option<String>, limit: TimeLimit) -> Result<Vec<String>> {
+        let (response, answered) = oneshot::channel();
+        // If the task has ended, this drops the response's sender.
+        let _ = self.requests.send(Request { sql, limit, response });
+        match timeout_at(limit.deadline, answered).await {
+            Ok(Ok(response)) => response,
+            Ok(Err(_)) => Err(panicked(limit)),
+            Err(_) if self.status.is_opening.load(Ordering::Relaxed) => Err(not_opened(limit)),
+            Err(_) => Err(limit.exceeded()),
+        }
+    }
+}
+
+impl Drop for AdaptedConnection {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+struct Task<A: Adapter> {
+    adapter: Arc<A>,
+    settings: Settings,
+    status: Arc<Status>,
+    open: Option<A::Connection>,
+    /// The attempts to open it. The oldest outlives its request, because on a slow link it takes longer than a renewal may.
+    attempts: JoinSet<Result<(A::Connection, bool)>>,
+}
+
+impl<A: Adapter> Task<A> {
+    async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Request>) {
+        loop {
+            let request = tokio::select! {
+                biased;
+                () = self.pass_on_notifications() => continue,
+                request = queue.recv() => request,
+            };
+            let Some(request) = request else { return };
+            if !request.response.is_closed() {
+                let response = self.serve(&request).await;
+                let _ = request.response.send(response);
+            }
+        }
+    }
+
+    /// Returns when the connection has ended.
+    async fn pass_on_notifications(&mut self) {
+        let listens = self.status.listens.load(Ordering::Relaxed);
+        let (true, Some(open), Some(notifications)) = (listens, &mut self.open, &self.settings.notifications)
+        else {
+            return std::future::pending().await;
+        };
+        while let Some(payload) = A::notification(open).await {
+            // Fails only while there is no session, and the next one begins with a poll.
+            let _ = notifications.send(payload);
+        }
+        discard(self.open.take());
+    }
+
+    async fn serve(&mut self, request: &Request) -> Result<Vec<String>> {
+        let limit = request.limit;
+        let open = match &mut self.open {
+            Some(open) => open,
+            None => {
+                let open = self.open(limit).await?;
+                self.open.insert(open)
+            }
+        };
+        // A connection that came too late for this request serves the next one.
+        let Some(sql) = request.sql.as_deref().filter(|_| !request.response.is_closed()) else {
+            return Ok(Vec::new());
+        };
+        // The caller's deadline may be near, which says nothing about the connection.
+        let limit = TimeLimit::start(limit.operation, limit.timeout);
+        let response = limit.wait(query::<A>(open, sql, &self.settings.schema)).await;
+        if response.as_ref().is_err_and(is_connection_useless) {
+            discard(self.open.take());
+        }
+        response
+    }
+
+    /// Starts an attempt beside the oldest, which may be to a server that will never answer.
+    async fn open(&mut self, limit: TimeLimit) -> Result<A::Connection> {
+        let (adapter, settings) = (self.adapter.clone(), self.settings.clone());
+        let newest = self.attempts.spawn(async move {
+            let opened =
+                timeout(LONGEST_OPEN, open(&*adapter, &settings)).await.map_err(|_| not_opened(limit))?;
+            opened.map_err(|error| refused(error, limit))
+        });
+        self.status.is_opening.store(true, Ordering::Relaxed);
+        let first = timeout_at(limit.deadline, async {
+            loop {
+                match self.attempts.join_next_with_id().await.expect("the newest attempt is in the set") {
+                    Ok((id, opened)) if opened.is_ok() || id == newest.id() => return opened,
+                    Err(error) if error.is_panic() => return Err(panicked(limit)),
+                    _ => {}
+                }
+            }
+        });
+        let opened = first.await.unwrap_or_else(|_| Err(not_opened(limit)));
+        self.status.is_opening.store(false, Ordering::Relaxed);
+        if self.attempts.len() > 1 {
+            newest.abort();
+        }
+        let (open, listens) = opened?;
+        self.attempts = JoinSet::new();
+        self.status.listens.store(listens, Ordering::Relaxed);
+        Ok(open)
+    }
+}
+
+impl<A: Adapter> Drop for Task<A> {
+    fn drop(&mut self) {
+        discard(self.open.take());
+    }
+}
+
+/// Closes a connection at once.
+///
+/// sqlx's listener spawns a task when it is dropped, which keeps the socket until the server answers. Behind a busy pooler
+/// those would pile up. A runtime that has shut down drops that task.
+fn discard(connection: impl Sized) {
+    let ended = Builder::new_current_thread().build().map(|runtime| {
+        let handle = runtime.handle().clone();
+        runtime.shutdown_background();
+        handle
+    });
+    let _entered = ended.as_ref().map(Handle::enter);
+    drop(connection);
+}
+
+/// Returns a new connection, and whether it listens.
+async fn open<A: Adapter>(adapter: &A, settings: &Settings) -> Result<(A::Connection, bool), BoxError> {
+    let began = Instant::now();
+    let mut open = adapter.connect().await?;
+    // A client that cannot receive notifications says so at once.
+    if settings.notifications.is_none() || A::notification(&mut open).now_or_never() == Some(None) {
+        return Ok((open, false));
+    }
+    if !settings.listens_through_pooler && !is_direct::<A>(&mut open, began).await {
+        log_pooler();
+        return Ok((open, false));
+    }
+    A::query(&mut open, &format!("LISTEN {}", settings.schema)).await?;
+    Ok((open, true))
+}
+
+/// Whether `LISTEN` would stay with this connection. A pooler would leave it on one that it lends to others.
+///
+/// Clients name their encoding in the startup message, and a pooler passes that on with `SET`. One that is configured
+/// with an encoding shows by a connection that is older than ours. After `SET ROLE`, that age is hidden.
+async fn is_direct<A: Adapter>(open: &mut A::Connection, began: Instant) -> bool {
+    let sql = "SELECT coalesce(ceil(extract(epoch FROM now() - backend_start) * 1000), 0)::text \
+               FROM pg_catalog.pg_stat_activity, pg_catalog.pg_settings \
+               WHERE pid = pg_backend_pid() AND name = 'client_encoding' AND source = 'client'";
+    // The views may be denied to us. Polls work in any case.
+    let age = A::query(open, sql).await.ok().and_then(|rows| rows.first()?.parse::<u128>().ok());
+    age.is_some_and(|age| age <= began.elapsed().as_millis() + 1)
+}
+
+/// Runs a statement, and finds the SQLSTATE of its error although the client hides it.
+///
+/// `request` writes that into its messages. It cannot if it is missing or forbidden, which a call inside a block shows.
+async fn query<A: Adapter>(
+    open: &mut A::Connection,
+    sql: &str,
+    schema: &str,
+) -> Result<Vec<String>, BoxError> {
+    let error = match A::query(open, sql).await {
+        Err(error) if !has_sqlstate(&*error) => error,
+        response => return response,
+    };
+    let probed =
+        A::query(open, &with_sqlstate(&format!("CALL {schema}.request(NULL, NULL, NULL, NULL)"))).await;
+    Err(probed.err().filter(|cause| has_sqlstate(&**cause)).unwrap_or(error))
+}
+
+fn refused(error: BoxError, limit: TimeLimit) -> Error {
+    let (cause, has_sqlstate) = (error.to_string(), has_sqlstate(&*error));
+    match from_client(error, limit.operation) {
+        error if has_sqlstate || !error.is_retryable() => error,
+        error => error.with_message(format!("the client gave no connection: {cause}: {NO_CONNECTION}")),
+    }
+}
+
+fn panicked(limit: TimeLimit) -> Error {
+    Error::new(Kind::Unexpected, limit.operation)
+        .with_backend(BACKEND)
+        .with_message("the adapter has panicked")
+}
+
+fn not_opened(limit: TimeLimit) -> Error {
+    let why = format!("the client gave no connection within {:?}: {NO_CONNECTION}", rounded(limit.timeout));
+    Error::new(Kind::Timeout, limit.operation).with_backend(BACKEND).with_message(why)
+}

@@ -1,0 +1,47 @@
+//! The [`Adapter`] for a pool of sqlx.
+
+use std::time::Duration;
+
+use election_core::BoxError;
+use sqlx::postgres::PgListener;
+use sqlx::{AssertSqlSafe, ConnectOptions, Executor, PgPool, Row, raw_sql};
+use tokio::time::sleep;
+
+use super::Adapter;
+
+/// It takes no connection from the pool. It opens two more, with the pool's current settings and its `after_connect`.
+impl Adapter for PgPool {
+    type Connection = PgListener;
+
+    async fn connect(&self) -> Result<PgListener, BoxError> {
+        let options = (*self.connect_options()).clone().disable_statement_logging();
+        let own = self
+            .options()
+            .clone()
+            .min_connections(0)
+            .max_connections(1)
+            .idle_timeout(None)
+            .max_lifetime(None);
+        let own = own.connect_lazy_with(options.clone());
+        // A pool silently retries a server that is down or full. A connection by itself says why it fails.
+        let why = async {
+            sleep(Duration::from_millis(200)).await;
+            options.connect().await
+        };
+        let mut listener = tokio::select! {
+            listener = PgListener::connect_with(&own) => listener?,
+            Err(error) = why => return Err(error.into()),
+        };
+        listener.eager_reconnect(false);
+        Ok(listener)
+    }
+
+    async fn query(listener: &mut PgListener, sql: &str) -> Result<Vec<String>, BoxError> {
+        let rows = listener.fetch_all(raw_sql(AssertSqlSafe(sql))).await?;
+        Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
+    }
+
+    async fn notification(listener: &mut PgListener) -> Option<String> {
+        Some(listener.try_recv().await.ok()??.payload().into())
+    }
+}

@@ -1,0 +1,318 @@
+//! Coordinators on the application's own client.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use election_core::{BoxError, Candidate, Coordinator, Kind, Loss};
+use election_postgres::{Adapter, Config, PostgresCoordinator};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{Executor, PgPool};
+use testkit::postgres::PostgresOptions;
+use testkit::proxy::Proxy;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::time::{sleep, timeout};
+use tokio_postgres::Client;
+
+use crate::schema::grant_as_documented;
+use crate::support::{
+    Campaign, HANG, LONG, Plain, adapter, client, lead, renewed, shows, start, start_with, ttl,
+};
+
+/// The conformance laws through a pool of sqlx.
+mod laws {
+    use election_core::conformance::{Needs, conformance_tests};
+    use election_postgres::{Config, PostgresCoordinator};
+    use testkit::conformance::{ServerFixture, postgres};
+    use testkit::service::PostgresService;
+
+    async fn through_sqlx(needs: Needs) -> Option<ServerFixture<PostgresService>> {
+        Some(postgres::direct(needs).await?.connecting_with(|url| {
+            Box::pin(async move {
+                let pool =
+                    sqlx::PgPool::connect_lazy(url.split('?').next().unwrap_or_default()).expect("a URL");
+                Ok(PostgresCoordinator::connect(url.parse::<Config>()?.with_client(pool)).await? as _)
+            })
+        }))
+    }
+
+    conformance_tests!(through_sqlx);
+}
+
+/// `parameters` override the defaults.
+async fn on(client: impl Adapter, parameters: &str) -> election_core::Result<Arc<PostgresCoordinator>> {
+    let ttl = ttl().as_millis();
+    let url = format!("postgres://unused?create=yes&ttl={ttl}ms&max_ttl=10m&timeout={ttl}ms&{parameters}");
+    PostgresCoordinator::connect(url.parse::<Config>()?.with_client(client)).await
+}
+
+/// A pool of two connections, and a coordinator on it. `parameters` override the defaults.
+async fn pooled(server: &str, parameters: &str) -> Result<(PgPool, Arc<PostgresCoordinator>)> {
+    let pool = PgPoolOptions::new()
+        .max_connections(2)
+        .connect(&format!("postgres://postgres@{server}/postgres"))
+        .await?;
+    Ok((pool.clone(), on(pool, parameters).await?))
+}
+
+#[tokio::test]
+async fn leader_and_queue_on_pools_survive_a_crash_of_the_server() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let server = &postgres.endpoints()[0];
+    let ((_, first), (_, second)) = (pooled(server, LONG).await?, pooled(server, LONG).await?);
+    let leader = lead(&first, "e").await?;
+    let mut waiting = Campaign::queued(&second, "e").await?;
+    postgres.restart(0).await?;
+    waiting.waits_behind(&leader, ttl() / 3).await?;
+    let token = leader.check()?;
+    leader.resign().await?;
+    ensure!(waiting.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_leader_whose_pool_is_cut_off_stops_in_time_and_leads_again_later() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let server = &postgres.endpoints()[0];
+    let link = Proxy::to(server).await?;
+    let ((_, first), (_, second)) = (pooled(&link.endpoint(), "").await?, pooled(server, LONG).await?);
+    let leader = lead(&first, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    link.sever();
+    let successor = waiting.succeeds(&leader).await?;
+    // The requests that timed out arrive now, and must not bring the old row back.
+    link.heal().await?;
+    let again = Campaign::queued(&first, "e").await?;
+    second.close().await?;
+    let _leader = again.succeeds(&successor).await?;
+    shows(&postgres, "SELECT count(*) FROM election.candidates WHERE NOT ended", "1").await
+}
+
+/// The test has one thread, which is the application's runtime.
+#[tokio::test]
+async fn neither_a_busy_pool_nor_a_blocked_runtime_costs_the_leadership() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let (pool, coordinator) = pooled(&postgres.endpoints()[0], "").await?;
+    let leader = lead(&coordinator, "e").await?;
+    // Its connections are replaced without the pool too.
+    let others = "pid <> pg_backend_pid() AND backend_type = 'client backend'";
+    let all = (pool.acquire().await?, pool.acquire().await?);
+    postgres
+        .sql(0, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}"))
+        .await?;
+    std::thread::sleep(ttl() * 3 / 2);
+    leader.check()?;
+    drop(all);
+    pool.close().await;
+    Ok(leader.resign().await?)
+}
+
+/// No poll falls into the test, so each handover needs the notification.
+#[tokio::test]
+async fn a_handover_needs_no_poll_also_on_a_later_connection() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let quiet = "ttl=10m&poll=10m&timeout=20s";
+    let first = on(PgPool::connect(&postgres.url()).await?, quiet).await?;
+    let second = on(adapter(&postgres.url())?, quiet).await?;
+    for _ in 0..2 {
+        let leader = lead(&first, "e").await?;
+        let waiting = Campaign::queued(&second, "e").await?;
+        leader.resign().await?;
+        let leader = waiting.wins().await?;
+        let waiting = Campaign::queued(&first, "e").await?;
+        leader.resign().await?;
+        waiting.wins().await?.resign().await?;
+        postgres.restart(0).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_pools_hook_and_its_new_password_apply_to_our_connections() -> Result<()> {
+    let options = PostgresOptions::default().rule("host all app all scram-sha-256");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    // Only the role that the hook sets has any rights.
+    let roles = "CREATE ROLE owner SUPERUSER; CREATE ROLE app LOGIN NOINHERIT PASSWORD 'old' IN ROLE owner";
+    postgres.sql(0, roles).await?;
+    let pool = PgPoolOptions::new()
+        .after_connect(|connection, _| {
+            Box::pin(async { connection.execute("SET ROLE owner").await.map(drop) })
+        })
+        .connect_lazy(&format!("postgres://app:old@{}/postgres", postgres.endpoints()[0]))?;
+    let coordinator = on(pool.clone(), LONG).await?;
+    let leader = lead(&coordinator, "e").await?;
+    // The other role is not mistaken for a pooler.
+    renewed(&lead(&on(pool.clone(), "").await?, "short").await?).await?;
+    ensure!(postgres.sql(0, "SELECT bool_and(listens) FROM election.sessions").await? == "t");
+    postgres.sql(0, "ALTER ROLE app PASSWORD 'new'").await?;
+    pool.set_connect_options((*pool.connect_options()).clone().password("new"));
+    postgres.restart(0).await?;
+    lead(&coordinator, "other").await?.resign().await?;
+    Ok(leader.resign().await?)
+}
+
+#[tokio::test]
+async fn a_client_that_prepares_statements_and_hides_the_sqlstate_serves_too() -> Result<()> {
+    let options = PostgresOptions::default().setting("default_transaction_isolation = serializable");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let url = postgres.url();
+    let refusal = async |url: &str, parameters, kind, says| {
+        let error = on(Plain::new(url), parameters).await.expect_err(says);
+        ensure!(error.kind() == kind && error.to_string().contains(says), "{error}");
+        Ok(())
+    };
+    refusal(&url, "create=no", Kind::InvalidConfig, "create = true").await?;
+    let first = on(Plain::new(&url), LONG).await?;
+    refusal(&url, "ttl=11m&max_ttl=11m", Kind::InvalidConfig, "SET max_ttl_ms").await?;
+    postgres.sql(0, "CREATE ROLE app LOGIN").await?;
+    let as_app = url.replace("postgres@", "app@");
+    refusal(&as_app, "", Kind::PermissionDenied, "grants").await?;
+    grant_as_documented(&postgres).await?;
+    let second = on(Plain::new(&as_app), LONG).await?;
+
+    let leader = first.elector("e")?.campaign(Candidate::new("a")?.with_value(&b"\0'\\"[..])?).await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    let queue = second.candidates("e").await?;
+    ensure!(queue[0].value == b"\0'\\"[..] && queue[0].token == Some(leader.token()), "{queue:?}");
+    shows(&postgres, "SELECT count(*) FROM election.sessions WHERE listens", "0").await?;
+    first.close().await?;
+    let successor = waiting.succeeds(&leader).await?;
+    postgres.sql(0, "DROP SCHEMA election CASCADE").await?;
+    let loss = timeout(HANG, successor.lost()).await?;
+    ensure!(loss == Loss::SessionExpired, "{loss:?}");
+    Ok(())
+}
+
+/// Gives connections on which a response would not mean a commit.
+struct InTransaction(String);
+
+impl Adapter for InTransaction {
+    type Connection = Client;
+
+    async fn connect(&self) -> Result<Client, BoxError> {
+        let client = client(&self.0).await?;
+        client.batch_execute("BEGIN").await?;
+        Ok(client)
+    }
+
+    async fn query(client: &mut Client, sql: &str) -> Result<Vec<String>, BoxError> {
+        Ok(client.query(sql, &[]).await?.iter().map(|row| row.get(0)).collect())
+    }
+}
+
+#[tokio::test]
+async fn a_connection_that_is_in_a_transaction_elects_no_leader() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    postgres.sql(0, &Config::default().migration()?).await?;
+    let coordinator = on(InTransaction(postgres.url()), "timeout=500ms").await?;
+    let Err(error) = coordinator.elector("e")?.campaign(Candidate::new("a")?).await else {
+        anyhow::bail!("SAFETY BROKEN: elected by a transaction that was never committed");
+    };
+    ensure!(error.to_string().contains("in a transaction"), "{error}");
+    Ok(())
+}
+
+/// Takes its connections from the application's pool.
+struct Borrowing(PgPool);
+
+impl Adapter for Borrowing {
+    type Connection = sqlx::PgConnection;
+
+    async fn connect(&self) -> Result<Self::Connection, BoxError> {
+        Ok(self.0.acquire().await?.detach())
+    }
+
+    async fn query(connection: &mut Self::Connection, sql: &str) -> Result<Vec<String>, BoxError> {
+        Ok(sqlx::query_scalar(sqlx::AssertSqlSafe(sql)).persistent(false).fetch_all(connection).await?)
+    }
+}
+
+#[tokio::test]
+async fn an_adapter_that_waits_for_a_busy_pool_is_named_as_the_cause() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let pool = PgPoolOptions::new().max_connections(1).connect(&postgres.url()).await?;
+    let busy = pool.acquire().await?;
+    let coordinator = on(Borrowing(pool), "timeout=500ms").await?;
+    let error = coordinator.candidates("e").await.unwrap_err();
+    ensure!(error.is_retryable() && error.to_string().contains("busy pool"), "{error}");
+    drop(busy);
+    renewed(&lead(&coordinator, "e").await?).await
+}
+
+#[tokio::test]
+async fn a_pool_whose_server_is_down_says_so() -> Result<()> {
+    let coordinator = on(PgPool::connect_lazy("postgres://me@127.0.0.1:1/shop")?, "").await?;
+    let error = coordinator.candidates("e").await.unwrap_err();
+    ensure!(error.is_retryable() && error.to_string().contains("refused"), "{error}");
+    Ok(())
+}
+
+/// Waits before it opens its `n`th connection.
+struct Slow(Plain, AtomicUsize, fn(usize) -> Duration);
+
+impl Adapter for Slow {
+    type Connection = <Plain as Adapter>::Connection;
+
+    async fn connect(&self) -> Result<Self::Connection, BoxError> {
+        sleep(self.2(self.1.fetch_add(1, Ordering::SeqCst))).await;
+        self.0.connect().await
+    }
+
+    async fn query(connection: &mut Self::Connection, sql: &str) -> Result<Vec<String>, BoxError> {
+        Plain::query(connection, sql).await
+    }
+}
+
+#[tokio::test]
+async fn connections_open_although_each_takes_longer_than_a_request_may_or_the_first_hangs() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let delays: [fn(usize) -> Duration; 2] =
+        [|_| ttl() * 3 / 2, |n| if n == 0 { HANG * 2 } else { Duration::ZERO }];
+    for delay in delays {
+        let coordinator = on(Slow(Plain::new(&postgres.url()), 0.into(), delay), "ttl=60s").await?;
+        // Less than the time for which an attempt may hang.
+        timeout(HANG / 2, lead(&coordinator, "e")).await??.resign().await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_connection_that_does_not_answer_is_closed() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let (listener, server) = (TcpListener::bind("127.0.0.1:0").await?, postgres.endpoints().remove(0));
+    let pool = PgPool::connect_lazy(&format!("postgres://postgres@{}/postgres", listener.local_addr()?))?;
+    // Like a busy pooler, it lets a client log in and answers no request. It ends when the first client has left.
+    let pooler = async {
+        let (mut near, mut far) = (listener.accept().await?.0, TcpStream::connect(&server).await?);
+        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
+            (near.split(), far.split());
+        let requests = async {
+            let (mut buffer, mut is_busy) = (vec![0; 8192], false);
+            while let length @ 1.. = from_client.read(&mut buffer).await? {
+                is_busy |= buffer[..length].windows(4).any(|word| word == b"CALL");
+                to_server.write_all(&buffer[..if is_busy { 0 } else { length }]).await?;
+            }
+            anyhow::Ok(is_busy)
+        };
+        tokio::select! {
+            has_asked = requests => has_asked,
+            _ = copy(&mut from_server, &mut to_client) => Ok(false),
+        }
+    };
+    let (has_asked, _coordinator) = tokio::join!(timeout(HANG, pooler), on(pool, ""));
+    ensure!(has_asked??, "not exercised: the connection ended before a request");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_leader_whose_pool_stays_on_the_old_primary_stops_before_its_successor_starts() -> Result<()> {
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let servers = postgres.endpoints();
+    let (_, first) = pooled(&servers[0], &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await?;
+    let leader = lead(&first, "e").await?;
+    postgres.promote(1).await?;
+    let (_, second) = pooled(&servers[1], "").await?;
+    Campaign::start(&second, "e").succeeds(&leader).await.map(drop)
+}

@@ -1,0 +1,26 @@
+//! The adapter for sqlx 0.8. See `docs/guide/postgres-client.md`.
+
+use election::{BoxError, postgres::Adapter};
+use sqlx::{Executor, PgPool, Row, postgres::PgListener};
+
+pub struct Sqlx(pub PgPool);
+
+impl Adapter for Sqlx {
+    type Connection = PgListener;
+
+    async fn connect(&self) -> Result<PgListener, BoxError> {
+        let like_yours = self.0.options().clone().min_connections(0);
+        let own = like_yours.connect_lazy_with((*self.0.connect_options()).clone());
+        let mut listener = PgListener::connect_with(&own).await?;
+        listener.eager_reconnect(false); // the library reconnects
+        Ok(listener)
+    }
+
+    async fn query(listener: &mut PgListener, sql: &str) -> Result<Vec<String>, BoxError> {
+        Ok(listener.fetch_all(sql).await?.iter().map(|row| row.get(0)).collect())
+    }
+
+    async fn notification(listener: &mut PgListener) -> Option<String> {
+        Some(listener.try_recv().await.ok()??.payload().into())
+    }
+}

@@ -1,0 +1,36 @@
+//! A service on sqlx 0.8, whose leader writes under the fence. See `docs/guide/postgres-client.md`.
+
+mod adapter;
+
+use std::time::Duration;
+
+use anyhow::Context;
+use election::LeadershipHandle;
+use election::postgres::{Config, PostgresCoordinator, RecordFence};
+use sqlx::{Executor, PgPool};
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let pool = PgPool::connect(&std::env::args().nth(1).context("give a URL")?).await?;
+
+    let mut config = Config::default().with_client(adapter::Sqlx(pool.clone()));
+    config.create = true; // creates the schema `election` if it is missing
+    let coordinator = PostgresCoordinator::connect(config).await?;
+    let worker = coordinator.spawn("report", move |leadership| report(pool.clone(), leadership))?;
+    worker.stopping().await; // or pass it to your server's graceful shutdown
+    Ok(worker.shutdown().await?)
+}
+
+/// Runs each time that this process is elected.
+async fn report(pool: PgPool, leadership: LeadershipHandle) -> anyhow::Result<()> {
+    let fence = RecordFence::new(&leadership)?;
+    loop {
+        leadership.restart_watchdog(Duration::from_secs(30)); // if this round hangs, another process leads
+        let mut transaction = pool.begin().await?;
+        transaction.execute(fence.sql()).await?; // fails if this process no longer leads
+        transaction.commit().await?; // your writes go before this
+        println!("leading with token {}", leadership.token());
+        leadership.sleep(Duration::from_secs(1)).await?; // fails when this process has to stop
+    }
+}
