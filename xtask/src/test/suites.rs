@@ -268,8 +268,7 @@ const SUITES: &[Suite] = &[
         programs: &[("examples programs", &["applications::*"])],
         needs: &[POSTGRES, KUBERNETES],
         // Each test compiles.
-        environment: &[("RUST_TEST_THREADS", "1")],
-        options: &["--include-ignored"],
+        options: &["--include-ignored", "--test-threads=1"],
         ..LONG
     },
     Suite {
