@@ -8,6 +8,7 @@ use election_core::backend::{LeaderFeed, Sessions};
 use election_core::clock::Instant;
 use election_core::{CandidateStatus, ElectionName, Error, FencingToken, Kind, Leader, Operation, Result};
 use tokio::sync::{Notify, watch};
+use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
 use crate::backend::Postgres;
@@ -68,9 +69,15 @@ fn watch(session: &Session, election: &str, subject: Subject) -> (WatchGuard, wa
     (session.watches.guard(election, serial), session.watches.add(election, serial, subject, Status::Waiting))
 }
 
-fn candidate(row: &Row) -> Result<CandidateStatus> {
+/// Decodes the value of a row, and lets the renewals run first: in a debug build, a long list takes more than a second.
+async fn value(row: &Row) -> Result<Vec<u8>> {
+    yield_now().await;
+    row.bytes(4)
+}
+
+fn candidate(row: &Row, value: Vec<u8>) -> Result<CandidateStatus> {
     let token = row.flag(2)?.then_some(FencingToken::new(row.get(0)?));
-    let status = CandidateStatus::new(row.get::<String>(3)?, row.bytes(4)?, token);
+    let status = CandidateStatus::new(row.get::<String>(3)?, value, token);
     // Only `list_queues` returns that column.
     Ok(match row.get::<String>(9) {
         Ok(attributes) => status.with_key(mailbox::key(row.get(7)?, row.get(8)?), &attributes),
@@ -83,7 +90,10 @@ pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<V
         read(session, election.as_str(), Scope::Queue, session.database.config.session.timeout).await?;
     let place = |row: &Row| Ok(Place { token: row.get(0)?, version: row.get(1)?, leads: row.flag(2)? });
     session.watches.saw_queue(election.as_str(), &rows.iter().map(place).collect::<Result<Vec<_>>>()?);
-    let mut queue = rows.iter().map(candidate).collect::<Result<Vec<_>>>()?;
+    let mut queue = Vec::new();
+    for row in &rows {
+        queue.push(candidate(row, value(row).await?)?);
+    }
     if let Some(next) = queue.first_mut().filter(|first| first.token.is_none()) {
         let why = session.call_limited(Operation::Observe, "blocked_by", &format!("'{election}'")).await?;
         next.blocked_by = Row::only(why)?.optional(0)?;
@@ -96,7 +106,7 @@ pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<
     for row in read(session, prefix, Scope::Leaders, session.database.config.session.timeout).await? {
         if let Ok(election) = ElectionName::new(row.get::<String>(6)?) {
             let token = FencingToken::new(row.get(0)?);
-            leaders.insert(election, Leader::new(row.get::<String>(3)?, row.bytes(4)?, token));
+            leaders.insert(election, Leader::new(row.get::<String>(3)?, value(&row).await?, token));
         }
     }
     Ok(leaders)
@@ -133,7 +143,7 @@ async fn leader(
     patience: Duration,
 ) -> Result<(Option<Leader>, Status)> {
     if let Some(row) = read(session, election.as_str(), Scope::Leader, patience).await?.first()
-        && let CandidateStatus { id, value, token: Some(token), .. } = candidate(row)?
+        && let CandidateStatus { id, value, token: Some(token), .. } = candidate(row, row.bytes(4)?)?
     {
         return Ok((Some(Leader::new(id, value, token)), Status::Leader(Some((token.get(), row.get(1)?)))));
     }
