@@ -63,13 +63,9 @@ async fn leader_and_queue_on_pools_survive_a_crash_of_the_server() -> Result<()>
     let server = &postgres.endpoints()[0];
     let ((_, first), (_, second)) = (pooled(server, LONG).await?, pooled(server, LONG).await?);
     let leader = lead(&first, "e").await?;
-    let mut waiting = Campaign::queued(&second, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
     postgres.restart(0).await?;
-    waiting.waits_behind(&leader, ttl() / 3).await?;
-    let token = leader.check()?;
-    leader.resign().await?;
-    ensure!(waiting.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
-    Ok(())
+    waiting.is_still_next(leader).await
 }
 
 #[tokio::test]

@@ -88,14 +88,10 @@ async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()
     let (servers, parameters) = ([pooler.endpoint()], format!("ttl={}ms&listen=no", (ttl() * 5).as_millis()));
     let (first, second) = (connect(&servers, &parameters).await?, connect(&servers, &parameters).await?);
     let leader = lead(&first, "e").await?;
-    let mut waiting = Campaign::queued(&second, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
     postgres.restart(0).await?;
     renewed(&leader).await?;
-    waiting.waits_behind(&leader, ttl() / 3).await?;
-    let token = leader.check()?;
-    leader.resign().await?;
-    ensure!(waiting.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
-    Ok(())
+    waiting.is_still_next(leader).await
 }
 
 #[tokio::test]

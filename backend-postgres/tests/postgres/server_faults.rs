@@ -24,15 +24,11 @@ async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
     let (first, second) =
         (connect(&postgres.endpoints(), LONG).await?, connect(&postgres.endpoints(), LONG).await?);
     let leader = lead(&first, "e").await?;
-    let mut waiting = Campaign::queued(&second, "e").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
     postgres.restart(0).await?;
     let rows = postgres.sql(0, "SELECT count(*) FROM election.candidates").await?;
     ensure!(rows == "2", "SAFETY BROKEN: acknowledged joins were lost");
-    waiting.waits_behind(&leader, ttl() / 3).await?;
-    let token = leader.check()?;
-    leader.resign().await?;
-    ensure!(waiting.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
-    Ok(())
+    waiting.is_still_next(leader).await
 }
 
 #[tokio::test]

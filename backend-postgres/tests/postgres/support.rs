@@ -143,6 +143,15 @@ impl Campaign {
     pub(crate) async fn waits_behind(&mut self, leader: &Leadership, time: Duration) -> Result<()> {
         self.keeps_waiting(time).await.inspect_err(|_| assert_not_expired(leader))
     }
+
+    /// Checks that it waits while `leader` leads, and wins when that resigns.
+    pub(crate) async fn is_still_next(mut self, leader: Leadership) -> Result<()> {
+        self.waits_behind(&leader, ttl() / 3).await?;
+        let token = leader.check()?;
+        leader.resign().await?;
+        ensure!(self.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
+        Ok(())
+    }
 }
 
 impl Drop for Campaign {
