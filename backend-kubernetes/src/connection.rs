@@ -24,7 +24,10 @@ impl Connection {
                 Connector::new(config).map(|(connector, namespace)| (Self::Own(connector.into()), namespace))
             }
             #[cfg(not(feature = "url"))]
-            None => Err(crate::error::invalid("there is no client: give yours to Config::with_client")),
+            None => Err(crate::error::invalid(
+                "there is no client: give yours to Config::with_client, or enable the feature \"kubernetes\" of the crate \
+                 `election`",
+            )),
         }
     }
 

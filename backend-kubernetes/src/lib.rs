@@ -30,7 +30,8 @@
 //! # }
 //! ```
 //!
-//! [`Config`] lists the parameters. [`Config::with_client`] takes the application's client, of any version of kube.
+//! That needs the feature `url`, which is `kubernetes` in `election`, and a feature for TLS. [`Config`] lists the
+//! parameters. [`Config::with_client`] takes the application's client instead, of any version of kube.
 //!
 //! # How it works
 //!

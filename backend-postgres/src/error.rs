@@ -100,7 +100,8 @@ pub(crate) fn is_connection_useless(error: &Error) -> bool {
 pub(crate) fn log_pooler() {
     if log_due("a pooler is in front of PostgreSQL") {
         tracing::info!(
-            "connected through a pooler: a handover takes up to one poll, unless listen=yes in session mode"
+            "connected through a pooler: a handover takes up to one poll. If the pooler is in session mode, give \
+             listen=yes in the URL or `listen = Some(true)` in the Config"
         );
     }
 }

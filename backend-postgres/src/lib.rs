@@ -32,6 +32,9 @@
 //! # }
 //! ```
 //!
+//! A URL needs the feature `url`, which is `postgres` in `election`. [`Config::with_client`] takes the application's client
+//! instead.
+//!
 //! An uncontested campaign and a resignation take one round trip each. No clock of the database decides who leads, and
 //! no state is tied to a connection, so it works through a transaction pooler. The protocol is in `src/schema.sql`.
 //!

@@ -59,8 +59,9 @@ pub struct Config {
     /// The certificates are read for each new session, when a connection breaks, and three times per TTL. The client
     /// reconnects at once, so just after a rotation its first attempt may still use the previous ones.
     ///
-    /// ZooKeeper's client takes only the default provider of rustls, and the library never installs one. So begin `main`
-    /// with `rustls::crypto::aws_lc_rs::default_provider().install_default()`, or the same for another provider.
+    /// ZooKeeper's client takes only the default provider of rustls, and the library never installs one. So depend on
+    /// rustls 0.23, and begin `main` with `rustls::crypto::aws_lc_rs::default_provider().install_default()`, or the same
+    /// for another provider.
     pub tls: Option<TlsOptions>,
     /// The TTL of the session, and the other settings that all backends have.
     ///
