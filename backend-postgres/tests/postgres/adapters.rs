@@ -65,7 +65,7 @@ async fn leader_and_queue_on_pools_survive_a_crash_of_the_server() -> Result<()>
     let leader = lead(&first, "e").await?;
     let waiting = Campaign::queued(&second, "e").await?;
     postgres.restart(0).await?;
-    waiting.is_still_next(leader).await
+    waiting.keeps_its_turn(leader).await
 }
 
 #[tokio::test]

@@ -91,7 +91,7 @@ async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()
     let waiting = Campaign::queued(&second, "e").await?;
     postgres.restart(0).await?;
     renewed(&leader).await?;
-    waiting.is_still_next(leader).await
+    waiting.keeps_its_turn(leader).await
 }
 
 #[tokio::test]

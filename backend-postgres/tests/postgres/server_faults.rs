@@ -28,7 +28,7 @@ async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
     postgres.restart(0).await?;
     let rows = postgres.sql(0, "SELECT count(*) FROM election.candidates").await?;
     ensure!(rows == "2", "SAFETY BROKEN: acknowledged joins were lost");
-    waiting.is_still_next(leader).await
+    waiting.keeps_its_turn(leader).await
 }
 
 #[tokio::test]

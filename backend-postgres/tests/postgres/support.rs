@@ -145,7 +145,7 @@ impl Campaign {
     }
 
     /// Checks that it waits while `leader` leads, and wins when that resigns.
-    pub(crate) async fn is_still_next(mut self, leader: Leadership) -> Result<()> {
+    pub(crate) async fn keeps_its_turn(mut self, leader: Leadership) -> Result<()> {
         self.waits_behind(&leader, ttl() / 3).await?;
         let token = leader.check()?;
         leader.resign().await?;
