@@ -38,7 +38,7 @@ pub trait Adapter: Send + Sync + 'static {
     /// Runs one statement, which has no parameters, and returns its rows. They have one column, of the type `text`.
     ///
     /// **Read the response to its end**, as `fetch_all` does: the commit comes after the last row. Do not cache the
-    /// statement, because most differ.
+    /// statement, because most differ. If the client can, send it without preparing it: that works through every pooler.
     ///
     /// # Errors
     /// The client's error. Its text, or that of one of its sources, must contain the server's message.

@@ -97,7 +97,7 @@ impl Connection {
         let identify = |server| async move {
             let sql = "SELECT (system_identifier, pg_is_in_recovery())::text FROM pg_control_system()";
             let rows = self.open(server, TargetSessionAttrs::Any, limit).await?.client.query(sql).await?;
-            let row = Row::only(Row::parse(&rows)?)?;
+            let row = Row::only(Row::parse(&rows.concat())?)?;
             Ok((row.get::<i64>(0)?, row.flag(1)?))
         };
         let mut asked: FuturesUnordered<_> = (0..self.servers.len())

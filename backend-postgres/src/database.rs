@@ -1,6 +1,7 @@
 //! [`Database`]: calls the functions of `schema.sql`, each in one round trip.
 
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio::sync::broadcast;
 
 use crate::adapter::{AdaptedConnection, Settings};
 use crate::config::{Config, millis, quoted};
-use crate::error::invalid;
+use crate::error::{foreign_response, invalid};
 use crate::row::Row;
 use crate::time_limit::TimeLimit;
 #[cfg(feature = "url")]
@@ -28,6 +29,7 @@ pub(crate) struct Database {
     /// As an SQL identifier.
     pub(crate) schema: String,
     transport: Transport,
+    tags: RandomState,
 }
 
 /// Sessions have a connection to themselves, so that a renewal never waits behind campaigns.
@@ -68,7 +70,8 @@ impl Database {
             #[cfg(not(feature = "url"))]
             None => return Err(invalid("there is no client: give yours to Config::with_client")),
         };
-        Ok(Self { schema, config, notifications, limiter: RequestLimiter::new(in_flight), transport })
+        let limiter = RequestLimiter::new(in_flight);
+        Ok(Self { schema, config, notifications, limiter, transport, tags: RandomState::new() })
     }
 
     /// Runs `call`, such as `renew(7, 1)`, in a transaction of its own, and returns after the commit.
@@ -90,17 +93,20 @@ impl Database {
         let wait = millis(self.timeout(operation) * 3 / 4).max(1);
         let schema = &self.schema;
         let first = procedure.map_or("NULL".into(), |procedure| format!("$$CALL {schema}.{procedure}$$"));
-        self.run(
-            operation,
-            &format!("CALL {schema}.request({wait}, {first}, $$SELECT * FROM {schema}.{call}$$, NULL)"),
-        )
-        .await
+        let arguments = format!("{wait}, {first}, $$SELECT * FROM {schema}.{call}$$");
+        // A pooler can run another client's prepared statement in place of ours, so a response must name its request. The
+        // tag is a hash, because with a random one each renewal would get an entry in `pg_stat_statements`.
+        let tag = format!("{:016x}", self.tags.hash_one(&arguments));
+        let response =
+            self.run(operation, &format!("CALL {schema}.request('{tag}', {arguments}, NULL)")).await?;
+        let rows = response.first().and_then(|text| text.strip_prefix(&tag));
+        Row::parse(rows.ok_or_else(|| foreign_response(operation))?)
     }
 
-    /// Runs one statement, whose only column has rows as [`Row::parse`] reads them.
-    pub(crate) async fn run(&self, operation: Operation, sql: &str) -> Result<Vec<Row>> {
+    /// Runs one statement, and returns its only column. Unlike that of a [`call`](Self::call), the response proves nothing.
+    pub(crate) async fn run(&self, operation: Operation, sql: &str) -> Result<Vec<String>> {
         let limit = TimeLimit::start(operation, self.timeout(operation));
-        let rows = match (&self.transport, operation) {
+        match (&self.transport, operation) {
             #[cfg(feature = "url")]
             (Transport::Own { sessions, requests }, Operation::Connect | Operation::Renew) => {
                 let rows = sessions.run(sql, limit).await?;
@@ -108,16 +114,15 @@ impl Database {
                 if operation == Operation::Connect {
                     requests.follow(sessions);
                 }
-                rows
+                Ok(rows)
             }
             #[cfg(feature = "url")]
-            (Transport::Own { requests, .. }, _) => requests.run(sql, limit).await?,
+            (Transport::Own { requests, .. }, _) => requests.run(sql, limit).await,
             (Transport::Adapted { sessions, .. }, Operation::Connect | Operation::Renew) => {
-                sessions.run(sql, limit).await?
+                sessions.run(sql, limit).await
             }
-            (Transport::Adapted { requests, .. }, _) => requests.run(sql, limit).await?,
-        };
-        Row::parse(&rows)
+            (Transport::Adapted { requests, .. }, _) => requests.run(sql, limit).await,
+        }
     }
 
     /// Opens the connection for requests, unless it is open.
@@ -158,7 +163,7 @@ impl Database {
             return Ok(());
         }
         let sql = format!(
-            "SELECT ROW(1)::text FROM pg_namespace n WHERE nspname = '{name}' \
+            "SELECT nspname::text FROM pg_namespace n WHERE nspname = '{name}' \
              AND (nspname = 'public' OR EXISTS (SELECT FROM pg_class WHERE relnamespace = n.oid)) \
              AND NOT EXISTS (SELECT FROM pg_proc WHERE pronamespace = n.oid AND proname = 'open_session')"
         );

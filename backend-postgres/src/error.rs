@@ -24,6 +24,36 @@ const FOREIGN_TRANSACTION: &str = "2D000";
 /// The SQLSTATEs for a missing schema, function or table, and for a `cluster` without its row.
 pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", "42883", "42P01", "P0002"];
 
+/// Errors that arise outside `request`, for clients that hide the SQLSTATE: how the message begins in English, and what
+/// follows. The first row that matches counts.
+const BY_MESSAGE: &[(&str, &str, &str)] = &[
+    ("08P01", "server login", ""),
+    ("08P01", "SASL authentication failed", ""),
+    ("08P01", "no such user", ""),
+    ("08P01", "no such database", ""),
+    ("08P01", "SSL required", ""),
+    ("08P01", "unsupported startup parameter", ""),
+    ("26000", "prepared statement", "does not exist"),
+    ("42P05", "prepared statement", "already exists"),
+    ("28P01", "password authentication failed", ""),
+    ("28000", "no pg_hba.conf entry", ""),
+    ("28000", "pg_hba.conf rejects", ""),
+    ("28000", "role \"", "does not exist"),
+    ("28000", "role \"", "is not permitted to log in"),
+    ("3D000", "database \"", "does not exist"),
+    (DENIED, "permission denied for database", ""),
+    ("53300", "too many connections", ""),
+    ("53300", "sorry, too many clients", ""),
+    ("53300", "remaining connection slots", ""),
+];
+
+const MIXED_UP: &str = "a client that prepares its statements needs a pooler that keeps track of them, such as PgBouncer \
+                        1.21 with max_prepared_statements. Or connect past the pooler, or by URL";
+
+pub(crate) fn foreign_response(operation: Operation) -> Error {
+    invalid(format!("the response is not that of our statement: {MIXED_UP}")).during(operation)
+}
+
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::invalid_config(message).with_backend(BACKEND)
 }
@@ -58,7 +88,14 @@ fn sqlstate(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
         let (code, message) = text.split_once("SQLSTATE ")?.1.lines().next()?.split_once(": ")?;
         (code.len() == 5).then(|| (code.into(), message.into()))
     });
-    written.or(typed)
+    written.or(typed).or_else(|| causes().find_map(|cause| by_message(&cause.to_string())))
+}
+
+fn by_message(text: &str) -> Option<(String, String)> {
+    BY_MESSAGE.iter().find_map(|(code, start, later)| {
+        let message = text[text.find(start)?..].lines().next()?;
+        message.contains(later).then(|| ((*code).into(), message.into()))
+    })
 }
 
 #[allow(unused_variables, reason = "used only with a client's feature")]
@@ -125,8 +162,7 @@ pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
     }
     // tokio-postgres names only the step that failed; the reason is in its source.
     let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
-    let is_login = error.to_string() == "authentication error"
-        || ["password missing", "password authentication failed"].iter().any(|words| cause.contains(words));
+    let is_login = error.to_string() == "authentication error" || cause.contains("password missing");
     let (kind, advice) = if is_login || cause.contains("certificate") {
         (Kind::PermissionDenied, "check the credentials and the certificates")
     } else if cause.contains("does not support TLS") {
@@ -204,6 +240,7 @@ fn classify(code: &str) -> (Kind, &'static str) {
             Kind::InvalidConfig,
             "the schema holds other objects, or only a part of ours: choose another one, or drop it while no process runs",
         ),
+        ("26000" | "42P05", _) => (Kind::InvalidConfig, MIXED_UP),
         ("0A000", _) => (Kind::InvalidConfig, "this server lacks a feature of PostgreSQL: use another one"),
         ("3D000", _) => (Kind::InvalidConfig, "check the name of the database"),
         (NOT_OWNER, _) => (Kind::PermissionDenied, "start a process with create=yes as that role"),
@@ -238,7 +275,7 @@ mod tests {
             (Kind::NotLeader, &["EL003"]),
             (Kind::Refused, &["EL008"]),
             (Kind::InvalidConfig, &["EL004", "3F000", "42883", "42P01", "P0002", "3D000"]),
-            (Kind::InvalidConfig, &["42P07", "42723", "42703", "0A000"]),
+            (Kind::InvalidConfig, &["42P07", "42723", "42703", "0A000", "26000", "42P05"]),
             (Kind::Unavailable, &["53100", "54000"]),
             (Kind::PermissionDenied, &["EL007", "42501", "28P01", "28000"]),
             (Kind::Timeout, &["55P03", "57014", "40001", "40P01"]),
@@ -258,6 +295,7 @@ mod tests {
             "server login has been failing, cached error: SASL authentication failed",
         ] {
             assert_eq!(classify_pooler("08P01", message), None);
+            assert!(from_client(message.into(), Operation::Connect).is_retryable(), "{message}");
         }
     }
 }

@@ -10,20 +10,18 @@ pub(crate) struct Row(Vec<Option<String>>);
 impl Row {
     /// Parses rows in the server's text form for composite values, such as `(7,t,)(8,f,"a b")`. An empty field is NULL. In
     /// quotes, a quote and a backslash are doubled.
-    pub(crate) fn parse(texts: &[String]) -> Result<Vec<Self>> {
+    pub(crate) fn parse(mut rest: &str) -> Result<Vec<Self>> {
         let mut rows = Vec::new();
-        for mut rest in texts.iter().map(String::as_str) {
-            while !rest.is_empty() {
-                let (mut fields, mut before) = (Vec::new(), '(');
-                while let Some(text) = rest.strip_prefix(before) {
-                    let field;
-                    (field, rest) = split_field(text).ok_or_else(malformed)?;
-                    fields.push(field);
-                    before = ',';
-                }
-                rest = rest.strip_prefix(')').filter(|_| !fields.is_empty()).ok_or_else(malformed)?;
-                rows.push(Self(fields));
+        while !rest.is_empty() {
+            let (mut fields, mut before) = (Vec::new(), '(');
+            while let Some(text) = rest.strip_prefix(before) {
+                let field;
+                (field, rest) = split_field(text).ok_or_else(malformed)?;
+                fields.push(field);
+                before = ',';
             }
+            rest = rest.strip_prefix(')').filter(|_| !fields.is_empty()).ok_or_else(malformed)?;
+            rows.push(Self(fields));
         }
         Ok(rows)
     }
@@ -88,13 +86,13 @@ mod tests {
 
     #[test]
     fn rows_are_parsed_as_the_server_prints_them() {
-        let rows = Row::parse(&[r#"(7,,"")("a (b), ""c"" \\","""")()"#.into()]).unwrap();
+        let rows = Row::parse(r#"(7,,"")("a (b), ""c"" \\","""")()"#).unwrap();
         let rows: Vec<Vec<_>> = rows.iter().map(|row| row.0.iter().map(Option::as_deref).collect()).collect();
         let expected =
             [vec![Some("7"), None, Some("")], vec![Some(r#"a (b), "c" \"#), Some("\"")], vec![None]];
         assert_eq!(rows, expected);
         for text in ["7", "(7", "(\"7)", "(7)8"] {
-            assert!(Row::parse(&[text.into()]).is_err(), "{text}");
+            assert!(Row::parse(text).is_err(), "{text}");
         }
     }
 }

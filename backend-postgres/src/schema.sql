@@ -165,11 +165,13 @@ BEGIN
 END $$;
 
 -- Every request is one call of this, which any client can send: it runs _first, if there is one, and then _query, in a
--- transaction of their own. _rows has the text of all rows. Without a _query it only shows that it can be called.
+-- transaction of their own. _rows has _tag, and then the text of all rows. Without a _query it only shows that it can
+-- be called.
 --
 -- The transaction commits after the call has ended. A COMMIT in here would run under statement_timeout, which would cancel
 -- the wait for a synchronous standby with only a warning.
-CREATE OR REPLACE PROCEDURE @schema@.request(_lock_timeout_ms bigint, _first text, _query text, INOUT _rows text)
+CREATE OR REPLACE PROCEDURE @schema@.request(_tag text, _lock_timeout_ms bigint, _first text, _query text,
+                                             INOUT _rows text)
 LANGUAGE plpgsql AS $$
 BEGIN
     IF _query IS NULL THEN RETURN; END IF;
@@ -180,6 +182,7 @@ BEGIN
         PERFORM set_config('lock_timeout', _lock_timeout_ms::text, true);
         IF _first IS NOT NULL THEN EXECUTE _first; END IF;
         EXECUTE 'SELECT coalesce(string_agg(r::text, ''''), '''') FROM (' || _query || ') r' INTO _rows;
+        _rows := _tag || _rows;
     EXCEPTION WHEN OTHERS THEN
         -- Some clients show only the message.
         RAISE 'SQLSTATE %: %', SQLSTATE, SQLERRM USING ERRCODE = SQLSTATE;

@@ -1,7 +1,7 @@
 //! The adapter for sqlx 0.8. See `docs/guide/postgres-client.md`.
 
 use election::{BoxError, postgres::Adapter};
-use sqlx::{Executor, PgPool, Row, postgres::PgListener};
+use sqlx::{ConnectOptions, Connection, Executor, PgPool, Row, postgres::PgListener};
 
 pub struct Sqlx(pub PgPool);
 
@@ -9,8 +9,9 @@ impl Adapter for Sqlx {
     type Connection = PgListener;
 
     async fn connect(&self) -> Result<PgListener, BoxError> {
-        let like_yours = self.0.options().clone().min_connections(0);
-        let own = like_yours.connect_lazy_with((*self.0.connect_options()).clone());
+        let options = (*self.0.connect_options()).clone().disable_statement_logging();
+        options.connect().await?.close().await?; // a pool would not say why it cannot connect
+        let own = self.0.options().clone().min_connections(0).connect_lazy_with(options);
         let mut listener = PgListener::connect_with(&own).await?;
         listener.eager_reconnect(false); // the library reconnects
         Ok(listener)

@@ -95,9 +95,9 @@ struct Task<A: Adapter> {
     adapter: Arc<A>,
     settings: Settings,
     status: Arc<Status>,
-    open: Option<A::Connection>,
+    open: Option<Open<A>>,
     /// The attempts to open it. The oldest outlives its request, because on a slow link it takes longer than a renewal may.
-    attempts: JoinSet<Result<(A::Connection, bool)>>,
+    attempts: JoinSet<Result<(Open<A>, bool)>>,
 }
 
 impl<A: Adapter> Task<A> {
@@ -123,11 +123,11 @@ impl<A: Adapter> Task<A> {
         else {
             return std::future::pending().await;
         };
-        while let Some(payload) = A::notification(open).await {
+        while let Some(payload) = A::notification(open.get()).await {
             // Fails only while there is no session, and the next one begins with a poll.
             let _ = notifications.send(payload);
         }
-        discard(self.open.take());
+        self.open = None;
     }
 
     async fn serve(&mut self, request: &Request) -> Result<Vec<String>> {
@@ -145,15 +145,15 @@ impl<A: Adapter> Task<A> {
         };
         // The caller's deadline may be near, which says nothing about the connection.
         let limit = TimeLimit::start(limit.operation, limit.timeout);
-        let response = limit.wait(query::<A>(open, sql, &self.settings.schema)).await;
+        let response = limit.wait(query::<A>(open.get(), sql, &self.settings.schema)).await;
         if response.as_ref().is_err_and(is_connection_useless) {
-            discard(self.open.take());
+            self.open = None;
         }
         response
     }
 
     /// Starts an attempt beside the oldest, which may be to a server that will never answer.
-    async fn open(&mut self, limit: TimeLimit) -> Result<A::Connection> {
+    async fn open(&mut self, limit: TimeLimit) -> Result<Open<A>> {
         let (adapter, settings) = (self.adapter.clone(), self.settings.clone());
         let newest = self.attempts.spawn(async move {
             let opened =
@@ -182,39 +182,43 @@ impl<A: Adapter> Task<A> {
     }
 }
 
-impl<A: Adapter> Drop for Task<A> {
-    fn drop(&mut self) {
-        discard(self.open.take());
-    }
-}
-
-/// Closes a connection at once.
+/// A connection that is closed at once when it is dropped.
 ///
 /// sqlx's listener spawns a task when it is dropped, which keeps the socket until the server answers. Behind a busy pooler
 /// those would pile up. A runtime that has shut down drops that task.
-fn discard(connection: impl Sized) {
-    let ended = Builder::new_current_thread().build().map(|runtime| {
-        let handle = runtime.handle().clone();
-        runtime.shutdown_background();
-        handle
-    });
-    let _entered = ended.as_ref().map(Handle::enter);
-    drop(connection);
+struct Open<A: Adapter>(Option<A::Connection>);
+
+impl<A: Adapter> Open<A> {
+    fn get(&mut self) -> &mut A::Connection {
+        self.0.as_mut().expect("only `drop` takes it")
+    }
+}
+
+impl<A: Adapter> Drop for Open<A> {
+    fn drop(&mut self) {
+        let ended = Builder::new_current_thread().build().map(|runtime| {
+            let handle = runtime.handle().clone();
+            runtime.shutdown_background();
+            handle
+        });
+        let _entered = ended.as_ref().map(Handle::enter);
+        self.0 = None;
+    }
 }
 
 /// Returns a new connection, and whether it listens.
-async fn open<A: Adapter>(adapter: &A, settings: &Settings) -> Result<(A::Connection, bool), BoxError> {
+async fn open<A: Adapter>(adapter: &A, settings: &Settings) -> Result<(Open<A>, bool), BoxError> {
     let began = Instant::now();
-    let mut open = adapter.connect().await?;
+    let mut open = Open::<A>(Some(adapter.connect().await?));
     // A client that cannot receive notifications says so at once.
-    if settings.notifications.is_none() || A::notification(&mut open).now_or_never() == Some(None) {
+    if settings.notifications.is_none() || A::notification(open.get()).now_or_never() == Some(None) {
         return Ok((open, false));
     }
-    if !settings.listens_through_pooler && !is_direct::<A>(&mut open, began).await {
+    if !settings.listens_through_pooler && !is_direct::<A>(open.get(), began).await {
         log_pooler();
         return Ok((open, false));
     }
-    A::query(&mut open, &format!("LISTEN {}", settings.schema)).await?;
+    A::query(open.get(), &format!("LISTEN {}", settings.schema)).await?;
     Ok((open, true))
 }
 
@@ -244,7 +248,7 @@ async fn query<A: Adapter>(
         response => return response,
     };
     let probed =
-        A::query(open, &with_sqlstate(&format!("CALL {schema}.request(NULL, NULL, NULL, NULL)"))).await;
+        A::query(open, &with_sqlstate(&format!("CALL {schema}.request(NULL, NULL, NULL, NULL, NULL)"))).await;
     Err(probed.err().filter(|cause| has_sqlstate(&**cause)).unwrap_or(error))
 }
 

@@ -4,15 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use election_core::{BoxError, Candidate, Coordinator, Kind, Loss};
 use election_postgres::{Adapter, Config, PostgresCoordinator};
+use futures::stream::{FuturesUnordered, StreamExt};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgPool};
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
+use testkit::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 
@@ -204,9 +207,80 @@ async fn a_connection_that_is_in_a_transaction_elects_no_leader() -> Result<()> 
     postgres.sql(0, &Config::default().migration()?).await?;
     let coordinator = on(InTransaction(postgres.url()), "timeout=500ms").await?;
     let Err(error) = coordinator.elector("e")?.campaign(Candidate::new("a")?).await else {
-        anyhow::bail!("SAFETY BROKEN: elected by a transaction that was never committed");
+        bail!("SAFETY BROKEN: elected by a transaction that was never committed");
     };
     ensure!(error.to_string().contains("in a transaction"), "{error}");
+    Ok(())
+}
+
+/// Runs another statement in place of each renewal. A pooler that does not keep track of prepared statements does that,
+/// when two clients have given theirs the same name.
+struct MixedUp(Plain, String);
+
+impl Adapter for MixedUp {
+    type Connection = (<Plain as Adapter>::Connection, String);
+
+    async fn connect(&self) -> Result<Self::Connection, BoxError> {
+        Ok((self.0.connect().await?, self.1.clone()))
+    }
+
+    async fn query((connection, other): &mut Self::Connection, sql: &str) -> Result<Vec<String>, BoxError> {
+        Plain::query(connection, if is_renewal(sql) { other } else { sql }).await
+    }
+}
+
+fn is_renewal(sql: &str) -> bool {
+    sql.starts_with("CALL") && sql.contains(".renew(")
+}
+
+#[tokio::test]
+async fn the_response_to_another_statement_proves_no_renewal() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let (url, (sent, mut statements)) = (postgres.url(), mpsc::unbounded_channel());
+    let second = on(Plain::inspecting(&url, move |sql| Ok(sent.send(sql.to_owned())?)), "").await?;
+    let mut its_renewal = String::new();
+    while !is_renewal(&its_renewal) {
+        its_renewal = timeout(HANG, statements.recv()).await?.expect("the adapter has the sender");
+    }
+    let expires = async |election, other| {
+        let first = on(MixedUp(Plain::new(&url), other), "").await?;
+        let leader = lead(&first, election).await?;
+        let deadline = leader.valid_until()?;
+        let has_ended = || async {
+            let now = leader.valid_until().ok();
+            ensure!(now <= Some(deadline), "SAFETY BROKEN: renewed by a statement that never ran");
+            Ok(now.is_none().then_some(()))
+        };
+        until("the end of the leadership", HANG, has_ended).await
+    };
+    tokio::try_join!(expires("a", "SET TIME ZONE 'UTC'".into()), expires("b", its_renewal))?;
+    Ok(second.close().await?)
+}
+
+#[tokio::test]
+async fn a_refused_login_is_the_same_error_although_the_client_hides_the_sqlstate() -> Result<()> {
+    let options =
+        PostgresOptions::default().rule("host all app all scram-sha-256").rule("host all banned all reject");
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let roles = "CREATE ROLE app LOGIN PASSWORD 'right'; CREATE ROLE locked; CREATE ROLE guest LOGIN; \
+                 CREATE ROLE crowded LOGIN CONNECTION LIMIT 0; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC";
+    postgres.sql(0, roles).await?;
+    let server = &postgres.endpoints()[0];
+    for (login, database) in ["app:wrong", "banned", "locked", "stranger", "guest", "crowded"]
+        .map(|login| (login, "postgres"))
+        .into_iter()
+        .chain([("postgres", "missing")])
+    {
+        let url = format!("postgres://{login}@{server}/{database}");
+        let known =
+            async { on(adapter(&url)?, "").await?.candidates("e").await.map_err(anyhow::Error::from) };
+        let known: election_core::Error = known.await.unwrap_err().downcast()?;
+        let hidden = async { on(Plain::new(&url), "").await?.candidates("e").await }.await.unwrap_err();
+        ensure!(
+            hidden.kind() == known.kind() && hidden.reason() == known.reason(),
+            "{hidden} is not {known}"
+        );
+    }
     Ok(())
 }
 
@@ -274,31 +348,48 @@ async fn connections_open_although_each_takes_longer_than_a_request_may_or_the_f
     Ok(())
 }
 
+/// Like a busy pooler, it lets a client log in, and answers nothing from the statement with `word` on. When the client has
+/// left, it returns whether that statement was sent.
+async fn busy_pooler(mut near: TcpStream, server: &str, word: &str) -> Result<bool> {
+    let mut far = TcpStream::connect(server).await?;
+    let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (near.split(), far.split());
+    let requests = async {
+        let (mut buffer, mut is_busy) = (vec![0; 8192], false);
+        while let length @ 1.. = from_client.read(&mut buffer).await? {
+            is_busy |= String::from_utf8_lossy(&buffer[..length]).contains(word);
+            to_server.write_all(&buffer[..if is_busy { 0 } else { length }]).await?;
+        }
+        Ok(is_busy)
+    };
+    tokio::select! {
+        has_asked = requests => has_asked,
+        _ = copy(&mut from_server, &mut to_client) => Ok(false),
+    }
+}
+
 #[tokio::test]
 async fn a_connection_that_does_not_answer_is_closed() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let (listener, server) = (TcpListener::bind("127.0.0.1:0").await?, postgres.endpoints().remove(0));
-    let pool = PgPool::connect_lazy(&format!("postgres://postgres@{}/postgres", listener.local_addr()?))?;
-    // Like a busy pooler, it lets a client log in and answers no request. It ends when the first client has left.
-    let pooler = async {
-        let (mut near, mut far) = (listener.accept().await?.0, TcpStream::connect(&server).await?);
-        let ((mut from_client, mut to_client), (mut from_server, mut to_server)) =
-            (near.split(), far.split());
-        let requests = async {
-            let (mut buffer, mut is_busy) = (vec![0; 8192], false);
-            while let length @ 1.. = from_client.read(&mut buffer).await? {
-                is_busy |= buffer[..length].windows(4).any(|word| word == b"CALL");
-                to_server.write_all(&buffer[..if is_busy { 0 } else { length }]).await?;
+    let server = &postgres.endpoints()[0];
+    postgres.sql(0, &Config::default().migration()?).await?;
+    // A request, and a statement that sets the connection up.
+    for word in ["CALL", "LISTEN"] {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let pool = PgPool::connect_lazy(&format!("postgres://postgres@{}/postgres", listener.local_addr()?))?;
+        let one_has_left = async {
+            let mut clients = FuturesUnordered::new();
+            loop {
+                tokio::select! {
+                    accepted = listener.accept() => clients.push(busy_pooler(accepted?.0, server, word)),
+                    Some(left) = clients.next() => if matches!(left, Ok(true)) { return anyhow::Ok(()) },
+                }
             }
-            anyhow::Ok(is_busy)
         };
         tokio::select! {
-            has_asked = requests => has_asked,
-            _ = copy(&mut from_server, &mut to_client) => Ok(false),
+            left = timeout(HANG, one_has_left) => left.context(word)??,
+            led = async { lead(&on(pool, "").await?, "e").await } => bail!("{word}: {led:?}"),
         }
-    };
-    let (has_asked, _coordinator) = tokio::join!(timeout(HANG, pooler), on(pool, ""));
-    ensure!(has_asked??, "not exercised: the connection ended before a request");
+    }
     Ok(())
 }
 

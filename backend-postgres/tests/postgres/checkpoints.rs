@@ -38,13 +38,13 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     ensure!(saves.len() == 2, "{saves:?}");
 
     // A retry of the last save succeeds.
-    ensure!(postgres.sql(0, &saves[1]).await? == "(t)");
+    ensure!(postgres.sql(0, &saves[1]).await?.ends_with("(t)"));
     postgres.sql(0, &saves[0]).await?;
     ensure!(leader.load_checkpoint().await?.value == "second", "SAFETY BROKEN: an earlier save took effect");
 
     // So does that of one which a save in a transaction has overtaken.
     postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"overtaking")?).await?;
-    ensure!(postgres.sql(0, &saves[1]).await? == "(t)");
+    ensure!(postgres.sql(0, &saves[1]).await?.ends_with("(t)"));
     ensure!(
         leader.load_checkpoint().await?.value == "overtaking",
         "SAFETY BROKEN: an acknowledged save was lost"
@@ -84,7 +84,10 @@ async fn a_late_removal_spares_a_newer_save() -> Result<()> {
     removals.retain(|sql| sql.contains("remove_checkpoint("));
     ensure!(removals.len() == 4, "{removals:?}");
     for removal in removals {
-        ensure!(postgres.sql(0, &removal).await? == "(f)", "SAFETY BROKEN: {removal} removed a newer save");
+        ensure!(
+            postgres.sql(0, &removal).await?.ends_with("(f)"),
+            "SAFETY BROKEN: {removal} removed a newer save"
+        );
     }
     ensure!(
         coordinator.checkpoint("e").await?.value == "newer",

@@ -84,7 +84,8 @@ impl Adapter for Plain {
     type Connection = (Client, Inspect);
 
     async fn connect(&self) -> Result<Self::Connection, BoxError> {
-        Ok((client(&self.url).await?, self.inspect.clone()))
+        let client = client(&self.url).await.map_err(|error| error.root_cause().to_string())?;
+        Ok((client, self.inspect.clone()))
     }
 
     async fn query((client, inspect): &mut Self::Connection, sql: &str) -> Result<Vec<String>, BoxError> {
