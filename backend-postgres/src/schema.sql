@@ -6,6 +6,9 @@ DO $$
 DECLARE
     _format text;
 BEGIN
+    -- Processes that start together take turns. A commit reaches the catalog caches of other connections only just before
+    -- it releases its locks: until then, they can neither create the schema nor find it.
+    PERFORM pg_advisory_xact_lock(hashtextextended('migration of @schema@', 0));
     -- CREATE SCHEMA IF NOT EXISTS would need the right to create schemas even if this one exists.
     IF to_regnamespace('@schema@') IS NULL THEN CREATE SCHEMA @schema@; END IF;
     IF to_regclass('@schema@.cluster') IS NOT NULL THEN

@@ -7,7 +7,7 @@ use testkit::postgres::Postgres;
 
 use crate::support::{
     Campaign, LONG, client, connect, connect_to, first_process, follow_advice, lead, make_fail, renewed,
-    start, ttl,
+    shows, start, ttl,
 };
 
 /// Lists the columns and the routines.
@@ -67,6 +67,18 @@ async fn a_schema_of_another_format_is_refused_and_left_unchanged() -> Result<()
     let error = client(&postgres.url()).await?.batch_execute(&migration).await.unwrap_err();
     ensure!(format!("{error:?}").contains("has format unknown"), "{error:?}");
     lead(&connect_to(&format!("{url}&schema=fresh")).await?, "e").await.map(drop)
+}
+
+#[tokio::test]
+async fn two_migrations_at_once_both_succeed() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let (first, migration) = (client(&postgres.url()).await?, Config::default().migration()?);
+    first.batch_execute(&format!("BEGIN; {migration}")).await?;
+    let commit = async {
+        shows(&postgres, "SELECT count(*) FROM pg_locks WHERE NOT granted", "1").await?;
+        Ok(first.batch_execute("COMMIT").await?)
+    };
+    tokio::try_join!(postgres.sql(0, &migration), commit).map(drop)
 }
 
 #[tokio::test]
