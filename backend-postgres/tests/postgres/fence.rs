@@ -299,8 +299,12 @@ async fn under_constant_handovers_no_write_follows_one_of_a_later_leader() -> Re
     for busy in [0, 0, 1, 3].map(Duration::from_millis) {
         let (connection, mut leaders) = (client(&postgres.url()).await?, current.subscribe());
         writers.spawn(async move {
+            let mut turn = 0;
             while leaders.changed().await.is_ok() {
                 let leader = leaders.borrow_and_update().clone();
+                // Some transactions outlast a handover also on a slow machine.
+                turn += 1;
+                let busy = if turn % 10 == 0 { busy * 50 } else { busy };
                 write_until_fenced(&connection, &leader, busy).await?;
             }
             anyhow::Ok(())

@@ -20,10 +20,8 @@ async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
     // The rival's commit is held up by a lock of the test.
     let gate = client(&postgres.url()).await?;
     gate.batch_execute("SELECT pg_advisory_lock(1)").await?;
-    let rival = postgres.sql(
-        0,
-        "SELECT leads FROM election.join_queue(7, 1, 0, 'e', 'rival', '', ''); SELECT pg_advisory_lock(1)",
-    );
+    let rival = postgres
+        .sql(0, "SELECT leads, pg_advisory_lock(1) FROM election.join_queue(7, 1, 0, 'e', 'rival', '', '')");
     let ours = async {
         shows(&postgres, "SELECT count(*) FROM pg_locks WHERE NOT granted", "1").await?;
         let mut campaign = Campaign::start(&coordinator, "e");
@@ -33,7 +31,7 @@ async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
         campaign.keeps_waiting(ttl() / 3).await
     };
     let (rival_leads, ()) = tokio::try_join!(rival, ours)?;
-    ensure!(rival_leads == "t");
+    ensure!(rival_leads == "t|");
     Ok(())
 }
 
