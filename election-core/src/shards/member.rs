@@ -278,7 +278,7 @@ impl Member {
                 Phase::Leaving { by, .. } => Some(by),
             };
             self.gauges.working.set(self.breaker.len().saturating_sub(self.announcer.next.failing.len()));
-            if self.shards.running >= self.quota() {
+            if self.shards.running >= self.quota() && !self.retakes_failing_shard() {
                 self.end_rounds();
             } else if let Round::None = self.round {
                 self.pauses.reset();
@@ -294,6 +294,14 @@ impl Member {
 
     fn quota(&self) -> u32 {
         if let Phase::Active { .. } = self.phase { self.roster.quota(self.id()) } else { 0 }
+    }
+
+    /// Whether a shard that [moves last](Roster::part) is between two attempts. Above its quota, the member would
+    /// otherwise lose it in place of the one that is to move.
+    fn retakes_failing_shard(&self) -> bool {
+        let own = &self.announcer.next;
+        let stays = |shard: &u32| own.failing.contains(shard) && !own.gives_up(*shard);
+        self.quota() > 0 && self.shards.waiting.keys().any(stays)
     }
 
     /// Returns the number of shards that are in no member's quota.

@@ -63,8 +63,11 @@ impl Roster {
 
     /// Returns the standing of the member on which `shard` is failing, if any.
     pub(super) fn fails_on(&self, shard: u32) -> Option<Standing> {
-        let member = self.members.iter().find(|it| it.announced.failing.contains(&shard))?;
-        Some(member.announced.standing)
+        Some(self.member_failing(shard)?.announced.standing)
+    }
+
+    fn member_failing(&self, shard: u32) -> Option<&Entry> {
+        self.members.iter().find(|it| it.announced.failing.contains(&shard))
     }
 
     pub(super) fn failing(&self) -> BTreeSet<u32> {
@@ -92,9 +95,11 @@ impl Roster {
             failing.contains(&shard)
                 && owner.and_then(|id| self.member(id)).is_some_and(|owner| owner.announced.gives_up(shard))
         };
-        let mut shards: Vec<_> = (0..).zip(owners).collect();
+        // A failing shard is vacant for a moment between two attempts.
+        let owner = |shard: u32| owners[shard as usize].or_else(|| Some(&self.member_failing(shard)?.id));
+        let mut shards: Vec<_> = (0..owners.len() as u32).map(|shard| (shard, owner(shard))).collect();
         shards.sort_by_cached_key(|(shard, owner)| {
-            (is_given_up(*shard, **owner), !failing.contains(shard), !avoided.contains(shard))
+            (is_given_up(*shard, *owner), !failing.contains(shard), !avoided.contains(shard))
         });
         for (shard, owner) in shards {
             match owner.and_then(|owner| room.get_mut(owner)) {

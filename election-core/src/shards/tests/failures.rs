@@ -8,7 +8,8 @@ use tokio::time::sleep;
 use super::seeds::{for_seeds, group};
 use super::world::{MOMENT, SETTLING, TTL, World};
 use crate::shards::ShardGroup;
-use crate::{Candidate, Kind, LeadershipHandle, test_log};
+use crate::shards::roster::Roster;
+use crate::{Candidate, Coordinator, Kind, LeadershipHandle, test_log};
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -118,6 +119,26 @@ async fn a_poisoned_shard_is_tried_on_a_second_member_and_stays_there() {
     until(MINUTE, || world.worker_of(beside).is_some_and(|it| it != process)).await;
     sleep(MINUTE * 30).await;
     assert_eq!(group.owner(0).await.unwrap().unwrap().id, second);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_shard_keeps_its_owner_while_another_is_about_to_move() {
+    let world = World::balanced(0, 2, 1).await;
+    world.defects.send_modify(|defects| defects.shards.extend([0]));
+    sleep(MINUTE).await;
+    // A member that gets a quota, and is slow to take its part.
+    let coordinator = world.service.connect();
+    let slow = Candidate::new("slow").unwrap().with_value("shards=2&limit=1&rank=1").unwrap();
+    let elector = coordinator.elector("billing.shards").unwrap();
+    let _record = tokio::spawn(async move { elector.campaign(slow).await });
+    sleep(MINUTE).await;
+    world.take_starts();
+    sleep(MINUTE).await;
+    assert_ne!(world.take_starts(), 0);
+
+    // Its part is the other shard, also if it lists the owners between two attempts.
+    let roster = Roster::new(2, coordinator.candidates("billing.shards").await.unwrap());
+    assert_eq!(roster.part("slow", &[None, Some(&roster.members[0].id)]), [1].into());
 }
 
 #[test]
