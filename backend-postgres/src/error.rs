@@ -27,15 +27,11 @@ pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", "42883", "42P01", "P0002"];
 /// Errors that arise outside `request`, for clients that hide the SQLSTATE: how the message begins in English, and what
 /// follows. The first row that matches counts.
 const BY_MESSAGE: &[(&str, &str, &str)] = &[
-    ("08P01", "server login", ""),
-    ("08P01", "SASL authentication failed", ""),
-    ("08P01", "no such user", ""),
-    ("08P01", "no such database", ""),
-    ("08P01", "SSL required", ""),
-    ("08P01", "unsupported startup parameter", ""),
+    (OF_POOLER, "server login", ""),
     ("26000", "prepared statement", "does not exist"),
     ("42P05", "prepared statement", "already exists"),
-    ("28P01", "password authentication failed", ""),
+    ("28P01", "password authentication failed for user", ""),
+    ("28000", "authentication failed for user", ""),
     ("28000", "no pg_hba.conf entry", ""),
     ("28000", "pg_hba.conf rejects", ""),
     ("28000", "role \"", "does not exist"),
@@ -47,11 +43,37 @@ const BY_MESSAGE: &[(&str, &str, &str)] = &[
     ("53300", "remaining connection slots", ""),
 ];
 
+/// PgBouncer has one SQLSTATE for all its errors.
+const OF_POOLER: &str = "08P01";
+
+const POOLER_LOGIN: &str = "check the credentials and the pooler's users";
+
+/// Parts of its messages, which are not translated. The first row that matches counts. Other errors pass by themselves.
+const POOLER: &[(&str, Kind, &str)] = &[
+    // It may quote a refusal, but is about the pooler's own login.
+    ("server login", Kind::Unavailable, "check that the pooler can log in to the primary"),
+    ("authentication failed", Kind::PermissionDenied, POOLER_LOGIN),
+    ("login rejected", Kind::PermissionDenied, POOLER_LOGIN),
+    ("no such user", Kind::PermissionDenied, POOLER_LOGIN),
+    ("SSL required", Kind::PermissionDenied, "give sslmode=require or a stronger mode"),
+    ("no such database", Kind::InvalidConfig, "check the name of the database"),
+    (
+        "unsupported startup parameter",
+        Kind::InvalidConfig,
+        "remove options from the URL, and unset PGOPTIONS",
+    ),
+];
+
 const MIXED_UP: &str = "a client that prepares its statements needs a pooler that keeps track of them, such as PgBouncer \
                         1.21 with max_prepared_statements. Or connect past the pooler, or by URL";
 
 pub(crate) fn foreign_response(operation: Operation) -> Error {
     invalid(format!("the response is not that of our statement: {MIXED_UP}")).during(operation)
+}
+
+/// Whether a pooler has confused our prepared statements with those of other clients.
+pub(crate) fn is_mixed_up(error: &Error) -> bool {
+    error.reason().contains(MIXED_UP)
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
@@ -92,9 +114,10 @@ fn sqlstate(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
 }
 
 fn by_message(text: &str) -> Option<(String, String)> {
-    BY_MESSAGE.iter().find_map(|(code, start, later)| {
+    let of_pooler = POOLER.iter().map(|(start, ..)| (OF_POOLER, *start, ""));
+    BY_MESSAGE.iter().copied().chain(of_pooler).find_map(|(code, start, later)| {
         let message = text[text.find(start)?..].lines().next()?;
-        message.contains(later).then(|| ((*code).into(), message.into()))
+        message.contains(later).then(|| (code.into(), message.into()))
     })
 }
 
@@ -176,26 +199,9 @@ pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
         .with_source(error)
 }
 
-/// PgBouncer has one SQLSTATE for all its errors. These will not pass by themselves. Its messages are not translated.
 fn classify_pooler(code: &str, message: &str) -> Option<(Kind, &'static str)> {
-    let begins = |start| message.starts_with(start);
-    // "server login has been failing" may quote a refusal, but is about the pooler's own login.
-    if code != "08P01" || begins("server login") {
-        None
-    } else if message.ends_with("authentication failed")
-        || message.ends_with("login rejected")
-        || begins("no such user")
-    {
-        Some((Kind::PermissionDenied, "check the credentials and the pooler's users"))
-    } else if begins("SSL required") {
-        Some((Kind::PermissionDenied, "give sslmode=require or a stronger mode"))
-    } else if begins("no such database") {
-        Some((Kind::InvalidConfig, "check the name of the database"))
-    } else if begins("unsupported startup parameter") {
-        Some((Kind::InvalidConfig, "remove options from the URL, and unset PGOPTIONS"))
-    } else {
-        None
-    }
+    let (_, kind, advice) = POOLER.iter().find(|(text, ..)| code == OF_POOLER && message.contains(text))?;
+    Some((*kind, advice))
 }
 
 /// `insufficient_privilege` has several remedies. In another language than English, the general one is given.
@@ -294,8 +300,22 @@ mod tests {
             "server conn crashed?",
             "server login has been failing, cached error: SASL authentication failed",
         ] {
-            assert_eq!(classify_pooler("08P01", message), None);
-            assert!(from_client(message.into(), Operation::Connect).is_retryable(), "{message}");
+            assert_eq!(kinds(message), [Kind::Unavailable; 2], "{message}");
         }
+    }
+
+    #[test]
+    fn a_poolers_refusals_are_final() {
+        for message in
+            ["SASL authentication failed", "\"trust\" authentication failed", "unix socket login rejected"]
+        {
+            assert_eq!(kinds(message), [Kind::PermissionDenied; 2], "{message}");
+        }
+    }
+
+    /// From a client that shows the SQLSTATE, and from one that hides it.
+    fn kinds(message: &str) -> [Kind; 2] {
+        [format!("SQLSTATE 08P01: {message}"), message.into()]
+            .map(|text| from_client(text.into(), Operation::Connect).kind())
     }
 }

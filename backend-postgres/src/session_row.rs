@@ -8,6 +8,7 @@ use election_core::{Error, Kind, Loss, Operation, Result};
 
 use crate::backend::Known;
 use crate::database::Database;
+use crate::error::is_mixed_up;
 use crate::row::Row;
 use crate::timers::Timers;
 use crate::watches::Watches;
@@ -81,7 +82,11 @@ impl Session {
         let comma = if more.is_empty() { "" } else { ", " };
         let call = format!("{function}({}, {}{comma}{more})", self.id, self.epoch);
         self.database.call_after(operation, procedure, &call).await.inspect_err(|error| {
-            if error.kind() == Kind::SessionLost {
+            if is_mixed_up(error) {
+                // Another client may have repeated one of our joins. That row would block its queue while the session lasts.
+                tracing::error!(%error, "ending the session");
+                self.state.end(Loss::SessionExpired);
+            } else if error.kind() == Kind::SessionLost {
                 self.state.end(Loss::SessionExpired);
             }
         })

@@ -258,6 +258,25 @@ async fn the_response_to_another_statement_proves_no_renewal() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_session_whose_statements_are_mixed_up_ends_and_takes_a_repeated_join_with_it() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let (url, (sent, mut joins)) = (postgres.url(), mpsc::unbounded_channel());
+    let inspect = move |sql: &str| match sql.starts_with("CALL") {
+        true if sql.contains(".join_queue(") => Ok(sent.send(sql.to_owned())?),
+        true if sql.contains(".list") => Err("prepared statement \"s7\" does not exist".into()),
+        _ => Ok(()),
+    };
+    let first = on(Plain::inspecting(&url, inspect), "").await?;
+    lead(&first, "e").await?.resign().await?;
+    // The statement has stayed on the pooler's connection, where another client executes it by its name.
+    postgres.sql(0, &joins.try_recv()?).await?;
+    let second = on(Plain::new(&url), "").await?;
+    let waiting = Campaign::queued(&second, "e").await?;
+    ensure!(first.candidates("e").await.is_err());
+    Ok(waiting.wins().await?.resign().await?)
+}
+
+#[tokio::test]
 async fn a_refused_login_is_the_same_error_although_the_client_hides_the_sqlstate() -> Result<()> {
     let options =
         PostgresOptions::default().rule("host all app all scram-sha-256").rule("host all banned all reject");
