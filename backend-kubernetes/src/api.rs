@@ -129,15 +129,11 @@ impl Api {
         request: Request,
     ) -> Result<Option<T>> {
         let body = self.call(action, request, |client, request| async move {
-            let response = client.send(request).await?;
-            let is_excepted = statuses.contains(&response.status().as_u16());
-            let response = if is_excepted { response } else { self.successful(response).await? };
-            // Read in any case, so that the connection can be used again.
-            let body = response.into_body().collect().await?.to_bytes();
-            (!is_excepted)
-                .then(|| serde_json::from_slice(&body))
-                .transpose()
-                .map_err(|why| Failure::Malformed(why.into()))
+            let body = match self.successful(client.send(request).await?).await {
+                Err(Failure::Status { code, .. }) if statuses.contains(&code) => return Ok(None),
+                response => response?.into_body().collect().await?.to_bytes(),
+            };
+            serde_json::from_slice(&body).map(Some).map_err(|why| Failure::Foreign(why.into()))
         });
         body.await
     }
@@ -154,6 +150,10 @@ impl Api {
             *self.resumes.lock() = Instant::now() + Duration::from_secs(seconds).min(self.longest_pause);
         }
         let status = serde_json::from_slice::<Value>(&body).unwrap_or_default();
+        // A gateway that has no route for a moment. Its other refusals mean what the API server's would.
+        if status["kind"] != "Status" && matches!(head.status.as_u16(), 300..400 | 404 | 405) {
+            return Err(Failure::Foreign(head.status.to_string().into()));
+        }
         let message = status["message"].as_str().map_or_else(|| String::from_utf8_lossy(&body), Into::into);
         Err(Failure::Status { code: head.status.as_u16(), message: message.into() })
     }

@@ -39,8 +39,23 @@ impl Client {
     }
 }
 
-impl fmt::Debug for Client {
+/// Makes a new [`Client`], or says why it cannot.
+#[derive(Clone)]
+pub(crate) struct Opener(Arc<dyn Fn() -> Result<Client, String> + Send + Sync>);
+
+impl Opener {
+    pub(crate) fn new(open: impl Fn() -> Result<Client, String> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(open))
+    }
+
+    /// Blocks: it reads files, and may run a credential plugin.
+    pub(crate) fn open(&self) -> Result<Client, String> {
+        self.0()
+    }
+}
+
+impl fmt::Debug for Opener {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Client")
+        f.write_str("Opener")
     }
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,8 +10,8 @@ use election_core::backend::url::{Syntax, Url};
 use election_core::{BoxError, Credential, Error, Result, SessionOptions, Timing, TlsOptions};
 use serde::{Deserialize, Deserializer};
 
-use crate::client::Client;
-use crate::error::{BACKEND, invalid};
+use crate::client::{Client, Opener};
+use crate::error::{BACKEND, invalid, with_causes};
 use crate::names::is_object_name;
 
 const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(443);
@@ -73,7 +74,7 @@ pub struct Config {
     /// The pod to [`label`](Self::label), in [`namespace`](Self::namespace).
     pub pod: Option<String>,
     /// The application's client, and its namespace.
-    pub(crate) client: Option<(Client, String)>,
+    pub(crate) client: Option<(Opener, String)>,
 }
 
 impl Default for Config {
@@ -136,31 +137,33 @@ impl Config {
     /// Sends all requests through the application's client, instead of using the servers, credentials and kubeconfig of
     /// this `Config`. The Leases are in `namespace`, unless the [field](Self::namespace) is set.
     ///
-    /// `send` gets a clone of `client`, and a request whose URI has only a path and a query. It returns the response
-    /// whatever its status, without waiting for the body. This works with every version of kube on `http` 1:
+    /// - `open` makes a new client, always for the same cluster. It is called when the coordinator connects, and after a
+    ///   timeout or a rejected credential. It runs on the library's own runtime, and may block.
+    /// - `send` gets a clone of that client, and a request whose URI has only a path and a query. It returns the response
+    ///   whatever its status, without waiting for the body.
+    ///
+    /// This works with every version of kube on `http` 1:
     ///
     /// ```no_run
-    /// # async fn connect(client: kube::Client) -> election_core::Result<()> {
+    /// # async fn connect() -> Result<(), election_core::BoxError> {
     /// use election_kubernetes::{Config, KubernetesCoordinator};
     ///
-    /// let config = Config::default().with_client(client.default_namespace(), client.clone(), |client, request| {
-    ///     async move { client.send(request.map(Into::into)).await }
-    /// });
+    /// let cluster = kube::Config::infer().await?;
+    /// let namespace = cluster.default_namespace.clone();
+    /// let open = move || kube::Client::try_from(cluster.clone());
+    /// let config = Config::default()
+    ///     .with_client(&namespace, open, async |client, request| client.send(request.map(Into::into)).await);
     /// let coordinator = KubernetesCoordinator::connect(config).await?;
     /// # Ok(()) }
     /// ```
     ///
-    /// What a URL can promise, and a client cannot:
-    ///
-    /// - Requests pass through the runtime on which the client was created. If that is blocked for most of a TTL, the
-    ///   leadership is lost.
-    /// - The client cannot be replaced. If its API server is cut off, each of its pooled connections costs a timeout,
-    ///   and it may take a minute to read a token that has been replaced.
+    /// `open` may also return a clone of a client that you have. But then a blocked runtime, a revoked token, or pooled
+    /// connections that were cut off can cost the leadership.
     #[must_use]
     pub fn with_client<C, F, B, E>(
         self,
         namespace: &str,
-        client: C,
+        open: impl Fn() -> Result<C, E> + Send + Sync + 'static,
         send: impl Fn(C, http::Request<Vec<u8>>) -> F + Send + Sync + 'static,
     ) -> Self
     where
@@ -169,7 +172,14 @@ impl Config {
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
         E: Into<BoxError>,
     {
-        Self { client: Some((Client::new(client, send), namespace.trim().into())), ..self }
+        let send = Arc::new(send);
+        let opener = Opener::new(move || {
+            let client =
+                open().map_err(|cause| format!("cannot open a client: {}", with_causes(&*cause.into())))?;
+            let send = send.clone();
+            Ok(Client::new(client, move |client, request| send(client, request)))
+        });
+        Self { client: Some((opener, namespace.trim().into())), ..self }
     }
 
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.

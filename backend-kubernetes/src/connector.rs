@@ -1,14 +1,12 @@
-//! [`Connector`]: the library's own client, which is replaced after a failure by one with the current credentials.
+//! [`Connector`]: makes the library's own clients, each with the current credentials.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::Arc;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use election_core::backend::{Credentials, Secrets, crypto_provider};
-use election_core::clock::rounded;
-use election_core::{BoxError, Kind, Result};
+use election_core::backend::{Credentials, Mutex, Secrets, crypto_provider};
+use election_core::{BoxError, Result};
 use http::Uri;
 use http_body_util::Full;
 use hyper_util::client::legacy::{self, connect::HttpConnector};
@@ -16,14 +14,11 @@ use hyper_util::rt::TokioExecutor;
 use kube::client::ConfigExt;
 use kube::client::middleware::AuthLayer;
 use kube::config::AuthInfo;
-use tokio::sync::Mutex;
-use tokio::task::spawn_blocking;
-use tokio::time::timeout;
 use tower::{Service, ServiceBuilder, ServiceExt};
 
-use crate::client::{Client, Request};
+use crate::client::{Client, Opener, Request};
 use crate::config::Config;
-use crate::error::{error, invalid, with_causes};
+use crate::error::{invalid, with_causes};
 use crate::kubeconfig::Cluster;
 use crate::proxy::Proxy;
 use crate::tls::Tls;
@@ -32,11 +27,8 @@ pub(crate) struct Connector {
     /// The URL of each API server.
     servers: Vec<Uri>,
     credentials: Credentials<Overrides>,
-    timeout: Duration,
-    /// The generation of the client to use: the number of failures so far.
-    wanted: AtomicUsize,
-    /// What the last client was built from, and that client with its generation.
-    current: Mutex<(Cluster, Option<(usize, Client)>)>,
+    /// What the last client was built from.
+    cluster: Arc<Mutex<Cluster>>,
 }
 
 /// What the settings `token` and `tls` replace of a kubeconfig or a service account.
@@ -62,51 +54,25 @@ impl Connector {
         let connector = Self {
             servers,
             credentials: Credentials::new(config.token.as_ref(), config.tls.as_ref(), Overrides::new),
-            timeout: config.session.timeout,
-            wanted: 0.into(),
-            current: Mutex::new((cluster, None)),
+            cluster: Arc::new(Mutex::new(cluster)),
         };
         Ok((connector, namespace))
     }
 
-    /// Makes later requests use a new client, unless the one of this generation was already replaced.
-    ///
-    /// The new one goes to the next server and reads all credentials again. It also has none of the old one's pooled
-    /// connections, each of which would cost another timeout if their server is cut off.
-    pub(crate) fn replace(&self, generation: usize) {
-        self.wanted.fetch_max(generation + 1, Ordering::Relaxed);
-    }
-
-    /// Returns the client and its generation.
-    pub(crate) async fn client(&self) -> Result<(usize, Client)> {
-        let late = |_| {
-            let why =
-                format!("no credentials within {:?}: check their callback or plugin", rounded(self.timeout));
-            error(Kind::Timeout, why)
-        };
-        let mut current = timeout(self.timeout, self.current.lock()).await.map_err(late)?;
-        let wanted = self.wanted.load(Ordering::Relaxed);
-        let kind = match &current.1 {
-            Some((generation, client)) if *generation == wanted => return Ok((wanted, client.clone())),
-            Some(_) => Kind::Unavailable,
-            None => Kind::InvalidConfig,
-        };
-        let overrides = timeout(self.timeout, self.credentials.load()).await.map_err(late)??;
-        let server = self.servers[wanted % self.servers.len()].clone();
-        let mut cluster = current.0.clone();
-        // It reads files, and may run a credential plugin. No timeout: a slow plugin would never finish.
-        let built = spawn_blocking(move || {
+    /// Each generation of clients goes to the next server.
+    pub(crate) async fn opener(&self, generation: usize) -> Result<Opener> {
+        let overrides = self.credentials.load().await?;
+        let (server, last) = (self.servers[generation % self.servers.len()].clone(), self.cluster.clone());
+        Ok(Opener::new(move || {
+            let mut cluster = last.lock().clone();
             cluster.reload();
             let proxy = Proxy::to(&server, cluster.proxy_url.as_deref())?;
-            let built = client(overrides.apply(cluster.settings.clone(), server), proxy);
-            built.map(|client| (cluster, client)).map_err(|cause| {
-                format!("cannot use the certificates or the credentials: {}", with_causes(&*cause))
-            })
-        });
-        let (cluster, client) =
-            built.await.unwrap_or_else(|cause| Err(cause.to_string())).map_err(|why| error(kind, why))?;
-        *current = (cluster, Some((wanted, client.clone())));
-        Ok((wanted, client))
+            let client = client(overrides.apply(cluster.settings.clone(), server.clone()), proxy).map_err(
+                |cause| format!("cannot use the certificates or the credentials: {}", with_causes(&*cause)),
+            )?;
+            *last.lock() = cluster;
+            Ok(client)
+        }))
     }
 }
 

@@ -12,6 +12,12 @@ pub(crate) const NO_CREDENTIAL: &str = "the kubeconfig's credential plugin print
 const OVER_QUOTA: &str =
     "the namespace's quota has no room: raise count/leases.coordination.k8s.io in its ResourceQuota";
 
+const FOREIGN: &str =
+    "the response is not an API server's: check the address, and the gateway in front of it";
+
+/// How rustls and OpenSSL reject a server's certificate. The application's client may use either.
+const UNTRUSTED: [&str; 2] = ["invalid peer certificate", "certificate verify failed"];
+
 pub(crate) fn error(kind: Kind, message: impl Into<String>) -> Error {
     Error::new(kind, Operation::Connect).with_message(message)
 }
@@ -54,7 +60,9 @@ pub(crate) enum Failure {
         code: u16,
         message: String,
     },
-    /// The request or its response.
+    /// A response that no API server gives, such as a gateway's page.
+    Foreign(BoxError),
+    /// The request.
     Malformed(BoxError),
     NoResponse(BoxError),
 }
@@ -70,10 +78,14 @@ impl Failure {
     pub(crate) fn during(&self, action: &str) -> Error {
         let (kind, advice, cause) = match self {
             Self::Status { code, message } => return from_status(action, *code, message),
-            Self::Malformed(cause) => (Kind::Unexpected, "a malformed message", cause),
+            Self::Malformed(cause) => (Kind::Unexpected, "a malformed request", cause),
+            Self::Foreign(cause) => (Kind::Unavailable, FOREIGN, cause),
+            Self::NoResponse(cause) if plugin_failure(&**cause).is_some() => {
+                (Kind::Unavailable, "there are no credentials", cause)
+            }
             Self::NoResponse(cause) if self.is_unauthenticated() => (
                 Kind::PermissionDenied,
-                "the API server's certificate is not trusted: check ca or the kubeconfig",
+                "the API server's certificate is not trusted: check ca or the kubeconfig, or restart if with_client has an older one",
                 cause,
             ),
             Self::NoResponse(cause) => {
@@ -88,8 +100,8 @@ impl Failure {
         match self {
             // Without any credentials, as from a kubeconfig that was half written, the status is 403.
             Self::Status { code, message } => *code == 401 || message.contains("\"system:anonymous\""),
-            Self::Malformed(_) => false,
-            Self::NoResponse(cause) => with_causes(&**cause).contains("invalid peer certificate"),
+            Self::Foreign(_) | Self::Malformed(_) => false,
+            Self::NoResponse(cause) => UNTRUSTED.iter().any(|text| with_causes(&**cause).contains(text)),
         }
     }
 }
@@ -103,21 +115,32 @@ pub(crate) fn is_over_quota(error: &Error) -> bool {
     error.reason().contains(OVER_QUOTA)
 }
 
+pub(crate) fn is_foreign(error: &Error) -> bool {
+    error.reason().contains(FOREIGN)
+}
+
 /// Formats an error with its causes: hyper's own message is only "client error (Connect)".
 pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
-    let causes = || successors(Some(error), |&error| error.source());
     // Each error quotes its cause, so none of the chain may be shown.
-    if let Some(text) = causes().find_map(without_secret) {
+    if let Some(text) = plugin_failure(error) {
         return text;
     }
     let mut text = String::new();
-    for cause in causes().map(ToString::to_string) {
+    for cause in causes(error).map(ToString::to_string) {
         if !text.contains(&cause) {
             text += if text.is_empty() { "" } else { ": " };
             text += &cause;
         }
     }
     text
+}
+
+fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    successors(Some(error), |&error| error.source())
+}
+
+fn plugin_failure(error: &(dyn StdError + 'static)) -> Option<String> {
+    causes(error).find_map(without_secret)
 }
 
 /// Describes those errors of kube that quote a credential plugin's arguments, variables or output.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::api::{Api, retry, with_json};
-use crate::error::error;
+use crate::error::{error, is_foreign};
 
 /// What observers need.
 const TO_READ: [&str; 2] = ["list", "watch"];
@@ -84,18 +84,21 @@ async fn review(
         let request =
             with_json(Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &body);
         // Every user may ask, unless an administrator has changed that. Then the requests themselves will tell.
-        let review: Option<Value> = api.send_unless(&[403, 404], "check the rights", request).await?;
+        let review: Option<Value> = match api.send_unless(&[403, 404], "check the rights", request).await {
+            Err(error) if is_foreign(&error) => None,
+            review => review?,
+        };
         if review.is_some_and(|review| review["status"]["allowed"] != true) {
             verbs.push(verb);
         }
-    }
-    if !verbs.is_empty() {
-        api.check_ready().await?;
     }
     let rule = format!(
         "{{apiGroups: [{group:?}], resources: [{resource}], verbs: [{}]}} in namespace {namespace}",
         verbs.join(", ")
     );
+    if !verbs.is_empty() {
+        api.check_ready().await.map_err(|error| error.with_source(format!("it denies {rule}")))?;
+    }
     Ok(Missing { verbs, rule })
 }
 

@@ -20,3 +20,14 @@ fn each_status_has_its_kind() {
         }
     }
 }
+
+#[test]
+fn an_untrusted_certificate_is_named_with_either_library_for_tls() {
+    for cause in [
+        "invalid peer certificate: UnknownIssuer",
+        "error:0A000086:SSL routines:tls_post_process_server_certificate:certificate verify failed",
+    ] {
+        let error = Failure::NoResponse(cause.into()).during("get leases");
+        assert!(error.to_string().contains("is not trusted"), "{error}");
+    }
+}

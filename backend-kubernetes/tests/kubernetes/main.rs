@@ -3,6 +3,7 @@
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 
+mod adapter;
 mod checkpoint;
 mod cost;
 mod odd_leases;

@@ -40,7 +40,7 @@ async fn lead_in(election: &str, config: Config) -> Result<Leadership> {
 }
 
 /// Deletes the service account `old`, and waits until its token is rejected.
-async fn revoke(admin: &Access, old: &Access) -> Result<()> {
+pub(crate) async fn revoke(admin: &Access, old: &Access) -> Result<()> {
     admin.kubectl(&["delete", "serviceaccount", "old"]).await?;
     let probe = leases(old)?;
     until("the end of the old token", HANG, || async {

@@ -238,3 +238,24 @@ async fn an_observer_whose_watch_hangs_still_sees_the_next_leader() -> Result<()
     link.forget(Told::Nobody);
     sees_leader(&mut events, &lead(&first).await?).await
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_gateways_page_costs_neither_a_campaign_nor_a_leadership() -> Result<()> {
+    let outlasts = async |status| {
+        let Some(admin) = namespace().await? else { return Ok(()) };
+        let tap = Tap::connect(&admin, &format!("ttl={}ms", ttl().as_millis() * 4)).await?;
+        tap.shorten_watches();
+        let leader = lead(&tap.coordinator).await?;
+        let waiting = Campaign::queued(&tap.coordinator, 2).await?;
+        tap.answer_with_page(Some(status));
+        for verb in ["list", "update"] {
+            tap.take();
+            tap.sends(1, |exchange| exchange.verb == verb).await?;
+        }
+        tap.answer_with_page(None);
+        renewed(&leader, 1).await?;
+        leader.resign().await?;
+        waiting.wins().await.map(drop)
+    };
+    try_join_all([200, 302, 404].map(outlasts)).await.map(drop)
+}

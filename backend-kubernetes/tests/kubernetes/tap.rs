@@ -41,6 +41,7 @@ struct State {
     has_short_watches: bool,
     has_hanging_watches: bool,
     write_delay: Duration,
+    page: Option<u16>,
 }
 
 pub(crate) struct Tap {
@@ -51,10 +52,11 @@ pub(crate) struct Tap {
 impl Tap {
     pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Self> {
         let server = access.client()?;
+        let open = move || Ok(server.clone());
         let state = Arc::<Mutex<State>>::default();
         let tapped = state.clone();
         let mut config =
-            config(access, parameters)?.with_client(access.namespace(), server, move |server, request| {
+            config(access, parameters)?.with_client(access.namespace(), open, move |server, request| {
                 // On a task, because a request that is on its way still arrives when its sender gives up.
                 let forwarded = tokio::spawn(forward(server, tapped.clone(), request.map(Body::from)));
                 async { anyhow::Ok(forwarded.await??) }
@@ -93,6 +95,11 @@ impl Tap {
     /// Delays each write to the election's Lease, as a slow admission webhook does.
     pub(crate) fn delay_writes(&self, delay: Duration) {
         self.state.lock().unwrap().write_delay = delay;
+    }
+
+    /// Answers all requests with a page of this status, as a gateway does that has no route to the server.
+    pub(crate) fn answer_with_page(&self, status: Option<u16>) {
+        self.state.lock().unwrap().page = status;
     }
 
     pub(crate) fn exchanges(&self) -> Vec<Exchange> {
@@ -154,7 +161,11 @@ async fn forward(
         tokio::time::sleep(delay).await;
     }
     let sent = Instant::now();
-    let response = server.send(request).await?;
+    let page = state.lock().unwrap().page;
+    let response = match page {
+        Some(status) => Response::builder().status(status).body(b"default backend".to_vec().into()).unwrap(),
+        None => server.send(request).await?,
+    };
     let status = response.status().as_u16();
     state.lock().unwrap().exchanges.push(Exchange { verb, is_election_write, sent, status });
     if let Some((Hold::NextResponse, gate)) = &hold {

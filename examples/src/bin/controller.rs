@@ -27,11 +27,13 @@ async fn main() -> anyhow::Result<()> {
     let url = args.next().context("usage: controller URL [ADDRESS]")?;
     let address = args.next().unwrap_or_else(|| "0.0.0.0:8080".to_owned());
     let listener = tokio::net::TcpListener::bind(&address).await.context("cannot listen")?;
-    let client = kube::Client::try_default().await?;
+    let cluster = kube::Config::infer().await?;
+    let open = move || kube::Client::try_from(cluster.clone());
+    let client = open()?;
     let maps = Api::<ConfigMap>::default_namespaced(client.clone());
 
     let config: Config = url.parse()?; // or Config::default()
-    let config = config.with_client(client.default_namespace(), client.clone(), async |client, request| {
+    let config = config.with_client(client.default_namespace(), open, async |client, request| {
         client.send(request.map(Into::into)).await
     });
     let coordinator = KubernetesCoordinator::connect(config).await?;

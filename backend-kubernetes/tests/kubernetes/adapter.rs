@@ -1,0 +1,72 @@
+//! Coordinators on the application's own kube.
+
+use std::fs;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use election_core::{Coordinator, Kind};
+use election_kubernetes::KubernetesCoordinator;
+use futures::future::try_join_all;
+use kube::config::Kubeconfig;
+use serde_json::{Value, json};
+use tempfile::NamedTempFile;
+use testkit::kubernetes::Access;
+use testkit::proxy::Told;
+
+use crate::rotation::revoke;
+use crate::support::{ELECTION, LEASES, config, lead, link, namespace, ttl};
+
+/// Connects as the guide does, with this `user` in the kubeconfig.
+async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Arc<KubernetesCoordinator>> {
+    let kubeconfig = Kubeconfig::read_from(access.kubeconfig()?)?;
+    let mut cluster = kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
+    cluster.auth_info = serde_json::from_value(user)?;
+    let open = move || kube::Client::try_from(cluster.clone());
+    let config =
+        config(access, parameters)?.with_client(access.namespace(), open, async |client, request| {
+            client.send(request.map(Into::into)).await
+        });
+    Ok(KubernetesCoordinator::connect(config).await?)
+}
+
+/// The test has one thread, which is the application's runtime.
+#[tokio::test]
+async fn a_blocked_runtime_does_not_cost_the_leadership() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let leader = lead(&*connect(&admin, json!({ "token": admin.token() }), "").await?).await?;
+    std::thread::sleep(ttl() * 3 / 2);
+    leader.check()?;
+    Ok(leader.resign().await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_client_leaves_dead_connections_and_a_revoked_token_behind() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let old = admin.service_account("old", &[LEASES]).await?;
+    let new = admin.service_account("new", &[LEASES]).await?;
+    let (file, link) = (NamedTempFile::new()?, link().await?);
+    fs::write(&file, old.token())?;
+    let user = json!({ "tokenFile": file.path() });
+    let coordinator = connect(&admin.at(&link.endpoint()), user, "ttl=30m").await?;
+    let leader = lead(&coordinator).await?;
+
+    // Fills the pool. Only the first request after the cut may time out.
+    try_join_all((0..8).map(|_| coordinator.candidates(ELECTION))).await?;
+    link.forget(Told::Nobody);
+    coordinator.candidates(ELECTION).await.unwrap_err();
+    coordinator.candidates(ELECTION).await?;
+
+    fs::write(&file, new.token())?;
+    revoke(&admin, &old).await?;
+    Ok(leader.set_value("new").await?)
+}
+
+#[tokio::test]
+async fn a_client_that_cannot_be_opened_says_why_without_the_plugins_secrets() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let user = json!({ "exec": { "command": "sh", "args": ["-c", "echo hunter2; false"] } });
+    let error: election_core::Error = connect(&admin, user, "").await.unwrap_err().downcast()?;
+    ensure!(error.kind() == Kind::InvalidConfig && error.to_string().contains("plugin"), "{error}");
+    ensure!(!format!("{error} {error:?}").contains("hunter2"), "{error}");
+    Ok(())
+}
