@@ -211,7 +211,7 @@ impl Api {
             }
         };
         if cause.is_unauthenticated() {
-            self.connection.replace(generation);
+            self.connection.discard(generation);
         }
         match &cause {
             Failure::Status { code: 403, message } => {

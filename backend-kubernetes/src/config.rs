@@ -138,7 +138,8 @@ impl Config {
     /// this `Config`. The Leases are in `namespace`, unless the [field](Self::namespace) is set.
     ///
     /// - `open` makes a new client, always for the same cluster. It is called when the coordinator connects, and after a
-    ///   timeout or a rejected credential. It runs on the library's own runtime, and may block.
+    ///   failure that a new client may cure, such as a timeout or a rejected token. It runs on the library's own runtime,
+    ///   and may block. While it fails, the previous client serves.
     /// - `send` gets a clone of that client, and a request whose URI has only a path and a query. It returns the response
     ///   whatever its status, without waiting for the body.
     ///
@@ -160,14 +161,15 @@ impl Config {
     /// `open` may also return a clone of a client that you have. But then a blocked runtime, a revoked token, or pooled
     /// connections that were cut off can cost the leadership.
     #[must_use]
-    pub fn with_client<C, F, B, E>(
+    pub fn with_client<C, O, F, B, E>(
         self,
         namespace: &str,
-        open: impl Fn() -> Result<C, E> + Send + Sync + 'static,
+        open: impl Fn() -> Result<C, O> + Send + Sync + 'static,
         send: impl Fn(C, http::Request<Vec<u8>>) -> F + Send + Sync + 'static,
     ) -> Self
     where
         C: Clone + Send + Sync + 'static,
+        O: Into<BoxError>,
         F: Future<Output = Result<http::Response<B>, E>> + Send + 'static,
         B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
         E: Into<BoxError>,

@@ -88,7 +88,7 @@ async fn review(
             Err(error) if is_foreign(&error) => None,
             review => review?,
         };
-        if review.is_some_and(|review| review["status"]["allowed"] != true) {
+        if review.is_some_and(|review| review["status"]["allowed"] == false) {
             verbs.push(verb);
         }
     }

@@ -2,8 +2,11 @@
 
 use std::fs;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use election_core::conformance::assert_not_expired;
 use election_core::{Coordinator, Kind};
 use election_kubernetes::KubernetesCoordinator;
 use futures::future::try_join_all;
@@ -12,9 +15,11 @@ use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use testkit::kubernetes::Access;
 use testkit::proxy::Told;
+use testkit::until;
+use tokio::time::sleep;
 
 use crate::rotation::revoke;
-use crate::support::{ELECTION, LEASES, config, lead, link, namespace, ttl};
+use crate::support::{ELECTION, HANG, LEASES, config, lead, link, namespace, ttl};
 
 /// Connects as the guide does, with this `user` in the kubeconfig.
 async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Arc<KubernetesCoordinator>> {
@@ -35,6 +40,7 @@ async fn a_blocked_runtime_does_not_cost_the_leadership() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let leader = lead(&*connect(&admin, json!({ "token": admin.token() }), "").await?).await?;
     std::thread::sleep(ttl() * 3 / 2);
+    assert_not_expired(&leader);
     leader.check()?;
     Ok(leader.resign().await?)
 }
@@ -59,6 +65,34 @@ async fn a_new_client_leaves_dead_connections_and_a_revoked_token_behind() -> Re
     fs::write(&file, new.token())?;
     revoke(&admin, &old).await?;
     Ok(leader.set_value("new").await?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_old_client_serves_while_a_new_one_hangs_or_fails_to_open() -> Result<()> {
+    static OPENED: AtomicUsize = AtomicUsize::new(0);
+    static FAILS: AtomicBool = AtomicBool::new(false);
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let client = admin.client()?;
+    let open = move || {
+        let number = OPENED.fetch_add(1, Ordering::SeqCst);
+        if number == 1 {
+            std::thread::sleep(HANG * 2);
+        }
+        ensure!(number != 2, "the plugin is down");
+        Ok(client.clone())
+    };
+    let config = config(&admin, "")?.with_client(admin.namespace(), open, async |client, request| {
+        ensure!(!FAILS.swap(false, Ordering::SeqCst), "the connection was reset");
+        Ok(client.send(request.map(Into::into)).await?)
+    });
+    let coordinator = KubernetesCoordinator::connect(config).await?;
+    FAILS.store(true, Ordering::SeqCst);
+    until("the third attempt", HANG, || async {
+        sleep(Duration::from_millis(100)).await;
+        coordinator.candidates(ELECTION).await?;
+        Ok((OPENED.load(Ordering::SeqCst) > 3).then_some(()))
+    })
+    .await
 }
 
 #[tokio::test]

@@ -52,7 +52,7 @@ pub(crate) struct Tap {
 impl Tap {
     pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Self> {
         let server = access.client()?;
-        let open = move || Ok(server.clone());
+        let open = move || anyhow::Ok(server.clone());
         let state = Arc::<Mutex<State>>::default();
         let tapped = state.clone();
         let mut config =
