@@ -1,5 +1,5 @@
-//! Leader election for Rust services: one trait, [`Elector`], over PostgreSQL, Kubernetes, etcd, ZooKeeper, or an
-//! embedded Raft or Paxos group that needs no server.
+//! Leader election for Rust services: one trait, [`Elector`], over PostgreSQL, Kubernetes, etcd, ZooKeeper, Redis,
+//! S3, a store of your own, or an embedded Raft or Paxos group that needs no server.
 //!
 //! ```no_run
 //! use election::LeadershipHandle;
@@ -38,9 +38,11 @@
 //!
 //! | feature | enables |
 //! | --- | --- |
-//! | `postgres`, `kubernetes`, `etcd`, `zk`, `raft`, `paxos` | a backend [by URL](connect), and the module of that name with its `Config` |
+//! | `postgres`, `kubernetes`, `etcd`, `zk`, `redis`, `s3`, `raft`, `paxos` | a backend [by URL](connect), and the module of that name with its `Config` |
 //! | `sqlx`, `tokio-postgres` | PostgreSQL through your sqlx 0.9 (Rust 1.94) or tokio-postgres, and the fences in its transactions. `postgres` implies the second |
 //! | `postgres-adapter`, `kubernetes-adapter` | that backend through your client of any version, with `Config::with_client`. They bring no client |
+//! | `store` | `election::store`: any store that can compare and swap, through an adapter of four methods |
+//! | `object-store` | the same, and the adapter for your `ObjectStore` of object_store 0.14 |
 //! | `tls-ring`, `tls-aws-lc-rs` | TLS for URLs with that provider, unless the process has installed one for rustls |
 //! | `zk-tls-aws-lc-rs` | `zk`, and TLS for it. Your program must install a default provider |
 //! | `schedule` | `election::schedule`: jobs that run once per tick of a cron expression or a period |
@@ -52,7 +54,7 @@
 //! For TLS, name the provider that your program's rustls already has, or either if it has none. With two compiled in and
 //! none installed, rustls's own builders panic.
 //!
-//! To write another backend, see the crate `election-core`.
+//! For another service, write an adapter for `store`, or a whole backend on the crate `election-core`.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -90,6 +92,12 @@ pub use election_paxos as paxos;
 pub use election_postgres as postgres;
 #[cfg(feature = "raft")]
 pub use election_raft as raft;
+#[cfg(feature = "store")]
+pub use election_store as store;
+#[cfg(feature = "redis")]
+pub use election_store::redis;
+#[cfg(feature = "s3")]
+pub use election_store::s3;
 #[cfg(feature = "zk")]
 pub use election_zk as zk;
 
@@ -101,6 +109,8 @@ pub use election_zk as zk;
 /// | `kubernetes://` | `kubernetes` | the Leases of a Kubernetes cluster, from a pod or through a kubeconfig |
 /// | `etcds://`, `etcd://` | `etcd` | an etcd cluster, over TLS or plain |
 /// | `zks://`, `zk://` | `zk-tls-aws-lc-rs`, `zk` | a ZooKeeper ensemble, over TLS or plain |
+/// | `rediss://`, `redis://` | `redis` | one primary of Redis or Valkey, over TLS or plain |
+/// | `s3://` | `s3` | a bucket of S3, or of a compatible store with conditional writes |
 /// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
 /// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
 /// | `memory://` | | [none](memory#the-url): every such process leads. For a single instance, and for tests |

@@ -8,7 +8,7 @@ use election_core::backend::{Backend, GenericCoordinator};
 use election_core::{Coordinator, Error, Result};
 
 /// Every scheme, and the feature that it needs. `memory` is always enabled.
-const SCHEMES: [(&str, &str); 12] = [
+const SCHEMES: [(&str, &str); 15] = [
     ("postgres", "postgres"),
     ("postgresql", "postgres"),
     ("kubernetes", "kubernetes"),
@@ -20,6 +20,9 @@ const SCHEMES: [(&str, &str); 12] = [
     ("rafts", "raft"),
     ("paxos", "paxos"),
     ("paxos+tls", "paxos"),
+    ("redis", "redis"),
+    ("rediss", "redis"),
+    ("s3", "s3"),
     ("memory", "memory"),
 ];
 
@@ -47,6 +50,10 @@ pub(crate) fn backend_of(url: &str) -> Result<Functions> {
         ("raft", Functions::of::<election_raft::Raft>()),
         #[cfg(feature = "paxos")]
         ("paxos", Functions::of::<election_paxos::Paxos>()),
+        #[cfg(feature = "redis")]
+        ("redis", Functions::of::<election_store::Driver<election_store::redis::Config>>()),
+        #[cfg(feature = "s3")]
+        ("s3", Functions::of::<election_store::Driver<election_store::s3::Config>>()),
         ("memory", Functions::of::<election_core::memory::Memory>()),
     ];
     enabled.iter().find(|(name, _)| *name == feature).map(|(_, functions)| *functions).ok_or_else(|| {

@@ -46,6 +46,17 @@ async fn zks_without_its_feature_names_the_feature() {
 }
 
 #[tokio::test]
+async fn redis_and_s3_reach_their_backend_or_name_their_feature() {
+    let redis = if cfg!(feature = "redis") { "only the primary" } else { "--features redis" };
+    let s3 = if cfg!(feature = "s3") { "the bucket is missing" } else { "--features s3" };
+    for (url, says) in [("redis://h1,h2", redis), ("rediss://h1,h2", redis), ("s3://", s3)] {
+        let error = connect(url).await.unwrap_err();
+        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert!(error.to_string().contains(says), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn memory_needs_no_feature() -> Result<()> {
     let mut worker =
         connect("memory://").await?.spawn_flag_with("e", Candidate::default(), Default::default())?;

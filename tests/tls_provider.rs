@@ -31,7 +31,11 @@ async fn no_backend_installs_a_provider_and_each_uses_the_installed_one() -> any
     let issued = rcgen::generate_simple_self_signed(["a.client.election".to_owned()])?;
     fs::write(&cert, issued.cert.pem())?;
     fs::write(&key, issued.signing_key.serialize_pem())?;
-    let rest = format!("127.0.0.1:1?timeout=100ms&ca={0}&cert={0}&key={1}", cert.display(), key.display());
+    let rest = format!("timeout=100ms&ca={0}&cert={0}&key={1}", cert.display(), key.display());
+    let url = |scheme: &str| match scheme {
+        "s3" => format!("s3://key:secret@bucket?endpoint=https://127.0.0.1:1&{rest}"),
+        _ => format!("{scheme}://127.0.0.1:1?{rest}"),
+    };
     let schemes = [
         ("postgres", cfg!(feature = "postgres")),
         ("kubernetes", cfg!(feature = "kubernetes")),
@@ -39,11 +43,13 @@ async fn no_backend_installs_a_provider_and_each_uses_the_installed_one() -> any
         ("zks", cfg!(feature = "zk-tls-aws-lc-rs")),
         ("rafts", cfg!(feature = "raft")),
         ("paxos+tls", cfg!(feature = "paxos")),
+        ("rediss", cfg!(feature = "redis")),
+        ("s3", cfg!(feature = "s3")),
     ];
     let schemes = || schemes.iter().filter(|(_, is_enabled)| *is_enabled).map(|(scheme, _)| *scheme);
 
     for scheme in schemes() {
-        let connected = election::connect(&format!("{scheme}://{rest}")).await;
+        let connected = election::connect(&url(scheme)).await;
         if scheme == "zks" {
             let error = connected.unwrap_err();
             assert!(
@@ -60,7 +66,7 @@ async fn no_backend_installs_a_provider_and_each_uses_the_installed_one() -> any
     let named = election_core::backend::crypto_provider()?;
     CryptoProvider { key_provider: &KEYS, ..(*named).clone() }.install_default().expect("none is installed");
     for scheme in schemes() {
-        let error = election::connect(&format!("{scheme}://{rest}")).await.unwrap_err();
+        let error = election::connect(&url(scheme)).await.unwrap_err();
         assert!(KEYS.0.swap(false, Ordering::SeqCst), "{scheme}:// has used another provider: {error}");
     }
     Ok(())

@@ -33,7 +33,7 @@ jobs:
           fetch-depth: 0 # `upgrades` builds an earlier revision
       - run: git config --global --add safe.directory '*' # the checkout belongs to another user
       - run: rustup component add clippy rustfmt
-      - uses: mamba-org/setup-micromamba@v2 # for cargo-deny and kube-apiserver
+      - uses: mamba-org/setup-micromamba@v2 # for cargo-deny, kube-apiserver, Valkey and MinIO
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none

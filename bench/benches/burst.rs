@@ -28,7 +28,12 @@ fn burst(suite: &mut Suite) {
                 continue;
             }
             // The in-memory backend and an embedded Raft member have no client connection to cut.
-            if outage && !matches!(setting.backend, Backend::Etcd | Backend::Zk | Backend::Postgres) {
+            if outage
+                && !matches!(
+                    setting.backend,
+                    Backend::Etcd | Backend::Zk | Backend::Postgres | Backend::Redis
+                )
+            {
                 continue;
             }
             let when = if outage { "after an outage" } else { "at once" };

@@ -29,9 +29,9 @@ fn cycle(suite: &mut Suite) {
             }
             let case = if setting.diskless { " without a disk" } else { "" };
             let goal = match setting.backend {
-                Backend::Memory | Backend::Paxos | Backend::Postgres | Backend::Kubernetes => None,
                 Backend::Etcd | Backend::Zk => Some(Goal::AtLeastOfRaw(0.9)),
                 Backend::Raft => Some(competitor_goal(setting, candidates)),
+                _ => None,
             };
             let mut figure = Figure::new(setting, format!("{candidates}{case}"), goal);
             figure.elements = candidates as u64;
@@ -40,7 +40,7 @@ fn cycle(suite: &mut Suite) {
                 async move || environment.get().await?.raw().await
             };
             match setting.backend {
-                Backend::Memory | Backend::Paxos | Backend::Kubernetes => {}
+                Backend::Memory | Backend::Paxos | Backend::Kubernetes | Backend::Redis | Backend::S3 => {}
                 Backend::Raft => {
                     if has_competitor {
                         let name = HashicorpRaft::subject(setting);

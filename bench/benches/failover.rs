@@ -31,6 +31,9 @@ fn supervised(suite: &mut Suite) {
             let goal = Goal::Percentiles(Duration::from_millis(20), Duration::from_millis(100));
             let mut figure = Figure::new(setting, supervisor, goal);
             (figure.samples, figure.is_slow, figure.has_cost) = (100, true, false);
+            if setting.polls() {
+                (figure.samples, figure.goal) = (10, None);
+            }
             suite.measure_each(
                 &figure,
                 async || Supervised::start(environment.get().await?, supervisor, ELECT).await,
@@ -119,7 +122,9 @@ fn goal(setting: Setting, fault: Fault) -> Option<Goal> {
         (Backend::Etcd, _) => Goal::EachWithin(ttl + millis(700)),
         (Backend::Zk, Some(Tuning::Fast)) => Goal::Within(millis(300)),
         (Backend::Zk, _) => Goal::EachWithin(ttl.mul_f64(1.5) + millis(200)),
-        (Backend::Postgres, _) => Goal::EachWithin(ttl.mul_f64(1.11) + millis(200)),
+        (Backend::Postgres | Backend::Redis | Backend::S3, _) => {
+            Goal::EachWithin(ttl.mul_f64(1.11) + millis(200))
+        }
         (Backend::Kubernetes, _) => Goal::EachWithin(ttl.mul_f64(1.01) + millis(200)),
         (_, Some(Tuning::Fast)) => Goal::EachWithin(millis(250)),
         (_, Some(_)) => Goal::EachWithin(millis(1000)),

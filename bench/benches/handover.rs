@@ -24,6 +24,7 @@ fn handover(suite: &mut Suite) {
             );
             // Long enough for the hundred handovers that the 99th percentile takes.
             (figure.samples, figure.time) = (20, Duration::from_secs(6));
+            figure.is_slow = setting.polls();
             let queued_for = Duration::from_millis(millis);
             // client-go polls, so for it the two cases are the same.
             #[cfg(feature = "kubernetes")]
@@ -35,6 +36,7 @@ fn handover(suite: &mut Suite) {
                 &figure,
                 async || pair(environment.get().await?).await,
                 async |pair| {
+                    environment.get().await?.shift_poll_phase().await;
                     let handover = pair.hand_over(queued_for).await?;
                     Ok(Duration::from_nanos(handover.led.saturating_sub(handover.resigned)))
                 },

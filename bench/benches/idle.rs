@@ -22,7 +22,7 @@ fn main() {
 }
 
 fn idle(suite: &mut Suite) {
-    // The time for the start's work to end, and the seconds of each sample. Five hold a renewal on every backend.
+    // The time for the start's work to end, and the seconds of each sample. Five hold a renewal on every backend but S3.
     let (settle, samples) = match suite.pace() {
         Pace::Smoke => (0, vec![1]),
         Pace::Quick => (3, vec![5; 2]),
@@ -36,6 +36,8 @@ fn idle(suite: &mut Suite) {
             Pace::Quick | Pace::Full => setting.backend == Backend::Memory,
         };
         if !is_skipped {
+            let factor = if setting.backend == Backend::S3 { 2 } else { 1 };
+            let samples: Vec<u64> = samples.iter().map(|seconds| seconds * factor).collect();
             suite.measure_idle(setting, measure(setting, Duration::from_secs(settle), &samples));
         }
     }

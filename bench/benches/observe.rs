@@ -23,7 +23,8 @@ fn main() {
 }
 
 fn observe(suite: &mut Suite) {
-    for setting in settings(&suite.servers()) {
+    // With polling, this would only measure the poll interval.
+    for setting in settings(&suite.servers()).into_iter().filter(|setting| !setting.polls()) {
         let environment = suite.environment(setting, true);
         for &observers in suite.cases(&[1, 100, 1000]) {
             let mut figure = Figure::new(setting, observers, None);

@@ -1,7 +1,7 @@
 //! A shard group when its last member joins or crashes, beside as many plain handovers at once.
 //!
-//! It has 1,000 shards and 10 members; on Kubernetes, 64 and 4. `BENCH_SHARDS=10000,50` measures another size instead. Each
-//! member has a session of its own. All are in this process, and so share the library's thread, except one that crashes.
+//! It has 1,000 shards and 10 members; on Kubernetes and S3, 64 and 4. `BENCH_SHARDS=10000,50` measures another size instead.
+//! Each member has a session of its own. All are in this process, and so share the library's thread, except one that crashes.
 
 use std::{env, fmt, future::pending, io, process::Command, rc::Rc, sync::Arc, time::Duration};
 
@@ -61,7 +61,7 @@ fn shards(suite: &mut Suite, given: Option<Size>) {
             // The conformance laws and the chaos tests have groups on the others.
             (Backend::Raft, _, Pace::Smoke) => Size { shards: 12, members: 3, label: "" },
             (.., Pace::Smoke) => continue,
-            (Backend::Kubernetes, ..) => Size { shards: 64, members: 4, label: "" },
+            (Backend::Kubernetes | Backend::S3, ..) => Size { shards: 64, members: 4, label: "" },
             _ => Size { shards: 1000, members: 10, label: "" },
         };
         joins(suite, setting, size);
@@ -143,7 +143,10 @@ impl Size {
     }
 
     fn figure(self, setting: Setting, event: &str, goal: Option<Goal>) -> Figure {
-        let figure = Figure::new(setting, format!("{event}{}, {self}", self.label), goal);
+        let mut figure = Figure::new(setting, format!("{event}{}, {self}", self.label), goal);
+        if setting.polls() {
+            (figure.samples, figure.is_slow, figure.goal) = (5, true, None);
+        }
         Figure { elements: self.moved().into(), ..figure }
     }
 }

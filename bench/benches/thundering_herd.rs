@@ -21,7 +21,8 @@ fn main() {
 }
 
 fn herd(suite: &mut Suite) {
-    for setting in settings(&suite.servers()) {
+    // With polling, this would only measure the poll interval.
+    for setting in settings(&suite.servers()).into_iter().filter(|setting| !setting.polls()) {
         let environment = suite.environment(setting, true);
         for queue in suite.cases_or_expensive(&[10, 100], &[1000]) {
             if !setting.is_measured_with(queue) {

@@ -43,6 +43,9 @@ fn transfer(suite: &mut Suite) {
         });
         let mut figure = Figure::new(setting, "to the last of 5", Goal::AtLeastOfCompetitor(0.5));
         figure.samples = 20;
+        if setting.polls() {
+            (figure.samples, figure.is_slow, figure.goal) = (5, true, None);
+        }
         let workers = async || Workers::start(environment.get().await?).await;
         suite.measure_each(&figure, workers, async |workers| workers.transfer().await);
     }
@@ -62,6 +65,7 @@ impl Workers {
         let (sender, mut times) = mpsc::unbounded_channel();
         let mut tasks = JoinSet::new();
         for number in 0..CANDIDATES {
+            environment.shift_poll_phase().await;
             let elector = environment.remote().await?.elector("transfer")?;
             let candidate = Candidate::new(format!("worker-{number}"))?;
             let sender = sender.clone();

@@ -7,6 +7,8 @@ mod etcd;
 mod kubernetes;
 #[cfg(feature = "postgres")]
 mod postgres;
+#[cfg(feature = "redis")]
+mod redis;
 #[cfg(feature = "zk")]
 mod zk;
 
@@ -24,6 +26,8 @@ use crate::clock;
 pub use disk::RawDisk;
 #[cfg(feature = "kubernetes")]
 pub(crate) use kubernetes::RawKubernetes;
+#[cfg(feature = "redis")]
+pub(crate) use redis::RawRedis;
 
 /// A typical checkpoint.
 pub const CURSOR: &str = "invoice=0000004711";

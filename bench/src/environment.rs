@@ -8,13 +8,18 @@ mod setting;
 
 use std::{
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 
 use anyhow::{Context, Result, bail};
 use election::{Coordinator, memory};
 use serde::Serialize;
+#[cfg(feature = "redis")]
+use testkit::redis::{Redis, RedisOptions};
 use testkit::{
     Backend, READY_WITHIN,
     etcd::Etcd,
@@ -25,11 +30,14 @@ use testkit::{
     until,
     zk::Zk,
 };
+#[cfg(feature = "s3")]
+use testkit::{minio::Minio, store::Cells};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::{
     baseline::{self, Create, Raw},
     driver_process::Driver,
+    takeover::GOLDEN,
 };
 pub use counters::Counters;
 use raft_group::Group;
@@ -48,6 +56,8 @@ pub struct Environment {
     leader: String,
     /// The accumulated cost of reading the counters.
     readings: Mutex<Counters>,
+    /// The calls of [`shift_poll_phase`](Self::shift_poll_phase).
+    shifts: AtomicU32,
     // Fields drop in order: the coordinator before the servers.
     local: OnceCell<Arc<dyn Coordinator>>,
     servers: Running,
@@ -62,6 +72,10 @@ enum Running {
     Raft(Group),
     #[cfg(feature = "kubernetes")]
     Kubernetes(Box<api_servers::ApiServers>),
+    #[cfg(feature = "redis")]
+    Redis(Redis),
+    #[cfg(feature = "s3")]
+    S3(Minio),
 }
 
 impl Environment {
@@ -87,6 +101,19 @@ impl Environment {
             }
             #[cfg(not(feature = "kubernetes"))]
             Backend::Kubernetes => bail!("the feature \"kubernetes\" is off"),
+            #[cfg(feature = "redis")]
+            Backend::Redis => {
+                let (redis, config) =
+                    (Redis::start(RedisOptions::new()).await?, election::redis::Config::default());
+                redis.open(&config.root, config.max_ttl).await?;
+                Running::Redis(redis)
+            }
+            #[cfg(not(feature = "redis"))]
+            Backend::Redis => bail!("the feature \"redis\" is off"),
+            #[cfg(feature = "s3")]
+            Backend::S3 => Running::S3(Minio::start().await?),
+            #[cfg(not(feature = "s3"))]
+            Backend::S3 => bail!("the feature \"s3\" is off"),
             Backend::Raft | Backend::Paxos => Running::Raft(Group::new(setting)?),
         };
         let leader = match &servers {
@@ -95,6 +122,10 @@ impl Environment {
             Running::Postgres(postgres) => postgres.endpoints().swap_remove(postgres.primary()),
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => kubernetes.leader.clone(),
+            #[cfg(feature = "redis")]
+            Running::Redis(redis) => redis.authority(),
+            #[cfg(feature = "s3")]
+            Running::S3(minio) => minio.authority(),
             Running::Memory(_) | Running::Raft(_) => String::new(),
         };
         Ok(Self {
@@ -103,6 +134,7 @@ impl Environment {
             ttl: setting.ttl(),
             leader,
             readings: Mutex::new(Counters::default().or_zero()),
+            shifts: AtomicU32::new(0),
             local: OnceCell::new(),
             servers,
         })
@@ -149,6 +181,15 @@ impl Environment {
     #[must_use]
     pub fn with_ttl(self, ttl: Duration) -> Self {
         Self { ttl, ..self }
+    }
+
+    /// If candidates [poll](Setting::polls), waits for another part of the poll interval each time. Otherwise every sample
+    /// would start at the same phase.
+    pub async fn shift_poll_phase(&self) {
+        if self.setting.polls() {
+            let phase = (f64::from(self.shifts.fetch_add(1, Ordering::Relaxed)) * GOLDEN).fract();
+            tokio::time::sleep((self.ttl / 10).mul_f64(phase)).await;
+        }
     }
 
     /// The coordinator of this process: for Raft, an embedded member.
@@ -239,6 +280,10 @@ impl Environment {
             Running::Postgres(_) => format!("postgres://postgres@{server}/postgres?ttl={ttl}ms&create=yes"),
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => format!("{}&ttl={ttl}ms", kubernetes.access.at(server).url()?),
+            #[cfg(feature = "redis")]
+            Running::Redis(_) => format!("redis://{server}?ttl={ttl}ms"),
+            #[cfg(feature = "s3")]
+            Running::S3(minio) => minio.url(server, "bench", self.ttl),
             Running::Raft(group) => group.url(self.ttl),
         };
         Ok(url)
@@ -265,7 +310,7 @@ impl Environment {
     /// The baseline on the same servers.
     ///
     /// # Errors
-    /// When it cannot connect; always on memory, which has none.
+    /// When it cannot connect; always on memory and S3, which have none.
     pub async fn raw(&self) -> Result<Box<dyn Raw>> {
         match &self.servers {
             Running::Memory(_) => bail!("memory has no baseline"),
@@ -276,6 +321,10 @@ impl Environment {
             Running::Kubernetes(kubernetes) => {
                 Ok(Box::new(baseline::RawKubernetes::new(kubernetes.access.client()?)))
             }
+            #[cfg(feature = "redis")]
+            Running::Redis(_) => Ok(Box::new(baseline::RawRedis::connect(&self.leader).await?)),
+            #[cfg(feature = "s3")]
+            Running::S3(_) => bail!("S3 has no baseline"),
             Running::Raft(group) => Ok(Box::new(group.raw()?)),
         }
     }
@@ -295,6 +344,10 @@ impl Environment {
             }
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => kubernetes.pids(),
+            #[cfg(feature = "redis")]
+            Running::Redis(redis) => Vec::from_iter(redis.node(0).id()),
+            #[cfg(feature = "s3")]
+            Running::S3(minio) => Vec::from_iter(minio.node(0).id()),
             Running::Raft(group) => group.pids().await,
         };
         let mut readings = self.readings.lock().await;
@@ -308,6 +361,10 @@ impl Environment {
             }
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => kubernetes.counters().await?,
+            #[cfg(feature = "redis")]
+            Running::Redis(redis) => (Some(counters::requests_of_redis(redis).await?), None),
+            #[cfg(feature = "s3")]
+            Running::S3(_) => (None, None),
             Running::Postgres(postgres) => (Some(counters::requests_of_postgres(postgres).await?), None),
             Running::Raft(group) if self.local.initialized() => {
                 (Some(group.progress(self.ttl).await?.1 as f64), Some(group.flushes().await? as f64))
@@ -345,6 +402,14 @@ impl Environment {
             }
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => format!("Kubernetes {}", kubernetes.servers.version(0).await?),
+            #[cfg(feature = "redis")]
+            Running::Redis(redis) => format!("Redis {}", redis.info("redis_version").await?),
+            #[cfg(feature = "s3")]
+            Running::S3(minio) => {
+                // Its startup banner has the version.
+                let log = std::fs::read_to_string(minio.folder().join("log"))?;
+                format!("MinIO {}", version(&log, "Version: ", ' ').unwrap_or("of an unknown version"))
+            }
             Running::Raft(_) => {
                 let engine = if self.setting.backend == Backend::Paxos { "Paxos" } else { "Raft" };
                 format!("embedded {engine} {}", env!("CARGO_PKG_VERSION"))
@@ -368,6 +433,10 @@ impl Environment {
             }
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => kubernetes.flags.clone(),
+            #[cfg(feature = "redis")]
+            Running::Redis(_) => "no persistence".to_owned(),
+            #[cfg(feature = "s3")]
+            Running::S3(_) => "one drive, no TLS".to_owned(),
             Running::Raft(group) => {
                 let disk = if self.setting.diskless { ", data in memory (tmpfs)" } else { "" };
                 format!("{}, mutual TLS{disk}", group.describe(self.ttl)?)
@@ -385,6 +454,10 @@ impl Environment {
             Running::Postgres(postgres) => postgres.endpoints(),
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => kubernetes.servers.endpoints(),
+            #[cfg(feature = "redis")]
+            Running::Redis(redis) => redis.endpoints(),
+            #[cfg(feature = "s3")]
+            Running::S3(minio) => minio.endpoints(),
             Running::Raft(group) => group.endpoints(),
         }
     }
@@ -429,15 +502,13 @@ impl Environment {
         args.extend(["--ttl-ms".into(), ttl]);
         match &self.servers {
             Running::Memory(_) => {}
-            Running::Etcd(_) | Running::Zk(_) | Running::Postgres(_) => {
-                args.extend(["--endpoints".into(), endpoints.join(",")])
-            }
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => {
                 let kubeconfig = kubernetes.kubeconfig().display().to_string();
                 args.extend(["--endpoints".into(), endpoints.join(","), "--kubeconfig".into(), kubeconfig]);
             }
             Running::Raft(group) => args.extend(group.member_args(i)),
+            _ => args.extend(["--endpoints".into(), endpoints.join(",")]),
         }
         args
     }

@@ -2,7 +2,8 @@
 //!
 //! `cargo xtask bench` measures the figures that the docs publish, and `cargo bench -p bench --all-features` measures
 //! everything; `cargo test -p bench --all-features` runs each bench once. `BENCH_QUICK=1` takes fewer samples, on single
-//! servers; `BENCH_SERVERS=3` measures groups of three only; `BENCH_RESUME=1` skips the figures that have a result.
+//! servers; `BENCH_SERVERS=3` measures groups of three only (Redis and S3 always have one server);
+//! `BENCH_RESUME=1` skips the figures that have a result.
 //! A filter right after `--` selects *figures* (single measurements) by name, e.g. `cycle/etcd`. `cargo xtask report` turns
 //! the results into a page.
 #![forbid(unsafe_code)]

@@ -75,6 +75,7 @@ impl Supervised {
         let queued = || async { Ok((self.local.candidates(ELECTION).await?.len() == 2).then_some(())) };
         until("a second candidate", READY_WITHIN, queued).await?;
         tokio::time::sleep(SETTLE).await;
+        environment.shift_poll_phase().await;
         let leader = self.leader.take().context("no leader")?;
         ensure!(leader.elect.exit_status()?.is_none(), "not exercised: it had lost before the kill");
         let killed = clock::now_ns();

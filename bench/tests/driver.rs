@@ -181,6 +181,10 @@ verbs! { zk, Zk: cycle candidate observer herd idle shards }
 verbs! { kubernetes, Kubernetes: candidate observer shards }
 #[cfg(feature = "postgres")]
 verbs! { postgres, Postgres: shards }
+#[cfg(feature = "redis")]
+verbs! { redis, Redis: candidate observer shards }
+#[cfg(feature = "s3")]
+verbs! { s3, S3: candidate }
 #[cfg(feature = "raft")]
 verbs! { raft, Raft: candidate }
 #[cfg(feature = "paxos")]

@@ -66,6 +66,23 @@ async fn requests_to_postgres_are_counted() {
     }
 }
 
+/// A few renewals and polls may come on top.
+#[tokio::test]
+async fn a_campaign_on_redis_takes_two_requests() {
+    if !is_available(Backend::Redis) {
+        return;
+    }
+    let environment = start(Setting::new(Backend::Redis, 1)).await.with_long_ttl();
+    let coordinator = environment.local().await.unwrap();
+    let (before, mut held) = (environment.counters().await.unwrap(), Vec::new());
+    for i in 0..100 {
+        let elector = coordinator.elector(&format!("counted-{i}")).unwrap();
+        held.push(elector.campaign(Candidate::new("one").unwrap()).await.unwrap());
+    }
+    let requests = (environment.counters().await.unwrap() - before).requests.unwrap();
+    assert!((100.0..230.0).contains(&requests), "{requests} requests for {} campaigns", held.len());
+}
+
 /// Two of three members must flush each entry before it commits; the third may lag or batch.
 #[tokio::test]
 async fn entries_and_flushes_of_an_embedded_group_are_counted() {

@@ -23,7 +23,7 @@ use crate::{
 ///
 /// The service uses the library, with session_file=FILE in its URL. The session is ended only if the service and all
 /// that it started are proven dead; otherwise it expires with its TTL. On PostgreSQL, this command needs the same PG*
-/// variables as the service: the file has only the URL.
+/// variables as the service, and on S3 the same AWS_* variables: the file has only the URL.
 ///
 /// In a systemd unit, the proof is that the unit's cgroup is empty: ExecStopPost=-elect revoke /run/billing/session
 ///

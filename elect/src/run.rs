@@ -51,8 +51,8 @@ pub(crate) struct Run {
     linger: Option<Duration>,
     /// Gives up, with exit code 76, if another candidate leads after this long [default: never]
     ///
-    /// Choose at least 1.5 times the TTL, so that a leader that has just crashed is replaced. On PostgreSQL and
-    /// Kubernetes, elect gives up only after it has seen the leader renew, which takes up to a third of the TTL. If the
+    /// Choose at least 1.5 times the TTL, so that a leader that has just crashed is replaced. On PostgreSQL, Kubernetes,
+    /// Redis and S3, elect gives up only after it has seen the leader renew, which takes up to a third of the TTL. If the
     /// leader is dead, it waits for the TTL and runs COMMAND.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,

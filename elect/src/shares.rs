@@ -36,8 +36,8 @@ impl Shares {
             && self.members.iter().all(|member| member.failing.is_empty() && member.overdue.is_empty())
     }
 
-    /// The shards of an owner that has left the group count as vacant. It is stopping them or is dead, and PostgreSQL and
-    /// Kubernetes keep the records of a dead group for ever.
+    /// The shards of an owner that has left the group count as vacant. It is stopping them or is dead, and some
+    /// services keep the records of a dead group for ever.
     pub(crate) async fn read(group: &ShardGroup) -> election::Result<Self> {
         let summary = group.summary().await?;
         let mut shares = Self { shards: group.shards(), members: Vec::new(), vacant: summary.vacant() };

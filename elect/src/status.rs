@@ -37,8 +37,8 @@ const WIDEST: usize = 256;
 /// skipped, or the next is overdue; one that runs with --once needs no leader between its ticks. This command does not
 /// campaign.
 ///
-/// On PostgreSQL and Kubernetes it waits to see the leader renew: up to a third of the TTL, or all of it if the leader is
-/// dead.
+/// On PostgreSQL, Kubernetes, Redis and S3 it waits to see the leader renew: up to a third of the TTL, or all of it if
+/// the leader is dead.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
     /// The names of elections or shard groups [default: all that have a candidate or a checkpoint]

@@ -32,15 +32,16 @@ pub struct Checkpoint {
     /// Whether a newer value may have been saved and then lost. The next save resets this.
     ///
     /// It is set when the service begins a new *epoch*: after a failover or a detected restore of PostgreSQL, when a Raft
-    /// group is re-created with a higher `epoch`, and when a Paxos group starts with empty memory. Not every restore of
-    /// PostgreSQL is detected, so raise its epoch after each one. A restored backup of etcd or ZooKeeper, or a deleted
-    /// Kubernetes Lease, cannot be detected.
+    /// group is re-created with a higher `epoch`, when a Paxos group starts with empty memory, and when Redis is new or
+    /// may have lost data. Not every restore of PostgreSQL is detected, so raise its epoch after each one. A restored
+    /// backup of etcd, ZooKeeper or a bucket, or a deleted Kubernetes Lease, cannot be detected.
     pub may_be_stale: bool,
     /// A lower bound on the time since leaders could first be elected in the current epoch. Any leadership whose saves
     /// may be lost ended at least this long ago. Zero if `may_be_stale` is false, or if the backend cannot tell.
     ///
     /// A later read may return a smaller age. PostgreSQL measures it on the server's wall clock. Raft and Paxos measure
     /// it on the member that answers, which starts from zero when it restarts or installs another member's snapshot.
+    /// On Redis it rests on the wall clocks of the reader and of the process that began the epoch.
     pub epoch_age: Duration,
 }
 

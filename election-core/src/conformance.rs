@@ -71,4 +71,4 @@ pub mod yielding;
 pub use crate::conformance_tests;
 pub use fixture::{Fixture, Needs, Process};
 pub use stalls::{Stalls, assert_not_expired};
-pub use suite::run;
+pub use suite::{Law, run};

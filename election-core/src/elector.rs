@@ -80,7 +80,7 @@ pub trait Elector: fmt::Debug + Send + Sync {
     /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first, or
     /// if this one is [unfit](Candidate::with_health).
     ///
-    /// On PostgreSQL and Kubernetes it first waits to see whether the leader is alive, as
+    /// Where the service does not expire sessions, it first waits to see whether the leader is alive, as
     /// [`live_candidates`](Coordinator::live_candidates) does, and replaces one that is not.
     ///
     /// Of several concurrent calls in an empty election exactly one wins, even if their candidates share an id. If a
@@ -169,9 +169,10 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
 
     /// Like [`candidates`](Self::candidates), but never lists a leader that has been dead for longer than its TTL.
     ///
-    /// The two differ only on PostgreSQL and Kubernetes. These services do not expire sessions, so a process that has
-    /// just started cannot tell a live leader from one that died long ago. This method therefore waits until the leader
-    /// renews its session, which takes up to a third of its TTL, or until a whole TTL has passed without a renewal.
+    /// The two differ only on PostgreSQL, Kubernetes and the stores (Redis, S3 or your own). These services do not
+    /// expire sessions, so a process that has just started cannot tell a live leader from one that died long ago. This
+    /// method therefore waits until it sees the leader renew its session, which it does every third of its TTL, or until
+    /// a whole TTL has passed without a renewal.
     ///
     /// A running [observer](Elector::observe) detects it if the leader dies later. `candidates` on the same coordinator
     /// then stops listing that leader too.
@@ -203,7 +204,7 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     async fn elections(&self) -> Result<Vec<ElectionName>>;
 
     /// Returns the leaders of all elections whose names begin with `prefix`. As with [`candidates`](Self::candidates), a
-    /// leader on PostgreSQL or Kubernetes may be dead.
+    /// leader [may be dead](Self::live_candidates) where the service does not expire sessions.
     ///
     /// # Errors
     /// As [`candidates`](Self::candidates).
@@ -320,6 +321,8 @@ pub struct Profile {
     pub(crate) timeout: Duration,
     /// Has more than one strong reference while a worker, a campaign or a leadership uses the coordinator.
     pub(crate) in_use: Weak<()>,
+    #[cfg(feature = "conformance")]
+    pub(crate) polls: bool,
     pub(crate) shard_limit: u32,
     pub(crate) max_waiting_value_bytes: usize,
 }

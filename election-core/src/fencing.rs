@@ -15,11 +15,12 @@ use crate::error::{Error, Kind, Operation, Result};
 
 /// A number that strictly increases from one leadership of an election to the next.
 ///
-/// It comes from the replicated store (etcd: create revision; ZooKeeper: `czxid`; Raft: log index of the granting
-/// entry), never from a clock, a random number or a local counter. Send it with every write. A resource that rejects
-/// every token below the highest it has seen is safe from former leaders, however late their writes arrive. See
-/// Kleppmann, "How to do distributed locking" (2016), and Burrows, "The Chubby lock service" (OSDI 2006), where it is
-/// called a sequencer.
+/// The service orders it (etcd: create revision; ZooKeeper: `czxid`; Raft: log index of the granting entry). Where the
+/// service can forget, as Paxos and Redis can, the wall clock carries the order across that loss.
+///
+/// Send it with every write. A resource that rejects every token below the highest it has seen is safe from former
+/// leaders, however late their writes arrive. See Kleppmann, "How to do distributed locking" (2016), and Burrows, "The
+/// Chubby lock service" (OSDI 2006), where it is called a sequencer.
 ///
 /// Tokens of different elections, or of different coordination services, must not be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

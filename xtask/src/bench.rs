@@ -14,8 +14,8 @@ use crate::{
 
 /// The figures of a bench that are published; `None` if none is. A figure's name is `bench/subject/case`, and this is a
 /// pattern for what follows the backend in it.
-fn published(bench: &str, backend: &str) -> Option<&'static str> {
-    Some(match (bench, backend) {
+fn published(bench: &str, backend: &str) -> Option<String> {
+    let pattern = match (bench, backend) {
         ("checkpoint" | "idle" | "start" | "transfer", _) => "-3",
         ("cycle", _) => "-3/(1|64)( in a client)?$",
         ("failover", "raft" | "paxos") => "(-short|-fast)?-3/pause|-3/crash($| beside| under elect run)",
@@ -23,7 +23,8 @@ fn published(bench: &str, backend: &str) -> Option<&'static str> {
         ("handover", _) => "-3/queued 30 ms ago",
         ("shards", _) => "-3/(join|move|crash),",
         _ => return None,
-    })
+    };
+    Some(if report::has_one_server(backend) { pattern.replace("-3", "-1") } else { pattern.to_owned() })
 }
 
 /// The filter for the published figures of these backends.

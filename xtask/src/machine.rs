@@ -1,6 +1,7 @@
 //! What the build and the tests need from the machine, and how to get it.
 
 mod apt;
+mod conda;
 mod kubernetes;
 pub(crate) mod needs;
 mod peers;

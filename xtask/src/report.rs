@@ -60,8 +60,13 @@ pub(crate) fn all(arguments: &ReportArguments) -> Result<()> {
 }
 
 /// The backends, as the figures name them.
-pub(crate) fn backends() -> [&'static str; 6] {
+pub(crate) fn backends() -> [&'static str; 8] {
     BACKENDS.map(|(backend, _)| backend)
+}
+
+/// Whether a backend is always measured on a single server.
+pub(crate) fn has_one_server(backend: &str) -> bool {
+    ["redis", "s3"].contains(&backend)
 }
 
 /// Fails unless the results are full measurements of one commit on one machine.
@@ -169,6 +174,7 @@ fn usual_servers(figures: &[Figure]) -> u32 {
 
 fn is_usual(figures: &[Figure], figure: &Figure) -> bool {
     figure.size() == usual_servers(figures)
+        || has_one_server(figure.backend())
         || figure.bench == "check"
         || figure.bench == "failover" && figure.is_embedded()
 }

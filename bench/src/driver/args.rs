@@ -15,7 +15,8 @@ pub struct Args {
     pub backend: Backend,
     /// What to do with it.
     pub verb: Verb,
-    /// The servers (for raft: the members), as `host:port,host:port`.
+    /// The servers (for raft: the members), as `host:port,host:port`. For s3, a MinIO with the bucket and the
+    /// key of `testkit::minio`; any other needs `--url`.
     #[arg(long, value_delimiter = ',')]
     pub endpoints: Vec<String>,
     /// The URL to connect to, instead of one made of the other arguments.

@@ -52,6 +52,16 @@ fn url(args: &Args) -> Result<String> {
             Some(file) => format!("kubernetes://{endpoints}{query}kubeconfig={}", encoded(file)?),
             None => format!("kubernetes://{endpoints}{ttl}"),
         },
+        Backend::Redis => format!("redis://{endpoints}{ttl}"),
+        #[cfg(feature = "s3")]
+        Backend::S3 => {
+            use testkit::minio::{ACCESS_KEY, BUCKET, SECRET};
+            format!(
+                "s3://{ACCESS_KEY}:{SECRET}@{BUCKET}/bench{query}endpoint=http://{endpoints}&region=us-east-1"
+            )
+        }
+        #[cfg(not(feature = "s3"))]
+        Backend::S3 => anyhow::bail!("the feature \"s3\" is off"),
         Backend::Raft | Backend::Paxos => group_url(args)?,
         Backend::Memory => unreachable!("memory has no URL"),
     })
@@ -118,6 +128,7 @@ mod tests {
             ("etcd cycle --endpoints a:1,b:2", "etcd://a:1,b:2"),
             ("etcd cycle --endpoints a:1 --ttl-ms 2000", "etcd://a:1?ttl=2000ms"),
             ("kubernetes cycle --endpoints a:1 --kubeconfig k", "kubernetes://a:1?kubeconfig=k"),
+            ("redis cycle --endpoints a:1 --ttl-ms 200", "redis://a:1?ttl=200ms"),
             ("zk cycle --endpoints a:1,b:2 --ttl-ms 200", "zk://a:1,b:2?ttl=200ms"),
             (
                 "raft candidate --endpoints a:1,b:2 --id 1 --data-dir /x%y",

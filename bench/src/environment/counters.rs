@@ -17,7 +17,8 @@ use testkit::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Counters {
     /// Client messages that reached a server: unary requests and stream messages (watches, keep-alives, pings). For an
-    /// embedded group, log entries; on PostgreSQL, calls of the schema's functions, of which a request has one.
+    /// embedded group, log entries; on PostgreSQL, calls of the schema's functions, of which a request has one; on Redis,
+    /// scripts.
     pub requests: Option<f64>,
     /// Flushes of a write-ahead log to its disk, over all servers.
     pub fsyncs: Option<f64>,
@@ -115,6 +116,13 @@ pub(super) async fn start_postgres(options: PostgresOptions) -> Result<Postgres>
 pub(super) async fn requests_of_postgres(postgres: &Postgres) -> Result<f64> {
     let calls = r#"SELECT coalesce(sum(calls), 0) FROM pg_stat_statements WHERE query LIKE '%(SELECT * FROM "election".%) r'"#;
     Ok(postgres.sql(postgres.primary(), calls).await?.parse()?)
+}
+
+#[cfg(feature = "redis")]
+pub(super) async fn requests_of_redis(redis: &testkit::redis::Redis) -> Result<f64> {
+    let statistics: String = redis.ask("INFO commandstats").await?;
+    let scripts = statistics.lines().filter(|line| line.starts_with("cmdstat_eval"));
+    Ok(scripts.filter_map(|line| line.split(['=', ',']).nth(1)?.parse::<f64>().ok()).sum())
 }
 
 /// User and kernel CPU seconds of a process, over all its threads, and optionally of its children that have ended.

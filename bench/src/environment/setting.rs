@@ -39,7 +39,13 @@ impl Setting {
     /// Whether there is a raw limit to compare with: servers or a disk that can be measured without this library.
     #[must_use]
     pub fn has_baseline(self) -> bool {
-        !matches!(self.backend, Backend::Memory | Backend::Paxos)
+        !matches!(self.backend, Backend::Memory | Backend::Paxos | Backend::S3)
+    }
+
+    /// Whether candidates learn of a change only by polling, ten times per TTL. A handover then takes seconds.
+    #[must_use]
+    pub fn polls(self) -> bool {
+        self.backend == Backend::S3
     }
 
     /// The same with that tuning.
@@ -85,22 +91,30 @@ impl Setting {
             (Backend::Postgres, None) => election::postgres::Config::default().session.ttl,
             #[cfg(feature = "kubernetes")]
             (Backend::Kubernetes, None) => election::kubernetes::Config::default().session.ttl,
+            #[cfg(feature = "redis")]
+            (Backend::Redis, None) => election::redis::Config::default().session.ttl,
+            #[cfg(feature = "s3")]
+            (Backend::S3, None) => election::s3::Config::default().session.ttl,
             (backend, Some(tuning)) => backend.ttl(tuning),
             (backend, None) => backend.ttl(Tuning::Usual),
         }
     }
 
     /// Whether that many elections or waiting candidates are measured. On Kubernetes each held election costs a write per
-    /// renewal and a whole queue is one object, so larger cases would take minutes.
+    /// renewal and a whole queue is one object, so larger cases would take minutes. So they would on S3.
     #[must_use]
     pub fn is_measured_with(self, count: usize) -> bool {
-        self.backend != Backend::Kubernetes || count <= 100
+        !matches!(self.backend, Backend::Kubernetes | Backend::S3) || count <= 100
     }
 
-    /// The goal for a handover, as a multiple of the baseline. On Kubernetes it takes two writes and an event.
+    /// The goal for a handover, as a multiple of the baseline. On Kubernetes and Redis it takes two writes and an event.
     #[must_use]
     pub fn handover_goal(self) -> f64 {
-        if self.backend == Backend::Kubernetes { 3.5 } else { 1.5 }
+        match self.backend {
+            Backend::Kubernetes => 3.5,
+            Backend::Redis => 3.0,
+            _ => 1.5,
+        }
     }
 }
 
@@ -125,6 +139,8 @@ pub fn is_available(backend: Backend) -> bool {
         Backend::Zk => cfg!(feature = "zk"),
         Backend::Postgres => cfg!(feature = "postgres"),
         Backend::Kubernetes => cfg!(feature = "kubernetes"),
+        Backend::Redis => cfg!(feature = "redis"),
+        Backend::S3 => cfg!(feature = "s3"),
         Backend::Raft => cfg!(feature = "raft"),
         Backend::Paxos => cfg!(feature = "paxos"),
     };
@@ -142,12 +158,15 @@ pub fn settings(servers: &[usize]) -> Vec<Setting> {
         Backend::Paxos,
         Backend::Postgres,
         Backend::Kubernetes,
+        Backend::Redis,
+        Backend::S3,
     ]
     .into_iter()
     .filter(|it| is_available(*it));
     let on = |backend| {
-        // The in-memory backend has no servers, so it gets one setting.
-        let counts = if backend == Backend::Memory { &[1] } else { servers };
+        // The in-memory backend has no servers, and Redis and S3 have one, so each gets one setting.
+        let counts =
+            if matches!(backend, Backend::Memory | Backend::Redis | Backend::S3) { &[1] } else { servers };
         counts.iter().map(move |servers| Setting { tuning: None, ..Setting::new(backend, *servers) })
     };
     backends.flat_map(on).collect()

@@ -23,7 +23,9 @@ const LOWEST_AFTER_END: Duration = Duration::from_millis(500);
 /// The lowest TTL that is chosen for a grace time. It is the backend's default.
 fn lowest_ttl(url: &str) -> Duration {
     Duration::from_secs(match url.split(':').next() {
+        Some("s3") => 30,
         Some("kubernetes") => 15,
+        Some("redis" | "rediss") => 10,
         Some("zk" | "zks") => 6,
         Some("raft" | "rafts" | "paxos" | "paxos+tls") if !url.contains("profile=wan") => 2,
         _ => 5,
@@ -86,6 +88,8 @@ impl Grace {
     feature = "paxos",
     feature = "postgres",
     feature = "raft",
+    feature = "redis",
+    feature = "s3",
     feature = "zk"
 ))]
 mod tests {
@@ -100,6 +104,8 @@ mod tests {
             ("paxos://h", election::paxos::Config::default().session.ttl),
             ("raft://h", election::raft::Config::default().session.ttl),
             ("rafts://h?profile=wan", election::raft::Profile::Wan.ttl()),
+            ("redis://h", election::redis::Config::default().session.ttl),
+            ("s3://b", election::s3::Config::default().session.ttl),
             ("zk://h", election::zk::Config::default().session.ttl),
             ("zks://h", election::zk::Config::default().session.ttl),
         ] {

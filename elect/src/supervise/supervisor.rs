@@ -50,7 +50,8 @@ pub(crate) struct Supervision {
     ///
     /// It ends before the leadership's deadline, and may be at most a fifth of the TTL. If the URL has no ttl, the TTL
     /// is raised to fit. With the 2s TTL of Raft and Paxos the default is 200ms, and --grace 1s makes the TTL 5s. After
-    /// the end of COMMAND the default is at least 500ms. For a transfer, see --stop-timeout.
+    /// the end of COMMAND the default is at least 500ms. On Redis, more than 3s needs a higher max_ttl. For a transfer,
+    /// see --stop-timeout.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
     /// How long COMMAND may take to end when elect asks it to, as for a transfer. Then the grace time begins

@@ -14,13 +14,18 @@ use testkit::Backend;
 
 use crate::{
     run::{UNTIL_GO, shell},
-    support::{PATIENCE, Running, Site, elect, finish},
+    support::{PATIENCE, Running, Site, elect, finish, on_backends},
 };
 
 #[tokio::test]
 async fn a_command_saves_any_bytes_for_its_successor_and_a_retired_election_is_removed() -> Result<()> {
     // On Raft, only an administrator may remove a checkpoint.
     let Some(site) = Site::on(Backend::Postgres).await? else { return Ok(()) };
+    a_checkpoint_is_saved_read_and_removed(site).await
+}
+
+on_backends!(a_checkpoint_is_saved_read_and_removed: redis = Redis, s3 = S3);
+async fn a_checkpoint_is_saved_read_and_removed(site: Site) -> Result<()> {
     let election = site.election("e");
     let value: Vec<u8> = (0..=u8::MAX).rev().cycle().take(election::MAX_CHECKPOINT_BYTES).collect();
     fs::write(site.folder.path().join("value"), &value)?;

@@ -342,7 +342,7 @@ async fn with_wait_the_others_give_up_silently() -> Result<()> {
 }
 
 // The other services expire a session by themselves.
-on_backends!(a_run_with_a_short_wait_replaces_a_dead_leader: kubernetes = Kubernetes, postgres = Postgres);
+on_backends!(a_run_with_a_short_wait_replaces_a_dead_leader: kubernetes = Kubernetes, postgres = Postgres, redis = Redis, s3 = S3);
 async fn a_run_with_a_short_wait_replaces_a_dead_leader(site: Site) -> Result<()> {
     let (link, url) = site.proxied().await?;
     let leader = Running::start(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO))?;

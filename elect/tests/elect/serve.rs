@@ -154,7 +154,7 @@ async fn no_old_leader_is_reported_during_an_outage(site: Site) -> Result<()> {
 }
 
 // The other services expire a session by themselves.
-on_backends!(a_dead_leader_is_not_reported_as_leading: kubernetes = Kubernetes, postgres = Postgres);
+on_backends!(a_dead_leader_is_not_reported_as_leading: kubernetes = Kubernetes, postgres = Postgres, redis = Redis, s3 = S3);
 async fn a_dead_leader_is_not_reported_as_leading(site: Site) -> Result<()> {
     let election = site.election("billing");
     let first = Server::start(&site, &["--campaign", "--id", "first", &election]).await?;

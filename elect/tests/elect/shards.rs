@@ -104,7 +104,7 @@ async fn status_shows_a_group_as_one_entry(site: Site) -> Result<()> {
     Ok(())
 }
 
-on_backends!(the_shards_of_a_dead_group_are_vacant: kubernetes = Kubernetes, postgres = Postgres);
+on_backends!(the_shards_of_a_dead_group_are_vacant: kubernetes = Kubernetes, postgres = Postgres, redis = Redis, s3 = S3);
 async fn the_shards_of_a_dead_group_are_vacant(site: Site) -> Result<()> {
     let (group, (link, url)) = (site.election("billing"), site.proxied().await?);
     let _member = join(&url, &group, "first", 16).await?;

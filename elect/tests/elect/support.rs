@@ -19,10 +19,12 @@ use testkit::{
     Backend, Record, WorkDir,
     etcd::Etcd,
     kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
+    minio::{Minio, MinioService},
     postgres::Postgres,
     process::Process,
     proxy::Proxy,
     raft::{RaftCluster, RaftOptions},
+    redis::{Redis, RedisOptions, RedisService},
     service::{EtcdService, PostgresService, RaftService, Service, ZkService, slowed},
     until,
     zk::{Zk, ZkOptions},
@@ -37,7 +39,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 /// Makes a test of `async fn NAME(Site) -> Result<()>` for every backend, or for those listed: `NAME::etcd` and so on.
 macro_rules! on_backends {
     ($test:ident) => {
-        $crate::support::on_backends!($test: etcd = Etcd, kubernetes = Kubernetes, paxos = Paxos, postgres = Postgres, raft = Raft, zk = Zk);
+        $crate::support::on_backends!($test: etcd = Etcd, kubernetes = Kubernetes, paxos = Paxos, postgres = Postgres, raft = Raft, redis = Redis, s3 = S3, zk = Zk);
     };
     ($test:ident: $($name:ident = $backend:ident),+) => {
         mod $test {
@@ -75,6 +77,7 @@ impl Site {
         };
         running.insert(backend, Arc::downgrade(&service));
         let root = format!("test-{}", NEXT.fetch_add(1, Ordering::Relaxed));
+        service.prepare(&root).await?;
         Ok(Some(Self { service, root, folder: WorkDir::new("elect-")?, stalls: Stalls::watch() }))
     }
 
@@ -150,6 +153,8 @@ async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
             Arc::new(KubernetesService::over(Kubernetes::start(KubernetesOptions::new()).await?, ttl).await?)
         }
         Backend::Postgres => Arc::new(PostgresService::over(Postgres::start().await?, ttl)),
+        Backend::Redis => Arc::new(RedisService::over(Redis::start(RedisOptions::new()).await?, ttl)),
+        Backend::S3 => Arc::new(MinioService::over(Minio::start().await?, ttl)),
         Backend::Zk => {
             Arc::new(ZkService::over(Zk::start(ZkOptions::new().fast().tick(ttl / 10)).await?, ttl))
         }

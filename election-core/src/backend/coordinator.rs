@@ -255,6 +255,8 @@ impl<B: Backend> Sealed for GenericCoordinator<B> {
             ttl: self.0.backend.options().ttl,
             timeout: self.0.backend.options().timeout,
             in_use: Arc::downgrade(&self.0.in_use),
+            #[cfg(feature = "conformance")]
+            polls: B::POLLS,
             shard_limit: B::SHARD_LIMIT,
             max_waiting_value_bytes: B::MAX_WAITING_VALUE_BYTES,
         })

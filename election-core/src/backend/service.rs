@@ -39,6 +39,10 @@ pub trait Backend: SessionService + Sized {
     /// The longest value to which a waiting candidacy can change. At least 256.
     const MAX_WAITING_VALUE_BYTES: usize = crate::MAX_VALUE_BYTES;
 
+    /// Whether the process polls the whole service, which keeps no watch for an election or a mailbox. The conformance law
+    /// about watches then requires that an observer adds none.
+    const POLLS: bool = false;
+
     /// Validates the settings and prepares the connections. It must not wait for the service.
     ///
     /// # Errors
@@ -178,7 +182,8 @@ pub trait Backend: SessionService + Sized {
     /// The sender repeats a request while it is needed, and the receiver checks it against the queue. So a request may be
     /// lost in an outage, come late or twice, or be replaced by a later one to the same candidacy. But each call must be
     /// delivered promptly while all is well, also if it repeats the last, and never to another candidacy. Receiving
-    /// costs no requests while none is sent, and nothing stays in the service once the sessions of both have ended.
+    /// costs no requests while none is sent, unless the backend [polls](Self::POLLS), and a request stays in the service no
+    /// longer than the sessions of both, or the record.
     ///
     /// # Errors
     /// As [`list`](Self::list). A candidacy that is gone is not an error.

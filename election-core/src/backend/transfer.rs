@@ -192,7 +192,8 @@ async fn confirm<B: Backend>(
     }
 }
 
-/// On PostgreSQL and Kubernetes a dead leader stays listed until a process has timed it, and no candidate may be waiting.
+/// Where the service does not expire sessions, a dead leader stays listed until a process has timed it, and no
+/// candidate may be waiting.
 async fn expire_dead_leaders<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> Infallible {
     loop {
         sleep(shared.backend.options().ttl / 10).await;

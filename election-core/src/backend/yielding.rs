@@ -277,7 +277,7 @@ impl<B: Backend> Negotiator<B> {
         Ok(self.transfer().await?.is_some_and(|target| target == key))
     }
 
-    /// Returns whether a transfer suspends priorities. On PostgreSQL and Kubernetes the lock outlives its requester.
+    /// Returns whether a transfer suspends priorities. Where no service expires it, the lock outlives its requester.
     async fn is_suspended(&self) -> bool {
         match self.transfer().await {
             Ok(None) => false,

@@ -1,13 +1,13 @@
 //! Campaigns: candidates are elected one at a time, in order of arrival.
 
 use futures::future::join_all;
+use tokio::time::Instant;
 
 use super::fixture::Fixture;
 use super::helpers::{
     Campaign, HANG_TIMEOUT, candidate, elector, eventually, lead, name, on_temporary_runtime, records,
     renewed, setup, within,
 };
-use crate::clock::Instant;
 use crate::{ElectorExt, Kind, Loss};
 
 /// A sole candidate is elected, and its leadership has the right election, candidate and deadline.

@@ -1,10 +1,11 @@
 //! Closing a coordinator ends its leaderships, campaigns and session.
 
+use tokio::time::Instant;
+
 use super::fixture::Fixture;
 use super::helpers::{
     Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, ended_early, lead, records, setup, within,
 };
-use crate::clock::Instant;
 use crate::{Kind, Loss};
 
 /// `close` ends leaderships and waiting campaigns, and removes their records. Later campaigns fail with `Closed`, and a

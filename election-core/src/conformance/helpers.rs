@@ -7,18 +7,16 @@ use std::task::Poll;
 use std::thread;
 use std::time::Duration;
 
-use futures::future::join_all;
-use tokio::runtime::Builder;
+use futures::future::{FutureExt, join_all};
+use tokio::runtime::{Builder, Handle, RuntimeFlavor};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::fixture::{Fixture, Process};
 use super::stalls::assert_not_expired;
 use crate::backend::Retry;
-use crate::{
-    Candidate, ElectionName, Elector, Error, Leadership, LeadershipHandle, Loss, Result, clock::Instant,
-};
+use crate::{Candidate, ElectionName, Elector, Error, Leadership, LeadershipHandle, Loss, Result};
 
 /// The timeout for operations that no law bounds. Only a hang exceeds it.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -251,9 +249,14 @@ pub(super) async fn on_temporary_runtime<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> T {
     let run = move || Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future);
-    within(HANG_TIMEOUT, "a future on a temporary runtime", tokio::task::spawn_blocking(run))
-        .await
-        .expect("no panic")
+    // Not `spawn_blocking`, which would stop paused time. The short block keeps that from running ahead of the thread.
+    let thread = thread::spawn(run);
+    let has_finished = || async {
+        thread::sleep(Duration::from_millis(1));
+        thread.is_finished()
+    };
+    eventually(HANG_TIMEOUT, "a future on a temporary runtime", has_finished).await;
+    thread.join().expect("no panic")
 }
 
 /// How far a future got before [`drop_at_poll`] dropped it.
@@ -301,7 +304,9 @@ impl LastClaim {
         let mut last = Instant::now();
         handle.check().expect("valid when the watching begins");
         let claim = Self(receiver, handle.clone());
-        thread::spawn(move || {
+        // Paused time, which needs this kind of runtime, would not wait for a thread.
+        let is_task = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
+        let checks = async move {
             // Stop if the law has already failed.
             while !sender.is_closed() {
                 let before = Instant::now();
@@ -309,10 +314,16 @@ impl LastClaim {
                     break;
                 }
                 last = before;
-                thread::sleep(Duration::from_micros(200));
+                let pause = Duration::from_micros(200);
+                if is_task { sleep(pause).await } else { thread::sleep(pause) }
             }
             let _ = sender.send(last);
-        });
+        };
+        if is_task {
+            tokio::spawn(checks);
+        } else {
+            thread::spawn(|| checks.now_or_never());
+        }
         claim
     }
 

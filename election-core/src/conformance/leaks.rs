@@ -26,6 +26,10 @@ pub async fn an_observation_dropped_anywhere_leaves_nothing(fixture: &dyn Fixtur
             item.expect("an item").expect("no error");
             let second = drop_at_poll(events.next(), MAX_POLLS, QUIET).await;
             assert!(matches!(second, PollOutcome::Waiting), "nothing has changed");
+            if watching.coordinator().profile().expect("no fork").polls {
+                assert!(gone().await, "a backend that polls has added a watch");
+                break;
+            }
             // Make sure that there is a watch that could leak.
             let watched = || async { fixture.watches().await > Some(before) };
             eventually(HANG_TIMEOUT, "a watch of an observer", watched).await;

@@ -5,13 +5,13 @@ use std::future::pending;
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::fixture::Fixture;
 use super::helpers::{
     Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, expires, lead, lead_retrying, records, renewed,
     setup, within,
 };
-use crate::clock::Instant;
 use crate::leadership::depose;
 use crate::{ElectorExt, Kind, LeadershipHandle, Loss};
 

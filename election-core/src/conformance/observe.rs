@@ -274,7 +274,8 @@ async fn next_with_drops(events: &mut LeaderEvents, polls: usize) -> LeaderEvent
                     return event;
                 }
             }
-            tokio::task::yield_now().await;
+            // Not a yield, which would stop paused time.
+            tokio::time::sleep(QUIET / 60).await;
         }
     })
     .await

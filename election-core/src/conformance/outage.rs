@@ -1,11 +1,12 @@
 //! The whole service stops and restarts. These laws need a dedicated service.
 
+use tokio::time::Instant;
+
 use super::fixture::Fixture;
 use super::helpers::{
     Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, lead, lead_retrying, records, setup, within,
 };
 use super::observe::Observer;
-use crate::clock::Instant;
 use crate::{ElectorExt, LeaderEvent, Loss, Operation};
 
 /// An observer reports `Disconnected` during the outage, and recovers afterwards.

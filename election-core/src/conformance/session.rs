@@ -5,14 +5,13 @@ use std::time::Duration;
 
 use futures::{StreamExt, stream};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::fixture::Fixture;
 use super::helpers::{
     Campaign, HANG_TIMEOUT, candidate, elector, eventually, expires, lead, lead_retrying, records, setup,
     within,
 };
-use crate::clock::Instant;
 use crate::{Kind, Leadership};
 
 /// A session that expires while a candidate waits fails that campaign with `SessionLost`: it never hangs.

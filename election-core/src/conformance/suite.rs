@@ -7,16 +7,18 @@ use super::fixture::Fixture;
 use super::stalls::Stalls;
 
 /// A law as a function pointer.
-type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+pub type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Generates a `#[test]` for every law, in one module per topic.
 ///
 /// The argument is an `async fn(`[`Needs`](crate::conformance::Needs)`) -> Option<impl Fixture>`. If it returns `None`,
 /// the law is skipped.
+///
+/// To run the laws yourself, as in paused time, give `run = ` and a `fn(Needs, `[`Law`](crate::conformance::Law)`)`.
 #[macro_export]
 macro_rules! conformance_tests {
-    ($fixture:expr) => {
-        $crate::conformance_tests! { @themes ($fixture)
+    (run = $run:expr) => {
+        $crate::conformance_tests! { @themes ($run)
             campaign Shared {
                 a_sole_candidate_is_elected
                 a_leadership_outlives_many_ttls
@@ -182,18 +184,22 @@ macro_rules! conformance_tests {
             }
         }
     };
-    (@themes $fixture:tt $($topic:ident $needs:ident { $($law:ident)* })*) => {
-        $($crate::conformance_tests! { @topic $fixture $topic $needs $($law)* })*
+    ($fixture:expr) => {
+        $crate::conformance_tests!(run = |needs, law| $crate::conformance::run($fixture(needs), law));
     };
-    (@topic ($fixture:expr) $topic:ident $needs:ident $($law:ident)*) => {
+    (@themes $run:tt $($topic:ident $needs:ident { $($law:ident)* })*) => {
+        $($crate::conformance_tests! { @topic $run $topic $needs $($law)* })*
+    };
+    (@topic ($run:expr) $topic:ident $needs:ident $($law:ident)*) => {
         mod $topic {
             // The fixture's name is resolved where the macro is called.
             use super::*;
 
             $(#[test]
             fn $law() {
-                $crate::conformance::run(
-                    $fixture($crate::conformance::Needs::$needs),
+                let run: fn($crate::conformance::Needs, $crate::conformance::Law) = $run;
+                run(
+                    $crate::conformance::Needs::$needs,
                     |fixture| ::std::boxed::Box::pin($crate::conformance::$topic::$law(fixture)),
                 );
             })*

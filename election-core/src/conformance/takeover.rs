@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{
@@ -11,7 +11,6 @@ use super::helpers::{
 };
 use super::list_candidates::list;
 use crate::Loss;
-use crate::clock::Instant;
 
 /// After a crash, the next candidate leads within the takeover bound, but not before the crashed leader's deadline.
 pub async fn a_successor_leads_in_time_after_a_crash(fixture: &dyn Fixture) {

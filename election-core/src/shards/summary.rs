@@ -83,7 +83,7 @@ impl fmt::Display for MemberState {
 impl ShardGroup {
     /// Returns the members with their shares, and the owner of each shard. The two lists are not read atomically.
     ///
-    /// On PostgreSQL and Kubernetes it first waits to see whether the oldest member is alive, as
+    /// Where the service does not expire sessions, it first waits to see whether the oldest member is alive, as
     /// [`live_candidates`](crate::Coordinator::live_candidates) does, so that a dead group is not shown with members.
     ///
     /// # Errors

@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
 use testkit::kubernetes::Kubernetes;
 use testkit::need::{self, Tool};
 use testkit::ports::Port;
 use testkit::postgres::{Postgres, PostgresOptions};
+use testkit::process::Process;
 use testkit::tls::Certificates;
 use testkit::{READY_WITHIN, until};
 use tokio::process::Command;
@@ -113,6 +114,8 @@ fn source(name: &str) -> String {
 async fn an_application_gains_few_crates_and_no_second_client() -> Result<()> {
     let sqlx =
         |version, more| format!("sqlx = {{ version = \"{version}\", features = [\"postgres\", {more}] }}");
+    let sql_store =
+        |database| format!("sqlx = {{ version = \"0.9\", features = [\"{database}\", \"runtime-tokio\"] }}");
     let table = [
         ("sqlx-0-7", sqlx("0.7", r#""runtime-tokio""#), "postgres-adapter"),
         ("sqlx-0-8", SQLX_0_8.into(), "postgres-adapter"),
@@ -126,6 +129,8 @@ async fn an_application_gains_few_crates_and_no_second_client() -> Result<()> {
         ("kube-0-98", kube("0.98", r#"version = "0.24", features = ["latest"]"#), "kubernetes-adapter"),
         ("kube-3", kube_3(), "kubernetes-adapter"),
         ("kube-5", kube("5", r#"version = "0.29", features = ["v1_34"]"#), "kubernetes-adapter"),
+        ("sqlx-on-sqlite", sql_store("sqlite"), "store"),
+        ("sqlx-on-mariadb", sql_store("mysql"), "store"),
         ("rusqlite-0-32", r#"rusqlite = "0.32""#.into(), "sqlite"),
         ("rusqlite-0-38", r#"rusqlite = "0.38""#.into(), "sqlite"),
     ];
@@ -161,7 +166,8 @@ async fn an_application_gains_few_crates_and_no_second_client() -> Result<()> {
 #[ignore = "needs the registry"]
 async fn no_backend_changes_the_features_of_the_applications_rustls() -> Result<()> {
     let application = Application::new("only-rustls")?;
-    let backends = election(&["postgres", "kubernetes", "etcd", "zk", "raft", "paxos", "axum-forward"]);
+    let backends =
+        election(&["postgres", "kubernetes", "etcd", "zk", "redis", "s3", "raft", "paxos", "axum-forward"]);
     for own in
         [RUSTLS, r#"rustls = { version = "0.23", default-features = false, features = ["ring", "std"] }"#]
     {
@@ -321,4 +327,66 @@ async fn the_guides_controller_runs_on_kube_3() -> Result<()> {
     reconciled(&admin, "second").await?;
     standby.end(Signal::TERM).await;
     Ok(())
+}
+
+/// Runs the programs on the guide's SQL store. `url` is that of an empty database.
+async fn sql_store_runs(name: &str, url: &str) -> Result<()> {
+    let (application, page) = (Application::new(name)?, read("docs/guide/own-store.md")?);
+    let (manifest, adapter) = (blocks(&page, "toml")[0].1, read(source("sql_store"))?);
+    ensure!(adapter.lines().count() <= 150, "the adapter has more than 150 lines");
+
+    application.depend_on(&manifest.replace(r#""store""#, r#""store", "schedule""#))?;
+    succeeds(Command::new(application.build(&source("sql_store_trial"), &adapter).await?).arg(url)).await?;
+
+    application.depend_on(manifest)?;
+    let service = application.build(&source("sql_store_service"), &adapter).await?;
+    succeeds(Command::new(&service).args([url, "setup"])).await?;
+    let mut leader = Program::spawn(Command::new(&service).arg(url));
+    leader.wait_for_line(&["leading"]).await;
+    let mut standby = Program::spawn(Command::new(&service).arg(url));
+    leader.wait_for_line(&["leading"]).await;
+    leader.end(Signal::TERM).await;
+    standby.wait_for_line(&["leading"]).await;
+    standby.end(Signal::TERM).await;
+    Ok(())
+}
+
+async fn succeeds(command: &mut Command) -> Result<()> {
+    let output = command.output().await?;
+    ensure!(output.status.success(), "{:?}: {}", command.as_std(), String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "needs the registry"]
+async fn the_guides_store_runs_on_sqlite() -> Result<()> {
+    let folder = tempfile::tempdir()?;
+    sql_store_runs("on-sqlite", &format!("sqlite:{}/election.db?mode=rwc", folder.path().display())).await
+}
+
+#[tokio::test]
+#[ignore = "needs the registry"]
+async fn the_guides_store_runs_on_mariadb() -> Result<()> {
+    if !need::has(Tool::MariaDb) {
+        return Ok(());
+    }
+    let (folder, port) = (tempfile::tempdir()?, Port::lease()?);
+    let [data, socket, log] = ["datadir", "socket", "log-error"]
+        .map(|name| format!("--{name}={}", folder.path().join(name).display()));
+    let install = ["--no-defaults", &data, "--auth-root-authentication-method=normal", "--skip-test-db"];
+    succeeds(Command::new("mariadb-install-db").args(install)).await?;
+    let mut server = std::process::Command::new(need::on_path("mariadbd").context("no mariadbd")?);
+    // Root needs `--user`, and for other users it is ignored.
+    server.args(["--no-defaults", &data, &socket, &log, "--user=root", "--skip-name-resolve"]);
+    server.args(["--bind-address=127.0.0.1", &format!("--port={}", port.number())]);
+    let _server = Process::start(&server, |_| ())?;
+
+    let sql = "CREATE DATABASE app;
+               GRANT CREATE, SELECT, INSERT, UPDATE, DELETE ON app.* TO app IDENTIFIED BY 'secret'";
+    let client = ["--no-defaults", &socket, "--user=root", "--execute", sql];
+    until("MariaDB", READY_WITHIN, || async {
+        Ok(succeeds(Command::new("mariadb").args(client)).await.ok())
+    })
+    .await?;
+    sql_store_runs("on-mariadb", &format!("mysql://app:secret@{}/app", port.address())).await
 }

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hasher};
 use std::str::FromStr;
 
-use election::{Error, Kind, Result, etcd, kubernetes, paxos, postgres, raft, zk};
+use election::{Error, Kind, Result, etcd, kubernetes, paxos, postgres, raft, redis, s3, zk};
 
 const SEEDS: &[&str] = &[
     "etcd://h1,[::1]:2379?root=/a%20b&ttl=10s&timeout=1m30s&drift=0.01&margin=100ms",
@@ -16,6 +16,11 @@ const SEEDS: &[&str] = &[
     "kubernetes://h1:6443?token_file=t&ca=a",
     "raft://1@h1:7001,4@h4:7001?node=4&data=d&join=yes&replaces=2&plaintext=yes&snapshot_every=100",
     "rafts://127.0.0.1:7001,[::1]:7002,h3:7003?node=1&data=d&epoch=1&profile=lan&ca=a&cert=b&key=c",
+    "redis://app:secret@h1:6379/2?root=a:b&fenced_failover=yes&poll=1s&max_ttl=30s",
+    "redis://%2Frun%2Fredis.sock?db=1&protocol=3",
+    "rediss://secret@h1?ca=a&cert=b&key=c",
+    "s3://key:secret@bucket/a/b?endpoint=http://h1:9000&region=eu-west-1&poll=1s",
+    "s3://?bucket=b&prefix=p&endpoint=https://h1&ca=a",
     "paxos://127.0.0.1:7001?node=1&listen=127.0.0.1:7002&heartbeat=50ms",
     "paxos+tls://h1:7001,h2:7001,h3:7001?cluster=c&profile=fast&ca=a&cert=b&key=c",
 ];
@@ -41,7 +46,7 @@ pub fn check(input: &[u8]) {
 }
 
 /// Each backend's configuration, as `Debug` shows it.
-fn parse(url: &str) -> [Result<String>; 6] {
+fn parse(url: &str) -> [Result<String>; 8] {
     fn show<C: FromStr<Err = Error> + Debug>(url: &str) -> Result<String> {
         url.parse::<C>().map(|config| format!("{config:?}"))
     }
@@ -51,6 +56,8 @@ fn parse(url: &str) -> [Result<String>; 6] {
         show::<paxos::Config>(url),
         show::<postgres::Config>(url),
         show::<raft::Config>(url),
+        show::<redis::Config>(url),
+        show::<s3::Config>(url),
         show::<zk::Config>(url),
     ]
 }

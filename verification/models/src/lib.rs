@@ -3,12 +3,13 @@
 //! | model | subject |
 //! | --- | --- |
 //! | `deadline` | a session's deadline under clock drift, pauses and slow responses |
-//! | `etcd_renewal`, `zk_renewal`, `raft_renewal`, `postgres_renewal`, `kubernetes_renewal` | each backend's proof of renewal: the session's record exists until the deadline, whatever the servers do |
-//! | `etcd_queue`, `zk_queue`, `postgres_queue`, `kubernetes_queue` | each backend's queue: join, wait, win, resign and cancel, with lost responses, late requests and expiring sessions; for PostgreSQL also the fence |
+//! | `etcd_renewal`, `zk_renewal`, `raft_renewal`, `postgres_renewal`, `kubernetes_renewal`, `store_renewal` | each backend's proof of renewal: the session's record exists until the deadline, whatever the servers do |
+//! | `etcd_queue`, `zk_queue`, `postgres_queue`, `kubernetes_queue`, `store_queue` | each backend's queue: join, wait, win, resign and cancel, with lost responses, late requests and expiring sessions; for PostgreSQL also the fence |
 //! | `postgres_failover` | epochs, tokens and the fence across PostgreSQL failovers that lose commits |
+//! | `store_generation` | a store that forgets, or returns to an old snapshot: the opening of a generation, and stale checkpoints |
 //! | `paxos` | Paxos without a disk: seats, leases and foundings together, with restarts, clock drift and rival founders |
 //!
-//! The renewal models have one session and a clock; the queue models have three candidates and no clock. The former
+//! The renewal models have one session and a clock; the queue models have up to three candidates and no clock. The former
 //! prove what the latter assume: *the service does not expire a session before the client's deadline has passed*. A
 //! queue model lets the deadline pass at any step, and the session expire at any later step.
 //!
@@ -42,6 +43,12 @@ mod postgres_queue;
 mod postgres_renewal;
 #[cfg(test)]
 mod raft_renewal;
+#[cfg(test)]
+mod store_generation;
+#[cfg(test)]
+mod store_queue;
+#[cfg(test)]
+mod store_renewal;
 #[cfg(test)]
 mod zk_queue;
 #[cfg(test)]

@@ -25,6 +25,10 @@ pub enum Backend {
     Postgres,
     /// Kubernetes API servers, each with a member of their etcd beside it
     Kubernetes,
+    /// One Redis server
+    Redis,
+    /// One MinIO server
+    S3,
     /// In memory: needs no servers, and shows the overhead of the trait itself
     Memory,
 }
@@ -38,10 +42,10 @@ pub enum Tuning {
     /// pings meanwhile: the worst possible configuration.
     #[default]
     Harsh,
-    /// Default servers: sessions of 2 s (etcd, postgres, kubernetes) and 4 s (zk); 600 ms with the profile `fast` (raft)
+    /// Default servers: sessions of 2 s (zk: 4 s); 600 ms with the profile `fast` (raft)
     Usual,
-    /// For fast failovers: sessions of 1 s (etcd), 500 ms (kubernetes), 200 ms (zk, postgres) and 100 ms (raft). On a busy
-    /// machine leaders lose them without any fault
+    /// For fast failovers: sessions of 1 s (etcd), 500 ms (kubernetes, s3), 200 ms (zk, postgres, redis) and 100 ms (raft).
+    /// On a busy machine leaders lose them without any fault
     Fast,
 }
 
@@ -63,6 +67,8 @@ impl Backend {
             Self::Paxos => "paxos",
             Self::Postgres => "postgres",
             Self::Kubernetes => "kubernetes",
+            Self::Redis => "redis",
+            Self::S3 => "s3",
             Self::Memory => "memory",
         }
     }
@@ -84,6 +90,8 @@ impl Backend {
             Self::Zk => need::has(Tool::ZooKeeper),
             Self::Postgres => need::has(Tool::Postgres),
             Self::Kubernetes => need::has(Tool::Kubernetes),
+            Self::Redis => need::has(Tool::Redis),
+            Self::S3 => need::has(Tool::Minio),
             Self::Raft | Self::Paxos | Self::Memory => true,
         }
     }
@@ -99,10 +107,10 @@ impl Backend {
             (Self::Zk, Tuning::Usual) => 4000,
             (Self::Raft | Self::Paxos, Tuning::Usual) => 600,
             (Self::Etcd, Tuning::Fast) | (Self::Memory, _) => 1000,
-            (Self::Zk | Self::Postgres, Tuning::Fast) => 200,
+            (Self::Zk | Self::Postgres | Self::Redis, Tuning::Fast) => 200,
             (Self::Raft | Self::Paxos, Tuning::Fast) => 100,
-            (Self::Kubernetes, Tuning::Harsh | Tuning::Usual) => 2000,
-            (Self::Kubernetes, Tuning::Fast) => 500,
+            (Self::Kubernetes | Self::Redis | Self::S3, Tuning::Harsh | Tuning::Usual) => 2000,
+            (Self::Kubernetes | Self::S3, Tuning::Fast) => 500,
         })
     }
 
@@ -121,7 +129,8 @@ impl Backend {
             (Self::Zk, Tuning::Usual) => Duration::from_secs(10),
             (Self::Zk, _) => ZK_TICK * ZK_SYNC_LIMIT,
             // A new epoch elects no leader for `max_ttl`, which the tests set to the TTL.
-            (Self::Postgres, _) => self.ttl(tuning),
+            (Self::Postgres | Self::Redis, _) => self.ttl(tuning),
+            (Self::S3, _) => Duration::ZERO,
             // Two elections of the profile `fast`. On Paxos, a fault that forces a founding lasts until that is over.
             (Self::Raft | Self::Paxos | Self::Memory, _) => Duration::from_millis(500),
         }

@@ -80,7 +80,7 @@ pub struct Settings {
     pub programs: Programs,
     /// An existing folder for the histories, the sink and the logs of the workers.
     pub folder: PathBuf,
-    /// How many servers there are: three or five.
+    /// How many servers there are: three or five. Redis always has one.
     pub servers: usize,
     /// How many candidates are clients, each on a host of its own.
     pub candidates: usize,
@@ -214,7 +214,8 @@ impl Cluster {
         // Create the sink before the workers race to do so.
         crate::worker::Sink::open(&settings.sink())?;
         let net = Net::of(settings.family)?;
-        let servers = net.hosts("server", settings.servers)?;
+        let servers =
+            net.hosts("server", if settings.backend == Backend::Redis { 1 } else { settings.servers })?;
         let name = if settings.backend.is_embedded() { format!("{ROOT}.chaos") } else { "chaos".to_owned() };
         let election = ElectionName::new(name)?;
         let (service, mut candidates) = start(&settings, &servers, &election).await?;
@@ -394,7 +395,14 @@ async fn start(
             let options = KubernetesOptions::new().etcd(tuning.etcd()).on(hosts.to_vec());
             Box::new(KubernetesService::over(Kubernetes::start(options).await?, ttl).await?)
         }
-        Backend::Memory => bail!("the in-memory backend has no servers"),
+        #[cfg(feature = "redis")]
+        Backend::Redis => {
+            use crate::redis::{Redis, RedisOptions, RedisService};
+            let server = Redis::start(RedisOptions::new().persistent().on(hosts[0].clone())).await?;
+            server.open(ROOT, ttl).await?;
+            Box::new(RedisService::over(server, ttl))
+        }
+        other => bail!("there is no cluster of {other}"),
     };
     service.ready().await?;
     Ok((service, members))

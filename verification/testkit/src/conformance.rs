@@ -425,6 +425,81 @@ pub mod kubernetes {
     }
 }
 
+/// The laws on Redis and Valkey.
+#[cfg(feature = "redis")]
+pub mod redis {
+    use std::time::Duration;
+
+    use election_core::conformance::Needs;
+
+    use super::ServerFixture;
+    use crate::{
+        redis::{Redis, RedisOptions, RedisService},
+        service::{Shared, slowed},
+    };
+
+    /// One Redis server; `None` if that is not installed.
+    ///
+    /// # Panics
+    /// When it does not start, and under CI when it is missing.
+    pub async fn server(needs: Needs) -> Option<ServerFixture<RedisService>> {
+        static SERVER: Shared<Redis> = Shared::new();
+        fixture(&SERVER, needs, RedisOptions::new()).await
+    }
+
+    /// One Valkey server.
+    ///
+    /// # Panics
+    /// As [`server`].
+    pub async fn valkey(needs: Needs) -> Option<ServerFixture<RedisService>> {
+        static SERVER: Shared<Redis> = Shared::new();
+        fixture(&SERVER, needs, RedisOptions::new().valkey()).await
+    }
+
+    async fn fixture(
+        shared: &'static Shared<Redis>,
+        needs: Needs,
+        options: RedisOptions,
+    ) -> Option<ServerFixture<RedisService>> {
+        if !options.is_installed() {
+            return None;
+        }
+        let ttl = slowed(Duration::from_millis(1600));
+        let server = shared.get(needs, async || Redis::start(options).await).await.expect("Redis");
+        let fixture = ServerFixture::new(RedisService::new(server, ttl));
+        fixture.service.server().open(&fixture.root, ttl).await.expect("an open root");
+        Some(fixture)
+    }
+}
+
+/// The laws on MinIO.
+#[cfg(feature = "s3")]
+pub mod minio {
+    use std::time::Duration;
+
+    use election_core::conformance::Needs;
+
+    use super::ServerFixture;
+    use crate::{
+        minio::{Minio, MinioService},
+        need::{self, Tool},
+        service::{Shared, slowed},
+    };
+
+    /// A prefix on one server; `None` if that is not installed.
+    ///
+    /// # Panics
+    /// When it does not start, and under CI when it is missing.
+    pub async fn server(needs: Needs, ttl: Duration) -> Option<ServerFixture<MinioService>> {
+        static SERVER: Shared<Minio> = Shared::new();
+        if !need::has(Tool::Minio) {
+            return None;
+        }
+        let server = SERVER.get(needs, async || Minio::start().await).await.expect("MinIO");
+        Some(ServerFixture::new(MinioService::new(server, slowed(ttl))))
+    }
+}
+
 /// The laws on the embedded groups, with TLS between all processes.
 #[cfg(feature = "raft")]
 pub mod raft {

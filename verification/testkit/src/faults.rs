@@ -22,7 +22,7 @@ use crate::{
     need::{self, Tool},
 };
 use Area::{Network, Servers, Store, Workers};
-use administrator::{Compaction, Removal, Removed, Transfer};
+use administrator::{Compaction, Flush, Removal, Removed, Transfer};
 use clock::{ClockFault, FalseClock, SteppedFounding};
 use network::{BadLinks, Link, Partition, Shape};
 use processes::{Act, FullDisk, Processes, Restart, RollingRestart, Target};
@@ -127,7 +127,7 @@ pub struct Kind {
     proof: checker::Exercise,
     /// The only service that it makes sense on.
     only: Option<Backend>,
-    /// Whether it needs servers that replace their leader by themselves, which those of Postgres and Kubernetes do not.
+    /// Whether it needs servers that replace their leader by themselves, unlike Postgres, Kubernetes and Redis.
     elects: bool,
     /// A service that it makes no sense on.
     except: Option<Backend>,
@@ -197,7 +197,7 @@ impl Kind {
     /// True if it makes sense on that service.
     #[must_use]
     pub fn applies_to(&self, backend: Backend) -> bool {
-        let elects = !matches!(backend, Backend::Postgres | Backend::Kubernetes);
+        let elects = !matches!(backend, Backend::Postgres | Backend::Kubernetes | Backend::Redis);
         self.only.is_none_or(|only| only == backend)
             && self.except != Some(backend)
             && (elects || !self.elects)
@@ -230,7 +230,9 @@ pub fn find(name: &str) -> Result<&'static Kind> {
 #[must_use]
 pub fn all(backend: Backend) -> Vec<&'static Kind> {
     let _ = need::has(Tool::Faketime);
-    KINDS.iter().filter(|kind| kind.applies_to(backend) && kind.is_possible()).collect()
+    // After a flush, tokens rise only if no clock was far ahead. So that fault must be asked for.
+    let is_safe = |kind: &Kind| backend != Backend::Redis || kind.name != "clock-step";
+    KINDS.iter().filter(|kind| kind.applies_to(backend) && kind.is_possible() && is_safe(kind)).collect()
 }
 
 /// A range of durations that all count.
@@ -293,16 +295,18 @@ pub static KINDS: &[Kind] = &[
         |rng| Partition::boxed(Shape::ServerLeaderAndVoter, rng)).only(Backend::Raft),
     Kind::new("failover", Servers, lasts(4.0, 5.0), "a standby promoted while the old primary keeps running",
         |rng| Box::new(Failover { rng, standby: None })).only(Backend::Postgres),
+    Kind::new("flush", Servers, BEYOND, "FLUSHALL: the server forgets everything, and keeps its connections",
+        |_| Box::new(Flush)).only(Backend::Redis),
     Kind::new("cut-leader", Network, PAUSE, "the leader's host cut off from all",
         |rng| Partition::boxed(Shape::Leader, rng)).deposes(),
     Kind::new("cut-leaders-server", Network, CUT, "the leader's server cut off from the others, its link to the leader up",
-        |rng| Partition::boxed(Shape::LeadersServer, rng)),
+        |rng| Partition::boxed(Shape::LeadersServer, rng)).except(Backend::Redis),
     Kind::new("cut-server-leader", Network, CUT, "the server that leads cut off from the others",
-        |rng| Partition::boxed(Shape::ServerLeader, rng)),
+        |rng| Partition::boxed(Shape::ServerLeader, rng)).except(Backend::Redis),
     Kind::new("cut-one-way", Network, PAUSE, "the leader cut off from all servers in one direction",
         |rng| Partition::boxed(Shape::OneWay, rng)).deposes(),
     Kind::new("bridge", Network, PAUSE, "two servers cut off from each other, both see the others",
-        |rng| Partition::boxed(Shape::Bridge, rng)),
+        |rng| Partition::boxed(Shape::Bridge, rng)).except(Backend::Redis),
     Kind::new("refuse", Network, PAUSE, "connections of the leader are reset and refused",
         |rng| Partition::boxed(Shape::Refused, rng)).deposes(),
     Kind::new("prohibit", Network, PAUSE, "a firewall rejects the leader's packets with ICMP",

@@ -1,7 +1,7 @@
 //! Real servers and real faults for this workspace's tests. Never published.
 //!
-//! It starts etcd, ZooKeeper, Raft groups, Postgres and Kubernetes API servers in temporary directories, on free
-//! loopback ports or in network namespaces, and injects faults into them and into worker processes ([`chaos`],
+//! It starts etcd, ZooKeeper, Raft groups, Postgres, Kubernetes API servers, Redis and MinIO in temporary directories,
+//! on free loopback ports or in network namespaces, and injects faults into them and into worker processes ([`chaos`],
 //! [`proxy`]). Everything that a test starts ends with the test process, even if that is killed.
 //! A server's log is printed when its test panics.
 //!
@@ -32,7 +32,15 @@ pub mod cluster;
 #[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
 pub mod comparison;
 pub mod config_strategies;
-#[cfg(any(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
+#[cfg(any(
+    feature = "etcd",
+    feature = "zk",
+    feature = "raft",
+    feature = "postgres",
+    feature = "kubernetes",
+    feature = "redis",
+    feature = "s3"
+))]
 pub mod conformance;
 pub mod etcd;
 #[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
@@ -41,6 +49,8 @@ pub mod interop;
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes;
 pub mod log;
+#[cfg(feature = "s3")]
+pub mod minio;
 pub mod need;
 pub mod net;
 pub mod ports;
@@ -49,9 +59,21 @@ mod probed_servers;
 pub mod process;
 pub mod proxy;
 pub mod raft;
+#[cfg(feature = "redis")]
+pub mod redis;
 mod server;
-#[cfg(any(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
+#[cfg(any(
+    feature = "etcd",
+    feature = "zk",
+    feature = "raft",
+    feature = "postgres",
+    feature = "kubernetes",
+    feature = "redis",
+    feature = "s3"
+))]
 pub mod service;
+#[cfg(any(feature = "redis", feature = "s3"))]
+pub mod store;
 pub mod tls;
 mod work_dir;
 pub mod worker;

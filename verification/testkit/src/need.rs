@@ -71,6 +71,14 @@ pub enum Tool {
     PreviousKubernetes,
     /// [`Kubernetes`](Self::Kubernetes), and client-go with a Go compiler, for the tests of interoperability.
     ClientGo,
+    /// The Redis server of the machine's distribution.
+    Redis,
+    /// The Valkey server.
+    Valkey,
+    /// The MinIO server, and curl.
+    Minio,
+    /// The MariaDB server and client.
+    MariaDb,
 }
 
 impl Tool {
@@ -102,6 +110,10 @@ impl Tool {
             Self::Kubernetes => "kube-apiserver",
             Self::PreviousKubernetes => "previous release of kube-apiserver",
             Self::ClientGo => "client-go",
+            Self::Redis => "Redis",
+            Self::Valkey => "Valkey",
+            Self::Minio => "MinIO",
+            Self::MariaDb => "MariaDB",
         }
     }
 
@@ -149,6 +161,10 @@ impl Tool {
                 Self::Kubernetes.is_present() && kubernetes(PREVIOUS_API_SERVER).is_some()
             }
             Self::ClientGo => Self::Kubernetes.is_present() && kubernetes("client-go/versions").is_some(),
+            Self::Redis => redis().is_some(),
+            Self::Valkey => valkey().is_some(),
+            Self::Minio => minio().and(on_path("curl")).is_some(),
+            Self::MariaDb => on_path("mariadbd").and(on_path("mariadb")).is_some(),
         }
     }
 }
@@ -176,6 +192,7 @@ pub fn has(tool: Tool) -> bool {
         Tool::MemoryCgroup => "run the tests as root, with the memory controller enabled",
         Tool::CpuCgroup => "run the tests as root, with the cpu controller enabled",
         Tool::Kubernetes | Tool::PreviousKubernetes => "cargo xtask test gets it if micromamba is installed",
+        Tool::Valkey | Tool::Minio => "cargo xtask test store gets it if micromamba is installed",
         _ => "cargo xtask setup installs it",
     };
     assert!(!is_ci(), "this test needs {name}, and under CI it may not be skipped: {remedy}");
@@ -256,9 +273,26 @@ pub fn etcd() -> Option<&'static Path> {
 /// A file or folder that `cargo xtask setup` has put into the user's cache for the tests on Kubernetes.
 #[must_use]
 pub fn kubernetes(name: &str) -> Option<PathBuf> {
+    cached(&format!("kubernetes/{name}"))
+}
+
+/// The Redis server under another of its names. Debian's `redis-tools` has that one, and starts no service.
+pub(crate) fn redis() -> Option<PathBuf> {
+    on_path("redis-check-rdb")
+}
+
+pub(crate) fn valkey() -> Option<PathBuf> {
+    cached("valkey-server/bin/valkey-server").or_else(|| on_path("valkey-server"))
+}
+
+pub(crate) fn minio() -> Option<PathBuf> {
+    cached("minio/bin/minio").or_else(|| on_path("minio"))
+}
+
+fn cached(name: &str) -> Option<PathBuf> {
     let cache = env::var_os("XDG_CACHE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
     let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache")))?;
-    Some(cache.join("election/kubernetes").join(name)).filter(|path| path.exists())
+    Some(cache.join("election").join(name)).filter(|path| path.exists())
 }
 
 /// The jars of the current ZooKeeper release, where `cargo xtask setup` puts them.

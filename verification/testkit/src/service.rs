@@ -62,6 +62,12 @@ pub trait Service: Send + Sync + 'static {
     /// Waits until every server serves.
     async fn ready(&self) -> Result<()>;
 
+    /// Spares a root that has never been used the wait for its first leader, where there is one.
+    async fn prepare(&self, root: &str) -> Result<()> {
+        let _ = root;
+        Ok(())
+    }
+
     /// The session's TTL, as it is granted.
     fn ttl(&self) -> Duration;
 
@@ -89,6 +95,11 @@ pub trait Service: Send + Sync + 'static {
     /// Compacts the store's history.
     async fn compact(&self) -> Result<()> {
         bail!("only etcd keeps a history that can be compacted")
+    }
+
+    /// Deletes all data while the server runs.
+    async fn flush(&self) -> Result<()> {
+        bail!("only Redis may be flushed")
     }
 
     /// The folder of one server's data, where it can be given a disk of its own.

@@ -14,6 +14,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("election-zk", &["election-core"]),
     ("election-postgres", &["election-core"]),
     ("election-kubernetes", &["election-core"]),
+    ("election-store", &["election-core"]),
     ("election-embedded", &["election-core"]),
     ("election-raft", &["election-core", "election-embedded"]),
     ("election-paxos", &["election-core", "election-embedded"]),
@@ -27,6 +28,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "election-raft",
             "election-postgres",
             "election-kubernetes",
+            "election-store",
         ],
     ),
     ("elect", &["election", "election-core"]),
@@ -49,6 +51,8 @@ const OWNERS: &[(&str, &[&str])] = &[
     ("etcd-client", &["election-etcd", "testkit", "bench"]),
     ("zookeeper-client", &["election-zk", "testkit", "bench"]),
     ("kube", &["election-kubernetes", "testkit", "bench", "examples"]),
+    ("redis", &["election-store", "testkit", "bench"]),
+    ("object_store", &["election-store", "bench"]),
     ("openraft", &["election-raft"]),
     ("openraft-rt", &["election-raft"]),
     ("openraft-rt-tokio", &["election-raft"]),
@@ -76,17 +80,18 @@ const TREES: &[(&str, &[&str], &str, &[&str])] = &[
     // No backend turns on a provider for rustls.
     (
         "election",
-        &["--features=postgres,kubernetes,etcd,zk,raft,paxos,axum-forward"],
+        &["--features=postgres,kubernetes,etcd,zk,raft,paxos,redis,s3,axum-forward"],
         "normal",
         &["ring", "aws-lc-rs"],
     ),
     // An adapter brings no client.
     (
         "election",
-        &["--features=postgres-adapter,kubernetes-adapter"],
+        &["--features=postgres-adapter,kubernetes-adapter,store"],
         "normal",
-        &["tokio-postgres", "sqlx", "kube", "k8s-openapi", "rustls"],
+        &["tokio-postgres", "sqlx", "kube", "k8s-openapi", "redis", "object_store", "rustls"],
     ),
+    ("election", &["--features=object-store"], "normal", &["hyper", "reqwest", "rustls"]),
     (
         "election",
         &["--no-default-features"],

@@ -2,12 +2,12 @@
 //!
 //! Debian has no package of the API server, so the programs come from conda-forge. They are linked statically.
 
-use std::{env, fs, path::PathBuf};
+use std::{fs, path::PathBuf};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 
-use super::apt::Archive;
-use crate::run::{Run, on_path};
+use super::{apt::Archive, conda};
+use crate::run::on_path;
 
 /// A program in a package of conda-forge.
 pub(super) struct Program {
@@ -31,9 +31,7 @@ const CLIENT_GO_RELEASE: &str = "trixie";
 const CLIENT_GO: &str = "client-go";
 
 fn cache() -> Result<PathBuf> {
-    let cache = env::var_os("XDG_CACHE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
-    let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache")));
-    Ok(cache.context("there is no home folder: set XDG_CACHE_HOME")?.join("election/kubernetes"))
+    conda::cache("kubernetes")
 }
 
 fn is_cached(file: &str) -> bool {
@@ -54,15 +52,7 @@ impl Program {
             self.package,
             program.display()
         );
-        let _ = fs::remove_dir_all(&work);
-        fs::create_dir_all(cache()?)?;
-        let create =
-            ["create", "--yes", "--quiet", "--no-deps", "--override-channels", "--channel=conda-forge"];
-        Run::new("micromamba")
-            .args(create)
-            .args(["--always-copy", self.package, "--prefix"])
-            .args([&work])
-            .succeed()?;
+        conda::install(&["--no-deps", self.package], &work)?;
         fs::rename(work.join(self.file), program)?;
         Ok(fs::remove_dir_all(work)?)
     }

@@ -5,7 +5,7 @@ use std::{fmt, fs, path::Path};
 use anyhow::Result;
 
 use super::{
-    Environment, apt,
+    Environment, apt, conda,
     kubernetes::{self, API_SERVER, KUBECTL, PREVIOUS_API_SERVER},
     peers, protoc, zookeeper,
 };
@@ -119,6 +119,26 @@ pub(crate) const PREVIOUS_KUBERNETES: &[Need] = &[Need::download(
     || PREVIOUS_API_SERVER.get().map(|()| Vec::new()),
 )];
 
+/// This program is also the server. The package `redis-server` only adds a link to it, and starts a service.
+pub(crate) const REDIS: &[Need] = &[Need::program("redis-check-rdb", &["redis-tools"])];
+
+pub(crate) const VALKEY: &[Need] = &[Need::download(
+    "valkey-server",
+    || conda::VALKEY.is_here(),
+    || conda::VALKEY.get().map(|()| Vec::new()),
+)];
+
+pub(crate) const MINIO: &[Need] = &[
+    Need::download("minio", || conda::MINIO.is_here(), || conda::MINIO.get().map(|()| Vec::new())),
+    Need::program("curl", &["curl"]),
+];
+
+/// These packages start no service.
+pub(crate) const MARIADB: &[Need] = &[
+    Need::program("mariadbd", &["mariadb-server-core"]),
+    Need::program("mariadb", &["mariadb-client-core"]),
+];
+
 /// `unshare`, `nsenter` and `setpriv` are on every Debian and Ubuntu.
 pub(crate) const NAMESPACES: &[Need] =
     &[Need::program("ip", &["iproute2"]), Need::program("iptables", &["iptables"])];
@@ -193,12 +213,12 @@ pub(crate) const PEERS: &[Need] = &[
 
 /// What faults on any backend need, but for [`KUBERNETES`].
 pub(crate) fn chaos() -> Vec<Need> {
-    [BUILD, OLDEST_ETCD, ZOOKEEPER, POSTGRES, PGBOUNCER, NAMESPACES, FAKETIME].concat()
+    [BUILD, OLDEST_ETCD, ZOOKEEPER, POSTGRES, PGBOUNCER, REDIS, NAMESPACES, FAKETIME].concat()
 }
 
 /// What all the tests need, but for [`CHROMIUM`], which is large.
 pub(crate) fn everything() -> Vec<Need> {
-    let others = [ETCDCTL, CURATOR, CLIENT_GO, HASHICORP, GO_ETCD].concat();
+    let others = [ETCDCTL, CURATOR, CLIENT_GO, HASHICORP, GO_ETCD, VALKEY, MINIO, MARIADB].concat();
     [&chaos(), KUBERNETES, PREVIOUS_KUBERNETES, OPENSSL, SYSTEMD, AROUND_ELECT, &others].concat()
 }
 

@@ -7,7 +7,7 @@ use plotters::{coord::ranged1d::SegmentValue, prelude::*, style::text_anchor::*}
 use super::figure::{Figure, Measure, show};
 
 /// Colours that `style.css` has variables for: the page follows the reader's light or dark scheme.
-const VARIABLES: [(RGBColor, &str); 10] = [
+const VARIABLES: [(RGBColor, &str); 12] = [
     (TEXT, "text"),
     (GRID, "rule"),
     (RGBColor(3, 3, 3), "etcd"),
@@ -16,6 +16,8 @@ const VARIABLES: [(RGBColor, &str); 10] = [
     (RGBColor(9, 9, 9), "paxos"),
     (RGBColor(8, 8, 8), "postgres"),
     (RGBColor(10, 10, 10), "kubernetes"),
+    (RGBColor(11, 11, 11), "redis"),
+    (RGBColor(12, 12, 12), "s3"),
     (OTHER, "other"),
     (RGBColor(7, 7, 7), "soft"),
 ];
@@ -36,15 +38,21 @@ pub(super) fn draw(title: &str, measure: Measure, figures: &[&Figure], widest: &
     })
 }
 
-/// The end of the axis: one long bar, one slow sample, or a baseline far away must not squeeze all bars.
-fn largest(measure: Measure, figures: &[&Figure]) -> f64 {
-    let mut values: Vec<_> = figures.iter().filter_map(|figure| figure.value(measure)).collect();
+/// The value of a bar of full length. One or two values far above all others are off the scale.
+pub(super) fn longest_bar(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
-    let values = match values[..] {
+    match values[..] {
+        // Both client-go and S3 poll.
+        [.., _, third, second, _] if third > 0.0 && second > third * 50.0 => third * 1.4,
         [.., second, first] if second > 0.0 && first > second * 50.0 => second * 1.4,
         [.., first] => first,
         [] => 0.0,
-    };
+    }
+}
+
+/// The end of the axis: a long bar, one slow sample, or a baseline far away must not squeeze all bars.
+fn largest(measure: Measure, figures: &[&Figure]) -> f64 {
+    let values = longest_bar(figures.iter().filter_map(|figure| figure.value(measure)).collect());
     let samples = figures.iter().filter_map(|figure| Some(figure.range(measure)?.1));
     let raw = figures.iter().filter_map(|figure| raw(figure, measure));
     samples.chain(raw).filter(|far| *far <= values * 1.4).fold(values, f64::max).max(f64::MIN_POSITIVE) * 1.03

@@ -6,13 +6,15 @@ use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
 
 /// The backends to choose from, and what a reader calls them.
-pub(super) const BACKENDS: [(&str, &str); 6] = [
+pub(super) const BACKENDS: [(&str, &str); 8] = [
     ("etcd", "etcd"),
     ("zk", "ZooKeeper"),
     ("raft", "Raft"),
     ("paxos", "Paxos"),
     ("postgres", "PostgreSQL"),
     ("kubernetes", "Kubernetes"),
+    ("redis", "Redis"),
+    ("s3", "S3"),
 ];
 
 #[derive(Debug, Clone, Deserialize)]
@@ -281,11 +283,9 @@ impl Figure {
 
 /// `zk` for `zk-fast-3`.
 fn without_setting(subject: &str) -> &str {
-    subject
-        .trim_end_matches(|c: char| c.is_ascii_digit())
-        .trim_end_matches('-')
-        .trim_end_matches("-fast")
-        .trim_end_matches("-short")
+    // The digit of `s3` is not a number of servers.
+    let id = subject.trim_end_matches(|c: char| c.is_ascii_digit()).strip_suffix('-').unwrap_or(subject);
+    id.trim_end_matches("-fast").trim_end_matches("-short")
 }
 
 /// What a reader calls a subject: `bare campaigns on ZooKeeper` for `asking-zk-3`.

@@ -1,10 +1,11 @@
-//! The README's chart: the six backends side by side, in four of the report's figures.
+//! The README's chart: the backends side by side, in four of the report's figures.
 
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
 use minijinja::{Value, context};
 
+use super::chart::longest_bar;
 use super::figure::{BACKENDS, Figure, Measure, show};
 
 /// Title, what the number is, bench, case and measure.
@@ -23,7 +24,8 @@ pub(super) fn draw(figures: &[&Figure], servers: u32) -> Result<String> {
             figures.iter().find(fits).and_then(|figure| Some((figure, figure.value(measure)?)))
         };
         let found = BACKENDS.map(|(backend, _)| of(backend));
-        let largest = found.iter().flatten().map(|(_, value)| *value).fold(f64::MIN_POSITIVE, f64::max);
+        // A poll of S3 must not squeeze the other bars.
+        let largest = longest_bar(found.iter().flatten().map(|(_, value)| *value).collect());
         let samples: BTreeSet<usize> = found.iter().flatten().map(|(figure, _)| figure.samples).collect();
         let bars = found.map(|found| {
             let Some((figure, value)) = found else {

@@ -125,6 +125,20 @@ fn the_chart_of_the_readme_has_bars_in_proportion_and_no_tuned_servers() {
 }
 
 #[test]
+fn single_servers_of_redis_and_s3_stand_beside_groups_of_three() {
+    let folder = TempDir::new().unwrap();
+    write(&folder, "handover", "kubernetes-3", "queued 30 ms ago", json!({}));
+    let [_, comparison, _] = render(read(folder.path()).unwrap()).unwrap();
+    assert!(comparison.contains("| 2.00 ms (10) | not measured"), "{comparison}");
+    write(&folder, "handover", "redis-1", "queued 30 ms ago", json!({ "median": 1e6 }));
+    write(&folder, "handover", "s3-1", "queued 30 ms ago", json!({ "median": 1e9 }));
+    write(&folder, "transfer", "handover-s3-1", "to the last of 5", json!({}));
+    let [page, comparison, _] = render(read(folder.path()).unwrap()).unwrap();
+    assert!(comparison.contains("| 2.00 ms (10) | 1.00 ms (10) | 1.00 s (10) |"), "{comparison}");
+    assert!(page.contains("handovers on S3, 1 server"));
+}
+
+#[test]
 fn a_loss_to_another_library_is_named() {
     let folder = TempDir::new().unwrap();
     for (subject, theirs) in [("raft-3", 1e6), ("paxos-3", 2.5e6), ("kubernetes-3", 2.2e6)] {

@@ -40,6 +40,7 @@ pub(crate) const FIXED_SEEDS: &[(&str, &str)] = &[
     ("SHARD_SEEDS", "26"),
     ("YIELDING_SEEDS", "100"),
     ("SIM_SEEDS", "2"),
+    ("STORE_SEEDS", "3"),
 ];
 
 /// The longest programs are first. What `!` leaves out bounds speed or cost, or needs another tool.
@@ -47,7 +48,10 @@ const GATE: Suite = Suite {
     name: "gate",
     about: "what every change must pass; the default",
     programs: &[
-        ("testkit conformance", &["*", "!oldest_etcd::*", "!*::a_handover_is_far_faster_*"]),
+        (
+            "testkit conformance",
+            &["*", "!oldest_etcd::*", "!valkey::*", "!minio::*", "!*::a_handover_is_far_faster_*"],
+        ),
         (
             "election-postgres postgres",
             &[
@@ -98,6 +102,8 @@ const GATE: Suite = Suite {
                 "!*::kubernetes",
                 "!*::paxos",
                 "!*::postgres",
+                "!*::redis",
+                "!*::s3",
                 "!*::zk",
                 "!run::a_command_that_runs_out_of_memory_*",
             ],
@@ -240,10 +246,20 @@ const SUITES: &[Suite] = &[
         ..LONG
     },
     Suite {
+        name: "store",
+        about: "all tests of Redis, Valkey and object stores, and the laws on each",
+        programs: &[
+            ("election-store *", ALL),
+            ("testkit conformance", &["redis::*", "valkey::*", "minio::*"]),
+        ],
+        needs: &[REDIS, VALKEY, MINIO],
+        ..LONG
+    },
+    Suite {
         name: "elect",
         about: "`elect` on every backend, under systemd and cron, and beside psql",
         programs: &[("elect *", ALL)],
-        needs: &[ZOOKEEPER, FAKETIME, OPENSSL, SYSTEMD, AROUND_ELECT],
+        needs: &[ZOOKEEPER, REDIS, MINIO, FAKETIME, OPENSSL, SYSTEMD, AROUND_ELECT],
         // /dev/shm ignores the capabilities of files.
         in_memory: false,
         ..LONG
@@ -267,7 +283,7 @@ const SUITES: &[Suite] = &[
         name: "applications",
         about: "what the library adds to projects on other versions of sqlx, kube and rustls, and that they run",
         programs: &[("examples programs", &["applications::*"])],
-        needs: &[POSTGRES, KUBERNETES],
+        needs: &[POSTGRES, KUBERNETES, MARIADB],
         // Each test compiles.
         options: &["--include-ignored", "--test-threads=1"],
         ..LONG
@@ -276,7 +292,7 @@ const SUITES: &[Suite] = &[
         name: "laws",
         about: "all conformance laws, on single servers and on clusters",
         programs: &[("testkit conformance", ALL), ("testkit clusters", ALL)],
-        needs: &[OLDEST_ETCD, NAMESPACES, CURATOR],
+        needs: &[OLDEST_ETCD, VALKEY, MINIO, NAMESPACES, CURATOR],
         ..LONG
     },
     Suite {
@@ -304,7 +320,7 @@ const SUITES: &[Suite] = &[
         name: "benches",
         about: "each bench once, and the bounds on memory and threads",
         programs: &[("bench upgrades", &[]), ("bench *", ALL)],
-        needs: &[NAMESPACES, CLIENT_GO, HASHICORP, GO_ETCD],
+        needs: &[MINIO, NAMESPACES, CLIENT_GO, HASHICORP, GO_ETCD],
         ..LONG
     },
     Suite {
@@ -333,8 +349,8 @@ const SERVERS: &[(&str, &[&[Need]])] = &[
     ("election-postgres *", &[POSTGRES]),
     ("election-kubernetes *", &[KUBERNETES]),
     ("elect *", &[POSTGRES, KUBERNETES, NAMESPACES]),
-    ("testkit *", &[ZOOKEEPER, POSTGRES, KUBERNETES]),
-    ("bench *", &[ZOOKEEPER, POSTGRES, KUBERNETES]),
+    ("testkit *", &[ZOOKEEPER, POSTGRES, KUBERNETES, REDIS]),
+    ("bench *", &[ZOOKEEPER, POSTGRES, KUBERNETES, REDIS, MINIO]),
 ];
 
 pub(crate) fn names() -> Vec<&'static str> {
@@ -478,7 +494,13 @@ mod tests {
     #[test]
     fn every_listed_variable_exists() {
         for (name, _) in FIXED_SEEDS.iter().filter(|(name, _)| name.ends_with("_SEEDS")) {
-            let grep = ["-rqF", &format!("var(\"{name}\")"), "../election-core/src", "../verification/sim"];
+            let grep = [
+                "-rqF",
+                &format!("(\"{name}\""),
+                "../election-core/src",
+                "../backend-store/src",
+                "../verification/sim",
+            ];
             assert!(Run::new("grep").args(grep).try_quietly(), "no test reads {name}");
         }
     }
@@ -490,9 +512,9 @@ mod tests {
             Ok(GATE.needs(&GATE.select(&targets, packages)?).iter().map(Need::name).collect())
         };
         assert_eq!(needs(&["election-postgres".into()])?, ["cc", "protoc", "postgres"]);
-        assert!(
-            !needs(&[])?.iter().any(|need| ["go", "client-go", "javac", "systemd-analyze"].contains(need))
-        );
+        assert!(!needs(&[])?.iter().any(|need| {
+            ["go", "client-go", "javac", "systemd-analyze", "valkey-server", "minio"].contains(need)
+        }));
         Ok(())
     }
 

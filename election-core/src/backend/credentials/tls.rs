@@ -76,13 +76,20 @@ impl Secrets {
     /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the setting that cannot be used, or the key if it does not
     /// belong to the certificate. Also as [`crypto_provider`].
     pub fn tls_client(&self) -> Result<Option<ClientConfig>> {
-        let Some(ca) = &self.ca else { return Ok(None) };
+        self.ca.as_ref().map(|ca| self.tls_client_with(ca.roots()?)).transpose()
+    }
+
+    /// Like [`tls_client`](Self::tls_client), but trusts `roots`.
+    ///
+    /// # Errors
+    /// As [`tls_client`](Self::tls_client).
+    pub fn tls_client_with(&self, roots: RootCertStore) -> Result<ClientConfig> {
         let builder = ClientConfig::builder_with_provider(crypto_provider()?)
             .with_safe_default_protocol_versions()
             .map_err(|why| Error::invalid_config(why.to_string()))?
-            .with_root_certificates(ca.roots()?);
-        let Some((cert, key)) = &self.identity else { return Ok(Some(builder.with_no_client_auth())) };
+            .with_root_certificates(roots);
+        let Some((cert, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
         let config = builder.with_client_auth_cert(cert.certificates()?, key.private_key()?);
-        config.map(Some).map_err(|why| key.invalid(format_args!("it does not fit the certificate: {why}")))
+        config.map_err(|why| key.invalid(format_args!("it does not fit the certificate: {why}")))
     }
 }

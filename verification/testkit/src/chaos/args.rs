@@ -40,7 +40,7 @@ pub struct Args {
     /// Decides the faults, their order, targets and durations, and what the workers do
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// How many servers: 3 or 5. With five, elections continue after two fail
+    /// How many servers: 3 or 5. With five, elections continue after two fail. Redis always has one
     #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = servers)]
     pub servers: usize,
     /// On raft and paxos: each member also runs a candidate, in addition to two clients
@@ -88,8 +88,9 @@ impl Args {
     pub fn kinds(&self) -> Result<Vec<&'static Kind>> {
         ensure!(
             self.backend != Backend::Memory,
-            "memory has no servers: give etcd, zk, raft, paxos, postgres or kubernetes"
+            "memory has no servers: give etcd, zk, raft, paxos, postgres, kubernetes or redis"
         );
+        ensure!(self.backend != Backend::S3, "s3 has no chaos runs: give redis, which has the same protocol");
         ensure!(
             !self.members || self.backend.is_embedded(),
             "--members is for raft and paxos: the others have none"

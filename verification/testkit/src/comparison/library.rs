@@ -255,7 +255,9 @@ impl Library {
                     String::from_utf8(output)?.split_whitespace().nth(2).unwrap_or_default()
                 )
             }
-            Backend::Raft | Backend::Paxos | Backend::Memory => return Ok(library),
+            Backend::Raft | Backend::Paxos | Backend::Redis | Backend::S3 | Backend::Memory => {
+                return Ok(library);
+            }
         };
         Ok(format!("{library} on {servers}"))
     }

@@ -1,4 +1,5 @@
-//! An administrator's actions as faults: transferring the leadership, deleting a record, ending a session, compacting the store.
+//! An administrator's actions as faults: transferring the leadership, deleting a record, ending a session, compacting or
+//! flushing the store.
 
 use std::time::Duration;
 
@@ -110,6 +111,26 @@ impl Fault for Removal {
         let (led, leads) = (worker.led_at(injected.before)?.is_some(), self.role == Role::Leader);
         let word = if leads { "lead" } else { "wait" };
         Ok(Exercise::when(led == leads, format!("{worker} did not {word} when it was hit")))
+    }
+}
+
+/// Deletes all data. Unlike a [`Removal`], it excuses no overlap of two leaders.
+pub(super) struct Flush;
+
+#[async_trait]
+impl Fault for Flush {
+    async fn aim(&mut self, _cluster: &Cluster) -> Result<Aim> {
+        Ok(Aim { target: "the store".into(), ..Aim::default() })
+    }
+
+    async fn inject(&mut self, cluster: &Cluster) -> Result<()> {
+        cluster.service().flush().await
+    }
+
+    async fn heal(&mut self, cluster: &Cluster, injected: Injected) -> Result<Exercise> {
+        let led =
+            cluster.candidates().iter().any(|worker| matches!(worker.led_at(injected.before), Ok(Some(_))));
+        Ok(Exercise::when(led, "no worker led when the store was flushed"))
     }
 }
 

@@ -5,7 +5,8 @@
     feature = "zk",
     feature = "raft",
     feature = "postgres",
-    feature = "kubernetes"
+    feature = "kubernetes",
+    feature = "redis"
 ))]
 
 mod history_mutations;
@@ -98,6 +99,24 @@ async fn postgres_breaks_no_law() -> anyhow::Result<()> {
         "delete-leader",
     ];
     support::chaos(Backend::Postgres, &faults).await
+}
+
+/// One server. A restart keeps its data and a flush does not; each begins a generation.
+#[tokio::test(flavor = "multi_thread")]
+async fn redis_breaks_no_law() -> anyhow::Result<()> {
+    let faults = [
+        "flush",
+        "kill-leader",
+        "kill-server",
+        "pause-leader",
+        "pause-server",
+        "cut-leader",
+        "lost-replies",
+        "half-open",
+        "delete-leader",
+        "end-waiter",
+    ];
+    support::chaos(Backend::Redis, &faults).await
 }
 
 /// A server here is an API server. One that is cut off from the others loses its etcd, and its cache goes stale.
@@ -207,6 +226,11 @@ async fn jobs_run_once_on_postgres() -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn jobs_run_once_on_kubernetes() -> anyhow::Result<()> {
     jobs_and_shards_run_once(Backend::Kubernetes).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn jobs_run_once_on_redis() -> anyhow::Result<()> {
+    jobs_and_shards_run_once(Backend::Redis).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ async fn members(_needs: Needs) -> Option<impl Fixture> {
     Some(Members::form(Backend::Raft).await.expect("a group"))
 }
 
-conformance_tests! { @themes (members)
+conformance_tests! { @themes (|needs, law| election_core::conformance::run(members(needs), law))
     campaign Shared {
         a_sole_candidate_is_elected
         a_leadership_outlives_many_ttls

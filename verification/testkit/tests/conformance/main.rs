@@ -1,13 +1,19 @@
-//! The laws of `election_core::conformance` on one server each of etcd, ZooKeeper, PostgreSQL and Kubernetes, and on
-//! one group each of Raft and Paxos.
+//! The laws of `election_core::conformance` on one server each of etcd, ZooKeeper, PostgreSQL, Kubernetes, Redis, Valkey
+//! and MinIO, and on one group each of Raft and Paxos.
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
 mod etcd;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
+#[cfg(feature = "s3")]
+mod minio;
 mod oldest_etcd;
 mod paxos;
 mod postgres;
 mod raft;
+#[cfg(feature = "redis")]
+mod redis;
+#[cfg(feature = "redis")]
+mod valkey;
 mod zk;

@@ -11,7 +11,8 @@
     feature = "zk",
     feature = "raft",
     feature = "postgres",
-    feature = "kubernetes"
+    feature = "kubernetes",
+    feature = "redis"
 ))]
 
 mod deposed_server;
@@ -93,6 +94,11 @@ macro_rules! cases {
             #[tokio::test(flavor = "multi_thread")]
             async fn kubernetes() -> Result<()> {
                 hard(Backend::Kubernetes, &$faults, $leaders).await
+            }
+
+            #[tokio::test(flavor = "multi_thread")]
+            async fn redis() -> Result<()> {
+                hard(Backend::Redis, &$faults, $leaders).await
             }
         }
     )*};

@@ -1,0 +1,190 @@
+//! [`Record`]: a candidate's entry in the election's cell. It joins the queue, takes a token when it is first, and is
+//! removed at the end.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use bytes::Bytes;
+use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter, log_waiting};
+use election_core::{
+    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+};
+
+use crate::cells::{ElectionCell, Entry, Saved};
+use crate::election::{Candidacy, Edit, Watch};
+use crate::error::error;
+use crate::observe;
+use crate::session::Session;
+
+/// A candidate's record.
+pub struct Record {
+    name: ElectionName,
+    election: Arc<Watch>,
+    /// As it joins.
+    entry: Entry,
+    mailbox: Mailbox,
+    /// Whether a join may have been sent.
+    has_joined: AtomicBool,
+    /// Whether a removal has found the record. It may have taken effect, whatever its answer was.
+    was_found: AtomicBool,
+}
+
+impl Record {
+    pub(crate) fn new(session: &Arc<Session>, name: &ElectionName, candidate: &Candidate) -> Self {
+        let entry = Entry {
+            session: session.id.clone(),
+            serial: session.serials.fetch_add(1, Ordering::SeqCst),
+            id: candidate.id().to_string(),
+            attributes: candidate.attributes(),
+            token: None,
+            value: candidate.value().clone().into(),
+            request: None,
+        };
+        Self {
+            name: name.clone(),
+            election: Watch::of(session, name),
+            entry,
+            mailbox: Mailbox::default(),
+            has_joined: false.into(),
+            was_found: false.into(),
+        }
+    }
+
+    fn place(&self, cell: &ElectionCell) -> Option<usize> {
+        cell.place(&self.entry.session, self.entry.serial)
+    }
+
+    /// Gives the record a token, if it may lead. It does so once this cell has been swapped in.
+    fn take_token(&self, cell: &mut ElectionCell) -> Option<FencingToken> {
+        let session = &self.election.session;
+        if self.place(cell) != Some(0) || !session.generation.is_open() {
+            return None;
+        }
+        cell.last_token = *cell.queue[0].token.get_or_insert_with(|| session.process.next_token());
+        Some(FencingToken::new(cell.last_token))
+    }
+
+    async fn enqueue(&self) -> Result<Joined<()>> {
+        let candidacy = Candidacy { mailbox: self.mailbox.clone(), delivered: None, leadership: None };
+        self.election.candidacies.lock().entry(self.entry.serial).or_insert(candidacy);
+        self.election.read().await?;
+        let join = |cell: &mut ElectionCell| {
+            if self.place(cell).is_none() {
+                cell.queue.push(self.entry.clone());
+                cell.check_size()?;
+            }
+            self.has_joined.store(true, Ordering::SeqCst);
+            Ok(Edit::Write(self.take_token(cell).map_or(Joined::Behind(()), Joined::First)))
+        };
+        self.election.update(join).await
+    }
+
+    /// Waits until the record is first, or gone.
+    async fn until_first(&self) {
+        let mut copies = self.election.copy.subscribe();
+        let ahead = |cell: &ElectionCell| Some(cell.queue[self.place(cell)?.checked_sub(1)?].clone());
+        while let Some(entry) = ahead(&self.election.cell()) {
+            let key = entry.key();
+            let has_moved =
+                |(cell, _): &(Arc<ElectionCell>, _)| ahead(cell).is_none_or(|now| now.key() != key);
+            let moved = async { drop(copies.wait_for(has_moved).await) };
+            let token = FencingToken::new(self.election.cell().last_token);
+            log_waiting(self.name.as_str(), &entry.id, token, moved).await;
+        }
+    }
+}
+
+impl CandidateRecord for Record {
+    type Position = ();
+
+    async fn join(&self) -> ControlFlow<Result<Joined<()>>, Error> {
+        match self.enqueue().await {
+            Err(error) if matches!(error.kind(), Kind::Unavailable | Kind::Timeout) => {
+                ControlFlow::Continue(error)
+            }
+            joined => ControlFlow::Break(joined),
+        }
+    }
+
+    async fn wait(&self, (): ()) -> Result<FencingToken> {
+        let session = &self.election.session;
+        self.until_first().await;
+        session.generation.opened.wait().await;
+        let lead = |cell: &mut ElectionCell| {
+            self.take_token(cell).map(Edit::Write).ok_or_else(|| Loss::Deposed.during(Operation::Campaign))
+        };
+        session.run(|| self.election.update(lead)).await
+    }
+
+    fn elected(&self, leadership: LeadershipHandle) {
+        if let Some(candidacy) = self.election.candidacies.lock().get_mut(&self.entry.serial) {
+            candidacy.leadership = Some(leadership);
+        }
+        self.election.inform_candidacies();
+    }
+
+    async fn set_value(&self, value: Bytes) -> Result<()> {
+        self.election.let_others_write().await;
+        let set = |cell: &mut ElectionCell| {
+            let place = self.place(cell).ok_or_else(gone)?;
+            cell.queue[place].value = value.clone().into();
+            cell.check_size().map(Edit::Write)
+        };
+        self.election.update(set).await
+    }
+
+    async fn load_checkpoint(&self) -> Result<Checkpoint> {
+        Ok(observe::checkpoint_of(&self.election.session, &*self.election.read().await?))
+    }
+
+    async fn save_checkpoint(&self, token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
+        self.election.let_others_write().await;
+        let generation = self.election.session.generation.name.clone();
+        let saved = Saved { generation, token: token.get(), sequence, value: value.into() };
+        let save = |cell: &mut ElectionCell| {
+            self.place(cell).filter(|place| *place == 0).ok_or_else(gone)?;
+            cell.checkpoint = Some(saved.clone());
+            Ok(Edit::Write(()))
+        };
+        self.election.update(save).await
+    }
+
+    fn key(&self) -> String {
+        self.entry.key()
+    }
+
+    fn mailbox(&self) -> &Mailbox {
+        &self.mailbox
+    }
+
+    async fn remove(&self) -> ControlFlow<Result<()>, Error> {
+        let remove = |cell: &mut ElectionCell| {
+            if let Some(place) = self.place(cell) {
+                cell.queue.remove(place);
+                self.was_found.store(true, Ordering::SeqCst);
+            }
+            // Also if it is not there: a join that is still on its way then fails.
+            Ok(Edit::Write(()))
+        };
+        if self.has_joined.load(Ordering::SeqCst) {
+            match self.election.update(remove).await {
+                Err(error) if error.kind() != Kind::SessionLost => {
+                    self.election.failed(&error);
+                    return ControlFlow::Continue(error);
+                }
+                _ => {}
+            }
+        }
+        self.election.candidacies.lock().remove(&self.entry.serial);
+        ControlFlow::Break(if self.was_found.load(Ordering::SeqCst) { Ok(()) } else { Err(gone()) })
+    }
+
+    fn limiter(&self, _: Operation) -> Option<&RequestLimiter> {
+        Some(&self.election.session.process.limiter)
+    }
+}
+
+fn gone() -> Error {
+    error(Kind::NotLeader, "the record is gone: stop the work; campaign again to lead")
+}

@@ -1,0 +1,260 @@
+//! What is stored. A cell's first line is JSON. In an election's cell, the candidates' values and the checkpoint follow
+//! as they are, so that a large one costs no parsing on the thread that renews.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use election_core::backend::random;
+use election_core::{CandidateStatus, Error, FencingToken, Kind, Leader, Result, Timing};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, Serializer};
+
+use crate::error::error;
+
+/// The size of the largest value that is written to a store: 4 MiB.
+pub const MAX_CELL_BYTES: usize = 4 << 20;
+
+/// What a record takes at most, besides its value.
+const RECORD_BYTES: usize = 1024;
+
+/// What the records may take. The rest is for the checkpoint and the other fields.
+const QUEUE_BYTES: usize = MAX_CELL_BYTES - 8192;
+
+const FORMAT: u32 = 1;
+
+pub(crate) const META: &str = "meta";
+pub(crate) const SESSION: &str = "session.";
+pub(crate) const ELECTION: &str = "election.";
+
+/// `RANDOM-TTL`, with the TTL in milliseconds. So a listing has all that is needed to time a session.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct SessionId(String);
+
+impl SessionId {
+    pub(crate) fn new(ttl: Duration) -> Self {
+        Self(format!("{:016x}-{}", random(), millis(ttl)))
+    }
+
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (random, ttl) = text.split_once('-')?;
+        (u64::from_str_radix(random, 16).is_ok() && ttl.parse::<u32>().is_ok()).then(|| Self(text.into()))
+    }
+
+    pub(crate) fn of_key(key: &str) -> Option<Self> {
+        Self::parse(key.strip_prefix(SESSION)?)
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(crate) fn key(&self) -> String {
+        format!("{SESSION}{}", self.0)
+    }
+
+    pub(crate) fn ttl(&self) -> Duration {
+        let millis = self.0.split_once('-').and_then(|(_, ttl)| ttl.parse::<u32>().ok());
+        millis.map_or(Timing::MAX_TTL, |millis| Duration::from_millis(millis.into()))
+    }
+}
+
+/// Rounds up, because these are times to wait.
+pub(crate) fn millis(duration: Duration) -> u32 {
+    u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct SessionCell {
+    pub(crate) renewals: u64,
+    pub(crate) ended: bool,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct MetaCell {
+    pub(crate) generation: Option<String>,
+    pub(crate) max_ttl_ms: u32,
+    pub(crate) opening: Opening,
+    pub(crate) timers: StoredTimers,
+}
+
+/// For each session: a version of its cell, and the milliseconds until it expires with that version.
+pub(crate) type StoredTimers = BTreeMap<SessionId, (String, u32)>;
+
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Opening {
+    Closed { left_ms: u32 },
+    Open { unix_micros: u64 },
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub(crate) struct ElectionCell {
+    generation: Option<String>,
+    pub(crate) last_token: u64,
+    pub(crate) queue: Vec<Entry>,
+    pub(crate) checkpoint: Option<Saved>,
+}
+
+/// A candidate's record.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Entry {
+    pub(crate) session: SessionId,
+    /// Identifies it within the session.
+    pub(crate) serial: u64,
+    pub(crate) id: String,
+    pub(crate) attributes: String,
+    /// Only the first record can have one, and only its owner writes it.
+    pub(crate) token: Option<u64>,
+    pub(crate) value: Blob,
+    /// The latest request to yield, with a number that tells it from an equal one.
+    pub(crate) request: Option<(u64, String)>,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Saved {
+    pub(crate) generation: Option<String>,
+    pub(crate) token: u64,
+    pub(crate) sequence: u64,
+    pub(crate) value: Blob,
+}
+
+/// Bytes that follow the first line, which has only their length.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Blob {
+    length: usize,
+    #[serde(skip)]
+    pub(crate) bytes: Bytes,
+}
+
+impl From<Bytes> for Blob {
+    fn from(bytes: Bytes) -> Self {
+        Self { length: bytes.len(), bytes }
+    }
+}
+
+impl Serialize for Blob {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        self.bytes.len().serialize(serializer)
+    }
+}
+
+impl ElectionCell {
+    /// Reads a cell, or starts an empty one. Records of another generation are left out: their sessions have ended.
+    pub(crate) fn decode(key: &str, value: Option<Vec<u8>>, generation: &Option<String>) -> Result<Self> {
+        let mut cell = Self::default();
+        if let Some(value) = value.map(Bytes::from) {
+            cell = decode(key, &value)?;
+            let mut rest = value.slice(first_line(&value).len()..);
+            let values = cell.queue.iter_mut().map(|entry| &mut entry.value);
+            for blob in values.chain(cell.checkpoint.as_mut().map(|saved| &mut saved.value)) {
+                if blob.length > rest.len() {
+                    return Err(unreadable(key, "it is cut short"));
+                }
+                blob.bytes = rest.split_to(blob.length);
+            }
+        }
+        if cell.generation != *generation {
+            cell.generation.clone_from(generation);
+            cell.queue.clear();
+        }
+        Ok(cell)
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut value = encode(self);
+        let values = self.queue.iter().map(|entry| &entry.value);
+        for blob in values.chain(self.checkpoint.as_ref().map(|saved| &saved.value)) {
+            value.extend_from_slice(&blob.bytes);
+        }
+        value
+    }
+
+    pub(crate) fn check_size(&self) -> Result<()> {
+        let bytes: usize = self.queue.iter().map(|entry| RECORD_BYTES + entry.value.bytes.len()).sum();
+        if bytes <= QUEUE_BYTES {
+            return Ok(());
+        }
+        let why = format!(
+            "the election's {} candidates would take {bytes} bytes, and the limit is {QUEUE_BYTES}: give them smaller \
+             values, or run fewer",
+            self.queue.len()
+        );
+        Err(error(Kind::Refused, why))
+    }
+
+    pub(crate) fn place(&self, session: &SessionId, serial: u64) -> Option<usize> {
+        self.queue.iter().position(|entry| entry.serial == serial && entry.session == *session)
+    }
+
+    pub(crate) fn leader(&self) -> Option<Leader> {
+        self.queue.first()?.leader()
+    }
+
+    pub(crate) fn candidates(&self) -> Vec<CandidateStatus> {
+        let status = |entry: &Entry| {
+            CandidateStatus::new(&entry.id, entry.value.bytes.clone(), entry.token.map(FencingToken::new))
+                .with_key(entry.key(), &entry.attributes)
+        };
+        self.queue.iter().map(status).collect()
+    }
+}
+
+impl Entry {
+    /// The address for requests to yield.
+    pub(crate) fn key(&self) -> String {
+        format!("{}-{}", self.session.0, self.serial)
+    }
+
+    pub(crate) fn leader(&self) -> Option<Leader> {
+        Some(Leader::new(&self.id, self.value.bytes.clone(), FencingToken::new(self.token?)))
+    }
+}
+
+/// Returns a cell's first line.
+pub(crate) fn encode(cell: &impl Serialize) -> Vec<u8> {
+    #[derive(Serialize)]
+    struct Line<T> {
+        format: u32,
+        /// Makes every value unique, because a version may be its hash.
+        nonce: u64,
+        #[serde(flatten)]
+        cell: T,
+    }
+    let mut line =
+        serde_json::to_vec(&Line { format: FORMAT, nonce: random(), cell }).expect("keys are strings");
+    line.push(b'\n');
+    line
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T> {
+    #[derive(Deserialize)]
+    struct Line {
+        format: u32,
+    }
+    let line = first_line(value);
+    let invalid = |why: serde_json::Error| unreadable(key, &why.to_string());
+    match serde_json::from_slice::<Line>(line).map_err(invalid)?.format {
+        FORMAT => serde_json::from_slice(line).map_err(invalid),
+        format => Err(error(
+            Kind::Unexpected,
+            format!(
+                "the cell {key:?} has format {format}, and this build knows {FORMAT}: upgrade this process"
+            ),
+        )),
+    }
+}
+
+fn first_line(value: &[u8]) -> &[u8] {
+    value.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default()
+}
+
+fn unreadable(key: &str, why: &str) -> Error {
+    let why = format!(
+        "the cell {key:?} cannot be read ({why}): if another program writes there, move the elections; otherwise stop \
+         the processes that use the cell, and delete it"
+    );
+    // Retryable, because it may be a gateway's page.
+    error(Kind::Unavailable, why)
+}

@@ -1,0 +1,172 @@
+//! [`Connection`]: the open store, which is replaced after each failure.
+
+use std::collections::HashSet;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use election_core::backend::{Mutex, Retry};
+use election_core::clock::rounded;
+use election_core::{Error, Kind, Result};
+use futures::future::{BoxFuture, FutureExt, Shared};
+use futures::stream::{BoxStream, StreamExt};
+use tokio::sync::SetOnce;
+use tokio::time::timeout;
+
+use crate::config::{Config, validate};
+use crate::error::{StoreError, error};
+use crate::store::{Change, Store};
+
+type Attempt = Shared<BoxFuture<'static, Result<Arc<Link>>>>;
+
+pub(crate) struct Connection {
+    pub(crate) config: Config,
+    /// The latest attempt to open the store. The next starts only after it, so generations are seen in their order.
+    attempt: Mutex<Option<Attempt>>,
+    generations: Arc<Mutex<Generations>>,
+    /// Set when the first session is open.
+    pub(crate) has_worked: Arc<AtomicBool>,
+}
+
+impl Connection {
+    pub(crate) fn new(config: Config) -> Result<Self> {
+        validate(&config.session, config.poll)?;
+        Ok(Self {
+            config,
+            attempt: Mutex::default(),
+            generations: Arc::default(),
+            has_worked: Arc::default(),
+        })
+    }
+
+    /// Returns the store, after opening it if necessary.
+    pub(crate) fn link(&self) -> Attempt {
+        let mut attempt = self.attempt.lock();
+        let limit = match attempt.as_ref().map(|last| (last, last.peek())) {
+            Some((running, None)) => return running.clone(),
+            Some((open, Some(Ok(link)))) if !link.failed.initialized() => return open.clone(),
+            // A renewal may be waiting. If this is too short, the next attempt has longer.
+            Some((_, Some(Ok(_)))) => self.config.request_timeout(),
+            Some((_, Some(Err(_)))) | None => self.config.session.timeout,
+        };
+        let (config, generations) = (self.config.clone(), self.generations.clone());
+        let has_worked = self.has_worked.clone();
+        let open = async move {
+            let store = within(limit, async { (config.open)().await }).await;
+            let mut store = store.map_err(|error| retry_if_passing(error, &has_worked))?;
+            let generation = store.generation();
+            generations.lock().saw(&generation)?;
+            let changes = store.changes().fuse().boxed().into();
+            Ok(Arc::new(Link {
+                store,
+                generation,
+                changes,
+                limit: config.request_timeout(),
+                has_worked,
+                failed: SetOnce::new(),
+            }))
+        };
+        let open = open.boxed().shared();
+        // It outlives a request that is dropped.
+        tokio::spawn(open.clone());
+        attempt.insert(open).clone()
+    }
+
+    /// Repeats an operation until the timeout.
+    pub(crate) fn retry(&self) -> Retry {
+        Retry::within(self.config.session.timeout)
+    }
+
+    /// Deletes a cell, in whichever generation.
+    pub(crate) async fn delete(&self, key: &str) -> Result<()> {
+        let attempt = || async {
+            let link = self.link().await?;
+            link.send(link.store.delete(key)).await
+        };
+        self.retry().run(attempt).await
+    }
+}
+
+/// A store that has been opened.
+pub(crate) struct Link {
+    pub(crate) store: Box<dyn Store>,
+    pub(crate) generation: Option<String>,
+    changes: tokio::sync::Mutex<BoxStream<'static, Change>>,
+    limit: Duration,
+    has_worked: Arc<AtomicBool>,
+    failed: SetOnce<()>,
+}
+
+impl Link {
+    /// Awaits a request to this store.
+    pub(crate) async fn send<T>(&self, request: BoxFuture<'_, Result<T, StoreError>>) -> Result<T> {
+        within(self.limit, request).await.map_err(|error| {
+            let _ = self.failed.set(());
+            retry_if_passing(error, &self.has_worked)
+        })
+    }
+
+    /// Returns the next hint, or `None` once this link has failed.
+    pub(crate) async fn next_change(&self) -> Option<Change> {
+        let change = tokio::select! {
+            biased;
+            _ = self.failed.wait() => None,
+            change = async { self.changes.lock().await.next().await } => change,
+        };
+        if change.is_none() {
+            let _ = self.failed.set(());
+        }
+        change
+    }
+}
+
+/// Settings that have worked are not at fault: the store is in a passing state, as in a failover.
+fn retry_if_passing(cause: Error, has_worked: &AtomicBool) -> Error {
+    match cause.kind() {
+        Kind::InvalidConfig if has_worked.load(Ordering::SeqCst) => error(Kind::Unavailable, cause.reason()),
+        _ => cause,
+    }
+}
+
+/// Awaits an adapter's future.
+pub(crate) async fn within<T>(
+    limit: Duration,
+    call: impl Future<Output = Result<T, StoreError>>,
+) -> Result<T> {
+    match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
+        Ok(Ok(answer)) => answer.map_err(|StoreError(error)| error),
+        Ok(Err(_)) => Err(error(Kind::Unexpected, "the store's adapter has panicked")),
+        Err(_) => Err(error(
+            Kind::Timeout,
+            format!(
+                "no answer within {:?}: check that the store is reachable; if it is only slow, raise timeout and ttl",
+                rounded(limit)
+            ),
+        )),
+    }
+}
+
+/// The generations that this process has seen.
+#[derive(Default)]
+struct Generations {
+    all: HashSet<Option<String>>,
+    latest: Option<String>,
+    has_returned: bool,
+}
+
+impl Generations {
+    /// Fails for good once an earlier generation is back, because both may confirm swaps.
+    fn saw(&mut self, generation: &Option<String>) -> Result<()> {
+        self.has_returned |= !self.all.insert(generation.clone()) && self.latest != *generation;
+        self.latest.clone_from(generation);
+        if self.has_returned {
+            return Err(error(
+                Kind::InvalidConfig,
+                "the store has gone back to data that it had replaced, so there may be two leaders: make sure that its \
+                 address leads to only one primary, and restart this process",
+            ));
+        }
+        Ok(())
+    }
+}

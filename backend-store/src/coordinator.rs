@@ -1,0 +1,168 @@
+//! [`StoreCoordinator`]: core's coordinator on a store.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+
+use election_core::backend::{
+    Backend, GenericCoordinator, LeaderFeed, SessionService, Sessions, malformed_handle,
+};
+use election_core::{
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Error, Kind, Leader, Operation, Result,
+    SessionOptions,
+};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tokio::time::timeout;
+
+use crate::campaign::Record;
+use crate::cells::SessionId;
+use crate::config::{Config, Settings};
+use crate::connection::Connection;
+use crate::session::{Process, Session};
+use crate::{observe, poller};
+
+/// The coordinator on a [`Store`](crate::Store) of your own: `StoreCoordinator::connect(Config::new(open))`.
+pub type StoreCoordinator = GenericCoordinator<Driver<Config>>;
+
+/// The backend on every store. `C` is the `Config` of one kind of store.
+pub struct Driver<C> {
+    process: Arc<Process>,
+    settings: PhantomData<fn(C)>,
+}
+
+impl<C> fmt::Debug for Driver<C> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Driver").field(&self.process.connection.config).finish()
+    }
+}
+
+impl<C: Settings> Driver<C> {
+    /// Returns the session for an observer, which must learn of an outage within the timeout.
+    async fn observing(&self, sessions: &Sessions<Self>) -> Result<Arc<Session>> {
+        let session = timeout(self.options().timeout, sessions.current(Operation::Observe)).await;
+        session.map_err(|_| Error::new(Kind::Unavailable, Operation::Observe))?
+    }
+}
+
+impl<C: Settings> SessionService for Driver<C> {
+    const BACKEND: &'static str = C::BACKEND;
+
+    type Session = Session;
+
+    async fn open(&self) -> Result<Session> {
+        Session::open(self.process.clone()).await
+    }
+
+    async fn renew(&self, session: &Session) -> Result<()> {
+        session.renew().await.map_err(|error| error.with_backend(C::BACKEND).during(Operation::Renew))
+    }
+
+    async fn watch(&self, session: &Arc<Session>) {
+        poller::run(session).await;
+    }
+
+    async fn close(&self, session: Arc<Session>) -> Result<()> {
+        session.close().await
+    }
+
+    fn id(session: &Session) -> String {
+        session.id.as_str().into()
+    }
+
+    fn handle(session: &Session) -> String {
+        Self::id(session)
+    }
+}
+
+impl<C: Settings> Backend for Driver<C> {
+    type Config = C;
+    type Record = Record;
+
+    const POLLS: bool = true;
+
+    async fn new(config: C) -> Result<Self> {
+        let process = Process::new(config.into_config().await?, C::clock())?;
+        Ok(Self { process: Arc::new(process), settings: PhantomData })
+    }
+
+    fn options(&self) -> &SessionOptions {
+        &self.process.connection.config.session
+    }
+
+    async fn record(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        election: &ElectionName,
+        candidate: &Candidate,
+    ) -> Result<Record> {
+        Ok(Record::new(session, election, candidate))
+    }
+
+    async fn list(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
+        observe::list(&sessions.current(Operation::Observe).await?, election).await
+    }
+
+    async fn confirm_leader(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        observe::confirm_leader(&sessions.current(Operation::Observe).await?, election).await
+    }
+
+    async fn follow(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        feed: &mut LeaderFeed,
+    ) -> Result<()> {
+        observe::follow(&self.observing(sessions).await?, election, feed).await
+    }
+
+    async fn watch_queue(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        changed: &Notify,
+    ) -> Result<()> {
+        observe::watch_queue(&self.observing(sessions).await?, election, changed).await
+    }
+
+    async fn leaders(
+        &self,
+        sessions: &Sessions<Self>,
+        prefix: &str,
+    ) -> Result<BTreeMap<ElectionName, Leader>> {
+        observe::leaders(&*sessions.current(Operation::Observe).await?, prefix).await
+    }
+
+    async fn checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
+        observe::checkpoint(&sessions.current(Operation::Checkpoint).await?, election).await
+    }
+
+    async fn checkpoints(&self, sessions: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        observe::checkpoints(&*sessions.current(Operation::Checkpoint).await?).await
+    }
+
+    async fn remove_checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        observe::remove_checkpoint(&sessions.current(Operation::Checkpoint).await?, election).await
+    }
+
+    async fn send(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        to: &str,
+        request: &str,
+    ) -> Result<()> {
+        observe::send(&sessions.current(Operation::Transfer).await?, election, to, request).await
+    }
+
+    async fn end_session(config: C, handle: &str) -> Result<()> {
+        let session = SessionId::parse(handle).ok_or_else(|| malformed_handle(C::BACKEND))?;
+        let deleted = Connection::new(config.into_config().await?)?.delete(&session.key()).await;
+        deleted.map_err(|error| error.during(Operation::Close))
+    }
+
+    fn runtime() -> Result<Handle> {
+        C::runtime()
+    }
+}

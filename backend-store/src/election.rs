@@ -1,0 +1,345 @@
+//! [`Election`]: this process's copy of an election's cell, and the one way to change that cell.
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Deref;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use election_core::backend::{Mailbox, Mutex, depose, random};
+use election_core::{Backoff, ElectionName, Error, Kind, LeadershipHandle, Result, clock};
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::{Notify, watch};
+use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::cells::{ELECTION, ElectionCell, Entry};
+use crate::error::{error, log_failure};
+use crate::session::{IN_FLIGHT, Session};
+use crate::store::{Change, Version};
+
+/// The elections that a session uses at present, by their keys.
+#[derive(Default)]
+pub(crate) struct Elections(Mutex<HashMap<String, Weak<Watch>>>);
+
+impl Elections {
+    pub(crate) fn find(&self, key: &str) -> Option<Arc<Watch>> {
+        self.0.lock().get(key)?.upgrade()
+    }
+
+    pub(crate) fn all(&self) -> Vec<Arc<Watch>> {
+        let mut all = self.0.lock();
+        all.retain(|_, watch| watch.strong_count() > 0);
+        all.values().filter_map(Weak::upgrade).collect()
+    }
+
+    pub(crate) fn review(&self) {
+        self.all().iter().for_each(|election| election.review());
+    }
+}
+
+/// An election, which a task keeps up to date while this exists.
+pub(crate) struct Watch {
+    election: Arc<Election>,
+    task: AbortHandle,
+}
+
+impl Watch {
+    pub(crate) fn of(session: &Arc<Session>, name: &ElectionName) -> Arc<Self> {
+        let key = format!("{ELECTION}{name}");
+        let mut all = session.elections.0.lock();
+        if let Some(watch) = all.get(&key).and_then(Weak::upgrade) {
+            return watch;
+        }
+        let now = Instant::now();
+        let election = Arc::new(Election {
+            session: session.clone(),
+            key: key.clone(),
+            turn: tokio::sync::Mutex::default(),
+            copy: watch::Sender::default(),
+            outages: watch::Sender::default(),
+            failing_since: Mutex::default(),
+            announced: Mutex::default(),
+            due: Notify::new(),
+            candidacies: Mutex::default(),
+            burst: Mutex::new(Burst { began: now, last: now, round_trip: Duration::ZERO }),
+        });
+        let watch =
+            Arc::new(Self { task: tokio::spawn(election.clone().maintain()).abort_handle(), election });
+        all.insert(key, Arc::downgrade(&watch));
+        watch
+    }
+}
+
+impl Deref for Watch {
+    type Target = Election;
+
+    fn deref(&self) -> &Election {
+        &self.election
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+pub(crate) struct Election {
+    pub(crate) session: Arc<Session>,
+    pub(crate) key: String,
+    /// Held through each request for the cell, so that the copy never goes back in time.
+    turn: tokio::sync::Mutex<()>,
+    /// The cell and its version. It is empty until the first read.
+    pub(crate) copy: watch::Sender<(Arc<ElectionCell>, Option<Version>)>,
+    /// Gets the reason whenever the copy could not be kept up to date.
+    pub(crate) outages: watch::Sender<String>,
+    /// Since when every request for the cell has failed.
+    failing_since: Mutex<Option<clock::Instant>>,
+    /// The versions that polls and hints have shown, and the copy did not have.
+    announced: Mutex<Vec<Option<Version>>>,
+    /// Wakes the task.
+    due: Notify,
+    /// The session's candidacies by their serial numbers, from their join until their removal.
+    pub(crate) candidacies: Mutex<HashMap<u64, Candidacy>>,
+    burst: Mutex<Burst>,
+}
+
+pub(crate) struct Candidacy {
+    pub(crate) mailbox: Mailbox,
+    /// The number of the last request to yield.
+    pub(crate) delivered: Option<u64>,
+    pub(crate) leadership: Option<LeadershipHandle>,
+}
+
+/// A series of this process's writes without a gap.
+struct Burst {
+    began: Instant,
+    last: Instant,
+    round_trip: Duration,
+}
+
+/// What a change has decided, with its outcome.
+pub(crate) enum Edit<T> {
+    Write(T),
+    Leave(T),
+}
+
+impl Election {
+    pub(crate) fn cell(&self) -> Arc<ElectionCell> {
+        self.copy.borrow().0.clone()
+    }
+
+    /// Reads the cell from the store.
+    pub(crate) async fn read(&self) -> Result<Arc<ElectionCell>> {
+        let _turn = self.turn.lock().await;
+        self.fetch().await?;
+        Ok(self.cell())
+    }
+
+    /// Reads the cell, and removes the records of sessions that have ended.
+    pub(crate) async fn read_live(&self) -> Result<Arc<ElectionCell>> {
+        let cell = self.read().await?;
+        // The leader may have closed its session since the last poll.
+        if let Some(first) = cell.queue.first().filter(|first| first.session != self.session.id) {
+            self.session.look_up(&first.session).await?;
+        }
+        self.remove_dead().await?;
+        Ok(self.cell())
+    }
+
+    /// Applies `change` to the copy, without the records that are known to be dead, and swaps the result in.
+    ///
+    /// After a conflict it reads the cell and applies `change` again. The conflict may have been with a repetition of the
+    /// same request, so `change` must be idempotent. Only the answer to a swap confirms a change: one that is found
+    /// applied is written again.
+    pub(crate) async fn update<T>(
+        &self,
+        mut change: impl FnMut(&mut ElectionCell) -> Result<Edit<T>>,
+    ) -> Result<T> {
+        let mut turn = self.turn.lock().await;
+        let gives_up = Instant::now() + self.session.config().session.timeout;
+        let mut backoff = None::<Backoff>;
+        loop {
+            let (before, expected) = self.copy.borrow().clone();
+            let mut cell = ElectionCell::clone(&before);
+            cell.queue.retain(|entry| self.is_dead(entry) != Some(true));
+            let outcome = match change(&mut cell)? {
+                Edit::Leave(outcome) if cell.queue.len() == before.queue.len() => return Ok(outcome),
+                Edit::Leave(outcome) | Edit::Write(outcome) => outcome,
+            };
+            let sent = Instant::now();
+            if let Some(version) = self.session.swap(&self.key, expected.as_ref(), cell.encode()).await? {
+                self.wrote(sent);
+                self.publish(cell, Some(version));
+                return Ok(outcome);
+            }
+            if Instant::now() >= gives_up {
+                let why =
+                    "other processes keep changing the election: if hundreds start at once, raise timeout";
+                return Err(error(Kind::Unavailable, why));
+            }
+            // The first conflict may only mean that the copy was old.
+            if let Some(backoff) = &mut backoff {
+                drop(turn);
+                sleep(backoff.next_delay()).await;
+                turn = self.turn.lock().await;
+            } else {
+                let round_trip = sent.elapsed().max(Duration::from_millis(1));
+                backoff = Some(Backoff::new(round_trip, self.gap(round_trip) / 2));
+            }
+            self.fetch().await?;
+        }
+    }
+
+    /// Leaves a gap after a burst of writes. Another process needs a read and a swap without a write in between.
+    pub(crate) async fn let_others_write(&self) {
+        let Burst { began, last, round_trip } = *self.burst.lock();
+        let gap = self.gap(round_trip);
+        if last > began + gap * 4 {
+            // Now and then a long one, for a process that is much further from the store.
+            let is_long = random().is_multiple_of(16);
+            sleep_until(last + if is_long { self.session.config().session.timeout / 4 } else { gap }).await;
+            self.burst.lock().began = Instant::now();
+        }
+    }
+
+    fn gap(&self, round_trip: Duration) -> Duration {
+        let timeout = self.session.config().session.timeout;
+        (round_trip * 6).clamp(timeout / 40, timeout / 10)
+    }
+
+    fn wrote(&self, sent: Instant) {
+        let mut burst = self.burst.lock();
+        let began = if sent >= burst.last + self.gap(burst.round_trip) { sent } else { burst.began };
+        *burst = Burst { began, last: Instant::now(), round_trip: sent.elapsed() };
+    }
+
+    /// Takes the version that a listing or a hint shows. It may be older than the copy.
+    pub(crate) fn announce(&self, version: Option<&Version>) {
+        if self.copy.borrow().1.as_ref() != version {
+            self.announced.lock().push(version.cloned());
+            self.due.notify_one();
+        }
+    }
+
+    pub(crate) fn hint(&self, Change { version, write, .. }: Change) {
+        if let (Some((replaced, value)), Ok(_turn)) = (write, self.turn.try_lock())
+            && self.copy.borrow().1 == Some(replaced)
+            && let Ok(cell) = ElectionCell::decode(&self.key, Some(value), &self.session.generation.name)
+        {
+            return self.publish(cell, version);
+        }
+        self.announce(version.as_ref());
+    }
+
+    /// Wakes the task if a record is dead, or may be.
+    pub(crate) fn review(&self) {
+        if self.cell().queue.iter().any(|entry| self.is_dead(entry) != Some(false)) {
+            self.due.notify_one();
+        }
+    }
+
+    /// Tells the observers that the copy may be out of date.
+    pub(crate) fn report_outage(&self, error: &Error) {
+        self.outages.send_replace(error.reason());
+    }
+
+    /// Notes the failure of a request that will be repeated for as long as it takes.
+    pub(crate) fn failed(&self, error: &Error) {
+        log_failure("cannot read or change an election, retrying", error);
+        self.failing_since.lock().get_or_insert(self.session.now());
+    }
+
+    /// Returns since when the session has been unable to attend to its records in this election.
+    pub(crate) fn stuck_since(&self) -> Option<clock::Instant> {
+        let since = (*self.failing_since.lock())?;
+        self.cell().queue.iter().any(|entry| entry.session == self.session.id).then_some(since)
+    }
+
+    /// Passes on requests to yield, and deposes a leader whose record is no longer first.
+    pub(crate) fn inform_candidacies(&self) {
+        let cell = self.cell();
+        let mut deposed = Vec::new();
+        for (serial, candidacy) in self.candidacies.lock().iter_mut() {
+            let place = cell.place(&self.session.id, *serial);
+            deposed.extend(candidacy.leadership.take_if(|_| place != Some(0)));
+            if let Some((number, request)) = place.and_then(|place| cell.queue[place].request.as_ref())
+                && candidacy.delivered.replace(*number) != Some(*number)
+            {
+                candidacy.mailbox.deliver(request);
+            }
+        }
+        deposed.iter().for_each(depose);
+    }
+
+    async fn maintain(self: Arc<Self>) {
+        loop {
+            self.due.notified().await;
+            if let Err(error) = self.session.run(|| self.catch_up()).await {
+                self.failed(&error);
+                self.report_outage(&error);
+                sleep(self.session.config().poll_interval()).await;
+                // No cell has this version, so it is read again.
+                self.announce(Some(&Version::new("")));
+            }
+        }
+    }
+
+    async fn catch_up(&self) -> Result<()> {
+        let turn = self.turn.lock().await;
+        let version = self.copy.borrow().1.clone();
+        self.announced.lock().retain(|announced| *announced != version);
+        if !self.announced.lock().is_empty() {
+            self.fetch().await?;
+        }
+        drop(turn);
+        self.remove_dead().await
+    }
+
+    async fn remove_dead(&self) -> Result<()> {
+        let cell = self.cell();
+        let suspects = cell.queue.iter().filter(|entry| self.is_dead(entry) != Some(false));
+        let sessions: BTreeSet<_> = suspects.map(|entry| entry.session.clone()).collect();
+        if sessions.is_empty() {
+            return Ok(());
+        }
+        let look_up = |other| async move { self.session.has_ended(&other).await.map(drop) };
+        stream::iter(sessions).map(Ok).try_for_each_concurrent(IN_FLIGHT, look_up).await?;
+        self.update(|_| Ok(Edit::Leave(()))).await
+    }
+
+    /// Returns `None` if its session has to be looked up.
+    fn is_dead(&self, entry: &Entry) -> Option<bool> {
+        if entry.session != self.session.id {
+            return self.session.timers.lock().has_ended(&entry.session);
+        }
+        // One of ours that a restore has brought back. After the session's end, its records must stay for the margin.
+        Some(!self.candidacies.lock().contains_key(&entry.serial) && self.session.state.valid().is_ok())
+    }
+
+    /// Only with the `turn`.
+    async fn fetch(&self) -> Result<()> {
+        let announced = self.announced.lock().len();
+        let (value, version) =
+            self.session.get(&self.key).await?.map(|cell| (cell.value, cell.version)).unzip();
+        self.announced.lock().drain(..announced);
+        self.publish(ElectionCell::decode(&self.key, value, &self.session.generation.name)?, version);
+        Ok(())
+    }
+
+    /// Only with the `turn`.
+    fn publish(&self, cell: ElectionCell, version: Option<Version>) {
+        if cell.last_token < self.cell().last_token {
+            tracing::error!(
+                cell = self.key,
+                "an election was deleted or restored, so its checkpoint may be lost and two may have led: make sure \
+                 that nothing, such as a lifecycle rule, removes cells"
+            );
+        }
+        *self.failing_since.lock() = None;
+        self.session.process.saw_token(cell.last_token);
+        self.copy.send_replace((Arc::new(cell), version));
+        self.inform_candidacies();
+        self.review();
+    }
+}

@@ -1,0 +1,160 @@
+//! [`Objects`]: a cell is an object, and a swap is a conditional `PUT`.
+
+use std::error::Error as _;
+use std::iter::successors;
+
+use async_trait::async_trait;
+use futures::TryStreamExt;
+use object_store::path::Path;
+use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
+
+use crate::{Cell, Store, StoreError, Version};
+
+/// The [`Store`] on an `ObjectStore` of object_store 0.14 that has conditional writes. Its local file system has none.
+///
+/// ```
+/// use election_store::{Config, Objects, StoreCoordinator};
+/// # #[tokio::main] async fn main() -> election_core::Result<()> {
+/// # let memory = std::sync::Arc::new(object_store::memory::InMemory::new());
+/// # let build_client = move || object_store::Result::<_>::Ok(memory.clone());
+///
+/// let config = Config::new(move || {
+///     let client = build_client(); // such as AmazonS3Builder::from_env().with_bucket_name("data").build()
+///     async { Ok(Objects::new(client?, "billing")) }
+/// });
+/// let coordinator = StoreCoordinator::connect(config).await?;
+/// # assert!(coordinator.session_id().is_some());
+/// # Ok(()) }
+/// ```
+///
+/// An idle process sends 13 requests in each TTL. If they cost money, raise the TTL from its default of 10 s.
+#[derive(Debug)]
+pub struct Objects {
+    store: Box<dyn ObjectStore>,
+    folder: Path,
+}
+
+impl Objects {
+    /// Keeps the cells in `PREFIX/election/`, so that a poll lists none of the application's objects.
+    #[must_use]
+    pub fn new(store: impl ObjectStore, prefix: impl Into<Path>) -> Self {
+        Self { store: Box::new(store), folder: prefix.into().join("election") }
+    }
+
+    fn path(&self, key: &str) -> Path {
+        self.folder.clone().join(key)
+    }
+}
+
+#[async_trait]
+impl Store for Objects {
+    async fn get(&self, key: &str) -> Result<Option<Cell>, StoreError> {
+        let object = match self.store.get(&self.path(key)).await {
+            Err(cause) if is_absent(&cause) => return Ok(None),
+            object => object.map_err(explain)?,
+        };
+        let version = version(object.meta.e_tag.clone(), object.meta.version.clone())?;
+        Ok(Some(Cell { value: object.bytes().await.map_err(explain)?.into(), version }))
+    }
+
+    async fn swap(
+        &self,
+        key: &str,
+        expected: Option<&Version>,
+        value: Vec<u8>,
+    ) -> Result<Option<Version>, StoreError> {
+        let mode = expected.map_or(PutMode::Create, |expected| {
+            let mut parts = expected.detail().lines().map(String::from);
+            PutMode::Update(UpdateVersion { e_tag: parts.next(), version: parts.next() })
+        });
+        match self.store.put_opts(&self.path(key), value.into(), mode.into()).await {
+            Ok(put) => version(put.e_tag, put.version).map(Some),
+            // Also S3's 409, which only says that another write is under way. The cell is read again in any case.
+            Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(None),
+            Err(cause) if is_absent(&cause) => Ok(None),
+            Err(cause) => Err(explain(cause)),
+        }
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Version)>, StoreError> {
+        let mut objects = self.store.list(Some(&self.folder));
+        let mut cells = Vec::new();
+        while let Some(object) = objects.try_next().await.map_err(explain)? {
+            // Another prefix may lie below ours.
+            if let Some(key) = object.location.filename().filter(|key| self.path(key) == object.location) {
+                cells.push((key.into(), version(object.e_tag, None)?));
+            }
+        }
+        Ok(cells)
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
+        match self.store.delete(&self.path(key)).await {
+            Err(cause) if !is_absent(&cause) => Err(explain(cause)),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Some listings have an ETag without its quotes.
+fn version(e_tag: Option<String>, number: Option<String>) -> Result<Version, StoreError> {
+    let e_tag = e_tag.ok_or("the answer has no ETag: check that it comes from the object store")?;
+    Ok(Version::new(e_tag.trim_matches('"')).with_detail(format!("{e_tag}\n{}", number.unwrap_or_default())))
+}
+
+/// A gateway's 404, or one for the bucket, must not count: it would end the session of a leader that is alive.
+fn is_absent(cause: &Error) -> bool {
+    let Error::NotFound { source, .. } = cause else { return false };
+    let text = source.to_string();
+    !text.contains("404 Not Found") || matches!(element(&text, "Code"), Some("NoSuchKey" | "BlobNotFound"))
+}
+
+fn explain(cause: Error) -> StoreError {
+    let text = cause.to_string();
+    let Some(code) = element(&text, "Code") else {
+        let root = successors(cause.source(), |&cause| cause.source()).last().map(ToString::to_string);
+        let root =
+            root.filter(|root| !text.contains(root)).map(|root| format!(": {root}")).unwrap_or_default();
+        // It may quote a gateway's whole page.
+        let why = format!("{text:.400}{root}");
+        return match cause {
+            Error::NotImplemented { .. } | Error::NotSupported { .. } => {
+                StoreError::invalid(format!("{why}: use a store that has conditional writes"))
+            }
+            _ if why.contains("invalid peer certificate") => {
+                StoreError::invalid(format!("{why}: check the endpoint, or give its authority as ca=FILE"))
+            }
+            _ if why.contains("configured region") => StoreError::invalid(format!("{why}: set AWS_REGION")),
+            _ if why.contains("/latest/api/token") => format!(
+                "no credentials: outside AWS, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY ({why})"
+            )
+            .into(),
+            _ => why.into(),
+        };
+    };
+    // The rest of the answer may repeat the request, with its session token.
+    let why = format!("{code}: {}", element(&text, "Message").unwrap_or_default().trim_end_matches('.'));
+    match code {
+        "NoSuchBucket" | "InvalidBucketName" | "ContainerNotFound" => {
+            StoreError::invalid(format!("{why}: check its name, or create it"))
+        }
+        "AuthorizationHeaderMalformed" => {
+            StoreError::invalid(format!("{why}: check AWS_REGION and the access key"))
+        }
+        "NotImplemented" => StoreError::invalid(format!("{why}: use a store that has conditional writes")),
+        "AccessDenied" | "AuthorizationPermissionMismatch" => StoreError::denied(format!(
+            "{why}: allow to get, put and delete objects under the prefix, and to list the bucket"
+        )),
+        "InvalidAccessKeyId"
+        | "SignatureDoesNotMatch"
+        | "InvalidToken"
+        | "InvalidTokenId"
+        | "AuthenticationFailed" => StoreError::denied(format!("{why}: check the credentials")),
+        _ => why.into(),
+    }
+}
+
+/// Returns an element of the store's XML answer, which object_store offers only in the text of its error.
+fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
+    text.split_once(&format!("<{name}>"))?.1.split('<').next()
+}

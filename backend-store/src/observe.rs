@@ -1,0 +1,198 @@
+//! What a process does in an election without being a candidate: it observes, lists, and sends requests to yield.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+
+use election_core::backend::{LeaderFeed, Mutex, random};
+use election_core::{CandidateStatus, Checkpoint, ElectionName, FencingToken, Kind, Leader, Result};
+use futures::{StreamExt, TryStreamExt, stream};
+use tokio::sync::Notify;
+
+use crate::cells::{ELECTION, ElectionCell, SessionId};
+use crate::election::{Edit, Watch};
+use crate::error::{error, log_failure};
+use crate::meta::{check_open, until_open};
+use crate::poller::poll;
+use crate::session::{IN_FLIGHT, Session};
+use crate::store::Version;
+
+/// Reads an election of an open generation.
+async fn read(election: &Watch) -> Result<Arc<ElectionCell>> {
+    let session = &election.session;
+    until_open(session).await?;
+    session.run(|| election.read_live()).await
+}
+
+pub(crate) async fn list(session: &Arc<Session>, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
+    Ok(read(&Watch::of(session, name)).await?.candidates())
+}
+
+/// Waits until the first record is of a session that has been seen alive, or there is none.
+pub(crate) async fn confirm_leader(session: &Arc<Session>, name: &ElectionName) -> Result<bool> {
+    let election = Watch::of(session, name);
+    let mut copies = election.copy.subscribe();
+    read(&election).await?;
+    loop {
+        let polled = session.timers_changed.notified();
+        let cell = copies.borrow_and_update().0.clone();
+        let Some(owner) = cell.queue.first().map(|first| &first.session) else { return Ok(false) };
+        let was_seen_alive = session.timers.lock().was_seen_alive(owner);
+        // In a listing, the swap that ends a session looks like a renewal.
+        if *owner == session.id || was_seen_alive && !session.run(|| session.look_up(owner)).await? {
+            return Ok(true);
+        }
+        let news = async {
+            tokio::select! {
+                () = polled => Ok(()),
+                _ = copies.changed() => Ok(()),
+            }
+        };
+        session.state.campaign(news).await?;
+    }
+}
+
+/// Follows an election for as long as the session lasts.
+pub(crate) async fn follow(session: &Arc<Session>, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
+    // Observers may still show a leader of the previous generation, and are told at once that it is unknown.
+    if !session.is_first {
+        check_open(session)?;
+    }
+    let election = Watch::of(session, name);
+    let (mut copies, mut outages) = (election.copy.subscribe(), election.outages.subscribe());
+    loop {
+        let ticket = feed.begin_read();
+        match read(&election).await {
+            // Not an outage, unless the next session cannot be opened.
+            Err(error) if error.kind() == Kind::SessionLost => return Ok(()),
+            read => feed.publish_read(ticket, read?.leader())?,
+        }
+        loop {
+            tokio::select! {
+                biased;
+                _ = session.state.ended() => return Ok(()),
+                () = feed.read_requested() => break,
+                _ = outages.changed() => return Err(error(Kind::Unavailable, &*outages.borrow())),
+                _ = copies.changed() => feed.publish(election.cell().leader())?,
+            }
+        }
+    }
+}
+
+/// Watches a queue for as long as the session lasts.
+pub(crate) async fn watch_queue(session: &Arc<Session>, name: &ElectionName, changed: &Notify) -> Result<()> {
+    let election = Watch::of(session, name);
+    let (mut copies, mut outages) = (election.copy.subscribe(), election.outages.subscribe());
+    loop {
+        // The coordinator's list reads the cell into the copy.
+        changed.notify_one();
+        let known = election.cell().candidates();
+        tokio::select! {
+            biased;
+            _ = session.state.ended() => return Ok(()),
+            _ = outages.changed() => return Err(error(Kind::Unavailable, &*outages.borrow())),
+            _ = copies.wait_for(|(cell, _)| cell.candidates() != known) => {}
+        }
+    }
+}
+
+pub(crate) async fn send(session: &Arc<Session>, name: &ElectionName, to: &str, request: &str) -> Result<()> {
+    let election = Watch::of(session, name);
+    let request = (random(), request.to_owned());
+    let post = |cell: &mut ElectionCell| {
+        let Some(entry) = cell.queue.iter_mut().find(|entry| entry.key() == to) else {
+            return Ok(Edit::Leave(()));
+        };
+        entry.request = Some(request.clone());
+        Ok(Edit::Write(()))
+    };
+    let attempt = || async {
+        election.read().await?;
+        election.update(post).await
+    };
+    session.run(attempt).await
+}
+
+pub(crate) async fn checkpoint(session: &Arc<Session>, name: &ElectionName) -> Result<Checkpoint> {
+    let election = Watch::of(session, name);
+    Ok(checkpoint_of(session, &*session.run(|| election.read()).await?))
+}
+
+pub(crate) fn checkpoint_of(session: &Session, cell: &ElectionCell) -> Checkpoint {
+    let (checkpoint, saved_in) = match &cell.checkpoint {
+        Some(saved) => {
+            (Checkpoint::new(saved.value.bytes.clone(), FencingToken::new(saved.token)), &saved.generation)
+        }
+        None => (Checkpoint::default(), &None),
+    };
+    checkpoint.stale_if(*saved_in != session.generation.name).with_epoch_age(session.generation.age())
+}
+
+pub(crate) async fn remove_checkpoint(session: &Arc<Session>, name: &ElectionName) -> Result<bool> {
+    let election = Watch::of(session, name);
+    let last_save = |cell: &ElectionCell| cell.checkpoint.as_ref().map(|saved| (saved.token, saved.sequence));
+    let first_read = last_save(&*read(&election).await?);
+    // The last candidates of a retired election may have crashed.
+    confirm_leader(session, name).await?;
+    let remove = |cell: &mut ElectionCell| {
+        let is_removed = first_read.is_some() && cell.checkpoint.is_none();
+        if !is_removed && (!cell.queue.is_empty() || last_save(cell) != first_read) {
+            return Ok(Edit::Leave(false));
+        }
+        cell.checkpoint = None;
+        Ok(if first_read.is_some() { Edit::Write(true) } else { Edit::Leave(true) })
+    };
+    session.run(|| election.update(remove)).await
+}
+
+/// What listings have found in the elections, so that the next one reads only those that have changed.
+#[derive(Default)]
+pub(crate) struct Summaries(Mutex<HashMap<String, (Version, Summary)>>);
+
+#[derive(Clone, Default)]
+struct Summary {
+    leader: Option<(SessionId, Leader)>,
+    has_checkpoint: bool,
+}
+
+pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+    until_open(session).await?;
+    let mut leaders = BTreeMap::new();
+    for (name, summary) in summaries(session, prefix).await? {
+        if let Some((owner, leader)) = summary.leader
+            && !session.retry().run(|| session.has_ended(&owner)).await?
+        {
+            leaders.insert(name, leader);
+        }
+    }
+    Ok(leaders)
+}
+
+pub(crate) async fn checkpoints(session: &Session) -> Result<Vec<ElectionName>> {
+    let all = summaries(session, "").await?;
+    Ok(all.into_iter().filter_map(|(name, summary)| summary.has_checkpoint.then_some(name)).collect())
+}
+
+async fn summaries(session: &Session, prefix: &str) -> Result<Vec<(ElectionName, Summary)>> {
+    let mut reads = Vec::new();
+    for (key, version) in session.run(|| poll(session)).await? {
+        let name = key.strip_prefix(ELECTION).filter(|name| name.starts_with(prefix));
+        if let Some(Ok(name)) = name.map(ElectionName::new) {
+            reads.push(async move { Ok((name, Box::pin(summary(session, key, version)).await?)) });
+        }
+    }
+    stream::iter(reads).buffer_unordered(IN_FLIGHT).try_collect().await
+}
+
+async fn summary(session: &Session, key: String, listed: Version) -> Result<Summary> {
+    if let Some((_, known)) = session.summaries.0.lock().get(&key).filter(|(version, _)| *version == listed) {
+        return Ok(known.clone());
+    }
+    let Some(found) = session.run(|| session.get(&key)).await? else { return Ok(Summary::default()) };
+    let cell = ElectionCell::decode(&key, Some(found.value), &session.generation.name);
+    let cell = cell.inspect_err(|error| log_failure("an election is not listed", error)).unwrap_or_default();
+    session.process.saw_token(cell.last_token);
+    let leader = cell.queue.first().and_then(|first| Some((first.session.clone(), first.leader()?)));
+    let summary = Summary { leader, has_checkpoint: cell.checkpoint.is_some() };
+    session.summaries.0.lock().insert(key, (found.version, summary.clone()));
+    Ok(summary)
+}

@@ -1,0 +1,128 @@
+//! What runs beside a session's renewals: the poll, the hints, and the ending of sessions that have expired.
+//!
+//! One listing shows which elections have changed, and which sessions have been renewed. So an idle process reads no
+//! cell, however many elections and other processes there are.
+
+use std::collections::HashMap;
+
+use election_core::backend::about;
+use election_core::{Backoff, Kind, Result};
+use futures::{StreamExt, stream};
+use tokio::time::{sleep, timeout};
+
+use crate::cells::{SessionCell, SessionId, encode};
+use crate::error::{error, log_failure};
+use crate::meta;
+use crate::session::{IN_FLIGHT, Session};
+use crate::store::Version;
+
+/// Runs until the future is dropped with its session.
+pub(crate) async fn run(session: &Session) {
+    tokio::join!(keep_polling(session), listen(session), end_expired(session), meta::maintain(session));
+}
+
+async fn keep_polling(session: &Session) {
+    let interval = session.config().poll_interval();
+    let mut backoff = Backoff::new(interval / 16, interval);
+    let mut has_failed = false;
+    loop {
+        sleep(if has_failed { backoff.next_delay() } else { about(interval) }).await;
+        let polled = poll(session).await;
+        match &polled {
+            Ok(_) => backoff.reset(),
+            // One failure is no outage.
+            Err(error) if has_failed => {
+                log_failure("a poll failed, retrying", error);
+                session.elections.all().iter().for_each(|election| election.report_outage(error));
+            }
+            Err(_) => {}
+        }
+        has_failed = polled.is_err();
+    }
+}
+
+/// Lists the store, passes on what has changed, and returns the listing.
+pub(crate) async fn poll(session: &Session) -> Result<HashMap<String, Version>> {
+    let listing: HashMap<_, _> = session.list().await?.into_iter().collect();
+    let received = session.now();
+    *session.polled.lock() = received;
+    let mut sessions: HashMap<_, _> = listing
+        .iter()
+        .filter_map(|(key, version)| Some((SessionId::of_key(key)?, version.clone())))
+        .collect();
+    let is_listed = sessions.remove(&session.id).is_some();
+    session.timers.lock().listed(sessions, received);
+    session.timers_changed.notify_waiters();
+    for election in session.elections.all() {
+        election.announce(listing.get(&election.key));
+        election.review();
+    }
+    if !is_listed {
+        session.look_up(&session.id).await?;
+    }
+    Ok(listing)
+}
+
+async fn listen(session: &Session) {
+    let interval = session.config().poll_interval();
+    let mut backoff = Backoff::new(interval / 16, interval);
+    loop {
+        // The renewals report its error.
+        if let Ok(link) = session.link().await {
+            while let Some(change) = link.next_change().await {
+                backoff.reset();
+                if let Some(election) = session.elections.find(&change.key) {
+                    election.hint(change);
+                } else if let (Some(deleted), None) = (SessionId::of_key(&change.key), change.version) {
+                    // Only a hint: the elections that have a record of it look it up.
+                    session.timers.lock().forget(&deleted);
+                    session.elections.review();
+                    if deleted == session.id {
+                        let _ = session.look_up(&deleted).await;
+                    }
+                }
+            }
+        }
+        sleep(backoff.next_delay()).await;
+    }
+}
+
+async fn end_expired(session: &Session) {
+    loop {
+        let changed = session.timers_changed.notified();
+        let now = session.now();
+        let expired = session.timers.lock().expired(now);
+        if expired.is_empty() {
+            let next = session.timers.lock().next_expiry();
+            let wait = next.map_or(session.config().session.ttl, |next| next.saturating_duration_since(now));
+            let _ = timeout(wait, changed).await;
+        }
+        let end = |(other, timed)| async move {
+            if let Err(error) = session.retry().run(|| end(session, &other, &timed)).await {
+                log_failure("cannot end an expired session, retrying", &error);
+                sleep(session.config().poll_interval()).await;
+            }
+        };
+        stream::iter(expired).for_each_concurrent(IN_FLIGHT, end).await;
+    }
+}
+
+/// Ends a session whose cell has had the version `timed` for its TTL, unless it has been renewed after all.
+async fn end(session: &Session, other: &SessionId, timed: &Version) -> Result<()> {
+    let Some((cell, version)) = session.read_session(other).await? else {
+        session.saw_end(other);
+        return Ok(());
+    };
+    if !cell.ended && version != *timed {
+        session.timers.lock().saw(other.clone(), version, session.now());
+        return Ok(());
+    }
+    // A deletion has no condition. This swap makes sure that no renewal has come in between.
+    let ended = encode(&SessionCell { ended: true, ..cell });
+    if !cell.ended && session.swap(&other.key(), Some(&version), ended).await?.is_none() {
+        return Err(error(Kind::Unavailable, "its cell keeps changing"));
+    }
+    tracing::debug!(session = other.as_str(), "another process's session has expired");
+    session.saw_end(other);
+    session.process.connection.delete(&other.key()).await
+}

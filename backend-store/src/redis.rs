@@ -1,0 +1,307 @@
+//! Leader election on Redis 6.2 or later, or on Valkey: one primary, without Sentinel or Cluster.
+//!
+//! All cells are fields of one hash, so a flush or an eviction takes all or none. Redis loses confirmed writes then, and
+//! in a restart or a failover. Each request finds that out from the server's `run_id` and `master_replid`, and from a
+//! random name in the hash. All leaderships then end, and no candidate is elected for [`max_ttl`](Config::max_ttl). The
+//! first use of a server looks the same, and waits as long.
+//!
+//! These are **not detected**, and can give two leaders: an old primary that still runs after a failover (see
+//! [`fenced_failover`](Config::fenced_failover)); `RESTORE` or `SWAPDB` of the hash; a proxy in front of two primaries.
+//!
+//! The smallest ACL, for the root `election`. A database other than 0 also needs `+select`.
+//!
+//! ```text
+//! ACL SETUSER app on >PASSWORD ~election &election:* +eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe
+//! ```
+
+mod config;
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+
+use async_trait::async_trait;
+use election_core::Result;
+use election_core::backend::url::Address;
+use election_core::backend::{Credentials, GenericCoordinator, log_due, random};
+use futures::stream::{self, BoxStream, StreamExt};
+use redis::aio::MultiplexedConnection;
+use redis::{
+    AsyncConnectionConfig, ErrorKind, FromRedisValue, InfoDict, ProtocolVersion, PushInfo, PushKind,
+    RedisConnectionInfo, RedisError, Script, Value, cmd,
+};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+use crate::config::Settings;
+use crate::error::StoreError;
+use crate::{Cell, Change, Driver, Store, Version, tls};
+pub use config::Config;
+
+/// The coordinator on Redis or Valkey: `RedisCoordinator::connect(config)`. It has one connection.
+pub type RedisCoordinator = GenericCoordinator<Driver<Config>>;
+
+const SCRIPT: &str = include_str!("redis/cells.lua");
+static HASH: LazyLock<String> = LazyLock::new(|| Script::new(SCRIPT).get_hash().into());
+
+const COMMANDS: &str = "+eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe";
+
+const REPLICAS: &str = "the server has replicas, and if one is promoted while this primary still runs, there are two \
+                        leaders. If your failover stops the old primary first, or there is none, add \
+                        fenced_failover=yes to the URL. Sentinel does not stop it: use a server without replicas then";
+
+impl Settings for Config {
+    const BACKEND: &'static str = "redis";
+
+    async fn into_config(self) -> Result<crate::Config> {
+        self.validate()?;
+        let has_tls = self.tls.is_some();
+        let login =
+            RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
+        let login = self.user.iter().fold(login, RedisConnectionInfo::set_username);
+        let has_user = self.user.is_some();
+        let credentials = Credentials::new(self.password.as_ref(), self.tls.as_ref(), move |secrets| {
+            // Without a password, the client would not name the user.
+            let password =
+                secrets.password.as_ref().map(|it| it.text()).transpose()?.or(has_user.then_some(""));
+            let tls = has_tls.then(|| tls::client(secrets)).transpose()?.map(|tls| Arc::new(tls).into());
+            Ok((password.iter().fold(login.clone(), RedisConnectionInfo::set_password), tls))
+        });
+        credentials.check().await?;
+        let Self { session, poll, max_ttl, .. } = self.clone();
+        let server = Arc::new(Server {
+            address: self.address()?,
+            config: self,
+            credentials,
+            was_accepted: false.into(),
+        });
+        Ok(crate::Config { session, poll, max_ttl, ..crate::Config::new(move || server.clone().open()) })
+    }
+}
+
+struct Server {
+    config: Config,
+    address: Address,
+    credentials: Credentials<(RedisConnectionInfo, Option<TlsConnector>)>,
+    /// Replicas that appear after that get only a warning.
+    was_accepted: AtomicBool,
+}
+
+trait Socket: AsyncRead + AsyncWrite + Unpin + Send {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Socket for T {}
+
+impl Server {
+    async fn open(self: Arc<Self>) -> Result<Redis, StoreError> {
+        let (login, tls) = &*self.credentials.load().await.map_err(StoreError)?;
+        let (push, pushes) = mpsc::channel(1024);
+        let options = AsyncConnectionConfig::new().set_response_timeout(None).set_push_sender(move |info| {
+            // A hint may be lost.
+            let _ = push.try_send(info);
+            Ok::<(), ()>(())
+        });
+        let connected =
+            MultiplexedConnection::new_with_config(login, self.dial(tls.as_ref()).await?, options).await;
+        let (mut connection, driver) = connected.map_err(|cause| self.explain(cause))?;
+        let task = JoinSet::from_iter([driver]);
+        self.accept(&mut connection).await?;
+        let mut redis =
+            Redis { server: self, connection, generation: String::new(), pushes: Some(pushes), _task: task };
+        redis.generation = redis.call("open", &[unique().as_bytes()]).await?;
+        let root = &redis.server.config.root;
+        match redis.connection.subscribe(format!("{root}:{}", redis.generation)).await {
+            Err(cause) if cause.code().is_none() => return Err(redis.server.explain(cause)),
+            Err(cause) if log_due("redis: subscribe") => {
+                tracing::warn!(%cause, "a handover waits for a poll: grant `&{root}:* +publish +subscribe`");
+            }
+            _ => {}
+        }
+        redis.server.was_accepted.store(true, Ordering::SeqCst);
+        Ok(redis)
+    }
+
+    async fn dial(&self, tls: Option<&TlsConnector>) -> Result<Box<dyn Socket>, StoreError> {
+        let address = &self.address;
+        let unreachable = |cause| format!("cannot connect to {address}: {cause}");
+        #[cfg(unix)]
+        if address.host.starts_with('/') {
+            return Ok(Box::new(tokio::net::UnixStream::connect(&address.host).await.map_err(unreachable)?));
+        }
+        let socket = TcpStream::connect((&*address.host, address.port)).await.map_err(unreachable)?;
+        socket.set_nodelay(true)?;
+        let Some(tls) = tls else { return Ok(Box::new(socket)) };
+        match tls
+            .connect(ServerName::try_from(address.host.clone()).map_err(StoreError::invalid)?, socket)
+            .await
+        {
+            Ok(socket) => Ok(Box::new(socket)),
+            Err(cause) if cause.kind() == std::io::ErrorKind::InvalidData => {
+                Err(StoreError::invalid(format!(
+                    "TLS with {address} has failed ({cause}): check that this port has TLS, that the certificate names this \
+                 host, and that ca=FILE has its authority"
+                )))
+            }
+            Err(cause) => Err(unreachable(cause).into()),
+        }
+    }
+
+    /// Refuses what is not supported, and selects the database.
+    async fn accept(&self, connection: &mut MultiplexedConnection) -> Result<(), StoreError> {
+        let info: InfoDict =
+            cmd("INFO").query_async(connection).await.map_err(|cause| self.explain(cause))?;
+        let mode: Option<String> = info.get("redis_mode").or_else(|| info.get("server_mode"));
+        if let Some(mode) = mode.filter(|mode| mode != "standalone") {
+            return Err(StoreError::invalid(format!(
+                "the server runs in {mode} mode, which is not supported, because its failover can leave two primaries: \
+                 give the address of a standalone server"
+            )));
+        }
+        let has_replicas = info.get::<u64>("connected_slaves").is_some_and(|replicas| replicas > 0);
+        if has_replicas && !self.config.fenced_failover && !self.was_accepted.load(Ordering::SeqCst) {
+            return Err(StoreError::invalid(REPLICAS));
+        }
+        if self.config.db != 0 {
+            cmd("SELECT")
+                .arg(self.config.db)
+                .exec_async(connection)
+                .await
+                .map_err(|cause| self.explain(cause))?;
+        }
+        Ok(())
+    }
+
+    fn explain(&self, cause: RedisError) -> StoreError {
+        let Config { root, db, tls, .. } = &self.config;
+        // Redis 6 wraps the errors of a script's commands, so their codes are only in the text.
+        let text = format!("{} {}", cause.code().unwrap_or_default(), cause.detail().unwrap_or_default());
+        let has = |words: &[&str]| words.iter().any(|word| text.contains(word));
+        if cause.kind() == ErrorKind::RESP3NotSupported
+            || has(&["nknown command", "nknown Redis command", "NOPROTO", "NOIDENTITY"])
+        {
+            // Not quoted: the server repeats the arguments of an unknown command, and those of HELLO have the password.
+            StoreError::invalid(
+                "the server lacks HELLO 3, EVAL, or INFO with run_id and master_replid: use Redis 6.2 or later, or \
+                 Valkey, without a proxy and with these commands enabled",
+            )
+        } else if has(&["WRONGPASS", "NOAUTH"]) {
+            StoreError::denied(
+                "the login is wrong or missing: give redis://USER:PASSWORD@HOST or redis://:PASSWORD@HOST",
+            )
+        } else if has(&["NOPERM", "ACL failure", "user executing the script"]) {
+            let select = if *db == 0 { "" } else { " +select" };
+            StoreError::denied(format!(
+                "the user lacks a right: grant `~{root} &{root}:* {COMMANDS}{select}` ({text})"
+            ))
+        } else if has(&["READONLY"]) {
+            StoreError::invalid("the server is a replica: give the address of the primary")
+        } else if has(&["WRONGTYPE"]) {
+            StoreError::invalid(format!(
+                "root is {root:?}, and that key is not a hash: give another with root=NAME"
+            ))
+        } else if has(&["DB index"]) {
+            StoreError::invalid(format!(
+                "the database is {db}, which the server does not have: give a lower number"
+            ))
+        } else if cause.is_io_error() && !self.was_accepted.load(Ordering::SeqCst) {
+            let remedy =
+                if tls.is_some() { "a client certificate, give cert and key" } else { "TLS, give rediss://" };
+            format!("{}: {cause}: if the server needs {remedy}", self.address).into()
+        } else {
+            format!("{}: {cause}", self.address).into()
+        }
+    }
+}
+
+/// One connection, in one generation.
+struct Redis {
+    server: Arc<Server>,
+    connection: MultiplexedConnection,
+    generation: String,
+    pushes: Option<mpsc::Receiver<PushInfo>>,
+    /// Dropping it closes the socket, even if answers are outstanding.
+    _task: JoinSet<()>,
+}
+
+impl Redis {
+    async fn call<T: FromRedisValue>(&self, operation: &str, arguments: &[&[u8]]) -> Result<T, StoreError> {
+        let run = |command, script: &str| {
+            let mut request = cmd(command);
+            request
+                .arg(script)
+                .arg(1)
+                .arg(&self.server.config.root)
+                .arg(operation)
+                .arg(&self.generation)
+                .arg(arguments);
+            async move { request.query_async::<Value>(&mut self.connection.clone()).await }
+        };
+        let answer = match run("EVALSHA", &HASH).await {
+            Err(cause) if cause.code() == Some("NOSCRIPT") => run("EVAL", SCRIPT).await,
+            answer => answer,
+        };
+        Ok(T::from_redis_value(answer.map_err(|cause| self.server.explain(cause))?)?)
+    }
+}
+
+#[async_trait]
+impl Store for Redis {
+    async fn get(&self, key: &str) -> Result<Option<Cell>, StoreError> {
+        let (version, value): (Option<String>, Option<Vec<u8>>) = self.call("get", &[key.as_bytes()]).await?;
+        Ok(version.zip(value).map(|(version, value)| Cell { value, version: Version::new(version) }))
+    }
+
+    async fn swap(
+        &self,
+        key: &str,
+        expected: Option<&Version>,
+        value: Vec<u8>,
+    ) -> Result<Option<Version>, StoreError> {
+        let (expected, version) = (expected.map_or("", Version::as_str), unique());
+        let arguments = [key.as_bytes(), expected.as_bytes(), version.as_bytes(), &value];
+        Ok(self.call::<bool>("swap", &arguments).await?.then(|| Version::new(version)))
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Version)>, StoreError> {
+        let (fields, replicas): (String, u64) = self.call("list", &[]).await?;
+        if replicas > 0 && !self.server.config.fenced_failover && log_due(REPLICAS) {
+            tracing::warn!("{REPLICAS}");
+        }
+        let cells = fields.lines().filter_map(|cell| cell.split_once(' '));
+        Ok(cells.map(|(key, version)| (key.into(), Version::new(version))).collect())
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
+        self.call("delete", &[key.as_bytes()]).await
+    }
+
+    fn generation(&self) -> Option<String> {
+        Some(self.generation.clone())
+    }
+
+    fn changes(&mut self) -> BoxStream<'static, Change> {
+        let next = async |mut pushes: Option<mpsc::Receiver<PushInfo>>| loop {
+            let push = pushes.as_mut()?.recv().await.filter(|push| push.kind != PushKind::Disconnection)?;
+            if let (PushKind::Message, [_, Value::BulkString(message)]) = (push.kind, &push.data[..]) {
+                return Some((parse_hint(message), pushes));
+            }
+        };
+        stream::unfold(self.pushes.take(), next).boxed()
+    }
+}
+
+/// Parses `KEY [VERSION [REPLACED VALUE]]`.
+fn parse_hint(message: &[u8]) -> Change {
+    let mut parts = message.splitn(4, |byte| *byte == b' ');
+    let mut word = || parts.next().map(String::from_utf8_lossy);
+    let change = Change::new(word().unwrap_or_default(), word().map(Version::new));
+    match (word(), parts.next()) {
+        (Some(replaced), Some(value)) => change.with_value(Version::new(replaced), value.into()),
+        _ => change,
+    }
+}
+
+fn unique() -> String {
+    format!("{:016x}", random())
+}

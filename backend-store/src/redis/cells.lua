@@ -1,0 +1,73 @@
+-- Every request. KEYS[1] is the hash, in which the field KEY has a cell's value and #KEY its version.
+local root, operation, generation, key = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
+
+local function field(info, name)
+  local _, last = string.find(info, '\n' .. name .. ':', 1, true)
+  return last and string.match(info, '^%w+', last + 1)
+end
+
+local function write(...)
+  -- A full server lets a script go on once it has deleted. The leader may be the process that makes room.
+  redis.call('HDEL', root, '')
+  redis.call('HSET', root, ...)
+end
+
+-- Hints may be lost, so a user without the right to publish is no error.
+local function hint(message)
+  redis.pcall('PUBLISH', root .. ':' .. generation, message)
+end
+
+local server, replication = redis.call('INFO', 'server'), redis.call('INFO', 'replication')
+local run, history = field(server, 'run_id'), field(replication, 'master_replid')
+if not run or not history then
+  return redis.error_reply('NOIDENTITY INFO lacks run_id or master_replid')
+end
+if field(replication, 'role') ~= 'master' then
+  return redis.error_reply('READONLY this server is a replica')
+end
+
+-- The name goes with the hash, in a flush or an eviction.
+local name = redis.call('HGET', root, '@name')
+if not name and operation == 'open' then
+  -- With the time, so that a repetition of this request cannot bring a name back.
+  name = key .. (field(server, 'server_time_usec') or '')
+  write('@name', name)
+end
+local current = name and string.sub(redis.sha1hex(run .. history .. name), 1, 16)
+if operation == 'open' then
+  return current
+elseif current ~= generation then
+  return redis.error_reply('GENERATION the server may have lost data')
+end
+
+if operation == 'get' then
+  return redis.call('HMGET', root, '#' .. key, key)
+elseif operation == 'swap' then
+  local expected, version, value = ARGV[4], ARGV[5], ARGV[6]
+  -- An administrator may have deleted only the value.
+  local found = redis.call('HEXISTS', root, key) == 1 and redis.call('HGET', root, '#' .. key) or ''
+  if found ~= expected then
+    return 0
+  end
+  write('#' .. key, version, key, value)
+  -- Renewals would wake every process. All get each hint, so only a small value comes with it.
+  if string.sub(key, 1, 9) == 'election.' then
+    hint(key .. ' ' .. version .. (#value <= 2048 and ' ' .. expected .. ' ' .. value or ''))
+  end
+  return 1
+elseif operation == 'list' then
+  -- Not HSCAN, for which Redis 7 copies every value.
+  local cells = {}
+  for _, cell in ipairs(redis.call('HKEYS', root)) do
+    local version = string.find(cell, '^%a') and redis.call('HGET', root, '#' .. cell)
+    if version then
+      table.insert(cells, cell .. ' ' .. version)
+    end
+  end
+  return { table.concat(cells, '\n'), tonumber(field(replication, 'connected_slaves')) or 0 }
+elseif operation == 'delete' then
+  if redis.call('HDEL', root, '#' .. key, key) > 0 then
+    hint(key)
+  end
+  return 1
+end

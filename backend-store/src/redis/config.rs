@@ -1,0 +1,158 @@
+//! [`Config`] and its URL.
+
+use std::str::FromStr;
+use std::time::Duration;
+
+use election_core::backend::url::{Address, Syntax, Url};
+use election_core::{Credential, Error, Result, SessionOptions, TlsOptions};
+use serde::{Deserialize, Deserializer};
+
+use crate::config::{MAX_TTL, TIMEOUT, TTL, validate, validate_max_ttl};
+
+const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
+    .with_tls_scheme("rediss")
+    .with_default_port(6379)
+    .with_login()
+    .with_sockets();
+
+/// The settings of a [`RedisCoordinator`](super::RedisCoordinator). Parse them from a URL, deserialise them from a URL or a
+/// map of its parameters, or set the fields of `Config::default()`.
+///
+/// `redis://USER:PASSWORD@HOST:PORT/DB?NAME=VALUE&…`, or `rediss://` for TLS. As for `redis-cli`, every part is optional,
+/// and a login without a colon is a password.
+///
+/// | URL | field | default |
+/// | --- | --- | --- |
+/// | `host:6379`, `%2Frun%2Fredis.sock` | [`server`](Self::server) | `127.0.0.1:6379` |
+/// | `user:password@`, `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | none |
+/// | `/2`, `db=2` | [`db`](Self::db) | 0 |
+/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | the system's authorities |
+/// | `root=billing` | [`root`](Self::root) | `election` |
+/// | `fenced_failover=yes` | [`fenced_failover`](Self::fenced_failover) | `no` |
+/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 10 s, a timeout of 4 s |
+/// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
+/// | `max_ttl=30s` | [`max_ttl`](Self::max_ttl) | 15 s |
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Config {
+    /// The primary as `host:port`, or the path of its Unix socket.
+    pub server: String,
+    /// The user of an ACL.
+    pub user: Option<String>,
+    /// Its password, or that of `requirepass`. It is read again for each connection.
+    pub password: Option<Credential>,
+    /// The number of the database.
+    pub db: u64,
+    /// `None` is plain text. Without a `ca`, the system's authorities are trusted.
+    pub tls: Option<TlsOptions>,
+    /// The key of the hash that holds all elections: 1 to 128 of `A-Z a-z 0-9 . _ - : / { }`.
+    pub root: String,
+    /// Your promise that the old primary is stopped before a replica is promoted. Without it, a server that has replicas
+    /// is refused: an old primary that still runs goes on confirming its leader's renewals. Sentinel does not keep it.
+    pub fenced_failover: bool,
+    /// The TTL, and the other settings that all backends have.
+    pub session: SessionOptions,
+    /// As [`crate::Config::poll`]. A handover does not wait for it.
+    pub poll: Option<Duration>,
+    /// As [`crate::Config::max_ttl`]: the time without a leader after a restart, and the same in all processes.
+    pub max_ttl: Duration,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            server: "127.0.0.1:6379".into(),
+            user: None,
+            password: None,
+            db: 0,
+            tls: None,
+            root: "election".into(),
+            fenced_failover: false,
+            session: SessionOptions::new(TTL, TIMEOUT),
+            poll: None,
+            max_ttl: MAX_TTL,
+        }
+    }
+}
+
+impl FromStr for Config {
+    type Err = Error;
+
+    fn from_str(url: &str) -> Result<Self> {
+        let login = url.split('?').next().and_then(|url| url.split_once("://")?.1.rsplit_once('@'));
+        if login.is_some_and(|(login, _)| !login.contains(':'))
+            && !url.contains("password=")
+            && !url.contains("password_file=")
+        {
+            return SYNTAX.parse(&url.replacen("://", "://:", 1), Self::read);
+        }
+        SYNTAX.parse(url, Self::read)
+    }
+}
+
+impl<'de> Deserialize<'de> for Config {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        SYNTAX.deserialize(deserializer)
+    }
+}
+
+impl Config {
+    fn read(url: &mut Url<'_>) -> Result<Self> {
+        let mut config = Self {
+            user: url.take::<String>("user")?.filter(|user| !user.is_empty()),
+            password: url.secret("password", "password_file")?,
+            tls: url.tls()?,
+            poll: url.take("poll")?,
+            ..Self::default()
+        };
+        match &url.servers()[..] {
+            [] => {}
+            [server] => config.server.clone_from(server),
+            _ => {
+                return Err(Error::invalid_config(
+                    "several servers are given: give only the primary. Sentinel and Cluster are not supported",
+                ));
+            }
+        }
+        let path = url.path().trim_end_matches('/');
+        if !path.is_empty() {
+            // Not quoted: if the URL lacks its '@', this is a part of the password.
+            let why =
+                "the URL's path is not the number of a database: give /0, and the hash's key as ?root=NAME";
+            config.db = path.parse().map_err(|_| Error::invalid_config(why))?;
+        }
+        url.read("db", &mut config.db)?;
+        url.read("root", &mut config.root)?;
+        url.read("fenced_failover", &mut config.fenced_failover)?;
+        url.read("max_ttl", &mut config.max_ttl)?;
+        url.read_session(&mut config.session)?;
+        // The application's own client may need it in the same URL.
+        url.take::<String>("protocol")?;
+        url.defer(config.validate());
+        Ok(config)
+    }
+
+    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
+    pub fn validate(&self) -> Result<()> {
+        if self.address()?.host.starts_with('/') && self.tls.is_some() {
+            return Err(Error::invalid_config(
+                "a Unix socket has no TLS: give redis:// instead of rediss://",
+            ));
+        }
+        self.tls.iter().try_for_each(TlsOptions::validate_identity)?;
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:/{}".contains(&byte);
+        if !(1..=128).contains(&self.root.len()) || !self.root.bytes().all(is_allowed) {
+            let why = format!("root is {:?}: give 1 to 128 of A-Z a-z 0-9 . _ - : / {{ }}", self.root);
+            return Err(Error::invalid_config(why));
+        }
+        validate(&self.session, self.poll)?;
+        validate_max_ttl(self.session.ttl, self.max_ttl)
+    }
+
+    pub(super) fn address(&self) -> Result<Address> {
+        SYNTAX.address(&self.server)
+    }
+}

@@ -1,0 +1,141 @@
+//! HTTP and signatures for object_store. Its own would turn on a provider for rustls, which is the application's choice.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use hmac::{Hmac, KeyInit};
+use http_body_util::BodyExt;
+use hyper_rustls::HttpsConnector;
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::{self, Connect, proxy::Tunnel};
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use object_store::client::{
+    CryptoProvider, DigestAlgorithm, DigestContext, HmacContext, HttpClient, HttpConnector, HttpError,
+    HttpErrorKind, HttpRequest, HttpRequestBody, HttpResponse, HttpResponseBody, HttpService, Signer,
+    SigningAlgorithm,
+};
+use object_store::{ClientOptions, Error, Result};
+use sha2::Sha256;
+use sha2::digest::FixedOutput;
+use tokio_rustls::rustls::ClientConfig;
+
+#[derive(Debug)]
+pub(super) struct Connector(pub(super) Option<ClientConfig>);
+
+impl HttpConnector for Connector {
+    fn connect(&self, _: &ClientOptions) -> Result<HttpClient> {
+        Ok(HttpClient::new(Route { tls: self.0.clone(), client: OnceLock::new() }))
+    }
+}
+
+/// The way to one host: the store, or the service that issues credentials. Only its first request tells which.
+#[derive(Debug)]
+struct Route {
+    tls: Option<ClientConfig>,
+    client: OnceLock<HttpClient>,
+}
+
+#[async_trait]
+impl HttpService for Route {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let client = self.client.get_or_init(|| {
+            let mut tcp = connect::HttpConnector::new();
+            tcp.set_nodelay(true);
+            // Shorter than a request's default timeout, so that the error names the host.
+            tcp.set_connect_timeout(Some(Duration::from_secs(4)));
+            let Some(tls) = self.tls.clone().filter(|_| request.uri().scheme_str() == Some("https")) else {
+                return pool(tcp);
+            };
+            let Some(proxy) = Matcher::from_env().intercept(request.uri()) else {
+                tcp.enforce_http(false);
+                return pool(HttpsConnector::from((tcp, tls)));
+            };
+            let tunnel = proxy
+                .basic_auth()
+                .cloned()
+                .into_iter()
+                .fold(Tunnel::new(proxy.uri().clone(), tcp), Tunnel::with_auth);
+            pool(HttpsConnector::from((tunnel, tls)))
+        });
+        client.execute(request).await
+    }
+}
+
+fn pool(connector: impl Connect + Clone + std::fmt::Debug + Send + Sync + 'static) -> HttpClient {
+    HttpClient::new(Pool(
+        Client::builder(TokioExecutor::new()).pool_timer(TokioTimer::new()).build(connector),
+    ))
+}
+
+#[derive(Debug)]
+struct Pool<C>(Client<C, HttpRequestBody>);
+
+#[async_trait]
+impl<C: Connect + Clone + std::fmt::Debug + Send + Sync + 'static> HttpService for Pool<C> {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let mut repetitions = 0..3;
+        let response = loop {
+            match self.0.request(request.clone()).await {
+                // The server may have closed a pooled connection, as MinIO does after each conflict.
+                Err(cause) if !cause.is_connect() && repetitions.next().is_some() => {}
+                response => break response.map_err(|cause| HttpError::new(HttpErrorKind::Unknown, cause))?,
+            }
+        };
+        Ok(response.map(|body| {
+            HttpResponseBody::new(body.map_err(|cause| HttpError::new(HttpErrorKind::Unknown, cause)))
+        }))
+    }
+}
+
+/// SHA-256 and its HMAC, which are all that S3's signatures need.
+#[derive(Debug)]
+pub(super) struct Signing;
+
+impl CryptoProvider for Signing {
+    fn digest(&self, algorithm: DigestAlgorithm) -> Result<Box<dyn DigestContext>> {
+        let DigestAlgorithm::Sha256 = algorithm else { return Err(unsupported()) };
+        Ok(Box::new(Hash { state: Sha256::default(), output: Vec::new() }))
+    }
+
+    fn hmac(&self, algorithm: DigestAlgorithm, secret: &[u8]) -> Result<Box<dyn HmacContext>> {
+        let DigestAlgorithm::Sha256 = algorithm else { return Err(unsupported()) };
+        let state = Hmac::<Sha256>::new_from_slice(secret).expect("HMAC takes a key of any length");
+        Ok(Box::new(Hash { state, output: Vec::new() }))
+    }
+
+    fn sign(&self, _: SigningAlgorithm, _: &[u8]) -> Result<Box<dyn Signer>> {
+        Err(unsupported())
+    }
+}
+
+fn unsupported() -> Error {
+    Error::NotSupported { source: "only SHA-256 is available".into() }
+}
+
+struct Hash<T> {
+    state: T,
+    output: Vec<u8>,
+}
+
+impl<T: FixedOutput + Clone + Send> DigestContext for Hash<T> {
+    fn update(&mut self, data: &[u8]) {
+        self.state.update(data);
+    }
+
+    fn finish(&mut self) -> Result<&[u8]> {
+        self.output = self.state.clone().finalize_fixed().to_vec();
+        Ok(&self.output)
+    }
+}
+
+impl HmacContext for Hash<Hmac<Sha256>> {
+    fn update(&mut self, data: &[u8]) {
+        DigestContext::update(self, data);
+    }
+
+    fn finish(&mut self) -> Result<&[u8]> {
+        DigestContext::finish(self)
+    }
+}

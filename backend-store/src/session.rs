@@ -1,0 +1,294 @@
+//! [`Session`]: how one is opened, renewed and closed, and the requests that are sent in its generation.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use election_core::backend::{Mutex, RequestLimiter, Retry, SessionState, log_due};
+use election_core::clock::{Clock, Instant};
+use election_core::{Kind, Loss, Operation, Result};
+use tokio::sync::Notify;
+
+use crate::cells::{SessionCell, SessionId, decode, encode};
+use crate::clock::unix_micros;
+use crate::config::{Config, validate_max_ttl};
+use crate::connection::{Connection, Link};
+use crate::election::Elections;
+use crate::error::{error, log_failure};
+use crate::meta::{self, Generation};
+use crate::observe::Summaries;
+use crate::poller;
+use crate::store::{Cell, Version};
+use crate::timers::Timers;
+
+/// How many requests of one kind are in flight. A renewal may wait behind them in the store's client.
+pub(crate) const IN_FLIGHT: usize = 16;
+
+/// What the sessions of one coordinator share.
+pub(crate) struct Process {
+    pub(crate) connection: Connection,
+    pub(crate) limiter: RequestLimiter,
+    clock: Arc<dyn Clock>,
+    highest_token: AtomicU64,
+}
+
+impl Process {
+    pub(crate) fn new(config: Config, clock: Arc<dyn Clock>) -> Result<Self> {
+        Ok(Self {
+            connection: Connection::new(config)?,
+            limiter: RequestLimiter::new(IN_FLIGHT),
+            clock,
+            highest_token: 0.into(),
+        })
+    }
+
+    pub(crate) fn saw_token(&self, token: u64) {
+        self.highest_token.fetch_max(token, Ordering::SeqCst);
+    }
+
+    /// Returns a token above all that this process has seen. The clock makes it rise after the store has forgotten.
+    pub(crate) fn next_token(&self) -> u64 {
+        let now = unix_micros();
+        let token = now.max(self.highest_token.load(Ordering::SeqCst).saturating_add(1));
+        let ahead_s = (token - now) / 1_000_000;
+        if ahead_s >= 10 && log_due("tokens ahead of the clock") {
+            tracing::warn!(
+                ahead_s,
+                "tokens are ahead of this host's clock, and may fall if the store loses data: check all hosts' clocks"
+            );
+        }
+        token
+    }
+}
+
+/// A session, and all that the process knows of the store while it lasts.
+pub struct Session {
+    pub(crate) id: SessionId,
+    pub(crate) state: Arc<SessionState>,
+    pub(crate) process: Arc<Process>,
+    pub(crate) generation: Generation,
+    pub(crate) is_first: bool,
+    pub(crate) serials: AtomicU64,
+    pub(crate) elections: Elections,
+    pub(crate) summaries: Summaries,
+    pub(crate) timers: Mutex<Timers>,
+    /// Notified after each poll, and when stored timers have been read.
+    pub(crate) timers_changed: Notify,
+    /// When the last listing arrived.
+    pub(crate) polled: Mutex<Instant>,
+    /// The version and the counter of the last confirmed write of its cell.
+    confirmed: Mutex<(Option<Version>, u64)>,
+}
+
+impl AsRef<Arc<SessionState>> for Session {
+    fn as_ref(&self) -> &Arc<SessionState> {
+        &self.state
+    }
+}
+
+impl Session {
+    pub(crate) async fn open(process: Arc<Process>) -> Result<Self> {
+        let config = &process.connection.config;
+        let generation = process.connection.link().await?.generation.clone();
+        if generation.is_some() {
+            validate_max_ttl(config.session.ttl, config.max_ttl)?;
+        }
+        let now = process.clock.now();
+        let session = Self {
+            id: SessionId::new(config.session.ttl),
+            state: SessionState::new(process.clock.clone(), config.timing(), now),
+            generation: Generation::new(generation),
+            is_first: !process.connection.has_worked.load(Ordering::SeqCst),
+            serials: 0.into(),
+            elections: Elections::default(),
+            summaries: Summaries::default(),
+            timers: Mutex::new(Timers::new(config.session.drift)),
+            timers_changed: Notify::new(),
+            polled: Mutex::new(now),
+            confirmed: Mutex::default(),
+            process,
+        };
+        let created = session.retry().run(|| session.write()).await?;
+        if let Err(error) = session.prepare(created).await {
+            // If this fails too, another process deletes it after its TTL.
+            let _ = session.process.connection.delete(&session.id.key()).await;
+            return Err(error);
+        }
+        session.process.connection.has_worked.store(true, Ordering::SeqCst);
+        Ok(session)
+    }
+
+    async fn prepare(&self, created: Version) -> Result<()> {
+        let version = if self.is_first { self.probe(created).await? } else { created };
+        let listing = self.retry().run(|| poller::poll(self)).await?;
+        if listing.get(&self.id.key()) != Some(&version) {
+            // A session that has ended meanwhile says nothing about the store.
+            self.retry().run(|| self.write()).await?;
+            let why = "the store's listing lacks a cell that was just written, or has another version of it: use a \
+                       store whose listings are consistent, without a cache in front of it";
+            return Err(error(Kind::InvalidConfig, why));
+        }
+        self.retry().run(|| meta::load(self)).await
+    }
+
+    /// Refuses a store that ignores conditions, or will not delete. Returns the new version of the session's cell.
+    async fn probe(&self, stale: Version) -> Result<Version> {
+        let version = self.retry().run(|| self.write()).await?;
+        let key = self.id.key();
+        for (expected, what) in [(Some(&stale), "an earlier version"), (None, "no cell")] {
+            let swap = || self.swap(&key, expected, encode(&SessionCell { renewals: 0, ended: true }));
+            if self.retry().run(swap).await?.is_some() {
+                // After a pause of this process, another may have deleted the cell.
+                self.state.valid().map_err(|loss| loss.during(Operation::Connect))?;
+                let why = format!(
+                    "the store has overwritten a cell although the write expected {what}, so every candidate could \
+                     lead: use a store, or a version of it, that has conditional writes"
+                );
+                return Err(error(Kind::InvalidConfig, why));
+            }
+        }
+        self.process.connection.delete("probe").await?;
+        Ok(version)
+    }
+
+    pub(crate) async fn renew(&self) -> Result<()> {
+        let options = &self.config().session;
+        // A process that can only renew neither takes its turn nor leaves, and would block its queues.
+        let stuck = self.elections.all().into_iter().filter_map(|election| election.stuck_since());
+        let polled = *self.polled.lock();
+        if self.now() > stuck.fold(polled, Instant::min) + options.ttl + options.timeout {
+            let why = "the session is not renewed while its other requests fail: the log says why they do";
+            return Err(error(Kind::Unavailable, why));
+        }
+        self.write().await.map(drop)
+    }
+
+    /// Writes the session's cell, and moves the deadline.
+    async fn write(&self) -> Result<Version> {
+        let key = self.id.key();
+        let (mut expected, renewals) = self.confirmed.lock().clone();
+        // A conflict may be with an earlier attempt of ours. That proves nothing, since it is unknown when it was sent.
+        for _ in 0..3 {
+            self.state.valid().map_err(|loss| loss.during(Operation::Renew))?;
+            let sent = self.now();
+            let value = encode(&SessionCell { renewals: renewals + 1, ended: false });
+            if let Some(version) = self.swap(&key, expected.as_ref(), value).await? {
+                *self.confirmed.lock() = (Some(version.clone()), renewals + 1);
+                self.state.prove(sent).map_err(|loss| loss.during(Operation::Renew))?;
+                return Ok(version);
+            }
+            match self.read_session(&self.id).await? {
+                Some((found, _)) if !found.ended && found.renewals < renewals => {
+                    tracing::error!(
+                        "the store has lost a confirmed write, so there may have been two leaders"
+                    );
+                    self.state.end(Loss::SessionExpired);
+                }
+                Some((found, version)) if !found.ended => expected = Some(version),
+                _ => self.state.end(Loss::SessionExpired),
+            }
+        }
+        Err(error(
+            Kind::Unavailable,
+            "the store keeps reporting conflicts on a cell that only this process writes",
+        ))
+    }
+
+    /// Deletes the session's cell. Its records then count for nothing, and their next reader removes them.
+    pub(crate) async fn close(&self) -> Result<()> {
+        self.process.connection.delete(&self.id.key()).await?;
+        if let Err(error) = meta::save(self).await {
+            log_failure("cannot store the timers for the next process", &error);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the session of a record has ended. Call it only after that record was read.
+    pub(crate) async fn has_ended(&self, other: &SessionId) -> Result<bool> {
+        let known = if *other == self.id { Some(false) } else { self.timers.lock().has_ended(other) };
+        match known {
+            Some(has_ended) => Ok(has_ended),
+            None => self.look_up(other).await,
+        }
+    }
+
+    /// Like [`has_ended`](Self::has_ended), but always asks the store.
+    pub(crate) async fn look_up(&self, session: &SessionId) -> Result<bool> {
+        let alive = self.read_session(session).await?.filter(|(cell, _)| !cell.ended);
+        match &alive {
+            Some(_) if *session == self.id => {}
+            None if *session == self.id => self.state.end(Loss::SessionExpired),
+            Some((_, version)) => self.timers.lock().saw(session.clone(), version.clone(), self.now()),
+            None => self.saw_end(session),
+        }
+        Ok(alive.is_none())
+    }
+
+    pub(crate) fn saw_end(&self, other: &SessionId) {
+        self.timers.lock().end(other, self.now());
+        self.elections.review();
+    }
+
+    pub(crate) async fn read_session(&self, session: &SessionId) -> Result<Option<(SessionCell, Version)>> {
+        let key = session.key();
+        self.get(&key).await?.map(|cell| Ok((decode(&key, &cell.value)?, cell.version))).transpose()
+    }
+
+    /// Returns the store, or ends the session if that is in another generation.
+    pub(crate) async fn link(&self) -> Result<Arc<Link>> {
+        let link = self.process.connection.link().await;
+        let link = link.inspect_err(|error| {
+            if error.kind() == Kind::InvalidConfig {
+                self.state.end(Loss::SessionExpired);
+            }
+        })?;
+        if link.generation != self.generation.name {
+            self.state.end(Loss::SessionExpired);
+            return Err(error(Kind::SessionLost, "the store may have lost data, which ends all sessions"));
+        }
+        Ok(link)
+    }
+
+    pub(crate) async fn get(&self, key: &str) -> Result<Option<Cell>> {
+        let link = self.link().await?;
+        link.send(link.store.get(key)).await
+    }
+
+    pub(crate) async fn swap(
+        &self,
+        key: &str,
+        expected: Option<&Version>,
+        value: Vec<u8>,
+    ) -> Result<Option<Version>> {
+        let link = self.link().await?;
+        link.send(link.store.swap(key, expected, value)).await
+    }
+
+    pub(crate) async fn list(&self) -> Result<Vec<(String, Version)>> {
+        let link = self.link().await?;
+        link.send(link.store.list()).await
+    }
+
+    /// Runs an operation that the coordinator neither limits nor repeats, for as long as the session lasts.
+    pub(crate) async fn run<T, F: Future<Output = Result<T>>>(
+        &self,
+        attempt: impl FnMut() -> F,
+    ) -> Result<T> {
+        let run = async {
+            let permit = self.process.limiter.acquire(self.config().session.timeout).await?;
+            self.retry().run(attempt).await.inspect(|_| permit.answered())
+        };
+        self.state.campaign(run).await
+    }
+
+    pub(crate) fn retry(&self) -> Retry {
+        self.process.connection.retry()
+    }
+
+    pub(crate) fn config(&self) -> &Config {
+        &self.process.connection.config
+    }
+
+    pub(crate) fn now(&self) -> Instant {
+        self.process.clock.now()
+    }
+}

@@ -1,0 +1,111 @@
+//! What `check` and `connect` make of adapters that break the contract.
+
+use async_trait::async_trait;
+
+use super::world::{Memory, Paused, PausedCoordinator, World};
+use crate::{Cell, Config, Store, StoreError, Version, check};
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+enum Flaw {
+    None,
+    IgnoresVersions,
+    IgnoresAbsence,
+    ComparesAndThenWrites,
+    IgnoresCase,
+    CutsValues,
+    ListsOnePage,
+    ListsOtherVersions,
+    MayNotDelete,
+    Panics,
+}
+
+struct Flawed(Memory, World, Flaw);
+
+#[async_trait]
+impl Store for Flawed {
+    async fn get(&self, key: &str) -> Result<Option<Cell>, StoreError> {
+        assert_ne!(self.2, Flaw::Panics);
+        self.0.get(&if self.2 == Flaw::IgnoresCase { key.to_lowercase() } else { key.into() }).await
+    }
+
+    async fn swap(
+        &self,
+        key: &str,
+        expected: Option<&Version>,
+        mut value: Vec<u8>,
+    ) -> Result<Option<Version>, StoreError> {
+        if self.2 == Flaw::CutsValues {
+            value.truncate(65_535);
+        }
+        let overwrites = match self.2 {
+            Flaw::IgnoresVersions => expected.is_some(),
+            Flaw::IgnoresAbsence => expected.is_none(),
+            Flaw::ComparesAndThenWrites => self.get(key).await?.map(|cell| cell.version).as_ref() == expected,
+            _ => false,
+        };
+        if overwrites {
+            Ok(Some(self.1.0.lock().put(key, value)))
+        } else {
+            self.0.swap(key, expected, value).await
+        }
+    }
+
+    async fn list(&self) -> Result<Vec<(String, Version)>, StoreError> {
+        let mut all = self.0.list().await?;
+        match self.2 {
+            Flaw::ListsOnePage => all.truncate(1000),
+            Flaw::ListsOtherVersions => all.iter_mut().for_each(|(_, version)| *version = Version::new(0)),
+            _ => {}
+        }
+        Ok(all)
+    }
+
+    async fn delete(&self, key: &str) -> Result<(), StoreError> {
+        if self.2 == Flaw::MayNotDelete {
+            Err(StoreError::denied("no right to delete"))
+        } else {
+            self.0.delete(key).await
+        }
+    }
+}
+
+fn config(world: &World, flaw: Flaw) -> Paused {
+    let world = world.clone();
+    Paused(Config::new(move || {
+        let world = world.clone();
+        async move { Ok(Flawed(world.link().open().await?, world, flaw)) }
+    }))
+}
+
+#[tokio::test(start_paused = true)]
+async fn check_names_the_rule_that_an_adapter_breaks() {
+    let world = World::default();
+    check(config(&world, Flaw::None)).await.unwrap();
+    for (flaw, why) in [
+        (Flaw::IgnoresVersions, "from an earlier version must fail"),
+        (Flaw::IgnoresAbsence, "from None must fail"),
+        (Flaw::ComparesAndThenWrites, "only one may succeed"),
+        (Flaw::IgnoresCase, "VARBINARY"),
+        (Flaw::CutsValues, "of 4194304 bytes"),
+        (Flaw::ListsOnePage, "all its pages"),
+        (Flaw::ListsOtherVersions, "with the version"),
+    ] {
+        let error = check(config(&world, flaw)).await.unwrap_err();
+        assert!(error.to_string().contains(why), "{flaw:?}: {error}");
+    }
+    assert!(world.0.lock().cells.is_empty());
+}
+
+#[tokio::test(start_paused = true)]
+async fn connect_refuses_a_store_that_cannot_elect() {
+    for (flaw, why) in [
+        (Flaw::IgnoresVersions, "expected an earlier version"),
+        (Flaw::IgnoresAbsence, "expected no cell"),
+        (Flaw::ListsOtherVersions, "listing"),
+        (Flaw::MayNotDelete, "no right to delete"),
+        (Flaw::Panics, "panicked"),
+    ] {
+        let error = PausedCoordinator::connect(config(&World::default(), flaw)).await.unwrap_err();
+        assert!(error.to_string().contains(why), "{flaw:?}: {error}");
+    }
+}

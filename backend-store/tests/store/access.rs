@@ -1,0 +1,123 @@
+//! Passwords, ACLs and TLS.
+
+use std::fs;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use election_core::Kind;
+use testkit::minio::{ACCESS_KEY, SECRET};
+use testkit::ports::Port;
+use testkit::redis::RedisOptions;
+use testkit::store::Cells;
+use testkit::tls::Certificates;
+
+use crate::support::{
+    LONG_TTL, PATIENCE, ROOT, connect, hands_over, lead, lead_once, on_redis_and_valkey, refused, renewed,
+    short_ttl, start_minio, start_redis, url_of,
+};
+
+fn with_login(url: &str, login: &str) -> String {
+    url.replacen("://", &format!("://{login}@"), 1)
+}
+
+fn with_ca(url: &str, certificates: &Certificates) -> String {
+    format!("{url}&ca={}", certificates.authority().display())
+}
+
+on_redis_and_valkey!(a_password_is_needed_and_never_shown);
+async fn a_password_is_needed_and_never_shown(options: RedisOptions) -> Result<()> {
+    let (server, url) = start_redis(options, LONG_TTL).await?;
+    server.run("CONFIG SET requirepass hunter2").await?;
+    for login in ["hunter2", ":hunter2", "default:hunter2"] {
+        lead_once(&with_login(&url, login)).await?;
+    }
+    for url in [with_login(&url, ":hunter3"), with_login(&url, "nobody:hunter2"), url] {
+        let shown = refused(&url, Kind::PermissionDenied, "login").await?;
+        assert!(!shown.contains("hunter"), "{shown}");
+    }
+    Ok(())
+}
+
+on_redis_and_valkey!(a_leader_outlasts_the_rotation_of_its_password);
+async fn a_leader_outlasts_the_rotation_of_its_password(options: RedisOptions) -> Result<()> {
+    let (server, url) = start_redis(options, short_ttl()).await?;
+    let file = server.folder().join("password");
+    fs::write(&file, "first\n")?;
+    server.run("ACL SETUSER app on >first ~* &* +@all").await?;
+    let process = connect(&format!("{}&password_file={}", with_login(&url, "app"), file.display())).await?;
+    let leader = lead(&process).await?;
+    fs::write(&file, "second\n")?;
+    server.run("ACL SETUSER app resetpass >second").await?;
+    assert_eq!(server.ask::<u32>("CLIENT KILL USER app").await?, 1);
+    renewed(&leader).await?;
+    renewed(&leader).await
+}
+
+on_redis_and_valkey!(the_documented_acl_is_enough_and_each_part_is_needed);
+async fn the_documented_acl_is_enough_and_each_part_is_needed(options: RedisOptions) -> Result<()> {
+    let mut docs = include_str!("../../src/redis.rs").lines();
+    let acl =
+        docs.find_map(|line| line.strip_prefix("//! ACL SETUSER app on >PASSWORD ")).context("no ACL")?;
+    for missing in acl.split(' ').chain(["nothing"]) {
+        println!("without {missing}");
+        let (server, url) = start_redis(options.clone(), LONG_TTL).await?;
+        let rights: Vec<&str> = acl.split(' ').filter(|right| *right != missing).collect();
+        server.run(&format!("ACL SETUSER app on >hunter2 resetchannels {}", rights.join(" "))).await?;
+        let url = with_login(&url, "app:hunter2");
+        match missing {
+            "nothing" => {
+                assert!(hands_over(&url, PATIENCE).await?);
+                refused(&format!("{url}&db=1"), Kind::PermissionDenied, "+select").await?;
+            }
+            // Without hints, a handover waits for a poll.
+            "&election:*" | "+publish" | "+subscribe" => {
+                assert!(!hands_over(&url, Duration::from_secs(1)).await?)
+            }
+            _ => drop(refused(&url, Kind::PermissionDenied, acl).await?),
+        }
+    }
+    Ok(())
+}
+
+on_redis_and_valkey!(tls_checks_the_certificates_of_both_sides);
+async fn tls_checks_the_certificates_of_both_sides(options: RedisOptions) -> Result<()> {
+    let (ours, others, port) = (Certificates::new("app")?, Certificates::new("app")?, Port::lease()?);
+    let options = options
+        .flags(&["--tls-port", &port.number().to_string()])
+        .flags(&["--tls-ca-cert-file", &ours.authority().display().to_string()])
+        .flags(&["--tls-cert-file", &ours.server_certificate().display().to_string()])
+        .flags(&["--tls-key-file", &ours.server_key().display().to_string()]);
+    let (server, _) = start_redis(options, LONG_TTL).await?;
+    let url = server.url(&port.address().to_string(), ROOT, LONG_TTL).replace("redis:", "rediss:");
+    let identified =
+        format!("{url}&cert={}&key={}", ours.client_certificate().display(), ours.client_key().display());
+    lead_once(&with_ca(&identified, &ours)).await?;
+    refused(&with_ca(&identified, &others), Kind::InvalidConfig, "ca=FILE").await?;
+
+    let anonymous = with_ca(&url, &ours);
+    let error = lead_once(&format!("{anonymous}&timeout=1s")).await.unwrap_err();
+    assert!(error.to_string().contains("give cert and key"), "{error}");
+    server.run("CONFIG SET tls-auth-clients no").await?;
+    lead_once(&anonymous).await
+}
+
+#[tokio::test]
+async fn minio_refuses_a_wrong_key() -> Result<()> {
+    let Some(server) = start_minio().await? else { return Ok(()) };
+    let url = url_of(&server, LONG_TTL);
+    for url in [url.replace(SECRET, "hunter2"), url.replacen(ACCESS_KEY, "nobody", 1)] {
+        let shown = refused(&url, Kind::PermissionDenied, "credentials").await?;
+        assert!(!shown.contains("hunter2") && !shown.contains(SECRET), "{shown}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn https_checks_the_certificate_of_minio() -> Result<()> {
+    let Some(server) = start_minio().await? else { return Ok(()) };
+    let (ours, others) = (Certificates::new("app")?, Certificates::new("app")?);
+    server.restart_with_tls(&ours).await?;
+    let url = url_of(&server, LONG_TTL).replace("http:", "https:");
+    refused(&with_ca(&url, &others), Kind::InvalidConfig, "ca=FILE").await?;
+    lead_once(&with_ca(&url, &ours)).await
+}

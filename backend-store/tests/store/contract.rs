@@ -1,0 +1,63 @@
+//! The adapters keep the contract of `Store`, and carry a scheduled job.
+
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use election_core::CoordinatorExt;
+use election_core::schedule::{Run, Schedule};
+use election_store::check;
+use testkit::redis::RedisOptions;
+use testkit::within;
+use tokio::sync::mpsc;
+
+use crate::support::{
+    LONG_TTL, PATIENCE, connect, on_redis_and_valkey, short_ttl, start_minio, start_redis, url_of,
+};
+
+on_redis_and_valkey!(the_check_passes);
+async fn the_check_passes(options: RedisOptions) -> Result<()> {
+    let (_server, url) = start_redis(options, LONG_TTL).await?;
+    Ok(check(url.parse::<election_store::redis::Config>()?).await?)
+}
+
+#[tokio::test]
+async fn the_check_passes_on_minio() -> Result<()> {
+    let Some(server) = start_minio().await? else { return Ok(()) };
+    Ok(check(url_of(&server, LONG_TTL).parse::<election_store::s3::Config>()?).await?)
+}
+
+/// Two processes run a job, and the one that leads is shut down.
+async fn run_job(url: &str) -> Result<()> {
+    let (report, mut runs) = mpsc::unbounded_channel::<(usize, i64)>();
+    let processes = [connect(url).await?, connect(url).await?];
+    let mut workers = Vec::new();
+    for (i, process) in processes.iter().enumerate() {
+        let report = report.clone();
+        let job = process.job("job", Schedule::every(Duration::from_secs(1))?)?;
+        workers.push(
+            job.spawn(move |run: Run| std::future::ready(report.send((i, run.tick().unix_seconds()))))?,
+        );
+    }
+    let (first, mut last) = within("a tick", PATIENCE, runs.recv()).await?.context("no job")?;
+    workers.remove(first).shutdown().await?;
+    let mut by_successor = 0;
+    while by_successor < 3 {
+        let (process, tick) = within("a tick", PATIENCE, runs.recv()).await?.context("no job")?;
+        assert!(tick > last, "tick {tick} ran after {last}");
+        last = tick;
+        by_successor += usize::from(process != first);
+    }
+    Ok(workers.remove(0).shutdown().await?)
+}
+
+on_redis_and_valkey!(a_job_repeats_no_tick_in_a_handover);
+async fn a_job_repeats_no_tick_in_a_handover(options: RedisOptions) -> Result<()> {
+    let (_server, url) = start_redis(options, LONG_TTL).await?;
+    run_job(&url).await
+}
+
+#[tokio::test]
+async fn a_job_repeats_no_tick_in_a_handover_on_minio() -> Result<()> {
+    let Some(server) = start_minio().await? else { return Ok(()) };
+    run_job(&url_of(&server, short_ttl())).await
+}

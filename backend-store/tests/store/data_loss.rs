@@ -1,0 +1,123 @@
+//! Redis forgets a leader that is still valid, and cannot notice.
+
+use anyhow::Result;
+use election_core::conformance::assert_not_expired;
+use testkit::proxy::Proxy;
+use testkit::redis::{Redis, RedisOptions};
+use testkit::store::Cells;
+use testkit::until;
+
+use crate::support::{
+    ELECTION, PATIENCE, ROOT, connect, hands_over, lead, on_redis_and_valkey, renewed, short_ttl,
+    start_redis, start_replica, url_of,
+};
+
+/// Leaves an election with the checkpoint "early", and without candidates.
+async fn save_early(url: &str) -> Result<()> {
+    let process = connect(url).await?;
+    let leader = lead(&process).await?;
+    leader.save_checkpoint("early").await?;
+    leader.resign().await?;
+    Ok(process.close().await?)
+}
+
+/// Cuts off a leader on `before` just after a renewal, and runs `fault`. A new process, which has seen no token, then
+/// campaigns on `after`, and must find the checkpoint `left`.
+async fn survives(
+    before: &Redis,
+    fault: impl Future<Output = Result<()>>,
+    after: &Redis,
+    left: &str,
+) -> Result<()> {
+    let link = Proxy::to(&before.authority()).await?;
+    let process =
+        connect(&(before.url(&link.endpoint(), ROOT, short_ttl()) + "&fenced_failover=yes")).await?;
+    let old = lead(&process).await?;
+    old.save_checkpoint("late").await?;
+    renewed(&old).await?;
+    link.sever();
+    fault.await?;
+
+    let rival = connect(&url_of(after, short_ttl())).await?;
+    assert_not_expired(&old);
+    old.check()?;
+    let new = lead(&rival).await?;
+    assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
+    assert!(new.token() > old.token(), "SAFETY BROKEN: tokens out of order");
+    let checkpoint = new.load_checkpoint().await?;
+    assert!(checkpoint.may_be_stale && checkpoint.value == left, "{checkpoint:?}");
+    new.save_checkpoint("new").await?;
+    assert!(!new.load_checkpoint().await?.may_be_stale);
+    Ok(())
+}
+
+on_redis_and_valkey!(one_leads_through_a_restart_without_persistence);
+async fn one_leads_through_a_restart_without_persistence(options: RedisOptions) -> Result<()> {
+    let (server, _) = start_redis(options, short_ttl()).await?;
+    survives(&server, server.restart(0), &server, "").await
+}
+
+on_redis_and_valkey!(one_leads_through_a_restart_from_an_old_snapshot);
+async fn one_leads_through_a_restart_from_an_old_snapshot(options: RedisOptions) -> Result<()> {
+    let (server, url) = start_redis(options, short_ttl()).await?;
+    save_early(&url).await?;
+    server.run("SAVE").await?;
+    survives(&server, server.restart(0), &server, "early").await
+}
+
+on_redis_and_valkey!(one_leads_through_a_flush);
+async fn one_leads_through_a_flush(options: RedisOptions) -> Result<()> {
+    let (server, _) = start_redis(options, short_ttl()).await?;
+    survives(&server, server.run("FLUSHALL"), &server, "").await
+}
+
+on_redis_and_valkey!(one_leads_through_an_eviction);
+async fn one_leads_through_an_eviction(options: RedisOptions) -> Result<()> {
+    let (server, _) = start_redis(options.flags(&["--maxmemory-policy", "allkeys-lru"]), short_ttl()).await?;
+    let evict = async {
+        server.run("CONFIG SET maxmemory 1").await?;
+        until("an eviction", PATIENCE, || async {
+            Ok((server.info("evicted_keys").await? != "0").then_some(()))
+        })
+        .await?;
+        server.run("CONFIG SET maxmemory 0").await
+    };
+    survives(&server, evict, &server, "").await
+}
+
+on_redis_and_valkey!(one_leads_through_a_failover_that_loses_writes);
+async fn one_leads_through_a_failover_that_loses_writes(options: RedisOptions) -> Result<()> {
+    let primary = Redis::start(options.clone()).await?;
+    let replication = Proxy::to(&primary.authority()).await?;
+    let replica = start_replica(options, &primary, &replication.endpoint()).await?;
+    // Only now: its first replica gives a primary another `master_replid`.
+    primary.open(ROOT, short_ttl()).await?;
+    save_early(&(url_of(&primary, short_ttl()) + "&fenced_failover=yes")).await?;
+    let key = format!("election.{ELECTION}");
+    let is_copied =
+        || async { Ok((replica.get(ROOT, &key).await? == primary.get(ROOT, &key).await?).then_some(())) };
+    until("the replica to catch up", PATIENCE, is_copied).await?;
+    replication.sever();
+    let fail_over = async {
+        primary.kill(0)?;
+        replica.run("REPLICAOF NO ONE").await
+    };
+    survives(&primary, fail_over, &replica, "early").await
+}
+
+on_redis_and_valkey!(a_full_memory_stops_no_leader_and_no_handover);
+async fn a_full_memory_stops_no_leader_and_no_handover(options: RedisOptions) -> Result<()> {
+    let (server, url) = start_redis(options, short_ttl()).await?;
+    let process = connect(&url).await?;
+    let leader = lead(&process).await?;
+    server.run("CONFIG SET maxmemory 1").await?;
+    let error = server.run("SET key value").await.unwrap_err();
+    assert!(error.to_string().contains("maxmemory"), "{error}");
+    for _ in 0..4 {
+        renewed(&leader).await?;
+    }
+    leader.save_checkpoint("full").await?;
+    leader.resign().await?;
+    assert!(hands_over(&url, PATIENCE).await?);
+    Ok(())
+}

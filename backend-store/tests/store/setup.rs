@@ -1,0 +1,72 @@
+//! Addresses, and the servers and settings that `connect` refuses.
+
+use anyhow::Result;
+use election_core::Kind::InvalidConfig;
+use testkit::minio::BUCKET;
+use testkit::ports::Port;
+use testkit::redis::{Redis, RedisOptions};
+use testkit::store::Cells;
+
+use crate::support::{
+    LONG_TTL, ROOT, lead_once, on_redis_and_valkey, refused, short_ttl, start_minio, start_redis,
+    start_replica, url_of,
+};
+
+on_redis_and_valkey!(a_unix_socket_is_an_address);
+async fn a_unix_socket_is_an_address(options: RedisOptions) -> Result<()> {
+    let (server, _) = start_redis(options, LONG_TTL).await?;
+    let socket = server.socket().display().to_string().replace('/', "%2F");
+    lead_once(&server.url(&socket, ROOT, LONG_TTL)).await
+}
+
+on_redis_and_valkey!(the_path_selects_the_database);
+async fn the_path_selects_the_database(options: RedisOptions) -> Result<()> {
+    let server = Redis::start(options).await?;
+    let url = url_of(&server, short_ttl());
+    lead_once(&url.replace('?', "/2?")).await?;
+    assert!(server.info("db2").await?.starts_with("keys=1,"));
+    assert_eq!(server.ask::<u32>("DBSIZE").await?, 0);
+    refused(&url.replace('?', "/99?"), InvalidConfig, "the database is 99").await.map(drop)
+}
+
+on_redis_and_valkey!(cluster_sentinel_and_a_hidden_info_are_refused);
+async fn cluster_sentinel_and_a_hidden_info_are_refused(options: RedisOptions) -> Result<()> {
+    let bus = Port::lease()?;
+    let cluster = format!("--cluster-enabled yes --cluster-port {}", bus.number());
+    for (flags, says) in [
+        (cluster.as_str(), "cluster mode"),
+        ("--sentinel", "sentinel mode"),
+        ("--rename-command INFO hidden", "INFO"),
+    ] {
+        let server = Redis::start(options.clone().flags(&flags.split(' ').collect::<Vec<_>>())).await?;
+        refused(&url_of(&server, LONG_TTL), InvalidConfig, says).await?;
+    }
+    Ok(())
+}
+
+on_redis_and_valkey!(a_replica_and_its_primary_are_refused);
+async fn a_replica_and_its_primary_are_refused(options: RedisOptions) -> Result<()> {
+    let primary = Redis::start(options.clone()).await?;
+    let replica = start_replica(options, &primary, &primary.authority()).await?;
+    refused(&url_of(&replica, LONG_TTL), InvalidConfig, "is a replica").await?;
+    refused(&url_of(&primary, LONG_TTL), InvalidConfig, "fenced_failover=yes").await.map(drop)
+}
+
+on_redis_and_valkey!(a_root_of_another_type_or_max_ttl_is_refused);
+async fn a_root_of_another_type_or_max_ttl_is_refused(options: RedisOptions) -> Result<()> {
+    let (server, url) = start_redis(options, LONG_TTL).await?;
+    server.run("SET taken value").await?;
+    refused(&format!("{url}&root=taken"), InvalidConfig, "not a hash").await?;
+    refused(&url_of(&server, short_ttl()), InvalidConfig, "in use with 600s").await?;
+    // The remedy that the error names.
+    server.run("HDEL election meta").await?;
+    lead_once(&url_of(&server, short_ttl())).await
+}
+
+#[tokio::test]
+async fn a_missing_bucket_is_refused() -> Result<()> {
+    let Some(server) = start_minio().await? else { return Ok(()) };
+    refused(&url_of(&server, LONG_TTL).replace(BUCKET, "missing"), InvalidConfig, "NoSuchBucket")
+        .await
+        .map(drop)
+}

@@ -1,0 +1,138 @@
+//! What the tests share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use election_core::{Candidate, Coordinator, Kind, Leadership};
+use election_store::redis::RedisCoordinator;
+use election_store::s3::S3Coordinator;
+use testkit::minio::Minio;
+use testkit::need::{self, Tool};
+use testkit::redis::{Redis, RedisOptions};
+use testkit::service::slowed;
+use testkit::store::Cells;
+use testkit::{until, within};
+
+pub(crate) const ROOT: &str = "election";
+pub(crate) const ELECTION: &str = "e";
+
+/// The timeout for anything that must happen.
+pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A TTL whose first poll and renewal come after [`PATIENCE`].
+pub(crate) const LONG_TTL: Duration = Duration::from_secs(600);
+
+pub(crate) type Process = Arc<dyn Coordinator>;
+
+/// Makes the tests `NAME::redis` and `NAME::valkey` of `async fn NAME(RedisOptions) -> Result<()>`.
+macro_rules! on_redis_and_valkey {
+    ($test:ident) => {
+        mod $test {
+            use testkit::redis::RedisOptions;
+
+            async fn run(options: RedisOptions) -> anyhow::Result<()> {
+                if options.is_installed() { super::$test(options).await } else { Ok(()) }
+            }
+
+            #[tokio::test]
+            async fn redis() -> anyhow::Result<()> {
+                run(RedisOptions::new()).await
+            }
+
+            #[tokio::test]
+            async fn valkey() -> anyhow::Result<()> {
+                run(RedisOptions::new().valkey()).await
+            }
+        }
+    };
+}
+pub(crate) use on_redis_and_valkey;
+
+/// For a test that awaits a renewal or an expiry.
+pub(crate) fn short_ttl() -> Duration {
+    slowed(Duration::from_secs(3))
+}
+
+/// Starts a server whose root is open, and returns it with its URL.
+pub(crate) async fn start_redis(options: RedisOptions, ttl: Duration) -> Result<(Redis, String)> {
+    let server = Redis::start(options).await?;
+    server.open(ROOT, ttl).await?;
+    let url = url_of(&server, ttl);
+    Ok((server, url))
+}
+
+pub(crate) async fn start_minio() -> Result<Option<Minio>> {
+    if need::has(Tool::Minio) { Minio::start().await.map(Some) } else { Ok(None) }
+}
+
+/// Starts a server that replicates `primary` through `address`, and waits for its first copy.
+pub(crate) async fn start_replica(options: RedisOptions, primary: &Redis, address: &str) -> Result<Redis> {
+    primary.run("CONFIG SET repl-diskless-sync-delay 0").await?;
+    let replica = Redis::start(options).await?;
+    replica.run(&format!("REPLICAOF {}", address.replace(':', " "))).await?;
+    let is_up = || async { Ok((replica.info("master_link_status").await? == "up").then_some(())) };
+    until("the replica's link", PATIENCE, is_up).await?;
+    Ok(replica)
+}
+
+pub(crate) fn url_of(server: &impl Cells, ttl: Duration) -> String {
+    server.url(&server.authority(), ROOT, ttl)
+}
+
+pub(crate) async fn connect(url: &str) -> election_core::Result<Process> {
+    let process: Process = if url.starts_with("s3:") {
+        S3Coordinator::connect(url.parse()?).await?
+    } else {
+        RedisCoordinator::connect(url.parse()?).await?
+    };
+    Ok(process)
+}
+
+/// Checks that `connect` fails in that way, and returns all that the error shows.
+pub(crate) async fn refused(url: &str, kind: Kind, says: &str) -> Result<String> {
+    let error = connect(url).await.err().with_context(|| format!("{url} is accepted"))?;
+    assert!(error.kind() == kind && error.to_string().contains(says), "{url}: {error}");
+    Ok(format!("{error} {error:?}"))
+}
+
+pub(crate) async fn lead(process: &Process) -> Result<Leadership> {
+    let elector = process.elector(ELECTION)?;
+    Ok(within("a leadership", PATIENCE, elector.campaign(Candidate::default())).await??)
+}
+
+/// Connects, leads once, and leaves.
+pub(crate) async fn lead_once(url: &str) -> Result<()> {
+    let process = connect(url).await?;
+    lead(&process).await?.resign().await?;
+    Ok(process.close().await?)
+}
+
+pub(crate) async fn renewed(leader: &Leadership) -> Result<()> {
+    let deadline = leader.valid_until()?;
+    until("a renewal", PATIENCE, || async { Ok((leader.valid_until()? > deadline).then_some(())) }).await
+}
+
+pub(crate) async fn queued(process: &Process, election: &str, count: usize) -> Result<()> {
+    let has_all = || async { Ok((process.candidates(election).await?.len() == count).then_some(())) };
+    until(format!("{count} candidates"), PATIENCE, has_all).await
+}
+
+/// Lets one new process resign while another waits, and returns whether that leads within `bound`.
+pub(crate) async fn hands_over(url: &str, bound: Duration) -> Result<bool> {
+    let (first, second) = (connect(url).await?, connect(url).await?);
+    let leader = lead(&first).await?;
+    let resign = async {
+        queued(&first, ELECTION, 2).await?;
+        leader.resign().await?;
+        tokio::time::sleep(bound).await;
+        anyhow::Ok(false)
+    };
+    let has_led = tokio::select! {
+        next = lead(&second) => next.map(|_| true)?,
+        late = resign => late?,
+    };
+    first.close().await?;
+    second.close().await?;
+    Ok(has_led)
+}

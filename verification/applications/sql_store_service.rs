@@ -1,0 +1,34 @@
+//! A service that elects its leader in a SQL table. See `docs/guide/own-store.md`.
+
+mod adapter;
+
+use std::time::Duration;
+
+use anyhow::Context;
+use election::LeadershipHandle;
+use election::store::{StoreCoordinator, check};
+
+#[tokio::main]
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    sqlx::any::install_default_drivers();
+    let url = std::env::args().nth(1).context("give a URL")?;
+    if std::env::args().any(|argument| argument == "setup") {
+        adapter::create_table(&url).await?;
+        return Ok(check(adapter::config(&url)).await?); // also call this from a test of your own
+    }
+
+    let coordinator = StoreCoordinator::connect(adapter::config(&url)).await?;
+    let worker = coordinator.spawn("report", report)?;
+    worker.stopping().await; // or pass it to your server's graceful shutdown
+    Ok(worker.shutdown().await?)
+}
+
+/// Runs each time that this process is elected.
+async fn report(leadership: LeadershipHandle) -> anyhow::Result<()> {
+    loop {
+        leadership.restart_watchdog(Duration::from_secs(30));
+        println!("leading with token {}", leadership.check()?);
+        leadership.sleep(Duration::from_secs(1)).await?;
+    }
+}
