@@ -70,23 +70,20 @@ pub(crate) struct SessionCell {
     pub(crate) ended: bool,
 }
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MetaCell {
     pub(crate) generation: Option<String>,
-    pub(crate) max_ttl_ms: u32,
-    pub(crate) opening: Opening,
+    /// That of the first candidate.
+    pub(crate) max_ttl_ms: Option<u32>,
+    /// How long processes have waited in the generation. It is open for those whose `max_ttl` is no longer.
+    pub(crate) waited_ms: u32,
+    /// When that was reached, in microseconds since 1970.
+    pub(crate) waited_until: u64,
     pub(crate) timers: StoredTimers,
 }
 
 /// For each session: a version of its cell, and the milliseconds until it expires with that version.
 pub(crate) type StoredTimers = BTreeMap<SessionId, (String, u32)>;
-
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub(crate) enum Opening {
-    Closed { left_ms: u32 },
-    Open { unix_micros: u64 },
-}
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct ElectionCell {

@@ -32,7 +32,7 @@ pub struct Config {
     /// Only for a store with [generations](Store::generation): the longest TTL that any process may have, 15 s by default.
     /// No candidate is elected for this long after the store may have lost data, and on its first use.
     ///
-    /// **All processes must have the same.** One that differs from the stored value is refused.
+    /// **All candidates must have the same.** A campaign with another value than the stored one is refused.
     pub max_ttl: Duration,
     pub(crate) open: Arc<Open>,
 }

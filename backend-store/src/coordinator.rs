@@ -21,7 +21,7 @@ use crate::cells::SessionId;
 use crate::config::{Config, Settings};
 use crate::connection::Connection;
 use crate::session::{Process, Session};
-use crate::{observe, poller};
+use crate::{meta, observe, poller};
 
 /// The coordinator on a [`Store`](crate::Store) of your own: `StoreCoordinator::connect(Config::new(open))`.
 pub type StoreCoordinator = GenericCoordinator<Driver<Config>>;
@@ -97,6 +97,7 @@ impl<C: Settings> Backend for Driver<C> {
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Record> {
+        meta::check_max_ttl(session).await?;
         Ok(Record::new(session, election, candidate))
     }
 

@@ -9,10 +9,10 @@ use election_core::backend::Mutex;
 use election_core::clock::{Instant, rounded};
 use election_core::{Kind, Result};
 use futures::FutureExt;
-use tokio::sync::SetOnce;
+use tokio::sync::{OnceCell, SetOnce};
 use tokio::time::{sleep, timeout};
 
-use crate::cells::{META, MetaCell, Opening, decode, encode, millis};
+use crate::cells::{META, MetaCell, decode, encode, millis};
 use crate::clock::unix_micros;
 use crate::error::{error, log_failure};
 use crate::session::Session;
@@ -26,12 +26,15 @@ pub(crate) struct Generation {
     opens: Mutex<Instant>,
     /// When it was opened, in microseconds since 1970.
     pub(crate) opened: SetOnce<u64>,
+    /// Set once the cell is known to have this process's `max_ttl`.
+    agreed: OnceCell<()>,
 }
 
 impl Generation {
     pub(crate) fn new(name: Option<String>) -> Self {
         let opened = SetOnce::new_with(name.is_none().then_some(0));
-        Self { name, opens: Mutex::new(Instant::from_nanos(u64::MAX)), opened }
+        let agreed = OnceCell::new_with(name.is_none().then_some(()));
+        Self { name, opens: Mutex::new(Instant::from_nanos(u64::MAX)), opened, agreed }
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -47,13 +50,9 @@ impl Generation {
     }
 }
 
-/// Reads the cell for a new session, and writes it if the generation is new. The wait counts from here, so a swap of the
-/// session must have been confirmed.
+/// Reads the cell for a new session. The wait counts from here, so a swap of the session must have been confirmed.
 pub(crate) async fn load(session: &Session) -> Result<()> {
-    open_within(session, session.config().max_ttl);
-    if let (version, false) = read(session).await? {
-        write(session, version).await?;
-    }
+    read(session).await?;
     if !session.generation.is_open() {
         tracing::warn!(
             wait = ?rounded(session.generation.left(session.now())),
@@ -68,7 +67,35 @@ pub(crate) async fn save(session: &Session) -> Result<()> {
     if session.generation.is_open() && session.timers.lock().store(session.now()).is_empty() {
         return Ok(());
     }
-    write(session, read(session).await?.0).await
+    let (meta, version) = read(session).await?;
+    // After a conflict, another process has stored much the same.
+    write(session, meta, version).await.map(drop)
+}
+
+/// Refuses a candidate whose `max_ttl` differs from the first one's. A process that only observes may have any: it must
+/// not lock the candidates out by being first after a restart.
+pub(crate) async fn check_max_ttl(session: &Session) -> Result<()> {
+    let max_ttl = session.config().max_ttl;
+    let attempt = || async {
+        let (mut meta, version) = read(session).await?;
+        match meta.max_ttl_ms.replace(millis(max_ttl)) {
+            Some(stored) if stored == millis(max_ttl) => Ok(()),
+            Some(stored) => {
+                let why = format!(
+                    "max_ttl is {max_ttl:?}, but the store is in use with {:?}: give the same. To change it, stop all \
+                     processes, and delete the cell {META:?} (on Redis: `HDEL election {META}`, with your root for \
+                     `election`)",
+                    Duration::from_millis(stored.into())
+                );
+                Err(error(Kind::InvalidConfig, why))
+            }
+            None => write(session, meta, version)
+                .await?
+                .then_some(())
+                .ok_or_else(|| error(Kind::Unavailable, "other processes keep changing the cell \"meta\"")),
+        }
+    };
+    session.generation.agreed.get_or_try_init(|| session.run(attempt)).await.copied()
 }
 
 /// Opens the generation in time. Until every session has shown itself alive or has ended, it also stores the timers, less
@@ -108,53 +135,48 @@ pub(crate) fn check_open(session: &Session) -> Result<()> {
     Err(error(Kind::Unavailable, why))
 }
 
-fn open_within(session: &Session, wait: Duration) {
-    let mut opens = session.generation.opens.lock();
-    *opens = opens.min(session.now() + outlast(wait, session.config().session.drift));
-}
-
-/// Takes over what other processes have stored. Returns the cell's version, and whether it is of this generation.
-async fn read(session: &Session) -> Result<(Option<Version>, bool)> {
-    let Some(cell) = session.get(META).await? else { return Ok((None, false)) };
-    let meta: MetaCell = decode(META, &cell.value)?;
-    let max_ttl = session.config().max_ttl;
-    if session.generation.name.is_some() && meta.max_ttl_ms != millis(max_ttl) {
-        let why = format!(
-            "max_ttl is {max_ttl:?}, but the store is in use with {:?}: give the same. To change it, stop all \
-             processes, and delete the cell {META:?} (on Redis: `HDEL election {META}`, with your root for `election`)",
-            Duration::from_millis(meta.max_ttl_ms.into())
-        );
-        return Err(error(Kind::InvalidConfig, why));
-    }
+/// Takes over what other processes have stored, and returns the cell as it applies to this generation.
+async fn read(session: &Session) -> Result<(MetaCell, Option<Version>)> {
+    let (generation, config) = (&session.generation, session.config());
+    let (mut meta, version) = match session.get(META).await? {
+        Some(cell) => (decode(META, &cell.value)?, Some(cell.version)),
+        None => (MetaCell::default(), None),
+    };
     // An old snapshot brings back the cell of an earlier generation.
-    let is_current = meta.generation == session.generation.name;
-    if is_current {
-        match meta.opening {
-            Opening::Open { unix_micros } => drop(session.generation.opened.set(unix_micros)),
-            Opening::Closed { left_ms } => open_within(session, Duration::from_millis(left_ms.into())),
-        }
-        session.timers.lock().resume(&meta.timers, session.now());
-        session.timers_changed.notify_waiters();
+    if meta.generation != generation.name {
+        meta = MetaCell {
+            generation: generation.name.clone(),
+            max_ttl_ms: meta.max_ttl_ms,
+            ..MetaCell::default()
+        };
     }
-    Ok((Some(cell.version), is_current))
+    if meta.max_ttl_ms == Some(millis(config.max_ttl)) {
+        let _ = generation.agreed.set(());
+    }
+    let left = config.max_ttl.saturating_sub(Duration::from_millis(meta.waited_ms.into()));
+    if left.is_zero() {
+        let _ = generation.opened.set(meta.waited_until);
+    }
+    let received = session.now();
+    let mut opens = generation.opens.lock();
+    *opens = opens.min(received + outlast(left, config.session.drift));
+    session.timers.lock().resume(&meta.timers, received);
+    session.timers_changed.notify_waiters();
+    Ok((meta, version))
 }
 
-/// A conflict is no error: another process has stored much the same.
-async fn write(session: &Session, expected: Option<Version>) -> Result<()> {
+/// Adds this process's waits to the cell. Returns `false` after a conflict.
+async fn write(session: &Session, mut meta: MetaCell, expected: Option<Version>) -> Result<bool> {
     let (generation, config, now) = (&session.generation, session.config(), session.now());
     let left_ms = left_ms(*generation.opens.lock(), now, config.session.drift);
-    let opened = generation.opened.get().copied().or_else(|| (left_ms == 0).then(unix_micros));
-    let meta = MetaCell {
-        generation: generation.name.clone(),
-        max_ttl_ms: millis(config.max_ttl),
-        opening: opened.map_or(Opening::Closed { left_ms }, |unix_micros| Opening::Open { unix_micros }),
-        timers: session.timers.lock().store(now),
-    };
-    match (session.swap(META, expected.as_ref(), encode(&meta)).await?, opened) {
-        (Some(_), Some(opened)) => drop(generation.opened.set(opened)),
-        (Some(_), None) => {}
-        // That process may have another `max_ttl`.
-        (None, _) => drop(read(session).await?),
+    let waited_ms = millis(config.max_ttl).saturating_sub(left_ms);
+    if waited_ms > meta.waited_ms {
+        (meta.waited_ms, meta.waited_until) = (waited_ms, unix_micros());
     }
-    Ok(())
+    meta.timers = session.timers.lock().store(now);
+    let is_written = session.swap(META, expected.as_ref(), encode(&meta)).await?.is_some();
+    if is_written && left_ms == 0 {
+        let _ = generation.opened.set(meta.waited_until);
+    }
+    Ok(is_written)
 }

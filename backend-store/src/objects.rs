@@ -1,6 +1,6 @@
 //! [`Objects`]: a cell is an object, and a swap is a conditional `PUT`.
 
-use std::error::Error as _;
+use std::error::Error as StdError;
 use std::iter::successors;
 
 use async_trait::async_trait;
@@ -96,9 +96,10 @@ impl Store for Objects {
     }
 }
 
-/// Some listings have an ETag without its quotes.
+/// Some listings have an ETag without its quotes, and a proxy that compresses marks it as weak.
 fn version(e_tag: Option<String>, number: Option<String>) -> Result<Version, StoreError> {
     let e_tag = e_tag.ok_or("the answer has no ETag: check that it comes from the object store")?;
+    let e_tag = e_tag.trim_start_matches("W/");
     Ok(Version::new(e_tag.trim_matches('"')).with_detail(format!("{e_tag}\n{}", number.unwrap_or_default())))
 }
 
@@ -111,12 +112,20 @@ fn is_absent(cause: &Error) -> bool {
 
 fn explain(cause: Error) -> StoreError {
     let text = cause.to_string();
+    // object_store hides the address of STS, and no other.
+    let role = if text.contains("REDACTED") { "STS does not give the role AWS_ROLE_ARN: " } else { "" };
     let Some(code) = element(&text, "Code") else {
-        let root = successors(cause.source(), |&cause| cause.source()).last().map(ToString::to_string);
+        // Without the request's duration, so that the log recognises a repetition, and without a gateway's page.
+        let root = successors(Some::<&dyn StdError>(&cause), |&cause| cause.source())
+            .last()
+            .map(ToString::to_string);
+        let root = root.unwrap_or_default();
         let root =
-            root.filter(|root| !text.contains(root)).map(|root| format!(": {root}")).unwrap_or_default();
-        // It may quote a gateway's whole page.
-        let why = format!("{text:.400}{root}");
+            root.split_once("status code: ").and_then(|(_, rest)| rest.split(':').next()).unwrap_or(&root);
+        let why = match text.split_once("Error performing ").and_then(|(_, rest)| rest.split_once(" in ")) {
+            Some((request, _)) => format!("{role}{request}: {root}"),
+            None => text.clone(),
+        };
         return match cause {
             Error::NotImplemented { .. } | Error::NotSupported { .. } => {
                 StoreError::invalid(format!("{why}: use a store that has conditional writes"))
@@ -133,8 +142,11 @@ fn explain(cause: Error) -> StoreError {
         };
     };
     // The rest of the answer may repeat the request, with its session token.
-    let why = format!("{code}: {}", element(&text, "Message").unwrap_or_default().trim_end_matches('.'));
+    let why =
+        format!("{role}{code}: {}", element(&text, "Message").unwrap_or_default().trim_end_matches('.'));
     match code {
+        _ if !role.is_empty() => why.into(),
+        "NoSuchKey" => StoreError::invalid(format!("{why}: give the endpoint without the bucket")),
         "NoSuchBucket" | "InvalidBucketName" | "ContainerNotFound" => {
             StoreError::invalid(format!("{why}: check its name, or create it"))
         }

@@ -45,7 +45,6 @@ async fn keep_polling(session: &Session) {
 pub(crate) async fn poll(session: &Session) -> Result<HashMap<String, Version>> {
     let listing: HashMap<_, _> = session.list().await?.into_iter().collect();
     let received = session.now();
-    *session.polled.lock() = received;
     let mut sessions: HashMap<_, _> = listing
         .iter()
         .filter_map(|(key, version)| Some((SessionId::of_key(key)?, version.clone())))
@@ -57,7 +56,9 @@ pub(crate) async fn poll(session: &Session) -> Result<HashMap<String, Version>> 
         election.announce(listing.get(&election.key));
         election.review();
     }
-    if !is_listed {
+    if is_listed {
+        *session.polled.lock() = received;
+    } else {
         session.look_up(&session.id).await?;
     }
     Ok(listing)

@@ -11,7 +11,7 @@
 //! The smallest ACL, for the root `election`. A database other than 0 also needs `+select`.
 //!
 //! ```text
-//! ACL SETUSER app on >PASSWORD ~election &election:* +eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe
+//! ACL SETUSER app on >PASSWORD ~election resetchannels &election:* +eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe
 //! ```
 
 mod config;
@@ -33,6 +33,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
@@ -107,17 +108,22 @@ impl Server {
         let (mut connection, driver) = connected.map_err(|cause| self.explain(cause))?;
         let task = JoinSet::from_iter([driver]);
         self.accept(&mut connection).await?;
-        let mut redis =
-            Redis { server: self, connection, generation: String::new(), pushes: Some(pushes), _task: task };
+        let mut redis = Redis {
+            server: self,
+            connection,
+            generation: String::new(),
+            pushes: Some(pushes),
+            must_subscribe: true.into(),
+            _task: task,
+        };
         redis.generation = redis.call("open", &[unique().as_bytes()]).await?;
-        let root = &redis.server.config.root;
-        match redis.connection.subscribe(format!("{root}:{}", redis.generation)).await {
-            Err(cause) if cause.code().is_none() => return Err(redis.server.explain(cause)),
-            Err(cause) if log_due("redis: subscribe") => {
-                tracing::warn!(%cause, "a handover waits for a poll: grant `&{root}:* +publish +subscribe`");
-            }
-            _ => {}
+        if !redis.server.was_accepted.load(Ordering::SeqCst)
+            && !redis.server.config.fenced_failover
+            && redis.call("replicas", &[]).await?
+        {
+            return Err(StoreError::invalid(REPLICAS));
         }
+        redis.subscribe().await?;
         redis.server.was_accepted.store(true, Ordering::SeqCst);
         Ok(redis)
     }
@@ -132,15 +138,16 @@ impl Server {
         let socket = TcpStream::connect((&*address.host, address.port)).await.map_err(unreachable)?;
         socket.set_nodelay(true)?;
         let Some(tls) = tls else { return Ok(Box::new(socket)) };
-        match tls
-            .connect(ServerName::try_from(address.host.clone()).map_err(StoreError::invalid)?, socket)
-            .await
+        let name = ServerName::try_from(address.host.clone()).map_err(StoreError::invalid)?;
+        let handshake = timeout(self.config.session.timeout * 3 / 4, tls.connect(name, socket)).await;
+        match handshake
+            .map_err(|_| format!("{address} does not answer in TLS: if it has none, give redis://"))?
         {
             Ok(socket) => Ok(Box::new(socket)),
             Err(cause) if cause.kind() == std::io::ErrorKind::InvalidData => {
                 Err(StoreError::invalid(format!(
-                    "TLS with {address} has failed ({cause}): check that this port has TLS, that the certificate names this \
-                 host, and that ca=FILE has its authority"
+                    "TLS with {address} has failed ({cause}): check that the certificate names this host, and that \
+                     ca=FILE has its authority"
                 )))
             }
             Err(cause) => Err(unreachable(cause).into()),
@@ -157,10 +164,6 @@ impl Server {
                 "the server runs in {mode} mode, which is not supported, because its failover can leave two primaries: \
                  give the address of a standalone server"
             )));
-        }
-        let has_replicas = info.get::<u64>("connected_slaves").is_some_and(|replicas| replicas > 0);
-        if has_replicas && !self.config.fenced_failover && !self.was_accepted.load(Ordering::SeqCst) {
-            return Err(StoreError::invalid(REPLICAS));
         }
         if self.config.db != 0 {
             cmd("SELECT")
@@ -192,7 +195,8 @@ impl Server {
         } else if has(&["NOPERM", "ACL failure", "user executing the script"]) {
             let select = if *db == 0 { "" } else { " +select" };
             StoreError::denied(format!(
-                "the user lacks a right: grant `~{root} &{root}:* {COMMANDS}{select}` ({text})"
+                "the user lacks a right: grant `~{root} &{root}:* {COMMANDS}{select}`, without `&…` if it has all \
+                 channels ({text})"
             ))
         } else if has(&["READONLY"]) {
             StoreError::invalid("the server is a replica: give the address of the primary")
@@ -220,11 +224,30 @@ struct Redis {
     connection: MultiplexedConnection,
     generation: String,
     pushes: Option<mpsc::Receiver<PushInfo>>,
+    must_subscribe: AtomicBool,
     /// Dropping it closes the socket, even if answers are outstanding.
     _task: JoinSet<()>,
 }
 
 impl Redis {
+    async fn subscribe(&self) -> Result<(), StoreError> {
+        let root = &self.server.config.root;
+        if self.must_subscribe.swap(false, Ordering::SeqCst)
+            && let Err(cause) = self.connection.clone().subscribe(format!("{root}:{}", self.generation)).await
+        {
+            match cause.code() {
+                None => return Err(self.server.explain(cause)),
+                // Redis 8 refuses it while the memory is full. The next poll tries again.
+                Some("OOM" | "BUSY") => self.must_subscribe.store(true, Ordering::SeqCst),
+                Some(_) if log_due("redis: subscribe") => {
+                    tracing::warn!(%cause, "a handover waits for a poll: grant `&{root}:* +publish +subscribe`");
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(())
+    }
+
     async fn call<T: FromRedisValue>(&self, operation: &str, arguments: &[&[u8]]) -> Result<T, StoreError> {
         let run = |command, script: &str| {
             let mut request = cmd(command);
@@ -264,8 +287,9 @@ impl Store for Redis {
     }
 
     async fn list(&self) -> Result<Vec<(String, Version)>, StoreError> {
-        let (fields, replicas): (String, u64) = self.call("list", &[]).await?;
-        if replicas > 0 && !self.server.config.fenced_failover && log_due(REPLICAS) {
+        self.subscribe().await?;
+        let (fields, has_replicas): (String, bool) = self.call("list", &[]).await?;
+        if has_replicas && !self.server.config.fenced_failover && log_due(REPLICAS) {
             tracing::warn!("{REPLICAS}");
         }
         let cells = fields.lines().filter_map(|cell| cell.split_once(' '));

@@ -6,20 +6,21 @@
 
 mod client;
 mod config;
+mod environment;
+#[cfg(test)]
+mod tests;
 
-use std::env;
 use std::sync::{Arc, OnceLock};
 
-use election_core::backend::{Credentials, GenericCoordinator, Secrets};
-use election_core::{Credential, Error, Result};
-use object_store::RetryConfig;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredentialProvider};
+use election_core::backend::{Credentials, GenericCoordinator};
+use election_core::{Credential, Result};
+use object_store::aws::{AmazonS3Builder, AwsCredentialProvider};
 use object_store::path::Path;
 
 use crate::config::Settings;
-use crate::{Driver, Objects, StoreError, tls};
-use client::{Connector, Signing};
+use crate::{Driver, Objects, StoreError};
 pub use config::Config;
+use environment::{LastCredential, variable};
 
 /// The coordinator on S3: `S3Coordinator::connect(config)`.
 pub type S3Coordinator = GenericCoordinator<Driver<Config>>;
@@ -46,59 +47,6 @@ impl Settings for Config {
     }
 }
 
-impl Config {
-    fn builder(&self, secrets: &Secrets) -> Result<AmazonS3Builder> {
-        let mut builder = AmazonS3Builder::new();
-        // Not `from_env`: as for AWS's own tools, an empty variable is not set. A session token belongs to its own key.
-        for name in env::vars_os()
-            .filter_map(|(name, _)| name.into_string().ok().filter(|name| name.starts_with("AWS_")))
-        {
-            match (name.to_ascii_lowercase().parse(), variable(&name)) {
-                (Ok(Key::Token), _) if self.access_key.is_some() => {}
-                (Ok(key), Some(value)) => builder = builder.with_config(key, value),
-                _ => {}
-            }
-        }
-        let secret_key = secrets.password.as_ref().map(|secret| secret.text()).transpose()?;
-        for (key, value) in [
-            (Key::AccessKeyId, self.access_key.as_deref()),
-            (Key::SecretAccessKey, secret_key),
-            (Key::S3Endpoint, self.endpoint.as_deref()),
-            (Key::Region, self.region.as_deref()),
-            (Key::Bucket, Some(&self.bucket)),
-            (Key::DisableBulkDelete, Some("true")),
-        ] {
-            builder = value.into_iter().fold(builder, |builder, value| builder.with_config(key, value));
-        }
-        let setting = |key| builder.get_config_value(&key);
-        if variable("AWS_PROFILE").is_some() && setting(Key::AccessKeyId).is_none() {
-            return Err(Error::invalid_config(
-                "AWS_PROFILE is set, but profiles are not read: unset it, or run \
-                 `eval \"$(aws configure export-credentials --format env)\"`",
-            ));
-        }
-        // The client panics on a header that it cannot send.
-        for key in [Key::AccessKeyId, Key::Token, Key::Region] {
-            if setting(key).is_some_and(|value| !value.bytes().all(|byte| byte.is_ascii_graphic())) {
-                let name = key.as_ref().to_ascii_uppercase();
-                return Err(Error::invalid_config(format!("{name} has a space or a line break: remove it")));
-            }
-        }
-        let endpoint = setting(Key::S3Endpoint).or_else(|| setting(Key::Endpoint));
-        let is_plain = endpoint.as_deref().map_or(Ok(false), config::is_plain)?;
-        if is_plain && self.tls.is_some() {
-            return Err(Error::invalid_config(
-                "ca, cert and key are for TLS: give an endpoint with https://",
-            ));
-        }
-        let needs_tls = !is_plain || setting(Key::WebIdentityTokenFile).is_some();
-        Ok(builder
-            .with_http_connector(Connector(needs_tls.then(|| tls::client(secrets)).transpose()?))
-            .with_crypto_provider(Arc::new(Signing))
-            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() }))
-    }
-}
-
 struct Bucket {
     builder: AmazonS3Builder,
     prefix: Path,
@@ -108,20 +56,14 @@ struct Bucket {
 
 impl Bucket {
     fn open(&self) -> Result<Objects, StoreError> {
-        let builder = self
-            .provider
-            .get()
-            .cloned()
-            .into_iter()
-            .fold(self.builder.clone(), AmazonS3Builder::with_credentials);
-        let client = builder
-            .build()
-            .map_err(|cause| StoreError::invalid(format!("{cause}: check the AWS_* variables")))?;
-        self.provider.get_or_init(|| client.credentials().clone());
+        let build = |builder: AmazonS3Builder| {
+            builder
+                .build()
+                .map_err(|cause| StoreError::invalid(format!("{cause}: check the AWS_* variables")))
+        };
+        let found = build(self.builder.clone())?.credentials().clone();
+        let provider = self.provider.get_or_init(|| Arc::new(LastCredential::of(found)));
+        let client = build(self.builder.clone().with_credentials(provider.clone()))?;
         Ok(Objects::new(client, self.prefix.clone()))
     }
-}
-
-fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.is_empty())
 }

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use election_core::backend::{Mutex, RequestLimiter, Retry, SessionState, log_due};
 use election_core::clock::{Clock, Instant};
 use election_core::{Kind, Loss, Operation, Result};
+use futures::future::join_all;
 use tokio::sync::Notify;
 
 use crate::cells::{SessionCell, SessionId, decode, encode};
@@ -107,7 +108,9 @@ impl Session {
             confirmed: Mutex::default(),
             process,
         };
-        let created = session.retry().run(|| session.write()).await?;
+        // Not until the deadline, whose error would hide the store's.
+        let options = &session.config().session;
+        let created = Retry::within(options.timeout.min(options.ttl / 2)).run(|| session.write()).await?;
         if let Err(error) = session.prepare(created).await {
             // If this fails too, another process deletes it after its TTL.
             let _ = session.process.connection.delete(&session.id.key()).await;
@@ -132,6 +135,9 @@ impl Session {
 
     /// Refuses a store that ignores conditions, or will not delete. Returns the new version of the session's cell.
     async fn probe(&self, stale: Version) -> Result<Version> {
+        if let Some(winner) = self.race(&stale).await? {
+            self.race(&winner).await?;
+        }
         let version = self.retry().run(|| self.write()).await?;
         let key = self.id.key();
         for (expected, what) in [(Some(&stale), "an earlier version"), (None, "no cell")] {
@@ -148,6 +154,19 @@ impl Session {
         }
         self.process.connection.delete("probe").await?;
         Ok(version)
+    }
+
+    /// Sends several swaps from one version at once. Some stores compare and write in two steps (seaweedfs#8800).
+    async fn race(&self, expected: &Version) -> Result<Option<Version>> {
+        let (key, cell) = (self.id.key(), SessionCell { renewals: self.confirmed.lock().1, ended: false });
+        let answers = join_all((0..4).map(|_| self.swap(&key, Some(expected), encode(&cell)))).await;
+        let mut winners: Vec<_> = answers.into_iter().flatten().flatten().collect();
+        if winners.len() > 1 && self.state.valid().is_ok() {
+            let why = "the store has accepted two writes from one version, so two candidates could lead: use a store, \
+                       or a version of it, whose conditional writes are atomic";
+            return Err(error(Kind::InvalidConfig, why));
+        }
+        Ok(winners.pop())
     }
 
     pub(crate) async fn renew(&self) -> Result<()> {
@@ -189,7 +208,7 @@ impl Session {
         }
         Err(error(
             Kind::Unavailable,
-            "the store keeps reporting conflicts on a cell that only this process writes",
+            "the store reports conflicts on a cell that only this process writes: remove any cache or proxy",
         ))
     }
 
@@ -260,7 +279,13 @@ impl Session {
         value: Vec<u8>,
     ) -> Result<Option<Version>> {
         let link = self.link().await?;
-        link.send(link.store.swap(key, expected, value)).await
+        match link.send(link.store.swap(key, expected, value)).await? {
+            Some(version) if Some(&version) == expected => Err(error(
+                Kind::Unavailable,
+                "a write has not changed the version: check that the store itself answers",
+            )),
+            swapped => Ok(swapped),
+        }
     }
 
     pub(crate) async fn list(&self) -> Result<Vec<(String, Version)>> {

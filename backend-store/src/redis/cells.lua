@@ -25,6 +25,8 @@ end
 if field(replication, 'role') ~= 'master' then
   return redis.error_reply('READONLY this server is a replica')
 end
+-- A backup with `redis-cli --rdb` is listed too, with port 0.
+local has_replicas = string.find(replication, ',port=[1-9]') and 1 or 0
 
 -- The name goes with the hash, in a flush or an eviction.
 local name = redis.call('HGET', root, '@name')
@@ -64,7 +66,9 @@ elseif operation == 'list' then
       table.insert(cells, cell .. ' ' .. version)
     end
   end
-  return { table.concat(cells, '\n'), tonumber(field(replication, 'connected_slaves')) or 0 }
+  return { table.concat(cells, '\n'), has_replicas }
+elseif operation == 'replicas' then
+  return has_replicas
 elseif operation == 'delete' then
   if redis.call('HDEL', root, '#' .. key, key) > 0 then
     hint(key)

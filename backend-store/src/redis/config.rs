@@ -19,7 +19,7 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
 /// map of its parameters, or set the fields of `Config::default()`.
 ///
 /// `redis://USER:PASSWORD@HOST:PORT/DB?NAME=VALUE&…`, or `rediss://` for TLS. As for `redis-cli`, every part is optional,
-/// and a login without a colon is a password.
+/// and a login without a colon is a password. `$REDISCLI_AUTH` is not read.
 ///
 /// | URL | field | default |
 /// | --- | --- | --- |
@@ -115,13 +115,15 @@ impl Config {
             }
         }
         let path = url.path().trim_end_matches('/');
-        if !path.is_empty() {
+        config.db = match (path, url.take("db")?) {
+            ("", db) => db.unwrap_or(0),
             // Not quoted: if the URL lacks its '@', this is a part of the password.
-            let why =
-                "the URL's path is not the number of a database: give /0, and the hash's key as ?root=NAME";
-            config.db = path.parse().map_err(|_| Error::invalid_config(why))?;
-        }
-        url.read("db", &mut config.db)?;
+            (path, None) => path.parse().map_err(|_| Error::invalid_config(
+                "the URL's path is not the number of a database: give /0, the hash's key as ?root=NAME, or a \
+                     socket as redis://%2Frun%2Fredis.sock",
+            ))?,
+            _ => return Err(Error::invalid_config("both the path and db name a database: give one of them")),
+        };
         url.read("root", &mut config.root)?;
         url.read("fenced_failover", &mut config.fenced_failover)?;
         url.read("max_ttl", &mut config.max_ttl)?;

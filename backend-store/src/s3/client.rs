@@ -4,8 +4,10 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use election_core::BoxError;
+use election_core::backend::log_due;
 use hmac::{Hmac, KeyInit};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Limited};
 use hyper_rustls::HttpsConnector;
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::{self, Connect, proxy::Tunnel};
@@ -52,6 +54,9 @@ impl HttpService for Route {
                 tcp.enforce_http(false);
                 return pool(HttpsConnector::from((tcp, tls)));
             };
+            if log_due("s3: proxy") {
+                tracing::info!(proxy = %proxy.uri(), "connecting through HTTPS_PROXY");
+            }
             let tunnel = proxy
                 .basic_auth()
                 .cloned()
@@ -80,13 +85,28 @@ impl<C: Connect + Clone + std::fmt::Debug + Send + Sync + 'static> HttpService f
             match self.0.request(request.clone()).await {
                 // The server may have closed a pooled connection, as MinIO does after each conflict.
                 Err(cause) if !cause.is_connect() && repetitions.next().is_some() => {}
-                response => break response.map_err(|cause| HttpError::new(HttpErrorKind::Unknown, cause))?,
+                response => break response.map_err(failed)?,
             }
         };
-        Ok(response.map(|body| {
-            HttpResponseBody::new(body.map_err(|cause| HttpError::new(HttpErrorKind::Unknown, cause)))
-        }))
+        // A gateway's page may have an ETag, and would pass for a confirmed write or an empty listing.
+        let is_html =
+            response.headers().get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
+        let is_swap = ["if-match", "if-none-match"].iter().any(|name| request.headers().contains_key(*name));
+        if response.status().is_success() && (is_html || is_swap) {
+            let (head, body) = response.into_parts();
+            return match Limited::new(body, 0).collect().await {
+                Ok(_) => Ok(HttpResponse::from_parts(head, Vec::new().into())),
+                Err(_) => Err(failed(
+                    "the answer is a page, and not the store's: check the endpoint and its gateway",
+                )),
+            };
+        }
+        Ok(response.map(|body| HttpResponseBody::new(body.map_err(failed))))
     }
+}
+
+fn failed(cause: impl Into<BoxError>) -> HttpError {
+    HttpError::new_boxed(HttpErrorKind::Unknown, cause.into())
 }
 
 /// SHA-256 and its HMAC, which are all that S3's signatures need.

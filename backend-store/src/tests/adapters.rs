@@ -99,7 +99,8 @@ async fn check_names_the_rule_that_an_adapter_breaks() {
 #[tokio::test(start_paused = true)]
 async fn connect_refuses_a_store_that_cannot_elect() {
     for (flaw, why) in [
-        (Flaw::IgnoresVersions, "expected an earlier version"),
+        (Flaw::IgnoresVersions, "two writes from one version"),
+        (Flaw::ComparesAndThenWrites, "two writes from one version"),
         (Flaw::IgnoresAbsence, "expected no cell"),
         (Flaw::ListsOtherVersions, "listing"),
         (Flaw::MayNotDelete, "no right to delete"),

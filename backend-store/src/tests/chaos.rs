@@ -43,7 +43,7 @@ async fn run(seed: u64) -> usize {
             0 => snapshot = state.cells.clone(),
             1 if state.generation.is_some() => state.forget(snapshot.clone()),
             _ => {
-                drop(links[random.random_range(0..links.len())].is_up.send_replace(random.random_ratio(3, 4)))
+                links[random.random_range(0..links.len())].is_up.send_replace(random.random_ratio(3, 4));
             }
         }
     }

@@ -7,6 +7,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::world::{Cells, Fault, Paused, PausedCoordinator, Process, TTL, World};
+use crate::Config;
 use crate::cells::ElectionCell;
 
 const MOMENT: Duration = Duration::from_millis(1);
@@ -250,20 +251,22 @@ async fn a_durable_store_that_is_restored_ends_the_session() {
 #[tokio::test(start_paused = true)]
 async fn another_max_ttl_is_refused_until_the_cell_is_deleted() {
     let world = World::new(true, false);
-    world.process().await.coordinator.close().await.unwrap();
-    let connect = |max_ttl| {
-        let mut config = world.link().config();
-        config.max_ttl = max_ttl;
-        PausedCoordinator::connect(Paused(config))
-    };
-    for (max_ttl, why) in
-        [(TTL / 2, "ttl is 4s, and max_ttl is 2s"), (TTL * 2, "8s, but the store is in use with 4s")]
-    {
-        let error = connect(max_ttl).await.unwrap_err();
-        assert!(error.to_string().contains(why), "{error}");
-    }
+    let config = |max_ttl| Config { max_ttl, ..world.link().config() };
+    let error = PausedCoordinator::connect(Paused(config(TTL / 2))).await.unwrap_err();
+    assert!(error.to_string().contains("ttl is 4s, and max_ttl is 2s"), "{error}");
+
+    // An observer neither sets the limit nor shortens the wait.
+    let began = Instant::now();
+    let observer = world.process().await;
+    observer.coordinator.candidates("e").await.unwrap();
+    let candidate = Process::start(config(TTL * 2), world.link()).await;
+    wins(candidate.campaign("e")).await.resign().await.unwrap();
+    assert!(began.elapsed() > TTL * 2);
+
+    let error = observer.campaign("e").await.unwrap().unwrap_err();
+    assert!(error.to_string().contains("4s, but the store is in use with 8s"), "{error}");
     world.0.lock().remove("meta");
-    connect(TTL * 2).await.unwrap();
+    wins(world.process().await.campaign("e")).await.check().unwrap();
 }
 
 #[tokio::test(start_paused = true)]

@@ -58,6 +58,8 @@ async fn the_documented_acl_is_enough_and_each_part_is_needed(options: RedisOpti
     let mut docs = include_str!("../../src/redis.rs").lines();
     let acl =
         docs.find_map(|line| line.strip_prefix("//! ACL SETUSER app on >PASSWORD ")).context("no ACL")?;
+    // Only Redis 6.2 needs it.
+    let acl = &acl.replace("resetchannels ", "");
     for missing in acl.split(' ').chain(["nothing"]) {
         println!("without {missing}");
         let (server, url) = start_redis(options.clone(), LONG_TTL).await?;

@@ -6,6 +6,8 @@ use testkit::minio::BUCKET;
 use testkit::ports::Port;
 use testkit::redis::{Redis, RedisOptions};
 use testkit::store::Cells;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::support::{
     LONG_TTL, ROOT, lead_once, on_redis_and_valkey, refused, short_ttl, start_minio, start_redis,
@@ -57,7 +59,8 @@ async fn a_root_of_another_type_or_max_ttl_is_refused(options: RedisOptions) -> 
     let (server, url) = start_redis(options, LONG_TTL).await?;
     server.run("SET taken value").await?;
     refused(&format!("{url}&root=taken"), InvalidConfig, "not a hash").await?;
-    refused(&url_of(&server, short_ttl()), InvalidConfig, "in use with 600s").await?;
+    let error = lead_once(&url_of(&server, short_ttl())).await.unwrap_err();
+    assert!(format!("{error:#}").contains("in use with 600s"), "{error:#}");
     // The remedy that the error names.
     server.run("HDEL election meta").await?;
     lead_once(&url_of(&server, short_ttl())).await
@@ -69,4 +72,15 @@ async fn a_missing_bucket_is_refused() -> Result<()> {
     refused(&url_of(&server, LONG_TTL).replace(BUCKET, "missing"), InvalidConfig, "NoSuchBucket")
         .await
         .map(drop)
+}
+
+on_redis_and_valkey!(a_backup_is_not_taken_for_a_replica);
+async fn a_backup_is_not_taken_for_a_replica(options: RedisOptions) -> Result<()> {
+    let server = Redis::start(options).await?;
+    // As `redis-cli --rdb` does.
+    let mut backup = TcpStream::connect(server.authority()).await?;
+    backup.write_all(b"SYNC\r\n").await?;
+    backup.read_u8().await?;
+    assert_eq!(server.info("connected_slaves").await?, "1");
+    lead_once(&url_of(&server, short_ttl())).await
 }

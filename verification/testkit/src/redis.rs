@@ -148,7 +148,8 @@ impl Redis {
             "format": 1,
             "generation": generation,
             "max_ttl_ms": max_ttl,
-            "opening": { "open": { "unix_micros": now } },
+            "waited_ms": max_ttl,
+            "waited_until": now,
             "timers": {},
         });
         self.send(cmd("HSET").arg((root, "@name", name, "#meta", "0", "meta")).arg(encode(meta, &[]))).await

@@ -126,8 +126,9 @@ impl Runner<'_> {
             sleep(pause).await;
             pause = (pause * 4).min(LOOK_EVERY);
             let Some(obstacle) = look().await else { continue };
-            // A new leader needs a moment for its first save.
-            sleep(STARTING * 2).await;
+            // A new leader needs a moment for its first save, and on a store must win it against those that join.
+            sleep(self.coordinator.profile().map_or(STARTING, |profile| profile.timeout).max(STARTING * 2))
+                .await;
             if look().await.as_ref() == Some(&obstacle) {
                 tracing::warn!(election = self.election, "the job waits: {obstacle}");
             }
