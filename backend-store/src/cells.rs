@@ -75,7 +75,7 @@ pub(crate) struct MetaCell {
     pub(crate) generation: Option<String>,
     /// That of the first candidate.
     pub(crate) max_ttl_ms: Option<u32>,
-    /// How long processes have waited in the generation. It is open for those whose `max_ttl` is no longer.
+    /// How long processes have waited in the generation. It is open once that reaches `max_ttl`.
     pub(crate) waited_ms: u32,
     /// When that was reached, in microseconds since 1970.
     pub(crate) waited_until: u64,

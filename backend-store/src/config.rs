@@ -92,7 +92,7 @@ pub(crate) fn validate_max_ttl(ttl: Duration, max_ttl: Duration) -> Result<()> {
     check_range("max_ttl", max_ttl, Timing::MIN_TTL, Timing::MAX_TTL)?;
     if ttl > max_ttl {
         return Err(Error::invalid_config(format!(
-            "ttl is {ttl:?}, and max_ttl is {max_ttl:?}: lower ttl, or raise max_ttl in all processes, which is also the \
+            "ttl is {ttl:?}, and max_ttl is {max_ttl:?}: lower ttl, or raise max_ttl in all candidates, which is also the \
              time without a leader after a restart of the store"
         )));
     }

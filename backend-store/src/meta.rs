@@ -1,4 +1,4 @@
-//! The cell `meta`: whether the generation is open, and what is left of the waits that a process has begun.
+//! The cell `meta`: the candidates' `max_ttl`, and the waits for the generation's opening and for sessions to expire.
 //!
 //! No clock is shared, so each wait is measured by the process that waits. The next process starts from what that has
 //! stored. So processes that each live for less than a TTL still get past a dead leader, and open a generation.
@@ -22,19 +22,25 @@ use crate::timers::{left_ms, outlast};
 /// The generation of a session. No candidate is elected until it is open: by then every earlier leader has stopped.
 pub(crate) struct Generation {
     pub(crate) name: Option<String>,
-    /// When it may be opened.
-    opens: Mutex<Instant>,
+    /// The wait for the opening, from the first read of the cell.
+    wait: Mutex<Option<Wait>>,
     /// When it was opened, in microseconds since 1970.
     pub(crate) opened: SetOnce<u64>,
     /// Set once the cell is known to have this process's `max_ttl`.
     agreed: OnceCell<()>,
 }
 
+#[derive(Clone, Copy)]
+struct Wait {
+    max_ttl: Duration,
+    ends: Instant,
+}
+
 impl Generation {
     pub(crate) fn new(name: Option<String>) -> Self {
         let opened = SetOnce::new_with(name.is_none().then_some(0));
         let agreed = OnceCell::new_with(name.is_none().then_some(()));
-        Self { name, opens: Mutex::new(Instant::from_nanos(u64::MAX)), opened, agreed }
+        Self { name, wait: Mutex::default(), opened, agreed }
     }
 
     pub(crate) fn is_open(&self) -> bool {
@@ -46,7 +52,7 @@ impl Generation {
     }
 
     fn left(&self, now: Instant) -> Duration {
-        self.opens.lock().saturating_duration_since(now)
+        self.wait.lock().map_or(Duration::ZERO, |wait| wait.ends.saturating_duration_since(now))
     }
 }
 
@@ -153,13 +159,17 @@ async fn read(session: &Session) -> Result<(MetaCell, Option<Version>)> {
     if meta.max_ttl_ms == Some(millis(config.max_ttl)) {
         let _ = generation.agreed.set(());
     }
-    let left = config.max_ttl.saturating_sub(Duration::from_millis(meta.waited_ms.into()));
+    // The candidates' value counts, also for an observer that has another.
+    let max_ttl = meta.max_ttl_ms.map_or(config.max_ttl, |stored| Duration::from_millis(stored.into()));
+    let left = max_ttl.saturating_sub(Duration::from_millis(meta.waited_ms.into()));
     if left.is_zero() {
         let _ = generation.opened.set(meta.waited_until);
     }
     let received = session.now();
-    let mut opens = generation.opens.lock();
-    *opens = opens.min(received + outlast(left, config.session.drift));
+    let ends = received + outlast(left, config.session.drift);
+    let mut wait = generation.wait.lock();
+    let running = wait.filter(|wait| millis(wait.max_ttl) == millis(max_ttl));
+    *wait = Some(Wait { max_ttl, ends: running.map_or(ends, |wait| wait.ends.min(ends)) });
     session.timers.lock().resume(&meta.timers, received);
     session.timers_changed.notify_waiters();
     Ok((meta, version))
@@ -168,8 +178,9 @@ async fn read(session: &Session) -> Result<(MetaCell, Option<Version>)> {
 /// Adds this process's waits to the cell. Returns `false` after a conflict.
 async fn write(session: &Session, mut meta: MetaCell, expected: Option<Version>) -> Result<bool> {
     let (generation, config, now) = (&session.generation, session.config(), session.now());
-    let left_ms = left_ms(*generation.opens.lock(), now, config.session.drift);
-    let waited_ms = millis(config.max_ttl).saturating_sub(left_ms);
+    let wait = generation.wait.lock().expect("the cell was read");
+    let left_ms = left_ms(wait.ends, now, config.session.drift);
+    let waited_ms = millis(wait.max_ttl).saturating_sub(left_ms);
     if waited_ms > meta.waited_ms {
         (meta.waited_ms, meta.waited_until) = (waited_ms, unix_micros());
     }

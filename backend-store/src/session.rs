@@ -280,10 +280,12 @@ impl Session {
     ) -> Result<Option<Version>> {
         let link = self.link().await?;
         match link.send(link.store.swap(key, expected, value)).await? {
-            Some(version) if Some(&version) == expected => Err(error(
-                Kind::Unavailable,
-                "a write has not changed the version: check that the store itself answers",
-            )),
+            // Then the last confirmation was false too, and so is the deadline.
+            Some(version) if Some(&version) == expected => {
+                tracing::error!("a write has not changed the version: check that the store itself answers");
+                self.state.end(Loss::Unproven);
+                Err(Loss::Unproven.during(Operation::Renew))
+            }
             swapped => Ok(swapped),
         }
     }

@@ -54,7 +54,7 @@ pub struct Config {
     pub session: SessionOptions,
     /// As [`crate::Config::poll`]. A handover does not wait for it.
     pub poll: Option<Duration>,
-    /// As [`crate::Config::max_ttl`]: the time without a leader after a restart, and the same in all processes.
+    /// As [`crate::Config::max_ttl`]: the time without a leader after a restart, and the same in all candidates.
     pub max_ttl: Duration,
 }
 

@@ -29,7 +29,8 @@ const SYNTAX: Syntax = Syntax::new("s3", &["s3"]).with_login().with_default_port
 /// | `poll=1s` | [`poll`](Self::poll) | a tenth of the TTL |
 ///
 /// Without a key, the credentials are those that object_store finds: `$AWS_ACCESS_KEY_ID`, `$AWS_SECRET_ACCESS_KEY` and
-/// `$AWS_SESSION_TOKEN`; a web identity; or the role of the container or the instance. `~/.aws` is not read.
+/// `$AWS_SESSION_TOKEN`; a web identity; or the role of the container or the instance. `~/.aws` is not read,
+/// and a container's token must be in a file.
 ///
 /// Connections with TLS go through `$HTTPS_PROXY`, which must begin with `http://`, unless `$NO_PROXY` lists the host.
 #[derive(Debug, Clone)]

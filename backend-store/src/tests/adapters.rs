@@ -1,6 +1,8 @@
 //! What `check` and `connect` make of adapters that break the contract.
 
 use async_trait::async_trait;
+use election_core::{Candidate, Coordinator};
+use tokio::time::timeout;
 
 use super::world::{Memory, Paused, PausedCoordinator, World};
 use crate::{Cell, Config, Store, StoreError, Version, check};
@@ -17,6 +19,8 @@ enum Flaw {
     ListsOtherVersions,
     MayNotDelete,
     Panics,
+    /// Once there is a cell "cut off", a gateway confirms every write with one version.
+    HasGateway,
 }
 
 struct Flawed(Memory, World, Flaw);
@@ -34,6 +38,9 @@ impl Store for Flawed {
         expected: Option<&Version>,
         mut value: Vec<u8>,
     ) -> Result<Option<Version>, StoreError> {
+        if self.2 == Flaw::HasGateway && self.1.0.lock().cells.contains_key("cut off") {
+            return Ok(Some(Version::new("page")));
+        }
         if self.2 == Flaw::CutsValues {
             value.truncate(65_535);
         }
@@ -109,4 +116,13 @@ async fn connect_refuses_a_store_that_cannot_elect() {
         let error = PausedCoordinator::connect(config(&World::default(), flaw)).await.unwrap_err();
         assert!(error.to_string().contains(why), "{flaw:?}: {error}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_version_that_never_changes_ends_the_leadership_by_its_true_deadline() {
+    let world = World::default();
+    let coordinator = PausedCoordinator::connect(config(&world, Flaw::HasGateway)).await.unwrap();
+    let leader = coordinator.elector("e").unwrap().campaign(Candidate::default()).await.unwrap();
+    world.0.lock().put("cut off", Vec::new());
+    timeout(leader.timing().ttl, leader.lost()).await.expect("SAFETY BROKEN: false renewals have counted");
 }

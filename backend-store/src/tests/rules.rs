@@ -348,3 +348,18 @@ async fn a_leader_that_has_closed_is_not_listed() {
     assert!(second.coordinator.leaders("").await.unwrap().is_empty());
     assert_eq!(third.coordinator.candidates("e").await.unwrap(), []);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_observer_waits_for_the_candidates_max_ttl() {
+    let world = World::new(true, false);
+    let start = |max_ttl| Process::start(Config { max_ttl, ..world.link().config() }, world.link());
+    let began = Instant::now();
+    let (shorter, candidate) = (start(TTL).await, start(TTL * 2).await);
+    let waiting = candidate.campaign("e");
+    sleep(TTL / 2).await;
+    shorter.coordinator.candidates("e").await.unwrap();
+    assert!(began.elapsed() > TTL * 2, "SAFETY BROKEN: opened after {:?}", began.elapsed());
+    let _leader = wins(waiting).await;
+    let longer = start(TTL * 3).await;
+    timeout(MOMENT, longer.coordinator.candidates("e")).await.unwrap().unwrap();
+}

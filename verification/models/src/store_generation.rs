@@ -10,6 +10,8 @@
 //! | `ReadMeta`, `WriteMeta` | `meta::read` continues the stored wait; `meta::write` stores it, or opens the generation |
 //! | `Lead`, `Renew`, `Save` | a swap that takes the token, renews the session, or saves the checkpoint |
 //! | `Snapshot`, `Restore`, `Flush` | the store copies its cells; it begins a generation with that copy, or with nothing |
+//!
+//! All processes have one `max_ttl`, so the time left stands for the time waited, and `check_max_ttl` is not modelled.
 
 use stateright::{Model, Property};
 
