@@ -32,6 +32,7 @@
 //! async fn my_fixture(needs: Needs) -> Option<MyFixture> {
 //!     Some(match needs {
 //!         Needs::Shared => MyFixture, // on a service shared with concurrent laws
+//!         Needs::Alone => MyFixture,  // the same, with a TTL that is long enough under load
 //!         Needs::Own => MyFixture,    // on a dedicated service
 //!     })
 //! }
@@ -50,6 +51,7 @@ pub mod lead;
 pub mod leaks;
 pub mod list_candidates;
 pub mod listing;
+pub mod load;
 pub mod loss;
 pub mod observe;
 pub mod outage;

@@ -2,7 +2,7 @@
 //! and a restart.
 
 use anyhow::{Result, ensure};
-use election_core::conformance::{self, run};
+use election_core::conformance::{self, Needs, run};
 use election_core::{Coordinator, Kind};
 use election_postgres::{Config, PostgresCoordinator, RecordFence};
 use testkit::conformance::postgres::pooled;
@@ -16,7 +16,7 @@ macro_rules! laws {
     ($($topic:ident::$law:ident)*) => {$(
         #[test]
         fn $law() {
-            run(pooled(), |fixture| Box::pin(conformance::$topic::$law(fixture)));
+            run(Needs::Shared, pooled(), |fixture| Box::pin(conformance::$topic::$law(fixture)));
         }
     )*};
 }

@@ -15,6 +15,10 @@ use crate::fencing::FencingToken;
 pub enum Needs {
     /// A shared service is enough, if the fixture has its own root (namespace).
     Shared,
+    /// A shared service is enough, but the law keeps it and the library's thread so busy that other laws would lose their
+    /// sessions. [`run`](super::run) runs no other law meanwhile. The law waits for renewals but for no expiry, so its
+    /// TTL may be long.
+    Alone,
     /// The law needs a dedicated service, because it restarts the service or counts service-wide resources.
     Own,
 }

@@ -5,7 +5,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, cycle, drop_at_poll, eventually, lead,
     records, retrying, setup, unwatched_expiry, within,
 };
-use crate::{Candidate, CandidateStatus, ElectionName, FencingToken, Kind, MAX_VALUE_BYTES};
+use crate::{CandidateStatus, ElectionName, FencingToken, Kind};
 
 pub(super) async fn list(process: &dyn Process, election: &ElectionName) -> Vec<CandidateStatus> {
     retrying("the list of candidates", || process.coordinator().candidates(election.as_str()))
@@ -81,24 +81,6 @@ pub async fn only_a_living_leader_is_listed_as_alive(fixture: &dyn Fixture) {
     first.crash();
     let failure = unwatched_expiry(fixture, &election).await;
     assert!(live_tokens().await.is_empty(), "{failure}");
-}
-
-/// A list is complete even if it is larger than one response of the service.
-pub async fn many_large_values_are_listed(fixture: &dyn Fixture) {
-    let ([process, watching], election) = setup(fixture).await;
-    let value = |number: u8| vec![number; MAX_VALUE_BYTES];
-    let mut campaigns = Vec::new();
-    for number in 0..40 {
-        let candidate = Candidate::new("large").and_then(|large| large.with_value(value(number)));
-        let campaign = Campaign::of(&*process, &election, candidate.expect("within the limit"));
-        campaigns.push(campaign.wait_for_place(fixture, &election, usize::from(number) + 1).await);
-    }
-    let listed = list(&*watching, &election).await;
-    assert_eq!(listed.len(), campaigns.len());
-    for (number, candidate) in (0..).zip(listed) {
-        assert!(candidate.value == value(number), "candidate {number} has another value");
-        assert_eq!(candidate.token.is_some(), number == 0);
-    }
 }
 
 /// Dropping the future of a list at any await point affects neither the election nor later lists.

@@ -1,18 +1,14 @@
-//! Sessions: one carries many candidacies, its expiry ends all of them, and a new session replaces it.
+//! Sessions: an expiry ends all candidacies of a session, and a new session replaces it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::{StreamExt, stream};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::fixture::Fixture;
-use super::helpers::{
-    Campaign, HANG_TIMEOUT, candidate, elector, eventually, expires, lead, lead_retrying, records, setup,
-    within,
-};
-use crate::{Kind, Leadership};
+use super::helpers::{Campaign, candidate, elector, eventually, lead, lead_retrying, records, setup};
+use crate::Kind;
 
 /// A session that expires while a candidate waits fails that campaign with `SessionLost`: it never hangs.
 pub async fn an_expired_session_fails_its_waiting_campaign(fixture: &dyn Fixture) {
@@ -153,41 +149,4 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     for process in [&first, &second] {
         lead_retrying(&**process, &election).await.resign().await.expect("confirmed");
     }
-}
-
-/// A thousand leaderships share one session: the same renewals extend all of them, and its expiry ends all of them.
-pub async fn a_thousand_elections_share_one_session(fixture: &dyn Fixture) {
-    const ELECTIONS: usize = 1000;
-    let process = fixture.process().await;
-    let campaign = |i| {
-        let election = fixture.election(&format!("e{i}"));
-        let elector = elector(&*process, &election);
-        async move { elector.campaign(candidate("many")).await.expect("elected") }
-    };
-    let campaigns = stream::iter(0..ELECTIONS).map(campaign).buffer_unordered(32);
-    let bound = HANG_TIMEOUT * 2;
-    let led: Vec<Leadership> = within(bound, "a thousand campaigns", campaigns.collect()).await;
-    let start = Instant::now();
-    assert_all_share_one_deadline(&led, fixture.ttl()).await;
-    let beyond = led[0].now() + fixture.ttl();
-    let what = "renewals that carry a thousand elections past their first TTL";
-    eventually(fixture.ttl() * 3, what, || async { led[0].valid_until().expect("valid") > beyond }).await;
-    assert!(Instant::now() > start);
-    assert_all_share_one_deadline(&led, fixture.ttl()).await;
-    assert_eq!(fixture.records(&fixture.election("e999")).await, 1);
-    process.expire().await;
-    for leadership in &led {
-        expires(fixture.takeover_bound(), leadership).await;
-    }
-    assert_eq!(fixture.records(&fixture.election("e0")).await, 0);
-}
-
-/// Asserts that all leaderships have the same deadline. Retries, because a renewal can happen between the reads.
-async fn assert_all_share_one_deadline(led: &[Leadership], bound: Duration) {
-    eventually(bound, "one deadline of all elections of a session", || async {
-        let deadlines = led.iter().map(|one| one.valid_until().expect("valid"));
-        let deadlines: Vec<_> = deadlines.collect();
-        deadlines.iter().all(|one| *one == deadlines[0])
-    })
-    .await;
 }

@@ -3,7 +3,9 @@
 use std::future::{Future, poll_fn};
 use std::pin::Pin;
 
-use super::fixture::Fixture;
+use tokio::sync::RwLock;
+
+use super::fixture::{Fixture, Needs};
 use super::stalls::Stalls;
 
 /// A law as a function pointer.
@@ -86,7 +88,6 @@ macro_rules! conformance_tests {
                 a_waiter_without_a_record_never_wins
                 a_new_session_replaces_an_expired_one
                 repeated_expiries_leave_nothing
-                a_thousand_elections_share_one_session
             }
             session_file Shared {
                 ending_a_stored_session_elects_the_successor_at_once
@@ -132,7 +133,6 @@ macro_rules! conformance_tests {
                 candidates_are_listed_in_the_order_of_the_queue
                 a_list_is_never_older_than_a_claim_before_it
                 only_a_living_leader_is_listed_as_alive
-                many_large_values_are_listed
                 a_list_dropped_anywhere_changes_nothing
                 listing_fails_in_bounded_time
             }
@@ -176,6 +176,10 @@ macro_rules! conformance_tests {
                 lead_resumes_when_the_partition_heals
                 a_waiter_keeps_its_place_through_a_short_outage
             }
+            load Alone {
+                a_thousand_elections_share_one_session
+                many_large_values_are_listed
+            }
             outage Own {
                 observers_survive_a_restart
                 lead_resumes_when_the_service_restarts
@@ -185,7 +189,7 @@ macro_rules! conformance_tests {
         }
     };
     ($fixture:expr) => {
-        $crate::conformance_tests!(run = |needs, law| $crate::conformance::run($fixture(needs), law));
+        $crate::conformance_tests!(run = |needs, law| $crate::conformance::run(needs, $fixture(needs), law));
     };
     (@themes $run:tt $($topic:ident $needs:ident { $($law:ident)* })*) => {
         $($crate::conformance_tests! { @topic $run $topic $needs $($law)* })*
@@ -211,12 +215,14 @@ macro_rules! conformance_tests {
 ///
 /// # Panics
 /// If the law is violated. Also, with a message that begins with `TIMING`, if the machine stalls for half a TTL.
-pub fn run<F: Fixture>(fixture: impl Future<Output = Option<F>>, law: Law) {
+pub fn run<F: Fixture>(needs: Needs, fixture: impl Future<Output = Option<F>>, law: Law) {
     // Two threads, so that the backend's tasks run in parallel with the law, as in production.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     runtime.block_on(async {
-        if let Some(fixture) = fixture.await {
+        // Before the turn, so that the waiting laws keep a shared service running.
+        let Some(fixture) = fixture.await else { return };
+        let watched = async {
             let stalls = Stalls::watch();
             let mut running = law(&fixture);
             poll_fn(|context| {
@@ -225,8 +231,21 @@ pub fn run<F: Fixture>(fixture: impl Future<Output = Option<F>>, law: Law) {
                 running.as_mut().poll(context)
             })
             .await;
-        }
+        };
+        in_turn(needs, watched).await;
     });
     // A backend's blocking call must not hold up the next test.
     runtime.shutdown_background();
+}
+
+/// Runs a law beside the others of this process, unless it or one of them needs to be alone.
+pub(super) async fn in_turn(needs: Needs, law: impl Future<Output = ()>) {
+    static RUNNING: RwLock<()> = RwLock::const_new(());
+    if needs == Needs::Alone {
+        let _alone = RUNNING.write().await;
+        law.await;
+    } else {
+        let _beside_others = RUNNING.read().await;
+        law.await;
+    }
 }

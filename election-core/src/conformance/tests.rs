@@ -1,5 +1,12 @@
 use std::fs;
+use std::future::pending;
 use std::path::Path;
+use std::pin::pin;
+
+use futures::FutureExt;
+
+use super::Needs::{Alone, Own, Shared};
+use super::suite::in_turn;
 
 /// A law that is missing from the list would never run.
 #[test]
@@ -18,4 +25,16 @@ fn every_law_is_listed() {
         }
     }
     assert!(laws > 50, "only {laws} laws were found");
+}
+
+#[test]
+fn laws_run_side_by_side_unless_one_needs_to_be_alone() {
+    for first in [Alone, Shared, Own] {
+        let mut running = pin!(in_turn(first, pending()));
+        running.as_mut().now_or_never();
+        for second in [Alone, Shared, Own] {
+            let has_run = in_turn(second, async {}).now_or_never().is_some();
+            assert_eq!(has_run, first != Alone && second != Alone, "{second:?} beside {first:?}");
+        }
+    }
 }

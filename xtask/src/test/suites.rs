@@ -50,7 +50,15 @@ const GATE: Suite = Suite {
     programs: &[
         (
             "testkit conformance",
-            &["*", "!oldest_etcd::*", "!valkey::*", "!minio::*", "!*::a_handover_is_far_faster_*"],
+            &[
+                "*",
+                "!oldest_etcd::*",
+                "!valkey::*",
+                "!minio::*",
+                "!*::a_handover_is_far_faster_*",
+                // They take both cores from the program that runs beside this one.
+                "!kubernetes::load::*",
+            ],
         ),
         (
             "election-postgres postgres",

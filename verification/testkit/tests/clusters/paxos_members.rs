@@ -8,7 +8,7 @@ async fn members(_needs: Needs) -> Option<impl Fixture> {
     Some(Members::form(Backend::Paxos).await.expect("a group"))
 }
 
-conformance_tests! { @themes (|needs, law| election_core::conformance::run(members(needs), law))
+conformance_tests! { @themes (|needs, law| election_core::conformance::run(needs, members(needs), law))
     cancel Shared {
         a_campaign_dropped_anywhere_leaves_nothing
         a_waiting_campaign_dropped_anywhere_leaves_nothing

@@ -20,7 +20,7 @@ async fn group(needs: Needs) -> Option<impl Fixture> {
     raft::clients(5, needs, PROGRAM).await
 }
 
-conformance_tests! { @themes (|needs, law| election_core::conformance::run(group(needs), law))
+conformance_tests! { @themes (|needs, law| election_core::conformance::run(needs, group(needs), law))
     campaign Shared {
         candidates_lead_in_the_order_of_arrival
     }

@@ -7,7 +7,7 @@ async fn members(_needs: Needs) -> Option<impl Fixture> {
     Some(Members::form(Backend::Raft).await.expect("a group"))
 }
 
-conformance_tests! { @themes (|needs, law| election_core::conformance::run(members(needs), law))
+conformance_tests! { @themes (|needs, law| election_core::conformance::run(needs, members(needs), law))
     campaign Shared {
         a_sole_candidate_is_elected
         a_leadership_outlives_many_ttls
@@ -51,6 +51,8 @@ conformance_tests! { @themes (|needs, law| election_core::conformance::run(membe
         a_waiter_without_a_record_never_wins
         a_new_session_replaces_an_expired_one
         repeated_expiries_leave_nothing
+    }
+    load Alone {
         a_thousand_elections_share_one_session
     }
     tokens Shared {
