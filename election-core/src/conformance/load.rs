@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{StreamExt, stream};
 use tokio::time::Instant;
 
-use super::fixture::Fixture;
+use super::fixture::{Fixture, Process};
 use super::helpers::{Campaign, HANG_TIMEOUT, candidate, elector, eventually, expires, setup, within};
 use super::list_candidates::list;
 use crate::{Candidate, Leadership, MAX_VALUE_BYTES};
@@ -35,6 +35,7 @@ pub async fn a_thousand_elections_share_one_session(fixture: &dyn Fixture) {
         expires(fixture.takeover_bound(), leadership).await;
     }
     assert_eq!(fixture.records(&fixture.election("e0")).await, 0);
+    close(&*process).await;
 }
 
 /// Asserts that all leaderships have the same deadline. Retries, because a renewal can happen between the reads.
@@ -63,4 +64,10 @@ pub async fn many_large_values_are_listed(fixture: &dyn Fixture) {
         assert!(candidate.value == value(number), "candidate {number} has another value");
         assert_eq!(candidate.token.is_some(), number == 0);
     }
+    close(&*process).await;
+}
+
+/// Ends the load while the law is still alone. Dropped candidacies would be removed one by one, beside the next laws.
+async fn close(process: &dyn Process) {
+    within(HANG_TIMEOUT, "the close after a load", process.coordinator().close()).await.expect("confirmed");
 }
