@@ -100,7 +100,6 @@ pub async fn a_new_session_replaces_an_expired_one(fixture: &dyn Fixture) {
 /// Sessions expire repeatedly, at any stage of a campaign. Tokens increase within each process and are never reused.
 /// Afterwards no record is left, and both processes can lead again.
 pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
-    const EXPIRIES: usize = 16;
     let ([first, second], election) = setup(fixture).await;
     // Tokens are collected per process. Across processes they may be out of order: after a forced expiry, the other
     // process may lead before the expired one has noticed.
@@ -128,14 +127,16 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
             }
         });
     }
-    for expiry in 0..EXPIRIES {
-        [&first, &second][expiry % 2].expire().await;
+    let claims = || claimed.lock().expect("no panic").iter().map(Vec::len).sum::<usize>();
+    for _ in 0..4 {
+        let before = claims();
+        for process in [&first, &second, &first, &second] {
+            process.expire().await;
+        }
+        // On a fast service, expiries without a pause could end every campaign before it wins.
+        let has_led = || async { claims() > before };
+        eventually(fixture.takeover_bound() * 2, "a leadership between expiries", has_led).await;
     }
-    // An expiry may hit only waiting candidates, so there are fewer leaderships than expiries.
-    eventually(fixture.takeover_bound() * 2, "leaderships between expiries", || async {
-        claimed.lock().expect("no panic").iter().map(Vec::len).sum::<usize>() >= EXPIRIES / 4
-    })
-    .await;
     campaigns.shutdown().await;
     let claimed = claimed.lock().expect("no panic").clone();
     assert!(
