@@ -1,6 +1,9 @@
 //! Cancel safety: a campaign dropped at any await point leaves no record behind.
 
+use std::time::Duration;
+
 use tokio::task::yield_now;
+use tokio::time::sleep;
 
 use super::fixture::Fixture;
 use super::helpers::{
@@ -40,13 +43,18 @@ pub async fn a_campaign_dropped_after_any_delay_leaves_nothing(fixture: &dyn Fix
     cycle(&*process, &election).await;
     cycle(&*other, &election).await;
     let elector = elector(&*process, &election);
-    // Timers are too coarse. A yield takes about a microsecond, or one step of a backend on this thread.
-    let mut yields = 0;
+    // Timers are too coarse for short delays. A yield takes about a microsecond, or one step of a backend on this thread.
+    const MAX_YIELDS: u64 = 4000;
+    let mut micros = 0;
     let mut is_won = false;
     while !is_won {
         let delay = async {
-            for _ in 0..yields {
+            for _ in 0..micros.min(MAX_YIELDS) {
                 yield_now().await;
+            }
+            // Paused time would stand still through any number of yields, and a lost request would never time out.
+            if micros > MAX_YIELDS {
+                sleep(Duration::from_micros(micros - MAX_YIELDS)).await;
             }
         };
         is_won = tokio::select! {
@@ -58,7 +66,7 @@ pub async fn a_campaign_dropped_after_any_delay_leaves_nothing(fixture: &dyn Fix
         let after = Campaign::start(&*other, &election).wins(fixture.prompt()).await;
         after.resign().await.expect("confirmed");
         records(fixture, &election, 0, fixture.prompt()).await;
-        yields += 1 + yields / 2;
+        micros += 1 + micros / 2;
     }
 }
 

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
-use tokio::time::Instant;
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{Campaign, HANG_TIMEOUT, candidate, elector, eventually, expires, setup, within};
@@ -22,12 +21,10 @@ pub async fn a_thousand_elections_share_one_session(fixture: &dyn Fixture) {
     let campaigns = stream::iter(0..ELECTIONS).map(campaign).buffer_unordered(32);
     let bound = HANG_TIMEOUT * 2;
     let led: Vec<Leadership> = within(bound, "a thousand campaigns", campaigns.collect()).await;
-    let start = Instant::now();
     assert_all_share_one_deadline(&led, fixture.ttl()).await;
     let beyond = led[0].now() + fixture.ttl();
     let what = "renewals that carry a thousand elections past their first TTL";
     eventually(fixture.ttl() * 3, what, || async { led[0].valid_until().expect("valid") > beyond }).await;
-    assert!(Instant::now() > start);
     assert_all_share_one_deadline(&led, fixture.ttl()).await;
     assert_eq!(fixture.records(&fixture.election("e999")).await, 1);
     process.expire().await;

@@ -170,7 +170,14 @@ pub async fn set_value_in_a_partition_fails_with_the_leadership(fixture: &dyn Fi
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     process.sever();
-    let changed = within(fixture.ttl() * 2, "a change in a partition", leader.set_value("v")).await;
+    let change = || within(fixture.ttl() * 2, "a change in a partition", leader.set_value("v"));
+    let deadline = leader.valid_until();
+    let mut changed = change().await;
+    // A call lasts until the deadline at its start, which the answer to an earlier renewal may still move.
+    if changed.as_ref().is_err_and(|error| matches!(error.kind(), Kind::Timeout | Kind::Unavailable)) {
+        assert_ne!(leader.valid_until(), deadline, "it gave up before the deadline");
+        changed = change().await;
+    }
     let loss = loss_of(changed);
     assert_eq!(Kind::from(loss), Kind::SessionLost);
     assert_eq!(leader.check(), Err(loss));
