@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use election_core::backend::log_due;
-use election_core::clock::Instant;
+use election_core::clock::{Instant, unix_micros};
 use election_embedded::network::{
     self, BootInfo, CallError, Failure, Hello, NodeClient, NodeClientConfig, Response, Security, Sender,
 };
@@ -20,7 +20,6 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use crate::acceptor::Acceptor;
-use crate::clock::wall_micros;
 use crate::config::{Config, NodeConfig};
 use crate::messages::{self, Index, Message, Reply, Request};
 
@@ -94,7 +93,7 @@ impl Context {
 
     /// This member's wall clock plus its epoch, as an index.
     pub(crate) fn clock(&self) -> Index {
-        wall_micros() + self.clock_offset
+        unix_micros().min(1 << 61) + self.clock_offset
     }
 
     /// This member's acceptor.

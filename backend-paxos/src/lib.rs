@@ -40,7 +40,6 @@
 mod acceptor;
 mod address_check;
 mod backend;
-mod clock;
 mod config;
 mod context;
 mod engine;

@@ -159,16 +159,25 @@ impl CandidateRecord for Record {
     }
 
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
+        self.was_found.fetch_or(self.place(&self.election.cell()).is_some(), Ordering::SeqCst);
+        let was_found = self.was_found.load(Ordering::SeqCst);
+        // From now on, every write of this session leaves the record out, so one write can remove many.
+        self.election.candidacies.lock().remove(&self.entry.serial);
         let remove = |cell: &mut ElectionCell| {
             if let Some(place) = self.place(cell) {
                 cell.queue.remove(place);
-                self.was_found.store(true, Ordering::SeqCst);
             }
             // Also if it is not there: a join that is still on its way then fails.
             Ok(Edit::Write(()))
         };
         if self.has_joined.load(Ordering::SeqCst) {
-            match self.election.update(remove).await {
+            let mut copies = self.election.copy.subscribe();
+            let removed = tokio::select! {
+                biased;
+                _ = copies.wait_for(|(cell, _)| self.place(cell).is_none()), if was_found => Ok(()),
+                removed = self.election.update(remove) => removed,
+            };
+            match removed {
                 Err(error) if error.kind() != Kind::SessionLost => {
                     self.election.failed(&error);
                     return ControlFlow::Continue(error);
@@ -176,8 +185,7 @@ impl CandidateRecord for Record {
                 _ => {}
             }
         }
-        self.election.candidacies.lock().remove(&self.entry.serial);
-        ControlFlow::Break(if self.was_found.load(Ordering::SeqCst) { Ok(()) } else { Err(gone()) })
+        ControlFlow::Break(if was_found { Ok(()) } else { Err(gone()) })
     }
 
     fn limiter(&self, _: Operation) -> Option<&RequestLimiter> {

@@ -93,13 +93,13 @@ pub(crate) struct Election {
     pub(crate) copy: watch::Sender<(Arc<ElectionCell>, Option<Version>)>,
     /// Gets the reason whenever the copy could not be kept up to date.
     pub(crate) outages: watch::Sender<String>,
-    /// Since when every request for the cell has failed.
+    /// Since when the cell could not be read, or a record of this session not be removed.
     failing_since: Mutex<Option<clock::Instant>>,
     /// The versions that polls and hints have shown, and the copy did not have.
     announced: Mutex<Vec<Option<Version>>>,
     /// Wakes the task.
     due: Notify,
-    /// The session's candidacies by their serial numbers, from their join until their removal.
+    /// The session's candidacies by their serial numbers, from their join until their removal begins.
     pub(crate) candidacies: Mutex<HashMap<u64, Candidacy>>,
     burst: Mutex<Burst>,
 }
@@ -121,6 +121,7 @@ struct Burst {
 /// What a change has decided, with its outcome.
 pub(crate) enum Edit<T> {
     Write(T),
+    /// Write only if records were removed.
     Leave(T),
 }
 
@@ -150,8 +151,8 @@ impl Election {
     /// Applies `change` to the copy, without the records that are known to be dead, and swaps the result in.
     ///
     /// After a conflict it reads the cell and applies `change` again. The conflict may have been with a repetition of the
-    /// same request, so `change` must be idempotent. Only the answer to a swap confirms a change: one that is found
-    /// applied is written again.
+    /// same request, so `change` must be idempotent. Only the answer to a swap confirms an [`Edit::Write`]: one that is
+    /// found applied is written again.
     pub(crate) async fn update<T>(
         &self,
         mut change: impl FnMut(&mut ElectionCell) -> Result<Edit<T>>,
@@ -313,7 +314,8 @@ impl Election {
         if entry.session != self.session.id {
             return self.session.timers.lock().has_ended(&entry.session);
         }
-        // One of ours that a restore has brought back. After the session's end, its records must stay for the margin.
+        // One that is being removed, or that a restore has brought back. After the session's end, its records must stay
+        // for the margin.
         Some(!self.candidacies.lock().contains_key(&entry.serial) && self.session.state.valid().is_ok())
     }
 
@@ -336,7 +338,14 @@ impl Election {
                  that nothing, such as a lifecycle rule, removes cells"
             );
         }
-        *self.failing_since.lock() = None;
+        // A read is not enough while a record of ours waits for its removal.
+        if !cell
+            .queue
+            .iter()
+            .any(|entry| entry.session == self.session.id && self.is_dead(entry) == Some(true))
+        {
+            *self.failing_since.lock() = None;
+        }
         self.session.process.saw_token(cell.last_token);
         self.copy.send_replace((Arc::new(cell), version));
         self.inform_candidacies();

@@ -24,7 +24,6 @@
 mod campaign;
 mod cells;
 mod check;
-mod clock;
 mod config;
 mod connection;
 mod coordinator;

@@ -6,14 +6,13 @@
 use std::time::Duration;
 
 use election_core::backend::Mutex;
-use election_core::clock::{Instant, rounded};
+use election_core::clock::{Instant, rounded, unix_micros};
 use election_core::{Kind, Result};
 use futures::FutureExt;
 use tokio::sync::{OnceCell, SetOnce};
 use tokio::time::{sleep, timeout};
 
 use crate::cells::{META, MetaCell, decode, encode, millis};
-use crate::clock::unix_micros;
 use crate::error::{error, log_failure};
 use crate::session::Session;
 use crate::store::Version;
@@ -135,7 +134,7 @@ pub(crate) fn check_open(session: &Session) -> Result<()> {
     if session.generation.is_open() {
         return Ok(());
     }
-    let max_ttl = session.config().max_ttl;
+    let max_ttl = session.generation.wait.lock().map_or(session.config().max_ttl, |wait| wait.max_ttl);
     let why =
         format!("the store may have lost data: the leader is unknown for max_ttl, which is {max_ttl:?}");
     Err(error(Kind::Unavailable, why))

@@ -4,13 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use election_core::backend::{Mutex, RequestLimiter, Retry, SessionState, log_due};
-use election_core::clock::{Clock, Instant};
+use election_core::clock::{Clock, Instant, unix_micros};
 use election_core::{Kind, Loss, Operation, Result};
 use futures::future::join_all;
 use tokio::sync::Notify;
 
 use crate::cells::{SessionCell, SessionId, decode, encode};
-use crate::clock::unix_micros;
 use crate::config::{Config, validate_max_ttl};
 use crate::connection::{Connection, Link};
 use crate::election::Elections;
@@ -128,16 +127,16 @@ impl Session {
             self.retry().run(|| self.write()).await?;
             let why = "the store's listing lacks a cell that was just written, or has another version of it: use a \
                        store whose listings are consistent, without a cache in front of it";
-            return Err(error(Kind::InvalidConfig, why));
+            // Settings that have worked are not at fault.
+            return Err(error(if self.is_first { Kind::InvalidConfig } else { Kind::Unavailable }, why));
         }
         self.retry().run(|| meta::load(self)).await
     }
 
     /// Refuses a store that ignores conditions, or will not delete. Returns the new version of the session's cell.
     async fn probe(&self, stale: Version) -> Result<Version> {
-        if let Some(winner) = self.race(&stale).await? {
-            self.race(&winner).await?;
-        }
+        self.race().await?;
+        self.race().await?;
         let version = self.retry().run(|| self.write()).await?;
         let key = self.id.key();
         for (expected, what) in [(Some(&stale), "an earlier version"), (None, "no cell")] {
@@ -157,16 +156,18 @@ impl Session {
     }
 
     /// Sends several swaps from one version at once. Some stores compare and write in two steps (seaweedfs#8800).
-    async fn race(&self, expected: &Version) -> Result<Option<Version>> {
-        let (key, cell) = (self.id.key(), SessionCell { renewals: self.confirmed.lock().1, ended: false });
-        let answers = join_all((0..4).map(|_| self.swap(&key, Some(expected), encode(&cell)))).await;
+    async fn race(&self) -> Result<()> {
+        let (expected, renewals) = self.confirmed.lock().clone();
+        let (key, cell) = (self.id.key(), SessionCell { renewals, ended: false });
+        let answers = join_all((0..4).map(|_| self.swap(&key, expected.as_ref(), encode(&cell)))).await;
         let mut winners: Vec<_> = answers.into_iter().flatten().flatten().collect();
         if winners.len() > 1 && self.state.valid().is_ok() {
             let why = "the store has accepted two writes from one version, so two candidates could lead: use a store, \
                        or a version of it, whose conditional writes are atomic";
             return Err(error(Kind::InvalidConfig, why));
         }
-        Ok(winners.pop())
+        self.confirmed.lock().0 = winners.pop().or(expected);
+        Ok(())
     }
 
     pub(crate) async fn renew(&self) -> Result<()> {

@@ -79,7 +79,8 @@ pub fn rounded(duration: Duration) -> Duration {
 
 /// Returns the microseconds since 1970 on the wall clock. No deadline may depend on this.
 #[expect(clippy::disallowed_methods, reason = "only the wall clock goes on over a reboot")]
-pub(crate) fn unix_micros() -> u64 {
+#[must_use]
+pub fn unix_micros() -> u64 {
     let elapsed = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(elapsed.as_micros()).unwrap_or_default()
 }

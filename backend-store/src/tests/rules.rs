@@ -1,8 +1,10 @@
 //! For each rule of PROTOCOL.md, the schedule that needs it.
 
+use std::sync::mpsc;
 use std::time::Duration;
 
 use election_core::{Candidate, Kind, Leadership, MAX_VALUE_BYTES, Result};
+use futures::StreamExt;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -114,6 +116,44 @@ async fn a_withdrawal_makes_a_late_join_fail() {
     dropped.abort();
     sleep(TTL * 2).await;
     assert_eq!(second.coordinator.candidates("e").await.unwrap(), [], "LEFT BEHIND");
+}
+
+#[tokio::test(start_paused = true)]
+async fn withdrawals_at_one_time_share_their_writes() {
+    let world = World::default();
+    let (first, second) = (world.process().await, world.process().await);
+    let _leader = wins(first.campaign("e")).await;
+    let campaigns: Vec<_> = (0..40).map(|_| second.campaign("e")).collect();
+    sleep(MOMENT).await;
+    assert_eq!(first.coordinator.candidates("e").await.unwrap().len(), 41);
+    inject(&second, "swap election", [Fault::Slow(MOMENT, MOMENT)]);
+    *second.link.requests.lock() = 0;
+    campaigns.iter().for_each(JoinHandle::abort);
+    sleep(MOMENT * 200).await;
+    assert_eq!(first.coordinator.candidates("e").await.unwrap().len(), 1);
+    let requests = *second.link.requests.lock();
+    assert!(requests <= 8, "{requests} requests");
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_election_is_read_only_while_it_is_observed() {
+    let world = World::default();
+    let (candidate, observer) = (world.process().await, world.process().await);
+    let mut events = observer.coordinator.elector("e").unwrap().observe();
+    events.next().await.unwrap().unwrap();
+    let (reads, read) = mpsc::channel();
+    observer.link.set_faults(move |request| {
+        let _ = reads.send(request == "get election.e");
+        Fault::None
+    });
+    let leader = wins(candidate.campaign("e")).await;
+    sleep(TTL).await;
+    drop(events);
+    sleep(TTL).await;
+    assert_eq!(read.try_iter().filter(|is_read| *is_read).count(), 1);
+    leader.resign().await.unwrap();
+    sleep(TTL).await;
+    assert!(!read.try_iter().any(|is_read| is_read), "LEFT BEHIND");
 }
 
 #[tokio::test(start_paused = true)]
@@ -335,7 +375,14 @@ async fn a_process_that_can_only_renew_does_not_block_the_queue() {
         sleep(MOMENT).await;
         inject(&second, failing, [Fault::Refused]);
         old.resign().await.unwrap();
-        wins(first.campaign("e")).await.check().unwrap();
+        let next = first.campaign("e");
+        // Each change makes the stuck process read, which must not count as progress.
+        for _ in 0..8 {
+            drop(first.campaign("e"));
+            sleep(TTL / 2).await;
+        }
+        assert!(next.is_finished(), "it still blocks the queue, with every {failing} refused");
+        wins(next).await.check().unwrap();
     }
 }
 
