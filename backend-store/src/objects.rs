@@ -122,8 +122,9 @@ fn explain(cause: Error) -> StoreError {
         let root = root.unwrap_or_default();
         let root =
             root.split_once("status code: ").and_then(|(_, rest)| rest.split(':').next()).unwrap_or(&root);
-        let why = match text.split_once("Error performing ").and_then(|(_, rest)| rest.split_once(" in ")) {
-            Some((request, _)) => format!("{role}{request}: {root}"),
+        let why = match text.rsplit_once("Error performing ").and_then(|(_, rest)| rest.split_once(" in ")) {
+            Some(_) if !role.is_empty() => format!("{role}{root}"),
+            Some((request, _)) => format!("{request}: {root}"),
             None => text.clone(),
         };
         return match cause {
@@ -157,6 +158,7 @@ fn explain(cause: Error) -> StoreError {
         "AccessDenied" | "AuthorizationPermissionMismatch" => StoreError::denied(format!(
             "{why}: allow to get, put and delete objects under the prefix, and to list the bucket"
         )),
+        "ExpiredToken" => StoreError::denied(format!("{why}: use a role, or a key that does not expire")),
         "InvalidAccessKeyId"
         | "SignatureDoesNotMatch"
         | "InvalidToken"

@@ -111,10 +111,6 @@ impl Config {
     /// # Errors
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
-        let is_name = |name: &str| {
-            !name.is_empty()
-                && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-        };
         if !is_name(&self.bucket) {
             // Not quoted: if the URL lacks its '@', this has the secret.
             return Err(Error::invalid_config(
@@ -145,6 +141,10 @@ impl Config {
             ))
         })
     }
+}
+
+pub(super) fn is_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 /// Checks an endpoint, and returns whether it lacks TLS.

@@ -10,7 +10,7 @@ use election_core::backend::{Mutex, Secrets, log_due};
 use election_core::{Error, Result};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider};
 use object_store::{CredentialProvider, RetryConfig};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::client::{Connector, Signing};
 use super::config::{self, Config};
@@ -25,6 +25,8 @@ impl Config {
             match (name.to_ascii_lowercase().parse(), variable(&name)) {
                 // A session token belongs to its own key.
                 (Ok(Key::Token), _) if self.access_key.is_some() => {}
+                (Ok(Key::Endpoint | Key::S3Endpoint), _)
+                    if is_true("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") => {}
                 (Ok(key), Some(value)) => builder = builder.with_config(key, value),
                 _ => {}
             }
@@ -44,6 +46,7 @@ impl Config {
         check_credentials(setting)?;
         let endpoint = setting(Key::S3Endpoint).or_else(|| setting(Key::Endpoint));
         let is_plain = endpoint.as_deref().map_or(Ok(false), config::is_plain)?;
+        check_route(setting, endpoint.as_deref(), &self.bucket)?;
         if is_plain && self.tls.is_some() {
             return Err(Error::invalid_config(
                 "ca, cert and key are for TLS: give an endpoint with https://",
@@ -59,14 +62,16 @@ impl Config {
 
 /// Refuses credentials that object_store would pass over for the instance's role, or would panic on.
 fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
-    const EXPORT: &str = "run `eval \"$(aws configure export-credentials --format env)\"`";
-    let has_any = |keys: &[Key]| keys.iter().any(|key| setting(*key).is_some());
-    let uses_instance = !has_any(&[
-        Key::AccessKeyId,
-        Key::WebIdentityTokenFile,
-        Key::ContainerCredentialsRelativeUri,
-        Key::ContainerAuthorizationTokenFile,
-    ]);
+    const EXPORT: &str = "for a short run, use `eval \"$(aws configure export-credentials --format env)\"`";
+    const SOURCES: [&[Key]; 4] = [
+        &[Key::AccessKeyId, Key::SecretAccessKey],
+        &[Key::WebIdentityTokenFile, Key::RoleArn],
+        &[Key::ContainerCredentialsRelativeUri],
+        &[Key::ContainerCredentialsFullUri, Key::ContainerAuthorizationTokenFile],
+    ];
+    let has = |key: &Key| setting(*key).is_some();
+    let name = |key: &Key| key.as_ref().to_ascii_uppercase();
+    let source = SOURCES.into_iter().find(|keys| keys.iter().any(has)).unwrap_or_default();
     let is_malformed = |key: &Key| {
         let value = match key {
             Key::ContainerAuthorizationTokenFile => {
@@ -78,14 +83,14 @@ fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
     };
     let headers = [Key::AccessKeyId, Key::Token, Key::Region, Key::ContainerAuthorizationTokenFile];
     let why = if let Some(key) = headers.into_iter().find(is_malformed) {
-        format!("{} has a line break: remove it", key.as_ref().to_ascii_uppercase())
-    } else if variable("AWS_PROFILE").is_some() && !has_any(&[Key::AccessKeyId]) {
+        format!("{} has a line break: remove it", name(&key))
+    } else if variable("AWS_PROFILE").is_some() && !has(&Key::AccessKeyId) {
         format!("AWS_PROFILE is set, but profiles are not read: unset it, or {EXPORT}")
-    } else if uses_instance && has_any(&[Key::ContainerCredentialsFullUri]) {
-        "AWS_CONTAINER_CREDENTIALS_FULL_URI needs its token in a file: set AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE".into()
-    } else if uses_instance
-        && variable("AWS_EC2_METADATA_DISABLED").is_some_and(|it| it.eq_ignore_ascii_case("true"))
+    } else if let Some((given, missing)) =
+        source.iter().find(|key| has(key)).zip(source.iter().find(|key| !has(key)))
     {
+        format!("{} is not enough: unset it, or also set {}", name(given), name(missing))
+    } else if source.is_empty() && is_true("AWS_EC2_METADATA_DISABLED") {
         format!("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or {EXPORT}")
     } else {
         return Ok(());
@@ -93,15 +98,38 @@ fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
     Err(Error::invalid_config(why))
 }
 
+/// Refuses variables with which requests would go elsewhere than was meant.
+fn check_route(setting: impl Fn(Key) -> Option<String>, endpoint: Option<&str>, bucket: &str) -> Result<()> {
+    let is_on = |value: String| ["1", "true", "on", "yes", "y"].contains(&&*value.to_ascii_lowercase());
+    let why = if let Some(region) = setting(Key::Region).filter(|region| !config::is_name(region)) {
+        format!("AWS_REGION or AWS_DEFAULT_REGION is {region:?}: give a name such as eu-west-1")
+    } else if variable("AWS_PROXY_URL").is_some_and(|proxy| Some(proxy) != variable("HTTPS_PROXY")) {
+        "AWS_PROXY_URL is not read: set HTTPS_PROXY to the same".into()
+    } else if setting(Key::VirtualHostedStyleRequest).is_some_and(is_on)
+        && endpoint.is_some_and(|endpoint| !endpoint.contains(&format!("://{bucket}.")))
+    {
+        format!(
+            "AWS_VIRTUAL_HOSTED_STYLE_REQUEST needs the bucket in the endpoint: give https://{bucket}.HOST"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(Error::invalid_config(why))
+}
+
+fn is_true(name: &str) -> bool {
+    variable(name).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
 pub(super) fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Falls back on the last credential. object_store refreshes one five minutes early, and fails if that does.
+/// Falls back on the last credential while that is valid. object_store refreshes one five minutes early, and fails if that does.
 #[derive(Debug)]
 pub(super) struct LastCredential {
     source: AwsCredentialProvider,
-    last: Mutex<Option<Arc<AwsCredential>>>,
+    last: Mutex<Option<(Arc<AwsCredential>, Instant)>>,
 }
 
 impl LastCredential {
@@ -116,10 +144,11 @@ impl CredentialProvider for LastCredential {
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let (source, last) = (self.source.clone(), self.last.lock().clone());
+        // The store would reject an expired one for good, although the next refresh may succeed.
         let fresh =
-            match last {
+            match last.filter(|(_, fetched)| fetched.elapsed() < Duration::from_secs(4 * 60)) {
                 None => source.get_credential().await?,
-                Some(last) => {
+                Some((last, _)) => {
                     // A slow refresh goes on, and serves a later request.
                     let refresh = tokio::spawn(timeout(Duration::from_secs(30), async move {
                         source.get_credential().await
@@ -135,6 +164,6 @@ impl CredentialProvider for LastCredential {
                     fresh
                 }
             };
-        Ok(self.last.lock().insert(fresh).clone())
+        Ok(self.last.lock().insert((fresh, Instant::now())).0.clone())
     }
 }

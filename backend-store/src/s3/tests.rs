@@ -69,7 +69,7 @@ async fn the_last_credential_serves_while_its_refresh_fails_or_hangs() {
 
         async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
             match self.0.fetch_add(1, Ordering::SeqCst) {
-                1 => Err(object_store::Error::Generic { store: "STS", source: "down".into() }),
+                1 | 4 => Err(object_store::Error::Generic { store: "STS", source: "down".into() }),
                 2 => std::future::pending().await,
                 call => Ok(Arc::new(AwsCredential {
                     key_id: call.to_string(),
@@ -84,4 +84,13 @@ async fn the_last_credential_serves_while_its_refresh_fails_or_hangs() {
     for expected in ["0", "0", "0", "3"] {
         assert_eq!(provider.get_credential().await.unwrap().key_id, expected);
     }
+    tokio::time::sleep(std::time::Duration::from_secs(5 * 60)).await;
+    provider.get_credential().await.expect_err("the last one may have expired");
+}
+
+#[tokio::test]
+async fn an_expired_token_is_not_retried() {
+    let store =
+        behind("400 Bad Request", "application/xml", "<Error><Code>ExpiredToken</Code></Error>").await;
+    assert_eq!(store.get("k").await.unwrap_err().0.kind(), election_core::Kind::PermissionDenied);
 }

@@ -14,6 +14,7 @@ mod postgres;
 mod psql;
 mod revoke;
 mod run;
+mod s3;
 mod serve;
 mod serve_under_stress;
 mod shards;
