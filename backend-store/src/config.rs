@@ -27,7 +27,7 @@ pub struct Config {
     /// One request may take half the timeout, and at most a quarter of the TTL.
     pub session: SessionOptions,
     /// The time between two [listings](Store::list): 1 ms to a third of the TTL, and a tenth of it by default. A takeover
-    /// takes up to a TTL and one poll. Without [hints](Store::changes), a handover takes up to one poll.
+    /// takes about a TTL and one poll. Without [hints](Store::changes), a handover takes up to one poll.
     pub poll: Option<Duration>,
     /// Only for a store with [generations](Store::generation): the longest TTL that any process may have, 15 s by default.
     /// No candidate is elected for this long after the store may have lost data, and on its first use.

@@ -18,70 +18,43 @@ mod config;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
+use std::{io, net::SocketAddr, time::Duration};
 
 use async_trait::async_trait;
 use election_core::Result;
 use election_core::backend::url::Address;
 use election_core::backend::{Credentials, GenericCoordinator, log_due, random};
+use futures::future::select_ok;
 use futures::stream::{self, BoxStream, StreamExt};
 use redis::aio::MultiplexedConnection;
 use redis::{
-    AsyncConnectionConfig, ErrorKind, FromRedisValue, InfoDict, ProtocolVersion, PushInfo, PushKind,
-    RedisConnectionInfo, RedisError, Script, Value, cmd,
+    AsyncConnectionConfig, ErrorKind, FromRedisValue, InfoDict, PushInfo, PushKind, RedisConnectionInfo,
+    RedisError, Value, cmd,
 };
+use sha1_smol::Sha1;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::config::Settings;
 use crate::error::StoreError;
-use crate::{Cell, Change, Driver, Store, Version, tls};
+use crate::{Cell, Change, Driver, Store, Version};
 pub use config::Config;
 
 /// The coordinator on Redis or Valkey: `RedisCoordinator::connect(config)`. It has one connection.
 pub type RedisCoordinator = GenericCoordinator<Driver<Config>>;
 
 const SCRIPT: &str = include_str!("redis/cells.lua");
-static HASH: LazyLock<String> = LazyLock::new(|| Script::new(SCRIPT).get_hash().into());
+static HASH: LazyLock<String> = LazyLock::new(|| Sha1::from(SCRIPT).digest().to_string());
 
 const COMMANDS: &str = "+eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe";
 
 const REPLICAS: &str = "the server has replicas, and if one is promoted while this primary still runs, there are two \
                         leaders. If your failover stops the old primary first, or there is none, add \
                         fenced_failover=yes to the URL. Sentinel does not stop it: use a server without replicas then";
-
-impl Settings for Config {
-    const BACKEND: &'static str = "redis";
-
-    async fn into_config(self) -> Result<crate::Config> {
-        self.validate()?;
-        let has_tls = self.tls.is_some();
-        let login =
-            RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
-        let login = self.user.iter().fold(login, RedisConnectionInfo::set_username);
-        let has_user = self.user.is_some();
-        let credentials = Credentials::new(self.password.as_ref(), self.tls.as_ref(), move |secrets| {
-            // Without a password, the client would not name the user.
-            let password =
-                secrets.password.as_ref().map(|it| it.text()).transpose()?.or(has_user.then_some(""));
-            let tls = has_tls.then(|| tls::client(secrets)).transpose()?.map(|tls| Arc::new(tls).into());
-            Ok((password.iter().fold(login.clone(), RedisConnectionInfo::set_password), tls))
-        });
-        credentials.check().await?;
-        let Self { session, poll, max_ttl, .. } = self.clone();
-        let server = Arc::new(Server {
-            address: self.address()?,
-            config: self,
-            credentials,
-            was_accepted: false.into(),
-        });
-        Ok(crate::Config { session, poll, max_ttl, ..crate::Config::new(move || server.clone().open()) })
-    }
-}
 
 struct Server {
     config: Config,
@@ -112,11 +85,14 @@ impl Server {
             server: self,
             connection,
             generation: String::new(),
+            secret: String::new(),
             pushes: Some(pushes),
             must_subscribe: true.into(),
             _task: task,
         };
-        redis.generation = redis.call("open", &[unique().as_bytes()]).await?;
+        (redis.generation, redis.secret) = redis.call("open", &[(unique() + &unique()).as_bytes()]).await?;
+        // Channels belong to no database, and the hash may have been copied to another.
+        redis.generation += &format!(".{}", redis.server.config.db);
         if !redis.server.was_accepted.load(Ordering::SeqCst)
             && !redis.server.config.fenced_failover
             && redis.call("replicas", &[]).await?
@@ -135,7 +111,8 @@ impl Server {
         if address.host.starts_with('/') {
             return Ok(Box::new(tokio::net::UnixStream::connect(&address.host).await.map_err(unreachable)?));
         }
-        let socket = TcpStream::connect((&*address.host, address.port)).await.map_err(unreachable)?;
+        let found = lookup_host((&*address.host, address.port)).await.map_err(unreachable)?;
+        let socket = connect_any(found.collect()).await.map_err(unreachable)?;
         socket.set_nodelay(true)?;
         let Some(tls) = tls else { return Ok(Box::new(socket)) };
         let name = ServerName::try_from(address.host.clone()).map_err(StoreError::invalid)?;
@@ -144,12 +121,10 @@ impl Server {
             .map_err(|_| format!("{address} does not answer in TLS: if it has none, give redis://"))?
         {
             Ok(socket) => Ok(Box::new(socket)),
-            Err(cause) if cause.kind() == std::io::ErrorKind::InvalidData => {
-                Err(StoreError::invalid(format!(
-                    "TLS with {address} has failed ({cause}): check that the certificate names this host, and that \
+            Err(cause) if cause.kind() == io::ErrorKind::InvalidData => Err(StoreError::invalid(format!(
+                "TLS with {address} has failed ({cause}): check that the certificate names this host, and that \
                      ca=FILE has its authority"
-                )))
-            }
+            ))),
             Err(cause) => Err(unreachable(cause).into()),
         }
     }
@@ -223,6 +198,7 @@ struct Redis {
     server: Arc<Server>,
     connection: MultiplexedConnection,
     generation: String,
+    secret: String,
     pushes: Option<mpsc::Receiver<PushInfo>>,
     must_subscribe: AtomicBool,
     /// Dropping it closes the socket, even if answers are outstanding.
@@ -308,22 +284,35 @@ impl Store for Redis {
         let next = async |mut pushes: Option<mpsc::Receiver<PushInfo>>| loop {
             let push = pushes.as_mut()?.recv().await.filter(|push| push.kind != PushKind::Disconnection)?;
             if let (PushKind::Message, [_, Value::BulkString(message)]) = (push.kind, &push.data[..]) {
-                return Some((parse_hint(message), pushes));
+                return Some((message.clone(), pushes));
             }
         };
-        stream::unfold(self.pushes.take(), next).boxed()
+        let secret = self.secret.clone();
+        stream::unfold(self.pushes.take(), next).map(move |message| parse_hint(&message, &secret)).boxed()
     }
 }
 
-/// Parses `KEY [VERSION [REPLACED VALUE]]`.
-fn parse_hint(message: &[u8]) -> Change {
+/// Parses `SIGNATURE KEY [VERSION [REPLACED VALUE]]`. With a wrong signature, a hint can only cause a read.
+fn parse_hint(message: &[u8], secret: &str) -> Change {
+    let (signature, message) = message.split_at_checked(41).unwrap_or_default();
+    let expected = Sha1::from(format!("{secret}{}", Sha1::from(message).digest())).digest();
+    let is_signed = signature == format!("{expected} ").as_bytes();
     let mut parts = message.splitn(4, |byte| *byte == b' ');
     let mut word = || parts.next().map(String::from_utf8_lossy);
     let change = Change::new(word().unwrap_or_default(), word().map(Version::new));
     match (word(), parts.next()) {
-        (Some(replaced), Some(value)) => change.with_value(Version::new(replaced), value.into()),
+        (Some(replaced), Some(value)) if is_signed => change.with_value(Version::new(replaced), value.into()),
         _ => change,
     }
+}
+
+/// Starts on each address a little after the one before, which may drop all packets (RFC 8305).
+pub(crate) async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
+    let attempt = |(address, place): (SocketAddr, u64)| async move {
+        sleep(Duration::from_millis(100 * place)).await;
+        TcpStream::connect(address).await
+    };
+    Ok(select_ok(addresses.into_iter().zip(0..).map(attempt).map(Box::pin)).await?.0)
 }
 
 fn unique() -> String {

@@ -12,11 +12,6 @@ local function write(...)
   redis.call('HSET', root, ...)
 end
 
--- Hints may be lost, so a user without the right to publish is no error.
-local function hint(message)
-  redis.pcall('PUBLISH', root .. ':' .. generation, message)
-end
-
 local server, replication = redis.call('INFO', 'server'), redis.call('INFO', 'replication')
 local run, history = field(server, 'run_id'), field(replication, 'master_replid')
 if not run or not history then
@@ -35,11 +30,16 @@ if not name and operation == 'open' then
   name = key .. (field(server, 'server_time_usec') or '')
   write('@name', name)
 end
-local current = name and string.sub(redis.sha1hex(run .. history .. name), 1, 16)
+local current = name and string.sub(redis.sha1hex(run .. history .. root .. name), 1, 16)
 if operation == 'open' then
-  return current
-elseif current ~= generation then
+  return { current, name }
+elseif current ~= string.sub(generation, 1, 16) then
   return redis.error_reply('GENERATION the server may have lost data')
+end
+
+-- A user without the right to publish is no error. One without a right to the hash lacks the name, and cannot sign.
+local function hint(message)
+  redis.pcall('PUBLISH', root .. ':' .. generation, redis.sha1hex(name .. redis.sha1hex(message)) .. ' ' .. message)
 end
 
 if operation == 'get' then

@@ -1,13 +1,18 @@
 //! [`Config`] and its URL.
 
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::Credentials;
 use election_core::backend::url::{Address, Syntax, Url};
 use election_core::{Credential, Error, Result, SessionOptions, TlsOptions};
+use redis::{ProtocolVersion, RedisConnectionInfo};
 use serde::{Deserialize, Deserializer};
 
-use crate::config::{MAX_TTL, TIMEOUT, TTL, validate, validate_max_ttl};
+use super::Server;
+use crate::config::{MAX_TTL, Settings, TIMEOUT, TTL, validate, validate_max_ttl};
+use crate::tls;
 
 const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
     .with_tls_scheme("rediss")
@@ -154,7 +159,36 @@ impl Config {
         validate_max_ttl(self.session.ttl, self.max_ttl)
     }
 
-    pub(super) fn address(&self) -> Result<Address> {
+    fn address(&self) -> Result<Address> {
         SYNTAX.address(&self.server)
+    }
+}
+
+impl Settings for Config {
+    const BACKEND: &'static str = "redis";
+
+    async fn into_config(self) -> Result<crate::Config> {
+        self.validate()?;
+        let has_tls = self.tls.is_some();
+        let login =
+            RedisConnectionInfo::default().set_protocol(ProtocolVersion::RESP3).set_skip_set_lib_name();
+        let login = self.user.iter().fold(login, RedisConnectionInfo::set_username);
+        let has_user = self.user.is_some();
+        let credentials = Credentials::new(self.password.as_ref(), self.tls.as_ref(), move |secrets| {
+            // Without a password, the client would not name the user.
+            let password =
+                secrets.password.as_ref().map(|it| it.text()).transpose()?.or(has_user.then_some(""));
+            let tls = has_tls.then(|| tls::client(secrets)).transpose()?.map(|tls| Arc::new(tls).into());
+            Ok((password.iter().fold(login.clone(), RedisConnectionInfo::set_password), tls))
+        });
+        credentials.check().await?;
+        let Self { session, poll, max_ttl, .. } = self.clone();
+        let server = Arc::new(Server {
+            address: self.address()?,
+            config: self,
+            credentials,
+            was_accepted: false.into(),
+        });
+        Ok(crate::Config { session, poll, max_ttl, ..crate::Config::new(move || server.clone().open()) })
     }
 }

@@ -11,19 +11,23 @@ use crate::{Cell, Config, Store, StoreError, Version, check};
 enum Flaw {
     None,
     IgnoresVersions,
+    /// It refuses a write while another is under way, as if that were all that a condition asks.
+    OnlyLocks,
     IgnoresAbsence,
     ComparesAndThenWrites,
     IgnoresCase,
     CutsValues,
     ListsOnePage,
     ListsOtherVersions,
+    /// While there is a cell "cut off".
+    ListsNothing,
     MayNotDelete,
     Panics,
     /// Once there is a cell "cut off", a gateway confirms every write with one version.
     HasGateway,
 }
 
-struct Flawed(Memory, World, Flaw);
+struct Flawed(Memory, World, Flaw, tokio::sync::Mutex<()>);
 
 #[async_trait]
 impl Store for Flawed {
@@ -46,6 +50,10 @@ impl Store for Flawed {
         }
         let overwrites = match self.2 {
             Flaw::IgnoresVersions => expected.is_some(),
+            Flaw::OnlyLocks => {
+                let Ok(_lock) = self.3.try_lock() else { return Ok(None) };
+                self.get(key).await.is_ok()
+            }
             Flaw::IgnoresAbsence => expected.is_none(),
             Flaw::ComparesAndThenWrites => self.get(key).await?.map(|cell| cell.version).as_ref() == expected,
             _ => false,
@@ -62,6 +70,7 @@ impl Store for Flawed {
         match self.2 {
             Flaw::ListsOnePage => all.truncate(1000),
             Flaw::ListsOtherVersions => all.iter_mut().for_each(|(_, version)| *version = Version::new(0)),
+            Flaw::ListsNothing if all.iter().any(|(key, _)| key == "cut off") => all.clear(),
             _ => {}
         }
         Ok(all)
@@ -80,7 +89,7 @@ fn config(world: &World, flaw: Flaw) -> Paused {
     let world = world.clone();
     Paused(Config::new(move || {
         let world = world.clone();
-        async move { Ok(Flawed(world.link().open().await?, world, flaw)) }
+        async move { Ok(Flawed(world.link().open().await?, world, flaw, ().into())) }
     }))
 }
 
@@ -108,6 +117,7 @@ async fn connect_refuses_a_store_that_cannot_elect() {
     for (flaw, why) in [
         (Flaw::IgnoresVersions, "two writes from one version"),
         (Flaw::ComparesAndThenWrites, "two writes from one version"),
+        (Flaw::OnlyLocks, "expected an earlier version"),
         (Flaw::IgnoresAbsence, "expected no cell"),
         (Flaw::ListsOtherVersions, "listing"),
         (Flaw::MayNotDelete, "no right to delete"),
@@ -125,4 +135,35 @@ async fn a_version_that_never_changes_ends_the_leadership_by_its_true_deadline()
     let leader = coordinator.elector("e").unwrap().campaign(Candidate::default()).await.unwrap();
     world.0.lock().put("cut off", Vec::new());
     timeout(leader.timing().ttl, leader.lost()).await.expect("SAFETY BROKEN: false renewals have counted");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_listing_that_is_incomplete_for_a_while_is_no_final_error() {
+    let world = World::default();
+    let coordinator = PausedCoordinator::connect(config(&world, Flaw::ListsNothing)).await.unwrap();
+    let elector = coordinator.elector("e").unwrap();
+    let leader = elector.campaign(Candidate::default()).await.unwrap();
+    world.0.lock().put("cut off", Vec::new());
+    world.0.lock().is_down = true;
+    leader.lost().await;
+    world.0.lock().is_down = false;
+    let error = elector.campaign(Candidate::default()).await.unwrap_err();
+    assert!(error.is_retryable(), "{error}");
+    world.0.lock().remove("cut off");
+    drop((leader, elector.campaign(Candidate::default()).await.unwrap()));
+}
+
+#[cfg(all(feature = "redis", target_os = "linux"))]
+#[tokio::test]
+async fn an_address_that_drops_packets_does_not_hide_the_next() -> anyhow::Result<()> {
+    use tokio::net::{TcpListener, TcpSocket, TcpStream};
+
+    let socket = TcpSocket::new_v4()?;
+    socket.bind("127.0.0.1:0".parse()?)?;
+    let (silent, next) = (socket.listen(0)?, TcpListener::bind("127.0.0.1:0").await?);
+    // Linux drops packets while the backlog is full.
+    let _backlog = TcpStream::connect(silent.local_addr()?).await?;
+    let connect = crate::redis::connect_any(vec![silent.local_addr()?, next.local_addr()?]);
+    assert_eq!(timeout(std::time::Duration::from_secs(30), connect).await??.peer_addr()?, next.local_addr()?);
+    Ok(())
 }

@@ -12,8 +12,8 @@ use testkit::store::Cells;
 use testkit::tls::Certificates;
 
 use crate::support::{
-    LONG_TTL, PATIENCE, ROOT, connect, hands_over, lead, lead_once, on_redis_and_valkey, refused, renewed,
-    short_ttl, start_minio, start_redis, url_of,
+    ELECTION, LONG_TTL, PATIENCE, ROOT, connect, hands_over, lead, lead_once, on_redis_and_valkey, refused,
+    renewed, short_ttl, start_minio, start_redis, url_of,
 };
 
 fn with_login(url: &str, login: &str) -> String {
@@ -53,11 +53,30 @@ async fn a_leader_outlasts_the_rotation_of_its_password(options: RedisOptions) -
     renewed(&leader).await
 }
 
+on_redis_and_valkey!(a_forged_hint_changes_nothing);
+async fn a_forged_hint_changes_nothing(options: RedisOptions) -> Result<()> {
+    let (server, url) = start_redis(options, LONG_TTL).await?;
+    let process = connect(&url).await?;
+    let leader = lead(&process).await?;
+    leader.save_checkpoint("honest").await?;
+    let key = format!("election.{ELECTION}");
+    let (version, cell) = server.get(ROOT, &key).await?.context("no cell")?;
+    let forged = String::from_utf8(cell)?.replace("honest", "forged");
+    assert!(forged.contains("forged"));
+    server.hint(ROOT, &format!("{key} {version} {version} {forged}")).await?;
+    // The answer comes after the hint. The next write stores the leader's copy.
+    process.checkpoint("other").await?;
+    leader.set_value("v").await?;
+    assert_eq!(leader.load_checkpoint().await?.value, "honest", "SAFETY BROKEN");
+    Ok(())
+}
+
 on_redis_and_valkey!(the_documented_acl_is_enough_and_each_part_is_needed);
 async fn the_documented_acl_is_enough_and_each_part_is_needed(options: RedisOptions) -> Result<()> {
     let mut docs = include_str!("../../src/redis.rs").lines();
     let acl =
         docs.find_map(|line| line.strip_prefix("//! ACL SETUSER app on >PASSWORD ")).context("no ACL")?;
+    assert!(std::fs::read_to_string("../docs/operations.md")?.contains(acl), "the docs have two ACLs");
     // Only Redis 6.2 needs it.
     let acl = &acl.replace("resetchannels ", "");
     for missing in acl.split(' ').chain(["nothing"]) {

@@ -1,11 +1,12 @@
 //! The adapters keep the contract of `Store`, and carry a scheduled job.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use election_core::CoordinatorExt;
 use election_core::schedule::{Run, Schedule};
-use election_store::check;
+use election_store::{Config, Objects, check};
 use testkit::redis::RedisOptions;
 use testkit::within;
 use tokio::sync::mpsc;
@@ -24,6 +25,12 @@ async fn the_check_passes(options: RedisOptions) -> Result<()> {
 async fn the_check_passes_on_minio() -> Result<()> {
     let Some(server) = start_minio().await? else { return Ok(()) };
     Ok(check(url_of(&server, LONG_TTL).parse::<election_store::s3::Config>()?).await?)
+}
+
+#[tokio::test]
+async fn the_check_passes_on_an_object_store_of_the_application() -> Result<()> {
+    let client = Arc::new(object_store::memory::InMemory::new());
+    Ok(check(Config::new(move || std::future::ready(Ok(Objects::new(client.clone(), "app"))))).await?)
 }
 
 /// Two processes run a job, and the one that leads is shut down.

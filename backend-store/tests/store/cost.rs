@@ -5,15 +5,17 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anyhow::Result;
 use election_core::Candidate;
+use futures::TryStreamExt;
 use testkit::redis::RedisOptions;
 use testkit::store::Cells;
+use testkit::within;
 use tokio::io::{self, AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use crate::support::{
-    LONG_TTL, PATIENCE, ROOT, connect, hands_over, lead, on_redis_and_valkey, queued, short_ttl, start_minio,
-    start_redis,
+    ELECTION, LONG_TTL, PATIENCE, ROOT, connect, hands_over, lead, on_redis_and_valkey, queued, short_ttl,
+    start_minio, start_redis,
 };
 
 on_redis_and_valkey!(a_campaign_is_two_requests);
@@ -34,6 +36,21 @@ on_redis_and_valkey!(a_handover_needs_no_poll);
 async fn a_handover_needs_no_poll(options: RedisOptions) -> Result<()> {
     let (_server, url) = start_redis(options, LONG_TTL).await?;
     assert!(hands_over(&url, PATIENCE / 3).await?);
+    Ok(())
+}
+
+on_redis_and_valkey!(a_hint_saves_the_read);
+async fn a_hint_saves_the_read(options: RedisOptions) -> Result<()> {
+    let (server, url) = start_redis(options, LONG_TTL).await?;
+    let (first, second) = (connect(&url).await?, connect(&url).await?);
+    let leader = lead(&first).await?;
+    let mut events = second.elector(ELECTION)?.observe();
+    within("the leader", PATIENCE, events.try_next()).await??;
+    server.run("CONFIG RESETSTAT").await?;
+    leader.resign().await?;
+    within("its resignation", PATIENCE, events.try_next()).await??;
+    let scripts = server.info("cmdstat_evalsha").await?;
+    assert!(scripts.starts_with("calls=1,"), "{scripts}");
     Ok(())
 }
 

@@ -105,6 +105,19 @@ async fn one_leads_through_a_failover_that_loses_writes(options: RedisOptions) -
     survives(&primary, fail_over, &replica, "early").await
 }
 
+on_redis_and_valkey!(a_copy_of_the_hash_is_another_generation);
+async fn a_copy_of_the_hash_is_another_generation(options: RedisOptions) -> Result<()> {
+    let (server, url) = start_redis(options, short_ttl()).await?;
+    save_early(&url).await?;
+    server.run("COPY election election DB 1").await?;
+    server.run("COPY election copy").await?;
+    for (place, is_copy) in [("db=0", false), ("db=1", true), ("root=copy", true)] {
+        let checkpoint = connect(&format!("{url}&{place}")).await?.checkpoint(ELECTION).await?;
+        assert!(checkpoint.value == "early" && checkpoint.may_be_stale == is_copy, "{place}: {checkpoint:?}");
+    }
+    Ok(())
+}
+
 on_redis_and_valkey!(a_full_memory_stops_no_leader_and_no_handover);
 async fn a_full_memory_stops_no_leader_and_no_handover(options: RedisOptions) -> Result<()> {
     let (server, url) = start_redis(options, short_ttl()).await?;

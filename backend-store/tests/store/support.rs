@@ -122,6 +122,7 @@ pub(crate) async fn queued(process: &Process, election: &str, count: usize) -> R
 pub(crate) async fn hands_over(url: &str, bound: Duration) -> Result<bool> {
     let (first, second) = (connect(url).await?, connect(url).await?);
     let leader = lead(&first).await?;
+    let old = leader.handle();
     let resign = async {
         queued(&first, ELECTION, 2).await?;
         leader.resign().await?;
@@ -129,7 +130,11 @@ pub(crate) async fn hands_over(url: &str, bound: Duration) -> Result<bool> {
         anyhow::Ok(false)
     };
     let has_led = tokio::select! {
-        next = lead(&second) => next.map(|_| true)?,
+        next = lead(&second) => {
+            let next = next?;
+            assert!(old.check().is_err() && next.token() > old.token(), "SAFETY BROKEN: {next:?} beside {old:?}");
+            true
+        }
         late = resign => late?,
     };
     first.close().await?;

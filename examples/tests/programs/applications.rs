@@ -229,8 +229,10 @@ async fn without_a_feature_for_tls_a_url_names_it_and_with_one_it_connects() -> 
         (&format!("{local}&channel_binding=require"), false, feature),
         (&verified, false, feature),
         (&format!("paxos+tls://127.0.0.1:1?{identity}"), false, feature),
+        ("rediss://127.0.0.1:1", false, feature),
+        ("s3://key:secret@bucket?endpoint=https://127.0.0.1:1", false, feature),
     ];
-    says(&["postgres", "paxos"], &without).await?;
+    says(&["postgres", "paxos", "redis", "s3"], &without).await?;
     says(&["postgres", "paxos", "tls-aws-lc-rs"], &[(&encrypted, true, ""), (&verified, true, "")]).await
 }
 

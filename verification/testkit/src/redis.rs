@@ -139,9 +139,11 @@ impl Redis {
     /// Opens a root that has never been used, so that its first leader need not wait for `max_ttl`.
     pub async fn open(&self, root: &str, max_ttl: Duration) -> Result<()> {
         let name = format!("{:016x}", rand::random::<u64>());
-        let identity = [self.info("run_id").await?, self.info("master_replid").await?, name.clone()].concat();
+        let identity =
+            [self.info("run_id").await?, self.info("master_replid").await?, root.into(), name.clone()]
+                .concat();
         // A script's hash is the SHA-1 of its text.
-        let generation = Script::new(&identity).get_hash()[..16].to_owned();
+        let generation = Script::new(&identity).get_hash()[..16].to_owned() + ".0";
         let (now, max_ttl) =
             (u64::try_from(UNIX_EPOCH.elapsed()?.as_micros())?, u64::try_from(max_ttl.as_millis())?);
         let meta = json!({
@@ -165,9 +167,10 @@ impl Redis {
         Ok(within("an answer of Redis", slowed(Duration::from_secs(3)), answer).await??)
     }
 
-    async fn hint(&self, root: &str, message: &str) -> Result<()> {
+    /// Publishes a hint with a wrong signature.
+    pub async fn hint(&self, root: &str, message: &str) -> Result<()> {
         for channel in self.ask::<Vec<String>>(&format!("PUBSUB CHANNELS {root}:*")).await? {
-            self.send::<()>(cmd("PUBLISH").arg(channel).arg(message)).await?;
+            self.send::<()>(cmd("PUBLISH").arg(channel).arg(format!("{:040} {message}", 0))).await?;
         }
         Ok(())
     }
