@@ -165,10 +165,12 @@ fn compare_with_handovers(
     nanos: fn(&[Handover]) -> u64,
 ) {
     let (name, environment) = (format!("handovers-{}", environment.setting()), environment.clone());
-    let start = async move || Pairs::start(environment.get().await?, size.moved()).await;
+    let shared = environment.clone();
+    let start = async move || Pairs::start(shared.get().await?, size.moved()).await;
     suite.compare_with(Some(name), start, async move |pairs, iters| {
         let mut sum = 0;
         for _ in 0..iters {
+            environment.get().await?.shift_poll_phase().await;
             sum += nanos(&pairs.hand_over().await?);
         }
         Ok(Duration::from_nanos(sum))

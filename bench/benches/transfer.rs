@@ -33,9 +33,11 @@ fn transfer(suite: &mut Suite) {
             ];
             Pair::start(electors).await
         };
-        suite.compare_with(Some(format!("handover-{setting}")), pair, async |pair, iters| {
+        let shared = environment.clone();
+        suite.compare_with(Some(format!("handover-{setting}")), pair, async move |pair, iters| {
             let mut sum = 0;
             for _ in 0..iters {
+                shared.get().await?.shift_poll_phase().await;
                 let handover = pair.hand_over(REST).await?;
                 sum += handover.led.saturating_sub(handover.resigned);
             }
