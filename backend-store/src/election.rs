@@ -210,6 +210,7 @@ impl Election {
     }
 
     fn wrote(&self, sent: Instant) {
+        *self.failing_since.lock() = None;
         let mut burst = self.burst.lock();
         let began = if sent >= burst.last + self.gap(burst.round_trip) { sent } else { burst.began };
         *burst = Burst { began, last: Instant::now(), round_trip: sent.elapsed() };

@@ -21,10 +21,9 @@ use std::sync::{Arc, LazyLock};
 use std::{io, net::SocketAddr, time::Duration};
 
 use async_trait::async_trait;
-use election_core::Result;
 use election_core::backend::url::Address;
 use election_core::backend::{Credentials, GenericCoordinator, log_due, random};
-use futures::future::select_ok;
+use futures::future::{ready, select_ok};
 use futures::stream::{self, BoxStream, StreamExt};
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -287,23 +286,25 @@ impl Store for Redis {
                 return Some((message.clone(), pushes));
             }
         };
-        let secret = self.secret.clone();
-        stream::unfold(self.pushes.take(), next).map(move |message| parse_hint(&message, &secret)).boxed()
+        let secret = format!("{}{}", self.secret, self.generation);
+        stream::unfold(self.pushes.take(), next)
+            .filter_map(move |hint| ready(parse_hint(&hint, &secret)))
+            .boxed()
     }
 }
 
-/// Parses `SIGNATURE KEY [VERSION [REPLACED VALUE]]`. With a wrong signature, a hint can only cause a read.
-fn parse_hint(message: &[u8], secret: &str) -> Change {
-    let (signature, message) = message.split_at_checked(41).unwrap_or_default();
+/// Parses `SIGNATURE KEY [VERSION [REPLACED VALUE]]`. Returns `None` if the signature is wrong.
+fn parse_hint(message: &[u8], secret: &str) -> Option<Change> {
+    let (signature, message) = message.split_at_checked(41)?;
     let expected = Sha1::from(format!("{secret}{}", Sha1::from(message).digest())).digest();
     let is_signed = signature == format!("{expected} ").as_bytes();
     let mut parts = message.splitn(4, |byte| *byte == b' ');
     let mut word = || parts.next().map(String::from_utf8_lossy);
     let change = Change::new(word().unwrap_or_default(), word().map(Version::new));
-    match (word(), parts.next()) {
-        (Some(replaced), Some(value)) if is_signed => change.with_value(Version::new(replaced), value.into()),
+    is_signed.then_some(match (word(), parts.next()) {
+        (Some(replaced), Some(value)) => change.with_value(Version::new(replaced), value.into()),
         _ => change,
-    }
+    })
 }
 
 /// Starts on each address a little after the one before, which may drop all packets (RFC 8305).

@@ -30,6 +30,7 @@ if not name and operation == 'open' then
   name = key .. (field(server, 'server_time_usec') or '')
   write('@name', name)
 end
+-- Part of the stored format: builds that name a generation differently would each elect a leader.
 local current = name and string.sub(redis.sha1hex(run .. history .. root .. name), 1, 16)
 if operation == 'open' then
   return { current, name }
@@ -39,7 +40,8 @@ end
 
 -- A user without the right to publish is no error. One without a right to the hash lacks the name, and cannot sign.
 local function hint(message)
-  redis.pcall('PUBLISH', root .. ':' .. generation, redis.sha1hex(name .. redis.sha1hex(message)) .. ' ' .. message)
+  local signature = redis.sha1hex(name .. generation .. redis.sha1hex(message))
+  redis.pcall('PUBLISH', root .. ':' .. generation, signature .. ' ' .. message)
 end
 
 if operation == 'get' then

@@ -63,6 +63,7 @@ impl Config {
 /// Refuses credentials that object_store would pass over for the instance's role, or would panic on.
 fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
     const EXPORT: &str = "for a short run, use `eval \"$(aws configure export-credentials --format env)\"`";
+    // The first of each selects it. The second alone, such as AWS_ROLE_ARN, may be the application's own.
     const SOURCES: [&[Key]; 4] = [
         &[Key::AccessKeyId, Key::SecretAccessKey],
         &[Key::WebIdentityTokenFile, Key::RoleArn],
@@ -71,7 +72,7 @@ fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
     ];
     let has = |key: &Key| setting(*key).is_some();
     let name = |key: &Key| key.as_ref().to_ascii_uppercase();
-    let source = SOURCES.into_iter().find(|keys| keys.iter().any(has)).unwrap_or_default();
+    let source = SOURCES.into_iter().find(|keys| has(&keys[0])).unwrap_or_default();
     let is_malformed = |key: &Key| {
         let value = match key {
             Key::ContainerAuthorizationTokenFile => {
@@ -86,10 +87,8 @@ fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
         format!("{} has a line break: remove it", name(&key))
     } else if variable("AWS_PROFILE").is_some() && !has(&Key::AccessKeyId) {
         format!("AWS_PROFILE is set, but profiles are not read: unset it, or {EXPORT}")
-    } else if let Some((given, missing)) =
-        source.iter().find(|key| has(key)).zip(source.iter().find(|key| !has(key)))
-    {
-        format!("{} is not enough: unset it, or also set {}", name(given), name(missing))
+    } else if let Some(missing) = source.iter().find(|key| !has(key)) {
+        format!("{} is not enough: unset it, or also set {}", name(&source[0]), name(missing))
     } else if source.is_empty() && is_true("AWS_EC2_METADATA_DISABLED") {
         format!("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or {EXPORT}")
     } else {

@@ -101,6 +101,8 @@ impl Fixture for Faulty {
     }
 
     async fn delete_last_record(&self, election: &ElectionName) -> bool {
+        // A candidate whose answer was lost does not wait yet, and would rightly join again.
+        sleep(TTL / 4).await;
         self.edit(election, |cell| drop(cell.queue.pop()));
         true
     }

@@ -60,14 +60,18 @@ async fn a_forged_hint_changes_nothing(options: RedisOptions) -> Result<()> {
     let leader = lead(&process).await?;
     leader.save_checkpoint("honest").await?;
     let key = format!("election.{ELECTION}");
-    let (version, cell) = server.get(ROOT, &key).await?.context("no cell")?;
+    let (_, cell) = server.get(ROOT, &key).await?.context("no cell")?;
     let forged = String::from_utf8(cell)?.replace("honest", "forged");
-    assert!(forged.contains("forged"));
-    server.hint(ROOT, &format!("{key} {version} {version} {forged}")).await?;
-    // The answer comes after the hint. The next write stores the leader's copy.
-    process.checkpoint("other").await?;
-    leader.set_value("v").await?;
-    assert_eq!(leader.load_checkpoint().await?.value, "honest", "SAFETY BROKEN");
+    for (secret, left) in
+        [("guess".into(), "honest"), (server.ask::<String>("HGET election @name").await?, "forged")]
+    {
+        let (version, _) = server.get(ROOT, &key).await?.context("no cell")?;
+        server.publish(ROOT, &secret, &format!("{key} {version} {version} {forged}")).await?;
+        // The answer comes after the hint. The next write stores the leader's copy.
+        process.checkpoint("other").await?;
+        leader.set_value("v").await?;
+        assert_eq!(leader.load_checkpoint().await?.value, left, "signed with {secret}");
+    }
     Ok(())
 }
 

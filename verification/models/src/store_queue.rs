@@ -30,7 +30,7 @@ enum Rule {
     ConflictMeansFailure,
     /// The version is a hash of the value, which has no nonce.
     ValuesRepeat,
-    /// A withdrawal that finds no record writes nothing.
+    /// A withdrawal that finds no record writes nothing, even if it has never seen it.
     WithdrawsWithoutWrite,
     /// A save does not require that its record is first.
     SavesWithoutRecord,
@@ -72,6 +72,8 @@ enum Phase {
 struct Candidate {
     phase: Phase,
     expired: bool,
+    /// Whether its removal has seen the record.
+    was_found: bool,
     /// The sessions that its first listing lacked. Only [`Rule::AbsentFromListing`] uses it.
     unlisted: [bool; CANDIDATES],
     /// The swap that it awaits, until that succeeds.
@@ -149,7 +151,7 @@ impl State {
 
 impl StoreQueue {
     fn send(&self, state: &mut State, who: usize, prunes: bool) -> Option<()> {
-        let Candidate { phase, expired, unlisted, .. } = state.candidates[who];
+        let Candidate { phase, expired, unlisted, was_found, .. } = state.candidates[who];
         let mut cell = state.cell.clone();
         if prunes {
             cell.queue
@@ -179,7 +181,8 @@ impl StoreQueue {
             Phase::Leaving => {
                 if let Some(place) = place {
                     cell.queue.remove(place);
-                } else if self.0 == Rule::WithdrawsWithoutWrite {
+                    state.candidates[who].was_found = true;
+                } else if was_found || self.0 == Rule::WithdrawsWithoutWrite {
                     state.candidates[who].phase = Phase::Done;
                     return Some(());
                 }
@@ -259,7 +262,10 @@ impl Model for StoreQueue {
                 let swap = me.late.take()?;
                 self.apply(&mut state, swap)?;
             }
-            (Step::Withdraw, _) if is_idle => me.phase = Phase::Leaving,
+            (Step::Withdraw, _) if is_idle => {
+                me.was_found |= matches!(me.phase, Phase::Waiting | Phase::Leading { .. });
+                me.phase = Phase::Leaving;
+            }
             _ => return None,
         }
         Some(state)

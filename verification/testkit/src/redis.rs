@@ -142,8 +142,7 @@ impl Redis {
         let identity =
             [self.info("run_id").await?, self.info("master_replid").await?, root.into(), name.clone()]
                 .concat();
-        // A script's hash is the SHA-1 of its text.
-        let generation = Script::new(&identity).get_hash()[..16].to_owned() + ".0";
+        let generation = sha1(&identity)[..16].to_owned() + ".0";
         let (now, max_ttl) =
             (u64::try_from(UNIX_EPOCH.elapsed()?.as_micros())?, u64::try_from(max_ttl.as_millis())?);
         let meta = json!({
@@ -167,13 +166,23 @@ impl Redis {
         Ok(within("an answer of Redis", slowed(Duration::from_secs(3)), answer).await??)
     }
 
-    /// Publishes a hint with a wrong signature.
-    pub async fn hint(&self, root: &str, message: &str) -> Result<()> {
+    async fn hint(&self, root: &str, message: &str) -> Result<()> {
+        let name: Option<String> = self.ask(&format!("HGET {root} @name")).await?;
+        self.publish(root, &name.unwrap_or_default(), message).await
+    }
+
+    /// Publishes a hint that is signed with `secret`.
+    pub async fn publish(&self, root: &str, secret: &str, message: &str) -> Result<()> {
         for channel in self.ask::<Vec<String>>(&format!("PUBSUB CHANNELS {root}:*")).await? {
-            self.send::<()>(cmd("PUBLISH").arg(channel).arg(format!("{:040} {message}", 0))).await?;
+            let signature = sha1(&[secret, &channel[root.len() + 1..], &sha1(message)].concat());
+            self.send::<()>(cmd("PUBLISH").arg(channel).arg(format!("{signature} {message}"))).await?;
         }
         Ok(())
     }
+}
+
+fn sha1(text: &str) -> String {
+    Script::new(text).get_hash().into()
 }
 
 impl Deref for Redis {
