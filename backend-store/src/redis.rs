@@ -297,11 +297,11 @@ impl Store for Redis {
 fn parse_hint(message: &[u8], secret: &str) -> Option<Change> {
     let (signature, message) = message.split_at_checked(41)?;
     let expected = Sha1::from(format!("{secret}{}", Sha1::from(message).digest())).digest();
-    let is_signed = signature == format!("{expected} ").as_bytes();
+    let message = (signature == format!("{expected} ").as_bytes()).then_some(message)?;
     let mut parts = message.splitn(4, |byte| *byte == b' ');
     let mut word = || parts.next().map(String::from_utf8_lossy);
     let change = Change::new(word().unwrap_or_default(), word().map(Version::new));
-    is_signed.then_some(match (word(), parts.next()) {
+    Some(match (word(), parts.next()) {
         (Some(replaced), Some(value)) => change.with_value(Version::new(replaced), value.into()),
         _ => change,
     })

@@ -60,7 +60,7 @@ pub(crate) enum Task {
     Soak(RunnerArguments),
     /// Measure the figures that the docs publish, and write them into docs/choosing.md and docs/report
     ///
-    /// All backends, beside other libraries. After the release build it takes about an hour, and needs a
+    /// All backends, beside other libraries. After the release build it takes an hour or more, and needs a
     /// quiet machine and committed sources. It first installs what is missing, and removes earlier results. Each figure is saved as soon as it is
     /// measured, and one that fails is tried again at the end.
     Bench(BenchArguments),
