@@ -16,6 +16,7 @@ const NOT_LEADER: &str = "EL003";
 pub(crate) const REJECTED_SETTING: &str = "EL004";
 const NOT_OWNER: &str = "EL007";
 const SUPERSEDED: &str = "EL008";
+const RECORD_OF_JOB: &str = "EL009";
 
 const DENIED: &str = "42501";
 /// `request` cannot commit.
@@ -227,6 +228,7 @@ fn classify(code: &str) -> (Kind, &'static str) {
         }
         (NOT_LEADER, _) => (Kind::NotLeader, "roll back, stop the work, and campaign again"),
         (SUPERSEDED, _) => (Kind::Refused, "a later save has committed: roll back, and go on from that one"),
+        (RECORD_OF_JOB, _) => (Kind::Refused, "roll back, and give this work an election of its own"),
         (REJECTED_SETTING, _) => (
             Kind::InvalidConfig,
             "use the version of the library that created the schema; or stop all processes and give them a new schema, \
@@ -279,7 +281,7 @@ mod tests {
         for (kind, codes) in [
             (Kind::SessionLost, &["EL001"][..]),
             (Kind::NotLeader, &["EL003"]),
-            (Kind::Refused, &["EL008"]),
+            (Kind::Refused, &["EL008", "EL009"]),
             (Kind::InvalidConfig, &["EL004", "3F000", "42883", "42P01", "P0002", "3D000"]),
             (Kind::InvalidConfig, &["42P07", "42723", "42703", "0A000", "26000", "42P05"]),
             (Kind::Unavailable, &["53100", "54000"]),

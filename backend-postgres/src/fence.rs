@@ -104,8 +104,8 @@ impl RecordFence {
     /// The leadership's other saves wait until the transaction has ended, so do not await one inside it. If the transaction's
     /// `synchronous_commit` is `off`, this turns it on, because a crash would lose the save without a sign.
     ///
-    /// **Do not use this in the election of a scheduled job.** Its checkpoint is the schedule's state, which this would
-    /// replace, so that ticks may be repeated or skipped. Use [`lock`](Self::lock) there, and a table of your own.
+    /// It is refused in the election of a scheduled job, whose checkpoint is the record of its ticks. Use
+    /// [`lock`](Self::lock) there, and a table of your own.
     ///
     /// # Errors
     /// As [`lock`](Self::lock) and [`save_checkpoint_sql`](Self::save_checkpoint_sql).
@@ -119,8 +119,8 @@ impl RecordFence {
 
     /// Returns the leadership's next save as a statement for any client:
     /// `SELECT "election".save_checkpoint('billing', 17592186044417, 1, decode('37', 'hex'))`. It fails with SQLSTATE
-    /// `EL003` if that token does not lead, and with `EL008` if this save or a later one has committed. Like
-    /// [`save_checkpoint`](Self::save_checkpoint), it must not be used in the election of a scheduled job.
+    /// `EL003` if that token does not lead, with `EL008` if this save or a later one has committed, and with `EL009`
+    /// in the election of a scheduled job.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if the value has more than 4 KiB, and

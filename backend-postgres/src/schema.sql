@@ -655,6 +655,11 @@ BEGIN
         USING ERRCODE = '22001';
     END IF;
     PERFORM @schema@.fence(_election, _token);
+    -- The library checks its own requests, which alone may repeat.
+    IF NOT _may_repeat AND EXISTS (SELECT FROM @schema@.checkpoints c WHERE c.election = _election
+                                   AND encode(substr(c.value, 1, 16), 'escape') ~ '^schedule/[0-9]+ [{]') THEN
+        RAISE 'the checkpoint of the election % is the record of a scheduled job', _election USING ERRCODE = 'EL009';
+    END IF;
     -- A crash begins no epoch, so it would lose the save without a sign.
     IF current_setting('synchronous_commit') = 'off' THEN PERFORM set_config('synchronous_commit', 'on', true); END IF;
     -- Under the fence, any other token is of a leadership that has ended.

@@ -38,6 +38,7 @@ async fn a_save_whose_response_is_lost_succeeds_and_is_written_once() -> Result<
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let coordinator = connect_to(&format!("etcd://{}?ttl=300s&timeout=30s", proxy.endpoint())).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
+    leadership.load_checkpoint().await?;
     let admin = etcd.admin().await?;
     let revision = admin.revision().await?;
     proxy.sever_one_way(Direction::ToClient);
@@ -57,9 +58,11 @@ async fn a_save_whose_response_is_lost_succeeds_and_is_written_once() -> Result<
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_with_a_higher_token_is_loaded_and_replaced() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    etcd.admin().await?.put(KEY, b"token=1000000,sequence=9\ncopied").await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
+    // So the save expects another revision than it finds.
+    leadership.load_checkpoint().await?;
+    etcd.admin().await?.put(KEY, b"token=1000000,sequence=9\ncopied").await?;
     let copied = coordinator.checkpoint("billing").await?;
     assert!(copied.value == "copied" && !copied.may_be_stale, "{copied:?}");
     leadership.save_checkpoint("new").await?;

@@ -18,6 +18,7 @@ async fn a_save_is_one_write_and_a_load_is_one_read() -> Result<()> {
     let tap = Tap::connect(&admin, LONG).await?;
     let leader = lead(&tap.coordinator).await?;
     tap.sends(1, |exchange| exchange.verb == "watch").await?;
+    leader.load_checkpoint().await?;
     tap.take();
     for _ in 0..2 {
         leader.save_checkpoint("same").await?;
@@ -56,6 +57,7 @@ async fn a_leader_that_has_not_heard_of_its_successor_saves_nothing() -> Result<
     let first = Tap::connect(&admin, "ttl=30m&timeout=30m").await?;
     first.hang_watches();
     let leader = lead(&first.coordinator).await?;
+    leader.load_checkpoint().await?;
     patch(&admin, json!({ "spec": { "holderIdentity": "" } })).await?;
     let second = connect(&admin, LONG).await?;
     let successor = lead(&second).await?;

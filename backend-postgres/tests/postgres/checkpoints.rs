@@ -32,6 +32,8 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
     let coordinator = PostgresCoordinator::connect(config.with_client(pool)).await?;
     let leader = lead(&coordinator, "e").await?;
+    leader.load_checkpoint().await?;
+    sent.lock().unwrap().clear();
     leader.save_checkpoint("first").await?;
     leader.save_checkpoint("second").await?;
     let saves = sent.lock().unwrap().clone();
@@ -231,5 +233,22 @@ async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Resul
     );
     let absent = second.checkpoint("other").await?;
     ensure!(absent.token.is_none() && absent.may_be_stale, "{absent:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn no_save_replaces_the_record_of_a_job() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
+    let coordinator = PostgresCoordinator::connect(config).await?;
+    let job = lead(&coordinator, "e").await?;
+    job.save_checkpoint("schedule/1 {}").await?;
+    job.resign().await?;
+    let leader = lead(&coordinator, "e").await?;
+    let by_sql = postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"7")?).await;
+    for error in [by_sql.unwrap_err(), leader.save_checkpoint("7").await.unwrap_err().into()] {
+        ensure!(format!("{error:#}").contains("the record of a scheduled job"), "{error:#}");
+    }
+    ensure!(leader.load_checkpoint().await?.value == "schedule/1 {}");
     Ok(())
 }

@@ -107,6 +107,7 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
     // An unreadable checkpoint is not an empty one.
     let path = format!("{CHECKPOINTS}/e");
     admin.protect(&path).await.unwrap();
+    assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), Kind::PermissionDenied);
     let waiting = successor(&elector, "b");
     leader.resign().await.unwrap();
     let leader = within("its turn", waiting).await.unwrap();

@@ -127,6 +127,7 @@ pub async fn a_deposed_leader_saves_nothing(fixture: &dyn Fixture) {
 pub async fn a_dropped_save_never_undoes_a_later_one(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
+    load(&leader).await;
     for polls in 0..MAX_POLLS {
         let outcome = drop_at_poll(leader.save_checkpoint("dropped"), polls, HANG_TIMEOUT).await;
         assert_eq!(

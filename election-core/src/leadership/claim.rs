@@ -83,6 +83,8 @@ pub(super) struct Extras {
     pub(super) saving: tokio::sync::Mutex<()>,
     /// Whether the checkpoint is known to be a job's record, which only its scheduler may save.
     pub(super) is_reserved: AtomicBool,
+    /// Whether the checkpoint has been loaded, which shows whether it is such a record.
+    pub(super) is_loaded: AtomicBool,
     /// Why the leader was asked to step down.
     pub(super) step_down: SetOnce<StepDown>,
     /// Held by the one task that takes the requests to step down from the mailbox.

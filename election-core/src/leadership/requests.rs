@@ -70,11 +70,13 @@ impl LeadershipHandle {
         if checkpoint.schedule_format().is_some() {
             self.reserve_checkpoint();
         }
+        self.claim.extras().is_loaded.store(true, Ordering::SeqCst);
         Ok(checkpoint)
     }
 
     /// Saves the election's [`Checkpoint`], and returns when the service has committed it. That is one request, which is
     /// repeated if its response is lost. Concurrent saves are made one by one, in the order in which they were first polled.
+    /// A leadership that has not loaded the checkpoint does so first, to see that it is not a scheduled job's.
     ///
     /// It also works after the work was told to stop, when [`check`](Self::check) already fails, so the work can save its
     /// final progress for the next leader.
@@ -82,7 +84,7 @@ impl LeadershipHandle {
     /// # Errors
     /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
     ///   [`PermissionDenied`](Kind::PermissionDenied) if a permission is missing. The checkpoint is unchanged.
-    /// - [`Refused`](Kind::Refused) in the work of a scheduled job, or if this leadership has loaded a job's checkpoint.
+    /// - [`Refused`](Kind::Refused) if the checkpoint is the record of a scheduled job.
     /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
     /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
     ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.
@@ -92,8 +94,13 @@ impl LeadershipHandle {
     /// # Cancel safety
     /// If the future is dropped, the save may or may not take effect, as after a timeout.
     pub async fn save_checkpoint(&self, value: impl Into<Bytes>) -> Result<()> {
-        self.refuse_if_reserved()?;
-        self.save_even_if_reserved(value.into()).await
+        let permission = async {
+            if !self.claim.extras().is_loaded.load(Ordering::SeqCst) {
+                self.load_checkpoint().await?;
+            }
+            self.refuse_if_reserved()
+        };
+        self.save_if(permission, value.into()).await
     }
 
     /// Keeps the application from overwriting a job's record.
@@ -117,10 +124,17 @@ impl LeadershipHandle {
         Ok(self.claim.extras().saves.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
+    #[cfg(feature = "schedule")]
     pub(crate) async fn save_even_if_reserved(&self, value: Bytes) -> Result<()> {
+        self.save_if(async { Ok(()) }, value).await
+    }
+
+    /// Awaits `permission` once it is this save's turn, so that saves keep their order.
+    async fn save_if(&self, permission: impl Future<Output = Result<()>>, value: Bytes) -> Result<()> {
         let save = async {
             let _saving = self.claim.extras().saving.lock().await;
             let sequence = self.next_sequence(&value)?;
+            permission.await?;
             let save =
                 |record: &dyn LeaderRecord| record.save_checkpoint(self.token(), sequence, value.clone());
             self.request(Operation::Checkpoint, save).await
