@@ -161,7 +161,7 @@ pub trait ElectorExt: Elector {
     {
         let elector = self.clone();
         warn_if_dropped(self.election().clone(), async move {
-            worker::lead_until(&*elector, None, shutdown, candidate, work, |_| std::future::ready(())).await
+            worker::lead_until(&*elector, None, shutdown, candidate, work, |_| async {}, || async {}).await
         })
     }
 

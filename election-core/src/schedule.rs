@@ -58,10 +58,10 @@ pub use clock::WallClock;
 pub use expression::Schedule;
 pub use job::Job;
 pub use outcome::{Counts, Gap, Outcome, Reason};
-pub use repair::{Rerun, Rewound, rewind};
+pub use repair::{Rerun, Rewound, retire, rewind};
 pub use run::Run;
 pub use start::Once;
-pub use state::{LastTick, MAX_CURSOR_BYTES, State};
+pub use state::{LastRun, LastTick, MAX_CURSOR_BYTES, State};
 pub use tick::Tick;
 
 pub use crate::backoff::Backoff;

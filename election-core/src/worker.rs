@@ -48,20 +48,23 @@ pub(crate) enum Exit<T> {
 }
 
 /// Implements [`ElectorExt::lead_until`](crate::ElectorExt::lead_until). At a shutdown or a request to step down, the
-/// work is told to stop once `drain` has completed. A worker in the background passes its `status`.
-pub(crate) async fn lead_until<L, F, E, D>(
+/// work is told to stop once `drain` has completed. Each campaign waits for `pause`. A worker in the background passes
+/// its `status`.
+pub(crate) async fn lead_until<L, F, E, D, P>(
     elector: &L,
     status: Option<&WorkerStatus>,
     shutdown: impl Future + Send,
     candidate: Candidate,
     mut work: impl FnMut(LeadershipHandle) -> F + Send,
     drain: impl Fn(StopReason) -> D + Sync,
+    pause: impl Fn() -> P + Sync,
 ) -> Result<()>
 where
     L: Elector + ?Sized,
     F: Future<Output = Result<(), E>> + Send,
     E: Into<BoxError>,
     D: Future<Output = ()> + Send,
+    P: Future<Output = ()> + Send,
 {
     let election = elector.election();
     let mut backoff = WORK_BACKOFF;
@@ -71,7 +74,7 @@ where
         let leadership = tokio::select! {
             biased;
             () = shutdown.clone() => return Ok(()),
-            elected = campaign_until_elected(elector, candidate.clone()) => elected?,
+            elected = pause().then(|()| campaign_until_elected(elector, candidate.clone())) => elected?,
         };
         let began = tokio::time::Instant::now();
         let handle = leadership.handle();

@@ -159,6 +159,23 @@ impl Schedule {
         self.after(tick.minus(1)) == Some(tick)
     }
 
+    /// What a clock in the schedule's zone shows at `tick`, in seconds since it showed 1970, by this host's rules.
+    pub(super) fn local_time(&self, tick: Tick) -> Option<i64> {
+        let Rule::Cron(_, zone) = &self.rule else { return None };
+        Some(tick.unix_seconds() + i64::from(zone.to_offset(tick.timestamp()).seconds()))
+    }
+
+    /// The last tick after `from` that would repeat a time of day up to the [local time](Self::local_time) `done`. There
+    /// is one only if `done` is by other rules for the zone.
+    pub(super) fn last_repetition(&self, from: Tick, done: i64) -> Option<Tick> {
+        /// No two offsets differ by more.
+        const TWO_DAYS: u64 = 2 * 24 * 60 * 60;
+        let is_fixed =
+            matches!(&self.rule, Rule::Cron(cron, _) if cron.determine_job_type() == JobType::FixedTime);
+        let repeats = |tick: &Tick| is_fixed && self.local_time(*tick) <= Some(done);
+        self.ticks(from, from.plus(TWO_DAYS)).take_while(repeats).last()
+    }
+
     /// Stands for the schedule where its text would not fit.
     pub(super) fn checksum(&self) -> u32 {
         crc32fast::hash(self.text.as_bytes())

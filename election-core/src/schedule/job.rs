@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use super::clock::WallClock;
 use super::expression::Schedule;
+use super::state::State;
+use super::tick::Tick;
 use crate::backoff::Backoff;
 use crate::candidate::ElectionName;
 use crate::elector::Coordinator;
@@ -31,6 +33,9 @@ pub struct Job {
     pub(super) catch_up: u32,
     pub(super) tolerance: Duration,
     pub(super) clock: WallClock,
+    pub(super) leaves_between_ticks: bool,
+    /// If it is new or retired, it begins after this one.
+    pub(super) begins_after: Option<Tick>,
 }
 
 impl Job {
@@ -49,6 +54,8 @@ impl Job {
             catch_up: 1,
             tolerance: Duration::from_secs(10),
             clock: WallClock::system(),
+            leaves_between_ticks: false,
+            begins_after: None,
         })
     }
 
@@ -124,5 +131,18 @@ impl Job {
     /// Sets the wall clock, for tests.
     pub fn with_clock(self, clock: WallClock) -> Self {
         Self { clock, ..self }
+    }
+
+    /// If this job is new or retired, it begins with the first tick that the job of `other` has not started.
+    #[doc(hidden)]
+    pub fn replacing(self, other: &State) -> Self {
+        Self { begins_after: other.was_scheduled().then_some(other.handled), ..self }
+    }
+
+    /// Makes [`lead_until`](Self::lead_until) leave the election while the next tick is minutes away, so that an idle
+    /// job costs no requests. Whichever process comes back first runs that tick. One with a priority stays.
+    #[doc(hidden)]
+    pub fn leaving_between_ticks(self) -> Self {
+        Self { leaves_between_ticks: true, ..self }
     }
 }

@@ -58,6 +58,8 @@ pub enum Reason {
     ScheduleChanged,
     /// The checkpoint [may be stale](crate::Checkpoint::may_be_stale), and an earlier leader may have run the tick.
     MayHaveRun,
+    /// Its local time has had a tick already, on a host with other rules for the time zone.
+    ZoneRules,
 }
 
 impl Reason {
@@ -67,14 +69,16 @@ impl Reason {
         match self {
             Self::Error | Self::Crashed | Self::NoProgress => Outcome::Failed,
             Self::CutShort | Self::Rerun => Outcome::Interrupted,
-            Self::Missed | Self::TooLate | Self::ScheduleChanged | Self::MayHaveRun => Outcome::Skipped,
+            Self::Missed | Self::TooLate | Self::ScheduleChanged | Self::MayHaveRun | Self::ZoneRules => {
+                Outcome::Skipped
+            }
         }
     }
 
     /// Returns whether the work may nevertheless have been done. A rerun must then be [forced](super::Rerun::force).
     #[must_use]
     pub fn is_in_doubt(self) -> bool {
-        matches!(self, Self::Crashed | Self::CutShort | Self::Rerun | Self::MayHaveRun)
+        matches!(self, Self::Crashed | Self::CutShort | Self::Rerun | Self::MayHaveRun | Self::ZoneRules)
     }
 }
 
@@ -90,6 +94,7 @@ impl fmt::Display for Reason {
             Self::TooLate => "past the maximum lateness",
             Self::ScheduleChanged => "missed, and not in the new schedule",
             Self::MayHaveRun => "the service may have lost the record of an earlier run",
+            Self::ZoneRules => "a host with other rules for the time zone has run it: update tzdata on all",
         })
     }
 }

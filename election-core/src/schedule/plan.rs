@@ -56,6 +56,9 @@ impl Job {
     pub(super) fn adopt(&self, election: &str, state: &mut State, origin: Tick) {
         state.tolerance = self.tolerance.as_secs();
         let schedule = self.schedule.to_string();
+        if let Some(warning) = self.other_zone_rules(state) {
+            tracing::warn!(election, schedule, "{warning}");
+        }
         let to = self.schedule.checksum();
         state.change = match state.change {
             _ if state.schedule == schedule => None,
@@ -71,6 +74,17 @@ impl Job {
                 Some(Change { to, at: origin })
             }
         };
+    }
+
+    /// Says so if the latest tick had another local time on the host that started it.
+    pub(super) fn other_zone_rules(&self, state: &State) -> Option<String> {
+        let (tick, saved) = state.local_time.filter(|_| state.schedule == self.schedule.to_string())?;
+        (self.schedule.local_time(tick) != Some(saved)).then(|| {
+            format!(
+                "the host that ran the tick {tick} has other rules for the time zone: update tzdata on all hosts, and \
+                 restart the job's processes"
+            )
+        })
     }
 
     /// Finds the tick to start next, of those up to `until`, and records in `state` that the ones before it are skipped.
@@ -106,6 +120,9 @@ impl Job {
     fn skip(&self, plan: &mut Plan, state: &mut State, schedule: &Schedule, missed: Tick, until: Tick) {
         if self.is_at_most_once {
             plan.skip(state, schedule, state.in_doubt.min(until), Reason::MayHaveRun);
+        }
+        if let Some(last) = state.local_time.and_then(|(tick, done)| schedule.last_repetition(tick, done)) {
+            plan.skip(state, schedule, last.min(until), Reason::ZoneRules);
         }
         plan.skip(state, schedule, self.too_late(Duration::ZERO).min(until), Reason::TooLate);
         plan.skip(state, schedule, missed.min(until), Reason::Missed);

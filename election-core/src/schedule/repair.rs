@@ -1,12 +1,16 @@
-//! An operator's exceptions to "ticks only go forward": [`Rerun`] and [`rewind`].
+//! An operator's changes to a job's record: [`Rerun`], [`rewind`] and [`retire`].
+
+use std::time::Duration;
+
+use tokio::time::sleep;
 
 use super::clock::WallClock;
 use super::expression::Schedule;
-use super::outcome::{Gap, Outcome};
-use super::refused;
+use super::outcome::{Gap, Outcome, Reason};
 use super::state::State;
 use super::store::{Store, read};
 use super::tick::Tick;
+use super::{refused, report};
 use crate::candidate::Candidate;
 use crate::elector::Coordinator;
 use crate::elector_ext::ElectorExt;
@@ -78,7 +82,7 @@ pub struct Rewound {
 /// ticks that finished on time run again too.
 ///
 /// This campaigns, and makes the repair as the leader. The job's processes can keep running, because a leader that
-/// finds a tick in the future resigns.
+/// finds a tick in the future resigns. Behind one whose clock is still ahead, it waits and logs that.
 ///
 /// # Errors
 /// [`Refused`](Kind::Refused) if the checkpoint is not a schedule's, and the errors of [`lead`](ElectorExt::lead) and
@@ -95,15 +99,77 @@ pub async fn rewind(
     if read(coordinator, election).await?.0.and_then(|state| state.tick_in_future(clock.now())).is_none() {
         return Ok(None);
     }
-    let mend = |leadership: LeadershipHandle| async move {
+    let mend = |state: &mut State| {
+        let (from, to) = (state.tick_in_future(clock.now())?, Tick::floor(clock.now()));
+        state.rewind(to);
+        Some(Rewound { from, to })
+    };
+    let advice = "if it does not resign, its clock is ahead or this one is behind. Correct that clock";
+    edit(coordinator, election, candidate, clock, advice, mend).await
+}
+
+/// Records that no process runs a job any more, so that it is not reported as failed or overdue. Returns `false` if it
+/// was retired already, or has no record.
+///
+/// The record and the cursor are kept. A tick that is half done counts as interrupted. If the job is started again, it
+/// begins with its next tick. This campaigns, so it waits until the job's processes have stopped.
+///
+/// # Errors
+/// As [`rewind`].
+///
+/// # Cancel safety
+/// If the future is dropped, the job may or may not be retired.
+pub async fn retire(coordinator: &dyn Coordinator, election: &str, candidate: Candidate) -> Result<bool> {
+    if read(coordinator, election).await?.0.is_none_or(|state| state.is_retired) {
+        return Ok(false);
+    }
+    let clock = WallClock::system();
+    let retire = |state: &mut State| {
+        if let Some(last) = state.unfinished() {
+            let outcome = state.set_outcome(last, Err(Reason::CutShort));
+            state.counts.add(outcome, 1);
+            report::gap(election, Gap::of(last.tick, Reason::CutShort), 1);
+        }
+        if let Some(tick) = state.next_tick().filter(|tick| tick.time() <= clock.now()) {
+            tracing::warn!(election, %tick, "the job is retired, and this tick is the first that it has not run");
+        }
+        (!std::mem::replace(&mut state.is_retired, true)).then_some(())
+    };
+    let advice = "the job is retired when that process has stopped running it";
+    Ok(edit(coordinator, election, candidate, &clock, advice, retire).await?.is_some())
+}
+
+/// Changes the record as the leader, unless `change` returns `None`. While another leads, it logs that with `advice`.
+async fn edit<T: Send>(
+    coordinator: &dyn Coordinator,
+    election: &str,
+    candidate: Candidate,
+    clock: &WallClock,
+    advice: &str,
+    change: impl FnOnce(&mut State) -> Option<T> + Send,
+) -> Result<Option<T>> {
+    let edit = |leadership: LeadershipHandle| async move {
         let checkpoint = leadership.load_checkpoint().await?;
         let Some(mut state) = State::read(&checkpoint)? else { return Ok(None) };
-        let Some(from) = state.tick_in_future(clock.now()) else { return Ok(None) };
-        let to = Tick::floor(clock.now());
-        state.rewind(to);
-        state.doubt_if_stale(&checkpoint, to);
+        let Some(changed) = change(&mut state) else { return Ok(None) };
+        state.doubt_if_stale(&checkpoint, Tick::floor(clock.now()));
         Store::create(leadership, state).await?;
-        Ok(Some(Rewound { from, to }))
+        Ok(Some(changed))
     };
-    coordinator.elector(election)?.lead(candidate, mend).await?
+    let explain = async {
+        let mut pause = Duration::from_secs(3);
+        loop {
+            sleep(pause).await;
+            pause = (pause * 4).min(Duration::from_secs(600));
+            if let Some(leader) = coordinator.candidates(election).await.unwrap_or_default().first() {
+                tracing::warn!(election, "waiting for the leader, {:?}: {advice}", leader.id);
+            }
+        }
+    };
+    let elector = coordinator.elector(election)?;
+    tokio::select! {
+        biased;
+        edited = elector.lead(candidate, edit) => edited?,
+        never = explain => never,
+    }
 }

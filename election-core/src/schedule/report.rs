@@ -18,6 +18,11 @@ pub fn progress(election: &str, due: Option<Tick>, last_success: Option<Tick>) {
     gauge!("election_job_last_success_timestamp_seconds", &labels).set(seconds(last_success));
 }
 
+/// For a job that no process runs any more. It is never overdue.
+pub fn nothing_due(election: &str) {
+    gauge!("election_job_due_timestamp_seconds", "election" => election.to_owned()).set(f64::NAN);
+}
+
 /// Starts the counters at 0: Prometheus sees no increase in one that begins at 1.
 pub(super) fn begin(election: &str) {
     Counts::default().by_outcome().into_iter().for_each(|(outcome, zero)| count(election, outcome, zero));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
-use super::state::{LastTick, MAX_CURSOR_BYTES};
+use super::state::{LastRun, LastTick, MAX_CURSOR_BYTES};
 use super::store::Store;
 use super::tick::Tick;
 use crate::deadline::Loss;
@@ -44,6 +44,13 @@ struct Attempt {
     /// With a stop of its own, so that the attempt's result depends only on what its own work was told.
     leadership: LeadershipHandle,
     started: LastTick,
+    key: String,
+    began: Instant,
+    /// As it was saved with the start.
+    summary: Option<LastRun>,
+    took: OnceLock<Duration>,
+    exit_code: OnceLock<u8>,
+    has_given_up: AtomicBool,
     times_out: Option<Instant>,
     is_complete: AtomicBool,
     /// Whether a method has returned [`TIMED_OUT`].
@@ -67,12 +74,18 @@ pub(super) enum Ending {
 }
 
 impl Run {
-    pub(super) fn new(store: Arc<Store>, started: LastTick, timeout: Duration) -> Self {
+    pub(super) fn new(store: Arc<Store>, started: LastTick, key: String, timeout: Duration) -> Self {
         let times_out = Instant::now().checked_add(timeout);
         Self(Arc::new(Attempt {
             leadership: store.leadership.child(),
+            summary: store.state().last_run,
             store,
             started,
+            key,
+            began: Instant::now(),
+            took: OnceLock::new(),
+            exit_code: OnceLock::new(),
+            has_given_up: false.into(),
             times_out,
             is_complete: false.into(),
             is_timeout_reported: false.into(),
@@ -93,6 +106,19 @@ impl Run {
 
     pub(super) fn end(&self, ending: Ending) {
         self.0.ending.get_or_init(|| ending);
+        self.0.took.get_or_init(|| self.0.began.elapsed());
+    }
+
+    /// Adds how this run has ended to `saved`, unless that is about another run.
+    pub(super) fn complete_summary(&self, saved: &mut Option<LastRun>) {
+        if let Some(saved) = saved.as_mut().filter(|saved| Some(&**saved) == self.0.summary.as_ref()) {
+            saved.duration_ms = self.0.took.get().and_then(|took| took.as_millis().try_into().ok());
+            saved.exit_code = self.0.exit_code.get().copied();
+        }
+    }
+
+    pub(super) fn has_given_up(&self) -> bool {
+        self.0.has_given_up.load(SeqCst)
     }
 
     /// `None` while the work runs, or if it was dropped, unless it has said that it is complete.
@@ -123,6 +149,13 @@ impl Run {
     #[must_use]
     pub fn tick(&self) -> Tick {
         self.0.started.tick
+    }
+
+    /// Returns the tick as text. A [run by hand](super::Job::run_now) has a key that no tick has: the time of its start
+    /// with a fraction of a second, as in `2027-01-05T09:30:10.250913Z`.
+    #[must_use]
+    pub fn key(&self) -> &str {
+        &self.0.key
     }
 
     /// Returns the number of this attempt at the tick, counted from 1 across all processes. Only the latest tick's
@@ -204,6 +237,17 @@ impl Run {
         self.0.is_complete.store(true, SeqCst);
     }
 
+    /// Says that another attempt would be useless. If this one fails, its tick has failed.
+    pub fn give_up(&self) {
+        self.0.has_given_up.store(true, SeqCst);
+    }
+
+    /// For work that runs a program: notes its exit code for [`LastRun`]. Only the first call counts, and it does not
+    /// change the outcome.
+    pub fn set_exit_code(&self, code: u8) {
+        self.0.exit_code.get_or_init(|| code);
+    }
+
     /// For a supervisor that has had to kill the work: the attempt counts as one that has crashed, whatever it returns.
     #[doc(hidden)]
     pub fn abandon(&self) {
@@ -214,6 +258,13 @@ impl Run {
     #[must_use]
     pub fn cursor(&self) -> Bytes {
         self.0.store.state().cursor
+    }
+
+    /// Returns whether a newer cursor [may have been saved and then lost](crate::Checkpoint::may_be_stale). It stays
+    /// true, through later leaders and ticks, until the cursor is saved again.
+    #[must_use]
+    pub fn cursor_may_be_stale(&self) -> bool {
+        self.0.store.state().cursor_may_be_stale
     }
 
     /// Saves the job's own cursor, for later attempts and ticks. It also works while the work is being stopped.
@@ -244,6 +295,7 @@ impl Run {
                 )));
             }
             state.cursor = cursor;
+            state.cursor_may_be_stale = false;
             Ok(())
         });
         // If the leadership has ended, this error tells the work to stop, as a failed check does.

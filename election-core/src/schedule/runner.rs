@@ -3,7 +3,7 @@
 mod leading;
 mod waiting;
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};
@@ -30,6 +30,9 @@ use crate::worker::status::WorkerStatus;
 /// For this long after its start, a one-shot process does not count its tick as missed.
 const STARTING: Duration = Duration::from_secs(1);
 
+/// How often a wait reads the wall clock, which may have been stepped.
+const READ_CLOCK_EVERY: Duration = Duration::from_secs(1);
+
 /// The ticks for which the process was started.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Goal {
@@ -37,6 +40,8 @@ pub(super) enum Goal {
     /// This one, and the earlier ones that are due.
     One(Tick),
     Again(Rerun),
+    /// None: it makes one run beside the schedule.
+    Now,
 }
 
 /// What the process is doing.
@@ -44,6 +49,8 @@ pub(super) enum Goal {
 enum Activity {
     /// It does not lead.
     Waiting,
+    /// It stays out of the election until this time, shortly before the next tick.
+    Away(SystemTime),
     /// It leads, and is between two attempts.
     Leading,
     /// The work runs.
@@ -117,7 +124,8 @@ impl<'a> Runner<'a> {
             }
         };
         let (lead, drain) = (|leadership| self.lead(leadership), |why| self.drain(why));
-        let led = lead_until(&*elector, status, shutdown, self.candidate.clone(), lead, drain).await;
+        let pause = || self.stay_away();
+        let led = lead_until(&*elector, status, shutdown, self.candidate.clone(), lead, drain, pause).await;
         if let Some(run) = self.unsaved().filter(|run| run.ending() == Some(Ending::Finished)) {
             tracing::warn!(election, tick = %run.tick(), "the work has succeeded, but saving that was not confirmed");
         }
@@ -128,6 +136,13 @@ impl<'a> Runner<'a> {
             Goal::One(tick) | Goal::Again(Rerun { tick, .. }) => end.unwrap_or_else(|| {
                 let why = format!("the shutdown came before the tick {tick} had finished");
                 Err(Error::new(Kind::Closed, Operation::Lead).with_message(why))
+            }),
+            Goal::Now if self.latest.lock().as_ref().and_then(Run::ending) == Some(Ending::Finished) => {
+                Ok(())
+            }
+            Goal::Now => end.unwrap_or_else(|| {
+                Err(Error::new(Kind::Closed, Operation::Lead)
+                    .with_message("the shutdown came before the run had finished"))
             }),
         };
         end.map_err(|error| error.with_election(election))
@@ -167,6 +182,10 @@ impl<'a> Runner<'a> {
             return Some(Err(error));
         }
         state.is_done_with(tick).then(|| {
+            // That host's tick may be this one, which must then not be run again.
+            if let Some(why) = self.job.other_zone_rules(state).filter(|_| state.last_success != Some(tick)) {
+                return Err(refused(why));
+            }
             match state.gap_at(tick) {
                 // It may be another job, whose success is not this one's.
                 _ if !state.follows(&self.job.schedule, tick) => Err(refused(format!(

@@ -1,4 +1,4 @@
-//! The three ways to start a [`Job`]: for every tick, for the one that is due, and for an earlier one again.
+//! The ways to start a [`Job`]: for every tick, for the one that is due, for an earlier one again, and for none.
 
 use futures::FutureExt;
 
@@ -190,5 +190,35 @@ impl Job {
         let candidate = candidate.with_top_priority();
         let job = self.clone();
         async move { Runner::new(&job, Goal::Again(tick), candidate, work).run(None, shutdown).await }
+    }
+
+    /// Runs `work` once, now, in this process. Returns `Ok` if it succeeds.
+    ///
+    /// That is no tick: only the cursor and the [last run](super::State::last_run) change. [`Run::tick`] is the second of
+    /// the start, which may also be a tick, so use [`Run::key`] as the idempotency key. Like a [rerun](Self::rerun), it
+    /// waits for a tick that runs, and ticks that become due meanwhile count as missed.
+    ///
+    /// # Errors
+    /// - [`Refused`](Kind::Refused) if the work fails or is interrupted, or if a tick is partly done and the job has a
+    ///   saved cursor.
+    /// - [`Closed`](Kind::Closed) if the shutdown came first.
+    /// - Those of [`lead_until`](Self::lead_until).
+    ///
+    /// # Cancel safety
+    /// As [`rerun`](Self::rerun).
+    pub fn run_now<S, W, F, E>(
+        &self,
+        shutdown: S,
+        candidate: Candidate,
+        work: W,
+    ) -> impl Future<Output = Result<()>> + Send + use<S, W, F, E>
+    where
+        S: Future + Send,
+        W: FnMut(Run) -> F + Send,
+        F: Future<Output = Result<(), E>> + Send,
+        E: Into<BoxError>,
+    {
+        let (job, candidate) = (self.clone(), candidate.with_top_priority());
+        async move { Runner::new(&job, Goal::Now, candidate, work).run(None, shutdown).await }
     }
 }

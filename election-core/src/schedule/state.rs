@@ -2,6 +2,7 @@
 //!
 //! The checkpoint is [`MARK`], a line of JSON, and the job's cursor.
 
+use std::ops::Not;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::expression::Schedule;
 use super::outcome::{Counts, Gap, Outcome, Reason};
 use super::tick::Tick;
-use crate::checkpoint::Checkpoint;
+use crate::checkpoint::{Checkpoint, MAX_CHECKPOINT_BYTES};
 use crate::error::{Error, Kind, Operation, Result};
 
 /// The maximum size of a job's [cursor](super::Run::save_cursor), in bytes (2 KiB).
@@ -37,8 +38,18 @@ pub struct State {
     /// The latest ticks that have failed, or were interrupted or skipped: at most eight gaps, oldest first. A
     /// [rerun](super::Job::rerun) that succeeds takes its tick out.
     pub gaps: Vec<Gap>,
-    /// Whether the latest leader keeps running between ticks. It does not with [`run_once`](super::Job::run_once).
+    /// Whether the election has a leader between ticks. It has none with [`run_once`](super::Job::run_once).
     pub is_resident: bool,
+    /// The latest call of the work.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_run: Option<LastRun>,
+    /// Whether no process runs the schedule: the job is [retired](super::retire), or has only been
+    /// [run by hand](super::Job::run_now).
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub is_retired: bool,
+    /// See [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
+    #[serde(default, skip_serializing_if = "Not::not")]
+    pub cursor_may_be_stale: bool,
     /// The job's own [cursor](super::Run::cursor).
     #[serde(skip)]
     pub cursor: Bytes,
@@ -51,6 +62,25 @@ pub struct State {
     /// The service may have lost the record of ticks up to this instant.
     pub(super) in_doubt: Tick,
     pub(super) change: Option<Change>,
+    /// The latest tick that was started, and its [local time](Schedule::local_time) on the host that first started it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) local_time: Option<(Tick, i64)>,
+}
+
+/// Where and when the work was last called, and for how long.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct LastRun {
+    /// The id of the candidate.
+    pub host: String,
+    /// The second in which it started, by that host's clock.
+    pub started: Tick,
+    /// `None` while it runs, and if its process or its leadership was lost.
+    pub duration_ms: Option<u64>,
+    /// If the work was a program that has ended: its [exit code](super::Run::set_exit_code).
+    pub exit_code: Option<u8>,
+    /// Whether it was [run by hand](super::Job::run_now), for no tick.
+    pub manual: bool,
 }
 
 /// A new schedule. It replaces the saved one when no tick of that is left up to `at`.
@@ -79,6 +109,10 @@ pub struct LastTick {
 }
 
 impl LastTick {
+    pub(super) fn first_attempt(tick: Tick) -> Self {
+        Self { tick, outcome: Outcome::Started, attempts: 1, stopped: 0, without_progress: 0 }
+    }
+
     pub(super) fn failures(self) -> u32 {
         self.attempts.saturating_sub(self.stopped)
     }
@@ -111,10 +145,10 @@ impl State {
 
     /// Returns the first tick that has been neither started nor skipped. If it lies in the past, it is overdue.
     ///
-    /// Returns `None` if this process cannot parse the schedule, for example because it lacks the time zone.
+    /// Returns `None` if the job is retired, or this process cannot parse the schedule, as when it lacks the time zone.
     #[must_use]
     pub fn next_tick(&self) -> Option<Tick> {
-        self.parsed_schedule()?.after(self.handled)
+        self.parsed_schedule().filter(|_| !self.is_retired)?.after(self.handled)
     }
 
     /// Returns the tick that was started and has no outcome yet, or else the [next](Self::next_tick).
@@ -155,12 +189,16 @@ impl State {
             counts: Counts::default(),
             gaps: Vec::new(),
             is_resident: false,
+            last_run: None,
+            is_retired: false,
+            cursor_may_be_stale: false,
             cursor: Bytes::new(),
             handled,
             tolerance: 0,
             known_after: handled,
             in_doubt: Tick::EPOCH,
             change: None,
+            local_time: None,
         }
     }
 
@@ -168,6 +206,11 @@ impl State {
     pub(super) fn follows(&self, schedule: &Schedule, tick: Tick) -> bool {
         self.schedule == schedule.to_string()
             || self.change.is_some_and(|change| change.to == schedule.checksum() && tick <= change.at)
+    }
+
+    /// False if the job has only been run by hand.
+    pub(super) fn was_scheduled(&self) -> bool {
+        self.handled > Tick::EPOCH
     }
 
     pub(super) fn parsed_schedule(&self) -> Option<Schedule> {
@@ -197,7 +240,7 @@ impl State {
         let outcome = Outcome::Started;
         match self.last.filter(|last| last.tick == tick) {
             Some(last) => LastTick { outcome, attempts: last.attempts.saturating_add(1), ..last },
-            None => LastTick { tick, outcome, attempts: 1, stopped: 0, without_progress: 0 },
+            None => LastTick::first_attempt(tick),
         }
     }
 
@@ -235,8 +278,12 @@ impl State {
             continues
         });
         while self.gaps.len() > MAX_GAPS {
-            self.known_after = self.known_after.max(self.gaps.remove(0).last);
+            self.forget_oldest_gap();
         }
+    }
+
+    fn forget_oldest_gap(&mut self) {
+        self.known_after = self.known_after.max(self.gaps.remove(0).last);
     }
 
     /// Both ends are included.
@@ -260,6 +307,7 @@ impl State {
         self.schedule = schedule.to_string();
         self.handled = self.handled.max(origin);
         self.known_after = self.handled;
+        self.local_time = None;
         self.change = None;
     }
 
@@ -273,12 +321,14 @@ impl State {
     /// Notes that leaders whose saves are lost may have led until `time`.
     pub(super) fn doubt_until(&mut self, time: Tick) {
         self.in_doubt = self.in_doubt.max(time.plus(self.tolerance));
+        self.cursor_may_be_stale = true;
     }
 
     /// Forgets the ticks after `to`.
     pub(super) fn rewind(&mut self, to: Tick) {
         self.remove_from_gaps(to.plus(1), self.handled);
         self.handled = to;
+        self.local_time = None;
         self.known_after = self.known_after.min(to);
         self.in_doubt = self.in_doubt.min(to.plus(self.tolerance));
         self.change = None;
@@ -286,10 +336,17 @@ impl State {
         self.last_success = self.last_success.filter(|tick| *tick <= to);
     }
 
-    pub(super) fn encode(&self) -> Result<Vec<u8>> {
-        let line = serde_json::to_vec(self)
-            .map_err(|error| Error::new(Kind::Unexpected, Operation::Checkpoint).with_source(error))?;
-        Ok([MARK, &line, b"\n", &self.cursor].concat())
+    /// Forgets gaps if it must: eight do not fit beside the longest schedule, id and cursor.
+    pub(super) fn encode(&mut self) -> Result<Vec<u8>> {
+        loop {
+            let line = serde_json::to_vec(self)
+                .map_err(|error| Error::new(Kind::Unexpected, Operation::Checkpoint).with_source(error))?;
+            let value = [MARK, &line, b"\n", &self.cursor].concat();
+            if value.len() <= MAX_CHECKPOINT_BYTES || self.gaps.len() <= 1 {
+                return Ok(value);
+            }
+            self.forget_oldest_gap();
+        }
     }
 
     fn decode(value: &Bytes) -> Option<Self> {

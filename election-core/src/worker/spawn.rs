@@ -56,7 +56,8 @@ impl dyn Coordinator + '_ {
             elector.election().clone(),
             candidate,
             |status, shutdown, candidate| {
-                async move { lead_until(&*elector, Some(&status), shutdown, candidate, work, |_| ready(())).await }.boxed()
+                let (drain, pause) = (|_| ready(()), || ready(()));
+                async move { lead_until(&*elector, Some(&status), shutdown, candidate, work, drain, pause).await }.boxed()
             },
         )
     }

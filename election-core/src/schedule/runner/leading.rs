@@ -2,14 +2,14 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
-use super::{Activity, Goal, Runner, STARTING};
+use super::{Activity, Goal, READ_CLOCK_EVERY, Runner, STARTING};
 use crate::clock::rounded;
 use crate::error::{Kind, Result};
 use crate::failure::{Declined, Failure};
@@ -18,14 +18,15 @@ use crate::schedule::outcome::{Gap, Reason};
 use crate::schedule::plan::Plan;
 use crate::schedule::repair::Rerun;
 use crate::schedule::run::{Ending, Run, TIMED_OUT};
-use crate::schedule::state::{LastTick, State};
+use crate::schedule::state::{LastRun, LastTick, State};
 use crate::schedule::store::{Store, retry};
 use crate::schedule::tick::Tick;
 use crate::schedule::{refused, report};
 use crate::stop_reason::StopReason;
 
-/// How often a wait reads the wall clock, which may have been stepped.
-const READ_CLOCK_EVERY: Duration = Duration::from_secs(1);
+/// With two TTLs and the tolerance, how long before a tick a process comes back to the election. That is enough to
+/// outwait a dead leader.
+const BACK_EARLY: Duration = Duration::from_secs(30);
 
 /// With two TTLs, how long the scheduler may hang before the watchdog passes the leadership on.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -50,6 +51,7 @@ impl Runner<'_> {
             let store = Arc::new(self.load(leadership.clone()).await?);
             match self.goal {
                 Goal::Again(rerun) => self.run_again(&store, rerun).await?,
+                Goal::Now => self.run_now(&store).await?,
                 Goal::Every | Goal::One(_) => self.run_ticks(&store).await?,
             }
             Result::<_>::Ok(store.state())
@@ -63,7 +65,7 @@ impl Runner<'_> {
                     self.finish(end);
                 }
             }
-            (Ok(_), Goal::Again(_)) => self.finish(Ok(())),
+            (Ok(_), Goal::Again(_) | Goal::Now) => self.finish(Ok(())),
             (Err(error), _)
                 if error.is_retryable() || matches!(error.kind(), Kind::NotLeader | Kind::Closed) => {}
             (Err(error), _) => self.finish(Err(error)),
@@ -81,8 +83,19 @@ impl Runner<'_> {
             Goal::Every => self.adopt(loaded, now),
             Goal::One(tick) => self.adopt(loaded, tick.minus(1)),
             Goal::Again(rerun) => self.permit(rerun, loaded)?,
+            Goal::Now => loaded.unwrap_or_else(|| {
+                let mut state = State::new(&self.job.schedule, Tick::EPOCH);
+                (state.is_retired, state.tolerance) = (true, self.job.tolerance.as_secs());
+                state
+            }),
         };
         state.doubt_if_stale(&checkpoint, now);
+        if checkpoint.may_be_stale && !state.cursor.is_empty() {
+            tracing::warn!(
+                election = self.election,
+                "the job's cursor may be stale: the service may have lost a later save"
+            );
+        }
         Store::create(leadership, state).await
     }
 
@@ -95,10 +108,21 @@ impl Runner<'_> {
         let concluded = self.concluded.lock().filter(is_past);
         let seen = concluded.max(self.latest.lock().as_ref().map(Run::tick).filter(is_past));
         let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
-        let mut state =
-            loaded.unwrap_or_else(|| State::new(&job.schedule, concluded.unwrap_or(started).min(origin)));
+        let first = job.begins_after.filter(|_| seen.is_none()).unwrap_or(match &loaded {
+            None => concluded.unwrap_or(started).min(origin),
+            // While it was retired, another job may have done its work.
+            Some(state) if state.was_scheduled() => origin,
+            Some(_) => started.min(origin),
+        });
+        let mut state = loaded.unwrap_or_else(|| State::new(&job.schedule, first));
+        if std::mem::take(&mut state.is_retired) {
+            if let Some(from) = state.next_tick().filter(|next| state.was_scheduled() && *next <= first) {
+                tracing::warn!(election = self.election, %from, "the job was retired, and its ticks since then are not made up");
+            }
+            state.switch_to(&job.schedule, first);
+        }
         job.adopt(self.election, &mut state, origin);
-        state.is_resident = self.goal == Goal::Every;
+        state.is_resident = self.goal == Goal::Every && !job.leaves_between_ticks;
         if let Some(seen) = seen.filter(|seen| is_absent || state.handled < *seen) {
             tracing::warn!(election = self.election, %seen, "the job's record is gone, or older than this process has seen it");
             state.doubt_until(job.now());
@@ -114,7 +138,7 @@ impl Runner<'_> {
             if store.state().unfinished() == Some(run.started()) {
                 has_failed = self.settle(store, &run).await?;
             } else if run.ending() == Some(Ending::Finished) {
-                self.correct(store, run.started()).await?;
+                self.correct(store, &run).await?;
             }
             run.mark_settled();
         }
@@ -138,11 +162,31 @@ impl Runner<'_> {
                 return Ok(());
             }
             store.leadership.check()?;
+            if let Some(until) = self.away_until(&state, store.leadership.timing().ttl) {
+                self.activity.send_replace(Activity::Away(until));
+                return Ok(());
+            }
             if let Some(started) = self.start_next(store, state, &mut logged).await? {
                 let run = self.attempt(store, started).await;
                 has_failed = self.settle(store, &run).await?;
             }
         }
+    }
+
+    /// When to come back, if it is worth leaving the election until the next tick.
+    fn away_until(&self, state: &State, ttl: Duration) -> Option<SystemTime> {
+        let job = self.job;
+        let is_idle = self.goal == Goal::Every && state.unfinished().is_none() && state.change.is_none();
+        let leaves = job.leaves_between_ticks && self.candidate.priority() == 0;
+        let next = (leaves && is_idle).then(|| job.schedule.after(state.handled))??.time();
+        let early = (ttl * 2 + BACK_EARLY).saturating_add(job.tolerance);
+        (next.duration_since(job.clock.now()).ok()? / 2 > early).then(|| next - early)
+    }
+
+    /// What is saved with the start of a run.
+    fn summary(&self) -> LastRun {
+        let (host, manual) = (self.candidate.id().to_string(), self.goal == Goal::Now);
+        LastRun { host, started: self.job.now(), duration_ms: None, exit_code: None, manual }
     }
 
     fn report_progress(&self, state: &State) {
@@ -167,7 +211,7 @@ impl Runner<'_> {
         let plan = match (state.unfinished(), self.goal) {
             (Some(last), _) => match job.verdict(last, false, Duration::ZERO) {
                 None => Plan { due: Some(last.tick), ..Plan::default() },
-                Some(reason) => return self.conclude(store, last, Err(reason)).await.map(|()| None),
+                Some(reason) => return self.conclude(store, last, Err(reason), None).await.map(|()| None),
             },
             (None, Goal::One(tick)) if self.began.elapsed() < STARTING => job.plan(&mut state, tick, tick),
             (None, Goal::One(tick)) => job.plan(&mut state, tick, tick.max(now)),
@@ -189,6 +233,10 @@ impl Runner<'_> {
         let mut next = state.clone();
         if let Some(started) = started {
             next.record(started);
+            next.last_run = Some(self.summary());
+            if started.attempts == 1 && next.change.is_none() {
+                next.local_time = job.schedule.local_time(started.tick).map(|time| (started.tick, time));
+            }
         }
         store.save(|saved| *saved = next).await?;
         plan.skipped.into_iter().for_each(|(gap, ticks)| report::gap(self.election, gap, ticks));
@@ -201,7 +249,8 @@ impl Runner<'_> {
     async fn attempt(&self, store: &Arc<Store>, started: LastTick) -> Run {
         let (job, election) = (self.job, self.election);
         let LastTick { tick, attempts: attempt, .. } = started;
-        let run = Run::new(store.clone(), started, job.timeout);
+        let key = if self.goal == Goal::Now { key_of_no_tick(job.clock.now()) } else { tick.to_string() };
+        let run = Run::new(store.clone(), started, key, job.timeout);
         *self.latest.lock() = Some(run.clone());
         let cursor = run.cursor();
         let limit = job.timeout.saturating_add(job.grace);
@@ -262,30 +311,32 @@ impl Runner<'_> {
     async fn settle(&self, store: &Store, run: &Run) -> Result<bool> {
         let mut last = run.started();
         match run.ending() {
-            // It is treated like any attempt that is found started.
-            None | Some(Ending::Abandoned) => {}
-            Some(Ending::Finished) => self.conclude(store, last, Ok(())).await?,
+            // Both are treated like any attempt that is found started.
+            None => {}
+            Some(Ending::Abandoned) => save_end(store, Some(run), |_| ()).await?,
+            Some(Ending::Finished) => self.conclude(store, last, Ok(()), Some(run)).await?,
             Some(Ending::Stopped { has_advanced }) => {
                 last.stopped = last.stopped.saturating_add(1);
                 last.without_progress =
                     if has_advanced { 0 } else { last.without_progress.saturating_add(1) };
                 match self.job.verdict(last, false, Duration::ZERO) {
-                    None => store.save(|state| state.record(last)).await?,
-                    Some(reason) => self.conclude(store, last, Err(reason)).await?,
+                    None => save_end(store, Some(run), |state| state.record(last)).await?,
+                    Some(reason) => self.conclude(store, last, Err(reason), Some(run)).await?,
                 }
             }
             Some(Ending::Failed) => {
                 let pause = self.job.pause_after(last);
-                match self.job.verdict(last, true, pause) {
+                match self.job.verdict(last, true, pause).or(run.has_given_up().then_some(Reason::Error)) {
                     None => {
                         run.mark_settled();
+                        save_end(store, Some(run), |_| ()).await?;
                         if pause >= WORTH_A_LINE {
                             tracing::warn!(election = self.election, tick = %last.tick, "the next attempt is in {:?}", rounded(pause));
                         }
                         // It waits as the leader, because a successor would start at once.
                         store.leadership.sleep(pause).await?;
                     }
-                    Some(reason) => self.conclude(store, last, Err(reason)).await?,
+                    Some(reason) => self.conclude(store, last, Err(reason), Some(run)).await?,
                 }
             }
         }
@@ -295,19 +346,25 @@ impl Runner<'_> {
 
     /// Saves that an attempt of this process has succeeded. Another leader has meanwhile recorded its tick as interrupted,
     /// and has not repeated it.
-    async fn correct(&self, store: &Store, own: LastTick) -> Result<()> {
-        let state = store.state();
+    async fn correct(&self, store: &Store, run: &Run) -> Result<()> {
+        let (state, own) = (store.state(), run.started());
         let has_no_repeat = self.job.is_at_most_once || own.failures() >= self.job.attempts;
         if has_no_repeat && state.gap_at(own.tick).is_some_and(|gap| gap.reason.is_in_doubt()) {
-            store.save(|state| _ = state.set_outcome(own, Ok(()))).await?;
+            save_end(store, Some(run), |state| _ = state.set_outcome(own, Ok(()))).await?;
             tracing::warn!(election = self.election, tick = %own.tick, "the tick had succeeded after all");
         }
         Ok(())
     }
 
     /// Saves, logs and counts the outcome of a tick.
-    async fn conclude(&self, store: &Store, last: LastTick, result: Result<(), Reason>) -> Result<()> {
-        let save = store.save(|state| {
+    async fn conclude(
+        &self,
+        store: &Store,
+        last: LastTick,
+        result: Result<(), Reason>,
+        run: Option<&Run>,
+    ) -> Result<()> {
+        let save = save_end(store, run, |state| {
             let outcome = state.set_outcome(last, result);
             state.counts.add(outcome, 1);
         });
@@ -324,36 +381,87 @@ impl Runner<'_> {
         if self.unsaved().is_some() { rerun.force() } else { rerun }.check(state, &self.job.schedule)
     }
 
-    /// Makes the one attempt of a rerun, unless an earlier leadership has, and saves its outcome.
+    /// Makes the one attempt that an operator has asked for, unless an earlier leadership has. `start` is saved before it.
+    async fn attempt_once(
+        &self,
+        store: &Arc<Store>,
+        started: LastTick,
+        start: impl FnOnce(&mut State),
+    ) -> Result<Run> {
+        if let Some(run) = self.unsaved() {
+            return Ok(run);
+        }
+        let before = store.state();
+        if let Some(other) = before.unfinished().filter(|_| !before.cursor.is_empty()) {
+            return Err(refused(format!(
+                "the tick {} is half done, and this run would share its cursor: let the job end that tick first",
+                other.tick
+            )));
+        }
+        let save = store.save(|state| {
+            state.last_run = Some(self.summary());
+            start(state);
+        });
+        save.await?;
+        undo_if_stopping(store, before).await?;
+        Ok(self.attempt(store, started).await)
+    }
+
     async fn run_again(&self, store: &Arc<Store>, Rerun { tick, .. }: Rerun) -> Result<()> {
-        let run = match self.unsaved() {
-            Some(run) => run,
-            None => {
-                let before = store.state();
-                if let Some(other) = before.unfinished().filter(|_| !before.cursor.is_empty()) {
-                    return Err(refused(format!(
-                        "the tick {} is half done, and a rerun would share its cursor: let the job end that tick first",
-                        other.tick
-                    )));
-                }
-                let started = before.next_attempt(tick);
-                store.save(|state| _ = state.set_outcome(started, Err(Reason::Rerun))).await?;
-                undo_if_stopping(store, before).await?;
-                self.attempt(store, started).await
-            }
-        };
+        let started = store.state().next_attempt(tick);
+        let run = self
+            .attempt_once(store, started, |state| _ = state.set_outcome(started, Err(Reason::Rerun)))
+            .await?;
         let result = match run.ending() {
             Some(Ending::Finished) => Ok(()),
             Some(Ending::Failed) => Err(Reason::Error),
-            _ => return Err(refused(format!("the rerun of {tick} was cut short, and is not repeated"))),
+            _ => Err(Reason::Rerun),
         };
         // Unless a forced rerun has overtaken this one during an outage.
         if store.state().gap_at(tick).is_some_and(|gap| gap.reason == Reason::Rerun) {
-            store.save(|state| _ = state.set_outcome(run.started(), result)).await?;
+            save_end(store, Some(&run), |state| _ = state.set_outcome(run.started(), result)).await?;
         }
-        run.mark_settled();
-        result.map_err(|_| refused(format!("the rerun of {tick} has failed")))
+        verdict_of_one(&run, &format!("the rerun of {tick}"))
     }
+
+    async fn run_now(&self, store: &Arc<Store>) -> Result<()> {
+        if store.state().is_retired {
+            tracing::warn!(
+                election = self.election,
+                "no process has this job on a schedule: if one has it under another name, this run may overlap its ticks"
+            );
+        }
+        let run = self.attempt_once(store, LastTick::first_attempt(self.job.now()), |_| ()).await?;
+        save_end(store, Some(&run), |_| ()).await?;
+        verdict_of_one(&run, "the run")
+    }
+}
+
+/// What is returned for the one attempt that an operator has asked for, once its end is saved.
+fn verdict_of_one(run: &Run, what: &str) -> Result<()> {
+    run.mark_settled();
+    match run.ending() {
+        Some(Ending::Finished) => Ok(()),
+        Some(Ending::Failed) => Err(refused(format!("{what} has failed"))),
+        _ => Err(refused(format!("{what} was cut short, and is not repeated"))),
+    }
+}
+
+/// Its fraction is never zero, so it differs from every tick also when it is parsed.
+fn key_of_no_tick(now: SystemTime) -> String {
+    let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().subsec_micros().max(1);
+    Tick::floor(now).to_string().replace('Z', &format!(".{micros:06}Z"))
+}
+
+/// Saves `change`, and how `run` has ended.
+async fn save_end(store: &Store, run: Option<&Run>, change: impl FnOnce(&mut State)) -> Result<()> {
+    let save = store.save(|state| {
+        if let Some(run) = run {
+            run.complete_summary(&mut state.last_run);
+        }
+        change(state);
+    });
+    save.await
 }
 
 /// If the stop began while a start was saved, the work must not run, and the successor may start it.
@@ -380,6 +488,8 @@ impl<'a> Leading<'a> {
 
 impl Drop for Leading<'_> {
     fn drop(&mut self) {
-        self.0.send_replace(Activity::Waiting);
+        if !matches!(*self.0.borrow(), Activity::Away(_)) {
+            self.0.send_replace(Activity::Waiting);
+        }
     }
 }

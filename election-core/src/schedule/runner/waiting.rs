@@ -7,12 +7,11 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Activity, Goal, Runner, STARTING};
+use super::{Activity, Goal, READ_CLOCK_EVERY, Runner, STARTING};
 use crate::backoff::Backoff;
 use crate::elector::CandidateStatus;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::health::Health;
-use crate::schedule::repair::Rerun;
 use crate::schedule::store::{read, retry};
 use crate::schedule::tick::Tick;
 
@@ -22,7 +21,20 @@ const LOOK_EVERY: Duration = Duration::from_secs(60);
 /// How many ticks have a waiting one-shot process, however long the catch-up is. The latest make up the others.
 const MAX_WAITING_TICKS: u32 = 3;
 
+/// After this long a process that is away looks at the record, which the service may have lost.
+const LONGEST_ABSENCE: Duration = Duration::from_secs(3600);
+
 impl Runner<'_> {
+    /// Waits for as long as this process is [away](Activity::Away), unless its clock is set back to before that began.
+    pub(super) async fn stay_away(&self) {
+        let Activity::Away(until) = *self.activity.borrow() else { return };
+        let left = self.job.clock.now();
+        while (left..until.min(left + LONGEST_ABSENCE)).contains(&self.job.clock.now()) {
+            sleep(READ_CLOCK_EVERY).await;
+        }
+        self.activity.send_replace(Activity::Waiting);
+    }
+
     /// Returns when this process should campaign no more. It sends no request while the process leads.
     pub(super) async fn wait(&self) -> Result<()> {
         let mut activity = self.activity.subscribe();
@@ -32,7 +44,12 @@ impl Runner<'_> {
                 match self.goal {
                     Goal::Every => pending().await,
                     Goal::One(tick) => self.wait_for_tick(tick).await,
-                    Goal::Again(rerun) => self.ask_for_turn(rerun).await,
+                    Goal::Again(rerun) => {
+                        // A rerun that will be refused should move no leader.
+                        self.permit(rerun, read(self.coordinator, self.election).await?.0)?;
+                        self.ask_for_turn().await
+                    }
+                    Goal::Now => self.ask_for_turn().await,
                 }
             };
             tokio::select! {
@@ -109,9 +126,7 @@ impl Runner<'_> {
     }
 
     /// Asks each leader to resign after its tick, until this process leads.
-    async fn ask_for_turn(&self, rerun: Rerun) -> Result<()> {
-        // A rerun that will be refused should move no leader.
-        self.permit(rerun, read(self.coordinator, self.election).await?.0)?;
+    async fn ask_for_turn(&self) -> Result<()> {
         loop {
             retry(|| self.coordinator.request_turn(self.election)).await?;
             sleep(Duration::from_millis(500)).await;
@@ -148,7 +163,15 @@ impl Runner<'_> {
         *self.concluded.lock() = Some(state.concluded());
         let running = state.unfinished().map(|last| last.tick);
         Ok(match self.goal {
-            Goal::Again(_) => running.map(|running| still_runs(id, running)),
+            _ if state
+                .last_run
+                .as_ref()
+                .is_some_and(|run| run.manual && run.host == *id && run.duration_ms.is_none())
+                && leader.priority == u64::MAX =>
+            {
+                Some(format!("the leader, {id:?}, is still at a run by hand"))
+            }
+            Goal::Again(_) | Goal::Now => running.map(|running| still_runs(id, running)),
             _ if !state.follows(&self.job.schedule, state.handled) => {
                 Some(format!("the leader, {id:?}, {}", self.mismatch(&state)))
             }
