@@ -74,7 +74,9 @@ impl Checkpoint {
         }
         if !self.rewind {
             let saved = coordinator.checkpoint(election).await?;
-            return print(&saved.value, saved.token.map(|token| token.get()), saved.may_be_stale, global);
+            let job = schedule::State::read(&saved).ok().flatten();
+            let may_be_stale = saved.may_be_stale || job.is_some_and(|job| job.cursor_may_be_stale);
+            return print(&saved.value, saved.token.map(|token| token.get()), may_be_stale, global);
         }
         let candidate = Candidate::new("elect-rewind")?;
         let rewound = schedule::rewind(coordinator, election, candidate, &WallClock::system()).await?;

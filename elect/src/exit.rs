@@ -27,7 +27,7 @@ Exit codes:
        cron --once: the tick has failed elsewhere, or was skipped; others: refused)
   75   the coordination service cannot be reached, a wait has timed out, or COMMAND was stopped: try again
   76   run has given up, because another candidate leads (--wait)
-  124  cron --once: COMMAND has exceeded --timeout
+  124  --once, --now: COMMAND has exceeded --timeout
   125  wrong arguments, URL, credentials or resource limits: the message says what to change
   126  COMMAND cannot be executed
   127  COMMAND was not found

@@ -9,9 +9,14 @@ mod checkpoint;
 mod clock;
 #[cfg(target_os = "linux")]
 mod cron;
+#[cfg(target_os = "linux")]
+mod crontab;
+mod crontab_names;
 mod exit;
 #[cfg(target_os = "linux")]
 mod health;
+#[cfg(target_os = "linux")]
+mod job;
 mod limits;
 mod manual;
 #[cfg(not(target_os = "linux"))]
@@ -58,6 +63,8 @@ enum Command {
     #[cfg(target_os = "linux")]
     Cron(cron::Cron),
     #[cfg(target_os = "linux")]
+    Crontab(crontab::Crontab),
+    #[cfg(target_os = "linux")]
     Check(check::Check),
     Checkpoint(checkpoint::Checkpoint),
     Transfer(transfer::Transfer),
@@ -93,6 +100,8 @@ impl Command {
             Self::Run(run) => with_service(run.execute(global)),
             #[cfg(target_os = "linux")]
             Self::Cron(cron) => with_service(cron.execute(global)),
+            #[cfg(target_os = "linux")]
+            Self::Crontab(crontab) => with_service(crontab.execute(global)),
             #[cfg(target_os = "linux")]
             Self::Check(check) => check.execute(global),
             Self::Checkpoint(command) if command.needs_service() => with_service(command.execute(global)),

@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 /// Both are enough for `elect run` as a member of an embedded group.
 #[cfg(unix)]
-const DESCRIPTORS: usize = 28;
+pub(crate) const DESCRIPTORS: usize = 28;
 const THREADS: usize = 12;
 
 /// Takes them all once, because the limits also count inherited descriptors and other processes' threads.

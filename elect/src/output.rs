@@ -17,6 +17,9 @@ const LOGGED: &str = "warn,elect::=info,openraft=error,rustls=error,zookeeper_cl
 /// Never logged: the library's advice on blocking code, which a user of `elect` would get after Ctrl-Z, and cannot follow.
 const NOT_LOGGED: &str = "election_core::blocking=off";
 
+/// A longer cell does not widen its column. Other clients' ids have any length, and padding panics above 65,535.
+const WIDEST: usize = 256;
+
 /// Prints a line of a result. Fails with [`Unread`] if the reader has gone.
 pub(crate) fn print(line: &str) -> Result<()> {
     write(format!("{line}\n").as_bytes())
@@ -50,6 +53,12 @@ pub(crate) fn printable(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
         .collect()
+}
+
+/// Whether a standard stream is a terminal.
+#[cfg(target_os = "linux")]
+pub(crate) fn has_terminal() -> bool {
+    std::io::stdin().is_terminal() || stdout().is_terminal() || stderr().is_terminal()
 }
 
 pub(crate) fn start_log(json: bool) {
@@ -93,4 +102,30 @@ fn without_urls(mut message: String) -> String {
         }
     }
     message
+}
+
+/// Aligns the columns. The last one may be long, and is not padded.
+pub(crate) fn table<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
+    let width = |column: usize| {
+        rows.iter().map(|row| row[column].chars().count()).filter(|width| *width <= WIDEST).max().unwrap_or(0)
+    };
+    let widths: Vec<usize> = (0..N - 1).map(width).chain([0]).collect();
+    let line = |row: &[String; N]| {
+        let cells: Vec<String> =
+            row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
+        cells.join("  ").trim_end().to_owned()
+    };
+    rows.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::table;
+
+    #[test]
+    fn a_huge_id_of_another_client_leaves_the_other_rows_alone() {
+        let huge = "x".repeat(70_000);
+        let rows = [[huge.as_str(), "1"], ["a", "2"]].map(|row| row.map(str::to_owned));
+        assert_eq!(table(&rows)[1], "a  2");
+    }
 }

@@ -48,7 +48,7 @@ impl Revoke {
             let mut children = Children::adopt()?;
             children.start(&mut Exec::command(&self.command, global))?;
             let code = supervise(&mut children, &mut signals).await;
-            dead_session::end_and_log(&self.file, Proof::NoChildren(children.bystanders()), linger).await;
+            dead_session::end_and_log(&self.file, Proof::NoChildren(&children.bystanders()), linger).await;
             return Ok(signals.finish(code));
         }
         let (code, outcome, message) = match dead_session::end(&self.file, Proof::EmptyCgroup, linger).await?

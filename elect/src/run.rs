@@ -1,13 +1,10 @@
 //! `elect run`: runs a command while this process leads. [`crate::supervise`] shows the processes involved.
 
-use std::{
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{sync::OnceLock, time::Duration};
 
 use anyhow::{Result, bail};
 use clap::Args;
-use election::{Candidate, Coordinator, Leadership, clock::Instant};
+use election::{Coordinator, Leadership, clock::Instant};
 use election_core::Backoff;
 use election_core::backend::log_due;
 use futures::{TryFutureExt, future::OptionFuture};
@@ -18,8 +15,10 @@ use crate::{
     options::{Global, duration},
     supervise::{
         duty::Duty,
+        folder::Folder,
         grace::Grace,
         running::Limits,
+        session::Session,
         signals::Signals,
         supervisor::{Supervision, Supervisor},
         watchdog::until,
@@ -44,6 +43,9 @@ const OVERTIME: Duration = Duration::from_secs(3);
 pub(crate) struct Run {
     #[command(flatten)]
     supervision: Supervision,
+    /// How long COMMAND may take to end when elect asks it to, as for a transfer. Then the grace time begins
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
+    stop_timeout: Duration,
     /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
     ///
     /// It cannot delay a successor that takes over after the TTL: the URL's margin does that.
@@ -68,42 +70,44 @@ impl Run {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         // First of all: process 1 of a container ignores signals that it does not catch.
         let mut signals = Signals::catch()?;
-        let linger = self.linger.unwrap_or_default();
-        let mut supervisor =
-            Supervisor::new(&self.supervision, global, &mut signals, self.wait.map(|_| "--wait"), linger)?;
-        let mut coordinator = None;
-        let code = self.take_turns(&mut supervisor, &mut coordinator).await;
-        supervisor.leave(coordinator).await;
+        let (folder, program) = (Folder::create()?, self.supervision.program());
+        let session = Session::new(&self.supervision.session, global, &folder, self.wait.map(|_| "--wait"))?;
+        let mut supervisor = Supervisor::new(&session, &program, folder)?;
+        supervisor.linger = self.linger.unwrap_or_default();
+        let code = self.take_turns(&session, &mut supervisor, &mut signals).await;
+        supervisor.close().await;
+        session.leave(&mut signals).await;
+        // Its folder must go before a signal ends the process.
+        drop(supervisor);
         Ok(signals.finish(code?))
     }
 
     /// Runs COMMAND, and again after each stepping down. The last resignation goes on in the background.
     async fn take_turns(
         &self,
+        session: &Session<'_>,
         supervisor: &mut Supervisor<'_>,
-        coordinator: &mut Option<Arc<dyn Coordinator>>,
+        signals: &mut Signals,
     ) -> Result<u8> {
-        let url = supervisor.url.clone();
-        let candidate = supervisor.candidate.clone();
-        let is_verbose = supervisor.is_verbose;
+        let limits = Limits { stop_timeout: self.stop_timeout, ..Limits::default() };
         let mut resignation = None;
         loop {
             let turn = async {
                 if let Some(Err(error)) = OptionFuture::from(resignation.take()).await {
                     tracing::warn!(%error, "the resignation was not confirmed");
                 }
-                self.wait_for_turn(&url, &candidate, coordinator, is_verbose).await
+                self.wait_for_turn(session).await
             };
             let turn = tokio::select! {
                 biased;
-                signal = supervisor.idle() => Turn::Exit(signal?.exit_code()),
+                signal = supervisor.idle(signals) => Turn::Exit(signal?.exit_code()),
                 turn = turn => turn?,
             };
             let (leadership, grace) = match turn {
                 Turn::Leading(leadership, grace) => (leadership, grace),
                 Turn::Exit(code) => return Ok(code),
             };
-            let ended = supervisor.run(Duty::Leadership(&leadership), grace, Limits::default()).await?;
+            let ended = supervisor.run(Duty::Leadership(&leadership), grace, limits, signals).await?;
             if ended.asked.is_none() || ended.signal.or(ended.late_signal).is_some() {
                 return Ok(ended.code.unwrap_or(exit::TRY_AGAIN));
             }
@@ -111,25 +115,16 @@ impl Run {
         }
     }
 
-    /// Connects and campaigns. The coordinator is stored at once, so that it is closed even if this is cancelled.
-    async fn wait_for_turn(
-        &self,
-        url: &str,
-        candidate: &Candidate,
-        coordinator: &mut Option<Arc<dyn Coordinator>>,
-        is_verbose: bool,
-    ) -> Result<Turn> {
+    /// Connects and campaigns.
+    async fn wait_for_turn(&self, session: &Session<'_>) -> Result<Turn> {
         let give_up_at = self.wait.map(|wait| Instant::now() + wait);
-        let coordinator = match coordinator {
-            Some(coordinator) => &**coordinator,
-            None => &**coordinator.insert(self.supervision.connect(url).await?),
-        };
+        let coordinator = session.connect(&self.supervision.election).await?;
         let election = self.supervision.election.as_str();
-        let id = candidate.id().as_str();
-        if is_verbose {
+        let id = session.candidate.id().as_str();
+        if session.is_verbose {
             tracing::info!(event = "waiting", election, id, "waiting for the leadership");
         }
-        let Some(give_up_at) = give_up_at else { return self.campaign(coordinator, candidate).await };
+        let Some(give_up_at) = give_up_at else { return self.campaign(coordinator, session).await };
         let began = Instant::now();
         // The candidate that was ahead when --wait ended.
         let ahead = OnceLock::new();
@@ -152,27 +147,27 @@ impl Run {
         };
         let leader = tokio::select! {
             biased;
-            turn = self.campaign(coordinator, candidate) => match (turn?, ahead.get()) {
+            turn = self.campaign(coordinator, session) => match (turn?, ahead.get()) {
                 // It has not missed a renewal, so it has resigned: its run is done, and must not be repeated.
                 (Turn::Leading(won, _), Some(leader)) if Instant::now() < began + won.timing().ttl / 2 => leader.clone(),
                 (turn, _) => return Ok(turn),
             },
             leader = given_up => leader?,
         };
-        if is_verbose {
+        if session.is_verbose {
             tracing::info!(event = "skipped", election, leader, "another candidate leads");
         }
         Ok(Turn::Exit(exit::ANOTHER_LEADS))
     }
 
     /// Campaigns until this process leads with enough time left to start COMMAND.
-    async fn campaign(&self, coordinator: &dyn Coordinator, candidate: &Candidate) -> Result<Turn> {
+    async fn campaign(&self, coordinator: &dyn Coordinator, session: &Session<'_>) -> Result<Turn> {
         let elector = coordinator.elector(self.supervision.election.as_str())?;
         let mut backoff = Backoff::default();
         loop {
-            match elector.campaign(candidate.clone()).await {
+            match elector.campaign(session.candidate.clone()).await {
                 Ok(leadership) => {
-                    if let Some(grace) = self.supervision.room_to_start(&leadership).await {
+                    if let Some(grace) = session.room_to_start(&leadership).await {
                         return Ok(Turn::Leading(leadership, grace));
                     }
                 }

@@ -1,5 +1,6 @@
 //! `elect serve`.
 
+mod all_jobs;
 mod connections;
 mod http;
 mod tracker;
@@ -37,14 +38,14 @@ Paths:
   /readyz           200 if this process is able to lead, whether or not it does; a failed ELECTION is left out
   /metrics          for Prometheus, with the ticks of scheduled jobs")]
 pub(crate) struct Serve {
-    /// The names of elections or, without --campaign, of shard groups
-    #[arg(required = true, value_name = "ELECTION")]
+    /// The names of elections or, without --campaign, of shard groups [default: all scheduled jobs]
+    #[arg(value_name = "ELECTION")]
     elections: Vec<ElectionName>,
     /// The address to listen on; 0.0.0.0:4040 is open to other machines
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:4040")]
     listen: String,
     /// Campaigns in every ELECTION, and leads until this process is told to stop or to step down
-    #[arg(long)]
+    #[arg(long, requires = "elections")]
     campaign: bool,
     #[command(flatten)]
     candidacy: Candidacy,
@@ -73,9 +74,16 @@ impl Serve {
         let listener =
             listener.with_context(|| format!("cannot listen on {:?}: give another --listen", self.listen))?;
         tracing::info!("listening on http://{}", listener.local_addr()?);
-        tokio::spawn(connections::serve(listener, http::routes(trackers.clone(), metrics)));
+        let served = watch::Sender::new(trackers.clone());
+        tokio::spawn(connections::serve(listener, http::routes(served.subscribe(), metrics)));
         let work = async |coordinator: &Arc<dyn Coordinator>, shutdown: Shutdown| {
-            run_all(&trackers, coordinator, self.refresh, shutdown).await
+            if !trackers.is_empty() {
+                return run_all(&trackers, coordinator, self.refresh, shutdown).await;
+            }
+            tokio::select! {
+                () = shutdown => Ok(()),
+                failed = all_jobs::follow(coordinator, self.refresh, &served) => failed.map(drop),
+            }
         };
         global.until_shutdown(if self.campaign { Role::Candidate } else { Role::Observer }, work).await?;
         Ok(exit::SUCCESS)

@@ -1,6 +1,6 @@
 //! `elect status`.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use anyhow::Result;
 use clap::Args;
@@ -13,9 +13,10 @@ use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
 use crate::{
+    crontab_names::{SUFFIX, hosts_of},
     exit,
     options::{Global, Role},
-    output,
+    output::{self, table},
     shares::{Shares, find_group},
     state::{Candidate, Queue, State},
     ticks::Ticks,
@@ -27,21 +28,19 @@ const AT_A_TIME: usize = 256;
 /// How many ranges of shards a row of the table has.
 const RANGES: usize = 8;
 
-/// A longer cell does not widen its column. Other clients' ids have any length, and padding panics above 65,535.
-const WIDEST: usize = 256;
-
 /// Prints who leads and who waits, the ticks of scheduled jobs, and the shares in shard groups
 ///
-/// The exit code is 1 if an ELECTION that you name has no leader, or is a shard group in which a shard is vacant, or its
-/// work keeps failing or does not stop. For a scheduled job it is 1 if the latest tick has failed, was interrupted or
-/// skipped, or the next is overdue; one that runs with --once needs no leader between its ticks. This command does not
-/// campaign.
+/// The exit code is 1 if a scheduled job is in trouble, named or not: its latest tick has failed, was interrupted or
+/// skipped, the next is overdue, or no process runs it. One that runs with --once needs no process between its ticks.
+///
+/// It is also 1 if an ELECTION that you name has no leader, or is a shard group in which a shard is vacant, or its work
+/// keeps failing or does not stop. This command does not campaign.
 ///
 /// On PostgreSQL, Kubernetes, Redis and S3 it waits to see the leader renew: up to a third of the TTL, or all of it if
 /// the leader is dead.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// The names of elections or shard groups [default: all that have a candidate or a checkpoint]
+    /// The names of elections or shard groups; NAME.cron for all of a crontab [default: all that have a candidate or a checkpoint]
     #[arg(value_name = "ELECTION")]
     elections: Vec<ElectionName>,
 }
@@ -55,7 +54,11 @@ struct Report<'a> {
     ticks: Option<Ticks>,
 }
 
-impl Report<'_> {
+impl<'a> Report<'a> {
+    fn hosts(&self) -> Option<&'a str> {
+        self.ticks.as_ref()?.hosts(self.election)
+    }
+
     fn is_healthy(&self) -> bool {
         let has_leader = self.queue.state.leader().is_some();
         self.ticks.as_ref().map_or(has_leader, |ticks| ticks.is_healthy(has_leader))
@@ -76,9 +79,18 @@ impl Status {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         let coordinator = global.connect(Role::Observer).await?;
         let is_listing = self.elections.is_empty();
-        let elections = if is_listing { coordinator.elections().await? } else { self.elections };
-        let names = elections.iter().map(ElectionName::as_str);
-        let (reports, groups) = if is_listing {
+        let listed = if is_listing || self.elections.iter().any(|name| name.as_str().ends_with(SUFFIX)) {
+            coordinator.elections().await?
+        } else {
+            Vec::new()
+        };
+        let named: Vec<_> = self.elections.iter().map(ElectionName::as_str).collect();
+        let is_wanted =
+            |name: &&str| is_listing || hosts_of(name).is_some_and(|hosts| named.contains(&hosts));
+        let mut unnamed: BTreeSet<_> = listed.iter().map(ElectionName::as_str).filter(is_wanted).collect();
+        unnamed.extend(Vec::from_iter(unnamed.iter().chain(&named).copied().filter_map(hosts_of)));
+        let names = named.iter().chain(unnamed.iter().filter(|name| !named.contains(name))).copied();
+        let (mut reports, groups) = if is_listing {
             let groups =
                 read_groups(&coordinator, names.clone().filter_map(group_of).collect(), is_listing).await?;
             let others = names.filter(|name| !groups.iter().any(|group| group.handle.has_election(name)));
@@ -94,21 +106,31 @@ impl Status {
         };
         // The session has no records, so it does no harm if it is left to expire.
         coordinator.close().await.ok();
+        let crontabs: BTreeSet<_> = reports.iter().filter_map(Report::hosts).collect();
+        reports.retain(|report| match &report.ticks {
+            _ if named.contains(&report.election) || crontabs.contains(report.election) => true,
+            Some(ticks) => ticks.is_listed(),
+            None => is_listing && listed.iter().any(|name| name.as_str() == report.election),
+        });
         let lines = if global.json {
             let groups = groups.iter().map(serde_json::to_string);
             reports.iter().map(serde_json::to_string).chain(groups).collect::<Result<_, _>>()?
         } else {
             let queues = (groups.is_empty() || !reports.is_empty()).then(|| queues(&reports));
-            let tables: Vec<_> =
-                [queues, schedules(&reports), shares(&groups)].into_iter().flatten().collect();
+            let tables: Vec<_> = [queues, schedules(&reports), last_runs(&reports), shares(&groups)]
+                .into_iter()
+                .flatten()
+                .collect();
             tables.join(&String::new())
         };
         // The exit code must tell the answer even if nothing reads it.
         let printed = lines.iter().try_for_each(|line| output::print(line));
         printed.or_else(|error| error.downcast::<output::Unread>().map(drop))?;
-        let all_well =
-            reports.iter().all(Report::is_healthy) && groups.iter().all(|report| report.group.is_healthy());
-        Ok(if all_well || is_listing { exit::SUCCESS } else { exit::NO })
+        let counts =
+            |report: &&Report| !is_listing || report.ticks.is_some() || crontabs.contains(report.election);
+        let all_well = reports.iter().filter(counts).all(Report::is_healthy)
+            && (is_listing || groups.iter().all(|report| report.group.is_healthy()));
+        Ok(if all_well { exit::SUCCESS } else { exit::NO })
     }
 }
 
@@ -153,7 +175,8 @@ async fn read_groups(
 
 fn queues(reports: &[Report<'_>]) -> Vec<String> {
     let mut rows = vec![["ELECTION", "STATE", "ID", "PRIORITY", "TOKEN", "VALUE"].map(str::to_owned)];
-    for Report { election, queue, .. } in reports {
+    // The hosts of a crontab stand for the queues of its jobs.
+    for Report { election, queue, .. } in reports.iter().filter(|report| report.hosts().is_none()) {
         let row = |state: &str, Candidate { id, value, priority }: &Candidate, token: &str| {
             [election, state, id, &priority.to_string(), token, value].map(output::printable)
         };
@@ -168,7 +191,9 @@ fn queues(reports: &[Report<'_>]) -> Vec<String> {
         rows.extend(queue.waiting.iter().map(|candidate| row("waits", candidate, "-")));
     }
     let blocked = reports.iter().filter_map(|Report { election, queue, .. }| {
-        Some(output::printable(&format!("{election}: {}", queue.blocked_by.as_ref()?)))
+        let lacks_hosts = queue.is_empty() && reports.iter().any(|job| job.hosts() == Some(election));
+        let why = queue.blocked_by.as_deref().or(lacks_hosts.then_some("no host runs this crontab"))?;
+        Some(output::printable(&format!("{election}: {why}")))
     });
     table(&rows).into_iter().chain(blocked).collect()
 }
@@ -179,7 +204,7 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
         vec![["ELECTION", "LAST TICK", "OUTCOME", "NEXT TICK", "SO FAR", "SCHEDULE"].map(str::to_owned)];
     let mut problems = Vec::new();
     for Report { election, queue, ticks } in reports {
-        let Some(Ticks { schedule, last, next, overdue, problem, counts, gaps, .. }) = ticks else {
+        let Some(Ticks { schedule, last, next, overdue, problem, counts, gaps, retired, .. }) = ticks else {
             continue;
         };
         let (tick, outcome) = match last {
@@ -188,6 +213,7 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
             Some(last) => (&*last.tick, format!("{} (attempt {})", last.outcome, last.attempts)),
         };
         let next = match last {
+            _ if *retired => "none (not scheduled)".to_owned(),
             Some(last) if last.outcome == Outcome::Started && queue.state.leader().is_none() => {
                 format!("{tick} (unfinished)")
             }
@@ -235,28 +261,19 @@ fn ranges(shards: &[u32]) -> String {
     if ranges.next().is_some() { shown + ",..." } else { shown }
 }
 
-/// Aligns the columns. The last one may be long, and is not padded.
-fn table<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
-    let width = |column: usize| {
-        rows.iter().map(|row| row[column].chars().count()).filter(|width| *width <= WIDEST).max().unwrap_or(0)
-    };
-    let widths: Vec<usize> = (0..N - 1).map(width).chain([0]).collect();
-    let line = |row: &[String; N]| {
-        let cells: Vec<String> =
-            row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}")).collect();
-        cells.join("  ").trim_end().to_owned()
-    };
-    rows.iter().map(line).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::table;
-
-    #[test]
-    fn a_huge_id_of_another_client_leaves_the_other_rows_alone() {
-        let huge = "x".repeat(70_000);
-        let rows = [[huge.as_str(), "1"], ["a", "2"]].map(|row| row.map(str::to_owned));
-        assert_eq!(table(&rows)[1], "a  2");
+/// `None` unless a job has run.
+fn last_runs(reports: &[Report<'_>]) -> Option<Vec<String>> {
+    let mut rows = vec![["ELECTION", "LAST RUN", "HOST", "DURATION", "EXIT CODE"].map(str::to_owned)];
+    for Report { election, ticks, .. } in reports {
+        let Some(run) = ticks.as_ref().and_then(|ticks| ticks.last_run.as_ref()) else { continue };
+        let started = format!("{}{}", run.started, if run.manual { " (by hand)" } else { "" });
+        let duration = match run.duration_ms.map(Duration::from_millis) {
+            None => "-".to_owned(),
+            Some(time) if time.as_secs() < 60 => format!("{:.2}s", time.as_secs_f64()),
+            Some(time) => humantime::format_duration(Duration::from_secs(time.as_secs())).to_string(),
+        };
+        let code = run.exit_code.map_or("-".to_owned(), |code| code.to_string());
+        rows.push([*election, &started, &run.host, &duration, &code].map(output::printable));
     }
+    (rows.len() > 1).then(|| table(&rows))
 }

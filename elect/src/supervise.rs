@@ -7,7 +7,7 @@
 //! ```
 //!
 //! `elect cron` takes the place of `elect run`, here and in the submodules, with a new watchdog for each run, and
-//! beside it the witness of [`drain`].
+//! beside it the witness of [`drain`]. `elect crontab` has one [`session`], and such a pair for each job that runs.
 
 pub(crate) mod cgroup;
 pub(crate) mod checkpoint_socket;
@@ -21,7 +21,11 @@ pub(crate) mod exec;
 pub(crate) mod folder;
 pub(crate) mod grace;
 pub(crate) mod input;
+pub(crate) mod relay;
 pub(crate) mod running;
+pub(crate) mod session;
 pub(crate) mod signals;
 pub(crate) mod supervisor;
+pub(crate) mod systemd;
+pub(crate) mod tally;
 pub(crate) mod watchdog;

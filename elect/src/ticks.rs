@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use election::{
-    Coordinator,
-    schedule::{Counts, Gap, Outcome, State, Tick, WallClock, report},
+    Coordinator, Kind,
+    schedule::{Counts, Gap, LastRun, Outcome, State, Tick, WallClock, report},
 };
 use election_core::backend::log_due;
 use serde::Serialize;
+
+use crate::crontab_names::hosts_of;
 
 /// How late the next tick may be before it is called overdue.
 const OVERDUE: Duration = Duration::from_secs(10);
@@ -15,11 +17,14 @@ const OVERDUE: Duration = Duration::from_secs(10);
 /// The same if a timer or a CronJob has to start a process for it, unless the period is shorter.
 const ONE_SHOT_OVERDUE: Duration = Duration::from_secs(120);
 
-#[derive(Clone, Debug, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Ticks {
     pub(crate) schedule: String,
     pub(crate) last: Option<Last>,
     last_success: Option<Tick>,
+    pub(crate) last_run: Option<LastRun>,
+    /// Whether no process runs the schedule.
+    pub(crate) retired: bool,
     pub(crate) counts: Counts,
     /// The latest ticks that have not finished, oldest first.
     pub(crate) gaps: Vec<Explained>,
@@ -56,12 +61,26 @@ impl Ticks {
         let needs_leader =
             self.resident || self.last.as_ref().is_some_and(|last| last.outcome == Outcome::Started);
         let has_recovered = self.gaps.last().is_none_or(|latest| Some(latest.gap.last) < self.last_success);
-        (has_leader || !needs_leader) && has_recovered && !self.overdue && self.problem.is_none()
+        self.retired
+            || ((has_leader || !needs_leader) && has_recovered && !self.overdue && self.problem.is_none())
+    }
+
+    /// For a job that a crontab should run: the election of its hosts, which needs a leader in the job's place.
+    pub(crate) fn hosts<'a>(&self, election: &'a str) -> Option<&'a str> {
+        hosts_of(election).filter(|_| !self.retired && !self.resident)
+    }
+
+    /// Whether it is shown without being named. A job that has only been run by hand is.
+    pub(crate) fn is_listed(&self) -> bool {
+        !self.retired || (self.last.is_none() && self.last_run.is_some())
     }
 
     /// Sets the metrics that the library reports in a job's leader. `counted` has the counts of the last call.
     pub(crate) fn export(&self, election: &str, counted: &mut Counts) {
         report::progress(election, self.due, self.last_success);
+        if self.retired {
+            report::nothing_due(election);
+        }
         let before = std::mem::replace(counted, self.counts);
         // Not `absolute`, which would stand still after the service has lost the record.
         for ((outcome, count), (_, before)) in self.counts.by_outcome().into_iter().zip(before.by_outcome()) {
@@ -75,16 +94,21 @@ impl Ticks {
         coordinator: &dyn Coordinator,
         election: &str,
     ) -> election::Result<Option<Self>> {
-        let checkpoint = match coordinator.checkpoint(election).await {
+        let read = coordinator.checkpoint(election).await.and_then(|checkpoint| State::read(&checkpoint));
+        let state = match read {
+            // The job of a crontab is known by its name.
+            Err(error) if !error.is_retryable() && hosts_of(election).is_some() => {
+                return Ok(Some(Self { problem: Some(error.reason()), ..Self::default() }));
+            }
             Err(error) if !error.is_retryable() => {
-                if log_due("the checkpoint cannot be read") {
+                if error.kind() != Kind::Refused && log_due("the checkpoint cannot be read") {
                     tracing::warn!(%error, "the ticks of scheduled jobs are not shown");
                 }
                 return Ok(None);
             }
             read => read?,
         };
-        let Ok(Some(state)) = State::read(&checkpoint) else { return Ok(None) };
+        let Some(state) = state else { return Ok(None) };
         let now = WallClock::system().now();
         let next = state.next_tick();
         let period =
@@ -117,6 +141,8 @@ impl Ticks {
                     humantime::format_rfc3339_seconds(now)
                 )
             }),
+            retired: state.is_retired,
+            last_run: state.last_run,
             schedule: state.schedule,
         }))
     }

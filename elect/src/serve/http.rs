@@ -14,13 +14,14 @@ use axum::{
     routing::get,
 };
 use futures::{
-    StreamExt,
+    Stream, StreamExt,
     future::ready,
     stream::{self, select, select_all},
 };
 use metrics::{describe_counter, describe_gauge, gauge};
 use metrics_exporter_prometheus::PrometheusHandle;
 use serde_json::json;
+use tokio::sync::watch;
 
 use super::tracker::{Report, Tracker};
 use crate::{clock::Timestamp, state};
@@ -28,13 +29,17 @@ use crate::{clock::Timestamp, state};
 /// The interval of the event `heartbeat`. The page gives up on a connection after three of them.
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
+const NO_JOB: &str = "no scheduled job has been found";
+
 /// The page loads nothing and talks only to this server.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; img-src data:";
 
-/// In the order of the command line; never empty.
-type Trackers = State<Arc<[Arc<Tracker>]>>;
+/// In the order of the command line. Only without names there do they change, or are there none.
+type Served = watch::Receiver<Vec<Arc<Tracker>>>;
 
-pub(super) fn routes(trackers: Vec<Arc<Tracker>>, recorder: PrometheusHandle) -> Router {
+type Trackers = State<Served>;
+
+pub(super) fn routes(trackers: Served, recorder: PrometheusHandle) -> Router {
     describe_gauge!("elect_leading", "1 if this process leads the election");
     describe_gauge!("elect_ready", "1 if this process is able to lead the election");
     describe_gauge!(
@@ -45,13 +50,13 @@ pub(super) fn routes(trackers: Vec<Arc<Tracker>>, recorder: PrometheusHandle) ->
     let page = ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], Html(include_str!("page.html")));
     Router::new()
         .route("/", get(page))
-        .route("/leader", get(|trackers: Trackers| ready(leader(&trackers[0]))))
+        .route("/leader", get(first_leader))
         .route("/leader/{election}", get(leader_of))
         .route("/events", get(events))
         .route("/readyz", get(readiness))
         .route("/metrics", get(move |trackers| ready(metrics(trackers, &recorder))))
         .layer(map_response(uncached))
-        .with_state(trackers.into())
+        .with_state(trackers)
 }
 
 /// A cached answer would name an old leader.
@@ -66,7 +71,13 @@ fn leader(tracker: &Tracker) -> Response {
         .into_response()
 }
 
+async fn first_leader(trackers: Trackers) -> Response {
+    let none = || (StatusCode::SERVICE_UNAVAILABLE, Json(json!({ "error": NO_JOB }))).into_response();
+    trackers.borrow().first().map_or_else(none, |tracker| leader(tracker))
+}
+
 async fn leader_of(trackers: Trackers, Path(election): Path<String>) -> Response {
+    let trackers = trackers.borrow();
     if let Some(tracker) = trackers.iter().find(|tracker| tracker.election() == election) {
         return leader(tracker);
     }
@@ -77,17 +88,30 @@ async fn leader_of(trackers: Trackers, Path(election): Path<String>) -> Response
 
 /// A failed election counts only if all have failed: a process that is not ready gets no requests for the others.
 async fn readiness(trackers: Trackers) -> (StatusCode, String) {
+    let trackers = trackers.borrow();
     let all_failed = trackers.iter().all(|tracker| tracker.has_failed());
     let mut counted = trackers.iter().filter(|tracker| all_failed || !tracker.has_failed());
     match counted.find_map(|tracker| Some((tracker.election(), tracker.obstacle()?))) {
+        None if trackers.is_empty() => (StatusCode::SERVICE_UNAVAILABLE, format!("{NO_JOB}\n")),
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some((election, obstacle)) => (StatusCode::SERVICE_UNAVAILABLE, format!("{election}: {obstacle}\n")),
     }
 }
 
 /// A heartbeat, the report of every election, and then each report that has changed. A slow client skips reports; none
-/// are queued for it.
-async fn events(State(trackers): Trackers) -> impl IntoResponse {
+/// are queued for it. When the elections change, that begins again.
+async fn events(State(served): Trackers) -> impl IntoResponse {
+    let events = stream::repeat(served).take_while(|served| ready(served.has_changed().is_ok())).flat_map(
+        |mut served| {
+            let events = events_of(&served.borrow_and_update());
+            events.take_until(async move { served.changed().await })
+        },
+    );
+    // The header keeps nginx from holding events back.
+    ([("x-accel-buffering", "no")], Sse::new(events))
+}
+
+fn events_of(trackers: &[Arc<Tracker>]) -> impl Stream<Item = Result<Event, axum::Error>> + use<> {
     let reports = select_all(trackers.iter().map(|tracker| {
         let tracker = tracker.clone();
         let mut sent = None;
@@ -107,12 +131,11 @@ async fn events(State(trackers): Trackers) -> impl IntoResponse {
     };
     let first = stream::once(ready(heartbeat(())));
     let later = stream::repeat(HEARTBEAT).then(tokio::time::sleep).map(heartbeat);
-    // The header keeps nginx from holding events back.
-    ([("x-accel-buffering", "no")], Sse::new(first.chain(select(reports, later))))
+    first.chain(select(reports, later))
 }
 
 fn metrics(trackers: Trackers, recorder: &PrometheusHandle) -> String {
-    for tracker in trackers.iter() {
+    for tracker in trackers.borrow().iter() {
         let Report { election, queue, leading, group, .. } = tracker.report();
         let candidates = match queue.state {
             state::State::Elected(_) => (queue.waiting.len() + 1) as f64,

@@ -262,15 +262,16 @@ impl Tracker {
         }
     }
 
-    /// Looks for a shard group only while the election has no candidate, so an election in use costs no request. An outage
-    /// or a pause makes the queue unknown, and so discards the shares too.
+    /// Looks for a shard group only while the election has no candidate and no job, so one in use costs no request. An
+    /// outage or a pause makes the queue unknown, and so discards the shares too.
     async fn follow_group(&self, coordinator: &Arc<dyn Coordinator>, refresh: Duration) -> Infallible {
         let mut changes = self.known.subscribe();
         loop {
-            changes.wait_for(|known| known.read.is_empty()).map(drop).await;
+            let is_unused = |known: &Known| known.read.is_empty() && known.ticks.is_none();
+            changes.wait_for(is_unused).map(drop).await;
             tokio::select! {
                 biased;
-                () = changes.wait_for(|known| !known.read.is_empty()).map(drop) => {}
+                () = changes.wait_for(|known| !is_unused(known)).map(drop) => {}
                 never = self.read_shares(coordinator, refresh) => match never {},
             }
         }

@@ -45,7 +45,7 @@ fn relative(cgroup: &str) -> Result<&Path> {
 
 /// The innermost systemd unit around a cgroup, or else the cgroup. With `Delegate=`, the processes of a unit may be in
 /// any cgroup below it.
-fn unit(cgroup: &Path) -> &Path {
+pub(super) fn unit(cgroup: &Path) -> &Path {
     let is_unit = |path: &&Path| path.extension().is_some_and(|kind| kind == "service" || kind == "scope");
     cgroup.ancestors().find(is_unit).unwrap_or(cgroup)
 }

@@ -86,7 +86,6 @@ impl CheckpointSocket {
     /// Answers requests one at a time, so that saves keep their order. `nudged` is called for each [`nudge`].
     pub(super) async fn serve(&self, duty: Duty<'_>, nudged: impl Fn()) -> Infallible {
         let mut buffer = vec![0; LONGEST_DATAGRAM];
-        let mut has_loaded = false;
         loop {
             let (length, client) = match self.requests.recv_from(&mut buffer).await {
                 Ok(received) => received,
@@ -101,10 +100,9 @@ impl CheckpointSocket {
             let request = buffer[..length].strip_prefix(self.secret.as_bytes());
             let done = match request.and_then(|request| serde_json::from_slice(request).ok()) {
                 Some(Request::Load) => duty.load().await.map(|checkpoint| Reply::Loaded(checkpoint.into())),
-                Some(Request::Save(value)) => duty.save(value, has_loaded).await.map(|()| Reply::Saved),
+                Some(Request::Save(value)) => duty.save(value).await.map(|()| Reply::Saved),
                 None => continue,
             };
-            has_loaded |= done.is_ok();
             let reply = done.unwrap_or_else(|error| {
                 let error = anyhow::Error::new(error);
                 Reply::Failed { code: exit::code_of(&error), message: format!("{error:#}") }

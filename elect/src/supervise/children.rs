@@ -1,9 +1,11 @@
 //! [`Children`]: the processes of a command, and the proof that none is left.
 
 use std::{
+    cell::{Cell, OnceCell, RefCell},
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
-    fs, panic,
+    fs, io, panic,
     process::{self, Command},
+    rc::{Rc, Weak},
     time::Duration,
 };
 
@@ -11,7 +13,9 @@ use anyhow::{Context, Result, ensure};
 use election_core::session_file::ProcessId;
 use rustix::{
     io::Errno,
-    process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, set_child_subreaper, wait},
+    process::{
+        Pid, Signal, WaitOptions, WaitStatus, getpid, getsid, kill_process, set_child_subreaper, wait,
+    },
 };
 use tokio::{
     signal::unix::{self, SignalKind},
@@ -39,19 +43,42 @@ const OF_THIS_THREAD: WaitOptions = WaitOptions::from_bits_retain(0x4000_0000 | 
 /// neither signalled nor awaited, nor are their descendants:
 /// - those of other threads, such as the credential plugin of a kubeconfig. The library that starts them also reaps them;
 /// - *bystanders*, which were there before the command. A shell leaves one for `> >(tee log)`.
+///
+/// For several commands at a time, each has a [sibling](Self::sibling), whose main child must be a subreaper too. Then an
+/// orphan comes here only from a main child that was killed, and counts as a process of every command that ran then.
 pub(crate) struct Children {
     changed: unix::Signal,
     /// How long to wait for `changed` before looking anyway.
     patience: Duration,
+    family: Rc<RefCell<Family>>,
     /// The child that was last started here.
-    main: Option<Pid>,
-    /// How it ended, once it is reaped. Its pid may then be reused.
-    ended: Option<WaitStatus>,
-    resumes_main: bool,
+    main: Option<Rc<Main>>,
     /// The descendants that the last search found, except those that `/proc` hides.
     known: Vec<ProcessId>,
+    /// Children from before the command that may be a sibling's. One that survives SIGKILL must not hold up this one too.
+    earlier: Vec<ProcessId>,
+}
+
+/// What siblings share, because each may reap any child.
+#[derive(Default)]
+struct Family {
+    /// Those of the siblings that exist.
+    mains: Vec<Weak<Main>>,
     /// Not reaped yet, so these pids are not reused.
     bystanders: Vec<u32>,
+}
+
+struct Main {
+    pid: Pid,
+    /// How it ended, once it is reaped. Its pid may then be reused.
+    ended: OnceCell<WaitStatus>,
+    is_resumed: Cell<bool>,
+}
+
+impl Family {
+    fn unreaped_mains(&self) -> impl Iterator<Item = Rc<Main>> {
+        self.mains.iter().filter_map(Weak::upgrade).filter(|main| main.ended.get().is_none())
+    }
 }
 
 impl Children {
@@ -69,53 +96,79 @@ impl Children {
             stderr::flush(stderr::BEFORE_EXIT);
             process::abort();
         }));
+        let bystanders = own_children().unwrap_or_default();
+        Self::of(Rc::new(Family { bystanders, mains: Vec::new() }.into()))
+    }
+
+    fn of(family: Rc<RefCell<Family>>) -> Result<Self> {
         Ok(Self {
             changed: unix::signal(SignalKind::child())?,
             patience: if is_blocked(Signal::CHILD) { SLOW } else { Duration::MAX },
+            family,
             main: None,
-            ended: None,
-            resumes_main: false,
             known: Vec::new(),
-            bystanders: own_children().unwrap_or_default(),
+            earlier: Vec::new(),
         })
     }
 
-    /// Takes all children but the main one for bystanders. Call it only before the command starts.
-    pub(crate) fn note_bystanders(&mut self) {
-        self.bystanders = own_children().unwrap_or_default();
-        let main = self.main().map(number);
-        self.bystanders.retain(|pid| Some(*pid) != main);
+    /// For another command. Two may run at a time only if the kernel [lists children](Self::are_listed).
+    pub(crate) fn sibling(&self) -> Result<Self> {
+        Self::of(self.family.clone())
     }
 
-    pub(crate) fn bystanders(&self) -> &[u32] {
-        &self.bystanders
+    pub(crate) fn are_listed() -> bool {
+        own_children().is_some()
+    }
+
+    /// Notes that no child but the main one is the command's. Call it only before the command starts.
+    pub(crate) fn note_bystanders(&mut self) {
+        let mut children = own_children().unwrap_or_default();
+        children.retain(|pid| Some(*pid) != self.main().map(number));
+        let mut family = self.family.borrow_mut();
+        if family.mains.iter().filter_map(Weak::upgrade).count() <= 1 {
+            family.bystanders = children;
+        } else {
+            self.earlier = children.into_iter().filter_map(identify).collect();
+        }
+    }
+
+    pub(crate) fn bystanders(&self) -> Vec<u32> {
+        self.family.borrow().bystanders.clone()
+    }
+
+    pub(crate) fn start_bystander(&self, command: &mut Command) -> io::Result<()> {
+        let pid = command.spawn()?.id();
+        self.family.borrow_mut().bystanders.push(pid);
+        Ok(())
     }
 
     /// Starts the main child. An earlier one must have ended.
     pub(crate) fn start(&mut self, command: &mut Command) -> Result<()> {
         let child =
             command.spawn().context("cannot start a process: check `ulimit -u` and the pids limit")?;
-        self.main = Some(Pid::from_child(&child));
-        self.ended = None;
+        let main = Main { pid: Pid::from_child(&child), ended: OnceCell::new(), is_resumed: false.into() };
+        let mains = &mut self.family.borrow_mut().mains;
+        mains.push(Rc::downgrade(self.main.insert(Rc::new(main))));
+        mains.retain(|main| main.strong_count() > 0);
         Ok(())
     }
 
-    /// From now on, sends SIGCONT to the main child whenever it is stopped.
+    /// Sends SIGCONT to the present main child whenever it is stopped.
     pub(crate) fn keep_main_running(&mut self) {
-        self.resumes_main = true;
+        self.main.iter().for_each(|main| main.is_resumed.set(true));
     }
 
     /// The main child, unless it has been reaped.
     pub(crate) fn main(&self) -> Option<Pid> {
-        self.main.filter(|_| self.ended.is_none())
+        self.main.as_ref().filter(|main| main.ended.get().is_none()).map(|main| main.pid)
     }
 
     /// Waits until the main child has ended, and reaps orphans meanwhile. Cancel safe.
     pub(crate) async fn main_ended(&mut self) -> WaitStatus {
         loop {
             self.reap();
-            if let Some(status) = self.ended {
-                return status;
+            if let Some(status) = self.main.as_ref().and_then(|main| main.ended.get()) {
+                return *status;
             }
             self.change_within(self.patience).await;
         }
@@ -124,6 +177,14 @@ impl Children {
     /// Waits until no descendant is left. Cancel safe.
     pub(crate) async fn all_ended(&mut self) {
         while self.any_left() {
+            self.change_within(SLOW).await;
+        }
+    }
+
+    /// Waits until no child is left in the session that this process leads. A daemon has left it. Cancel safe.
+    pub(crate) async fn session_ended(&mut self) {
+        let is_inside = |pid: &u32| getsid(Pid::from_raw(pid.cast_signed())) == Ok(getpid());
+        while self.any_left() && self.roots().unwrap_or_default().iter().any(is_inside) {
             self.change_within(SLOW).await;
         }
     }
@@ -233,27 +294,43 @@ impl Children {
     /// The children that belong to the command. `None` if the kernel does not list them.
     fn roots(&self) -> Option<Vec<u32>> {
         let mut children = own_children()?;
-        children.retain(|pid| !self.bystanders.contains(pid));
+        let others = self.others();
+        children.retain(|pid| !others.contains(pid));
         Some(children)
     }
 
-    /// Reaps. Returns `false` only if the kernel says that no child is left but bystanders. Its list omits none: a child
+    /// The children that are known not to be this command's.
+    fn others(&self) -> Vec<u32> {
+        let family = self.family.borrow();
+        let mains = family.unreaped_mains().map(|main| main.pid).filter(|pid| Some(*pid) != self.main());
+        let earlier = self.earlier.iter().filter(|child| identify(child.pid) == Some(**child));
+        mains
+            .map(number)
+            .chain(earlier.map(|child| child.pid))
+            .chain(family.bystanders.iter().copied())
+            .collect()
+    }
+
+    /// Reaps. Returns `false` only if the kernel says that no child is left but the others. Its list omits none: a child
     /// leaves it only when this thread reaps it.
     pub(crate) fn any_left(&mut self) -> bool {
-        self.reap() && (self.bystanders.is_empty() || self.roots().is_none_or(|roots| !roots.is_empty()))
+        self.reap() && (self.others().is_empty() || self.roots().is_none_or(|roots| !roots.is_empty()))
     }
 
     /// Reaps the children that have ended. Returns `false` only if the kernel says that no child is left.
     fn reap(&mut self) -> bool {
         loop {
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED | OF_THIS_THREAD) {
-                Ok(Some((pid, status))) if status.stopped() => {
-                    if self.resumes_main && Some(pid) == self.main() {
-                        let _ = kill_process(pid, Signal::CONT);
+                Ok(Some((pid, status))) => {
+                    let mut family = self.family.borrow_mut();
+                    let main = family.unreaped_mains().find(|main| main.pid == pid);
+                    match (main, status.stopped()) {
+                        (Some(main), true) if main.is_resumed.get() => _ = kill_process(pid, Signal::CONT),
+                        (_, true) => {}
+                        (Some(main), false) => _ = main.ended.set(status),
+                        (None, false) => family.bystanders.retain(|other| *other != number(pid)),
                     }
                 }
-                Ok(Some((pid, status))) if Some(pid) == self.main() => self.ended = Some(status),
-                Ok(Some((pid, _))) => self.bystanders.retain(|other| *other != number(pid)),
                 Err(Errno::INTR) => {}
                 Err(Errno::CHILD) => return false,
                 Ok(None) | Err(_) => return true,

@@ -9,7 +9,10 @@ use std::{
     future::pending,
     io::{self, Write},
     iter,
-    os::{fd::OwnedFd, unix::net},
+    os::{
+        fd::OwnedFd,
+        unix::{net, process::CommandExt},
+    },
     process::Stdio,
     time::Duration,
 };
@@ -24,6 +27,7 @@ use tokio::{
 };
 
 use super::{
+    children::Children,
     ended::Ended,
     exec::own_program,
     signals::{Received, Signals},
@@ -45,15 +49,23 @@ pub(super) struct Drain {
 
 impl Drain {
     /// Starts the witness, unless `time` is `None`. It ends when this is dropped, and is reaped like any child.
-    pub(super) fn new(time: Option<Duration>, global: &Global) -> Self {
+    ///
+    /// A [detached](super::watchdog::Detached) COMMAND is not in this process's group, so neither is its witness.
+    pub(super) fn new(
+        time: Option<Duration>,
+        is_detached: bool,
+        children: &Children,
+        global: &Global,
+    ) -> Self {
         let start = || {
             let (ours, theirs) = net::UnixStream::pair()?;
             let theirs = OwnedFd::from(theirs);
-            own_program("_witness", global)
-                .stdin(theirs.try_clone()?)
-                .stdout(theirs)
-                .stderr(Stdio::null())
-                .spawn()?;
+            let mut witness = own_program("_witness", global);
+            if is_detached {
+                witness.process_group(0);
+            }
+            children
+                .start_bystander(witness.stdin(theirs.try_clone()?).stdout(theirs).stderr(Stdio::null()))?;
             ours.set_nonblocking(true)?;
             UnixStream::from_std(ours)
         };

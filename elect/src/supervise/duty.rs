@@ -22,7 +22,7 @@ impl<'a> Duty<'a> {
     pub(super) fn variables(self) -> Vec<(String, String)> {
         let mut variables = vec![("ELECT_TOKEN".to_owned(), self.leadership().token().get().to_string())];
         if let Self::Tick(run) = self {
-            variables.push(("ELECT_TICK".to_owned(), run.tick().to_string()));
+            variables.push(("ELECT_TICK".to_owned(), run.key().to_owned()));
             variables.push(("ELECT_ATTEMPT".to_owned(), run.attempt().to_string()));
         }
         variables
@@ -36,7 +36,7 @@ impl<'a> Duty<'a> {
                 tracing::info!(event = "elected", election, %token, "leading: starting the command");
             }
             Self::Tick(run) => tracing::info!(
-                event = "tick", election, %token, tick = %run.tick(), attempt = run.attempt(),
+                event = "tick", election, %token, tick = %run.key(), attempt = run.attempt(),
                 "starting the command"
             ),
         }
@@ -48,20 +48,14 @@ impl<'a> Duty<'a> {
             Self::Tick(run) => {
                 let mut checkpoint = run.leadership().load_checkpoint().await?;
                 checkpoint.value = run.cursor();
-                Ok(checkpoint)
+                Ok(checkpoint.stale_if(run.cursor_may_be_stale()))
             }
         }
     }
 
-    pub(super) async fn save(self, value: Vec<u8>, has_loaded: bool) -> Result<()> {
+    pub(super) async fn save(self, value: Vec<u8>) -> Result<()> {
         match self {
-            Self::Leadership(leadership) => {
-                // After a load, the library refuses to overwrite the record of a job.
-                if !has_loaded {
-                    leadership.load_checkpoint().await?;
-                }
-                leadership.save_checkpoint(value).await
-            }
+            Self::Leadership(leadership) => leadership.save_checkpoint(value).await,
             Self::Tick(run) => run.save_cursor(value).await,
         }
     }

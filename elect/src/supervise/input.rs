@@ -6,7 +6,7 @@ use std::{
     fs,
     future::pending,
     io::{self, ErrorKind, stdin},
-    os::unix::fs::FileTypeExt,
+    os::unix::fs::{FileExt, FileTypeExt},
     process::Command,
     time::Duration,
 };
@@ -14,7 +14,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use election_core::Backoff;
 use rustix::{
-    fs::{FileType, Mode, OFlags, SeekFrom, fstat, open, seek, tell},
+    fs::{FileType, MemfdFlags, Mode, OFlags, SeekFrom, fstat, memfd_create, open, seek, tell},
     io::{Errno, ioctl_fionread},
     pipe::{SpliceFlags, tee},
 };
@@ -38,6 +38,8 @@ pub(crate) enum Input {
     File(u64),
     /// A pipe or a socket. It may never end, so it is read only as fast as COMMAND reads.
     Stream(Stream),
+    /// This, in place of the standard input.
+    Text(String),
 }
 
 pub(crate) struct Stream {
@@ -72,6 +74,10 @@ impl Input {
             let (sender, receiver) = pipe::pipe()?;
             watchdog.stdin(receiver.into_blocking_fd()?);
             stream.pipe = Some(sender);
+        } else if let Self::Text(text) = self {
+            let file = fs::File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
+            file.write_all_at(text.as_bytes(), 0)?;
+            watchdog.stdin(file);
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use super::{
     drain::Drain,
     ended::{Ended, Reason},
     grace::Grace,
-    signals::{Received, Signals},
+    signals::{Received, Source},
     watchdog::{Order, Orders, until},
 };
 
@@ -23,6 +23,8 @@ pub(crate) struct Limits {
     pub(crate) timeout: Option<Duration>,
     /// This long after SIGTERM or a request to step down. `None` if COMMAND has no tick to finish.
     pub(crate) drain: Option<Duration>,
+    /// How long it may then take.
+    pub(crate) stop_timeout: Duration,
 }
 
 /// Something that the supervisor has to act on.
@@ -88,7 +90,7 @@ impl<'a> Running<'a> {
     /// Waits for the next event. `asked` is [`reason_to_end`].
     pub(super) async fn next(
         &mut self,
-        signals: &mut Signals,
+        signals: &mut impl Source,
         children: &mut Children,
         asked: Pin<&mut impl Future<Output = Reason>>,
     ) -> Event {

@@ -4,7 +4,7 @@ use std::{
     collections::HashSet,
     fmt::Display,
     fs,
-    future::poll_fn,
+    future::{pending, poll_fn},
     os::unix::net,
     pin::pin,
     process,
@@ -18,7 +18,7 @@ use signal_hook::{
     iterator::{backend::SignalDelivery, exfiltrator::WithRawSiginfo},
     low_level::emulate_default_handler,
 };
-use tokio::{io::AsyncReadExt, net::UnixStream};
+use tokio::{io::AsyncReadExt, net::UnixStream, sync::mpsc};
 
 use crate::stderr;
 
@@ -43,10 +43,38 @@ pub(crate) struct Signals {
     is_interrupted: bool,
 }
 
+/// Where a run of COMMAND gets its signals from.
+pub(crate) trait Source {
+    /// Cancel safe.
+    async fn next(&mut self) -> Received;
+}
+
+impl Source for Signals {
+    async fn next(&mut self) -> Received {
+        Signals::next(self).await
+    }
+}
+
+/// For one of several commands.
+impl Source for mpsc::UnboundedReceiver<Received> {
+    async fn next(&mut self) -> Received {
+        let Some(signal) = self.recv().await else { return pending().await };
+        signal
+    }
+}
+
 impl Signals {
     pub(crate) fn catch() -> Result<Self> {
         // An ignored signal stays ignored, also for the command: SIGHUP under `nohup`, SIGINT after a script's `&`.
-        let ignored = mask("SigIgn:");
+        Self::all_but(mask("SigIgn:"))
+    }
+
+    /// For a process that reloads at SIGHUP, also under `nohup`.
+    pub(crate) fn catch_with_hangup() -> Result<Self> {
+        Self::all_but(mask("SigIgn:") & !(1 << (Signal::HUP.as_raw() - 1)))
+    }
+
+    fn all_but(ignored: u64) -> Result<Self> {
         let numbers = STOPPING.into_iter().chain(OTHERS).map(Signal::as_raw);
         let caught = numbers.filter(|number| ignored & (1 << (number - 1)) == 0);
         let (reader, writer) = net::UnixStream::pair()?;
@@ -133,6 +161,10 @@ impl Received {
         STOPPING.map(Signal::as_raw).contains(&self.number)
     }
 
+    pub(crate) fn signal(self) -> Option<Signal> {
+        Signal::from_named_raw(self.number)
+    }
+
     pub(super) fn is_interrupt(self) -> bool {
         self.number == Signal::INT.as_raw()
     }
@@ -144,7 +176,7 @@ impl Received {
 
     /// Sends it to `command`, unless that has it from the terminal: many programs abort at a second Ctrl-C.
     pub(crate) fn pass_on(self, command: Option<Pid>) {
-        if let Some((command, signal)) = command.zip(Signal::from_named_raw(self.number))
+        if let Some((command, signal)) = command.zip(self.signal())
             && !self.group.is_some_and(|group| is_in_group(command, group))
         {
             let _ = kill_process(command, signal);

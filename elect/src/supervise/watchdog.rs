@@ -4,19 +4,21 @@
 //! SIGKILL, which no exit code can be mistaken for.
 
 use std::{
+    collections::BTreeMap,
+    env,
     ffi::OsString,
     fs,
     future::pending,
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::process::parent_id,
+        unix::process::{CommandExt, parent_id},
     },
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::Command,
     time::Duration,
 };
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 use election::clock::Instant;
 use election_core::session_file::ProcessId;
@@ -41,7 +43,9 @@ use super::{
     dead_session::{self, Proof},
     deadline_file,
     exec::{Exec, own_program},
+    session::Session,
     signals::{Received, Signals},
+    tally::Tally,
 };
 use crate::{exit, options::Global, stderr};
 
@@ -87,11 +91,40 @@ pub(crate) enum Order {
         deadline_file: PathBuf,
         /// Whether the standard input is a pipe from the parent, which ends with `EndOfInput`.
         is_fed: bool,
+        detached: Option<Detached>,
     },
     EndOfInput,
     /// Later after a renewal, or earlier for a COMMAND that was asked to end.
     Move(Stop),
     PassOn(Received),
+}
+
+/// For a COMMAND that is a line of shell, and runs as under cron.
+///
+/// It has a session of its own, so its `kill 0` reaches no other job. Signals go to all its processes. It has ended only
+/// when those that it has put in the background have, too.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Detached {
+    /// Not the watchdog's, which needs those of `elect` to end the session.
+    pub(crate) variables: BTreeMap<String, String>,
+}
+
+impl Detached {
+    /// Call it in the watchdog.
+    fn prepare(&self, command: &mut Command) -> Result<()> {
+        let _ = setsid();
+        command.envs(&self.variables).process_group(0);
+        let given = self.variables.get("HOME");
+        match given.map(PathBuf::from).or_else(env::home_dir) {
+            Some(home) if home.join(".").is_dir() => _ = command.env("HOME", &home).current_dir(home),
+            Some(home) if given.is_some() => {
+                bail!("cannot enter HOME, {home:?}: create that folder, or set another")
+            }
+            // Many users of services and containers have none.
+            _ => {}
+        }
+        Ok(())
+    }
 }
 
 /// The pipes in `elect run`. The watchdog opens them through `/proc`, so COMMAND inherits no descriptor.
@@ -126,10 +159,13 @@ impl Orders {
 }
 
 /// A new pipe, as one descriptor that reads and writes.
-fn both_ends() -> Result<OwnedFd> {
+pub(super) fn both_ends() -> Result<OwnedFd> {
     let (reader, _writer) = pipe_with(PipeFlags::CLOEXEC)?;
-    let flags = OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK;
-    Ok(open(format!("/proc/self/fd/{}", reader.as_raw_fd()), flags, Mode::empty())?)
+    open_both_ends(&format!("/proc/self/fd/{}", reader.as_raw_fd()))
+}
+
+pub(super) fn open_both_ends(pipe: &str) -> Result<OwnedFd> {
+    Ok(open(pipe, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty())?)
 }
 
 #[derive(Debug, Args)]
@@ -139,6 +175,8 @@ pub(crate) struct Watchdog {
     pipe: i32,
     /// That of the pipe for the report.
     report: i32,
+    /// That of the session's tally.
+    tally: i32,
     /// The parent's temporary folder, to remove if it dies.
     folder: PathBuf,
     session_file: PathBuf,
@@ -157,18 +195,16 @@ enum End {
 }
 
 impl Watchdog {
-    /// Returns what starts a watchdog. Both paths are absolute.
-    pub(crate) fn command(
+    /// Returns what starts a watchdog.
+    pub(super) fn command(
         orders: &Orders,
-        folder: &Path,
-        session_file: &Path,
+        session: &Session,
         linger: Duration,
         command: &[OsString],
-        global: &Global,
     ) -> Command {
-        let mut watchdog = own_program("_watchdog", global);
-        watchdog.args([orders.writer.as_raw_fd(), orders.report.as_raw_fd()].map(|pipe| pipe.to_string()));
-        watchdog.args([folder, session_file]);
+        let mut watchdog = own_program("_watchdog", session.global);
+        let pipes = [orders.writer.as_raw_fd(), orders.report.as_raw_fd(), session.tally.descriptor()];
+        watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.folder, &session.file]);
         watchdog.arg(humantime::format_duration(linger).to_string()).arg("--").args(command);
         watchdog
     }
@@ -180,30 +216,36 @@ impl Watchdog {
         let of_parent = |pipe| format!("/proc/{}/fd/{pipe}", self.parent);
         let pipe = pipe::OpenOptions::new().open_receiver(of_parent(self.pipe));
         let report = pipe::OpenOptions::new().open_sender(of_parent(self.report));
+        let tally = Tally::open(&of_parent(self.tally));
         let parent = ProcessId::with_parent(self.parent);
         ensure!(parent_id() == self.parent, "`elect run` has died");
         let (parent, _) = parent?;
         let mut orders = BufReader::new(pipe.context("cannot open the pipe from `elect run`")?).lines();
         let report = report.context("cannot open the pipe to `elect run`")?;
+        let tally = tally.context("cannot open the tally of `elect run`")?;
 
         let mut file = None;
         let mut input;
         let end = match next(&mut orders).await {
-            Some(Order::Start { variables, stop, deadline_file, is_fed })
+            Some(Order::Start { variables, stop, deadline_file, is_fed, detached })
                 if Instant::now() < stop.terminate_at() =>
             {
                 input =
                     is_fed.then(|| fs::File::options().write(true).open("/proc/self/fd/0")).transpose()?;
                 let mut command = Exec::command(&self.command, global);
+                if let Some(detached) = &detached {
+                    detached.prepare(&mut command)?;
+                }
                 children.start(command.envs(variables).env(deadline_file::VARIABLE, &deadline_file))?;
                 file = Some(deadline_file);
-                // COMMAND stays in the process group of `elect run`, with its terminal. We leave it, so that Ctrl-Z
-                // or a signal to the group cannot stop us too.
+                // Unless it is detached, COMMAND stays in the process group of `elect run`, with its terminal. We
+                // leave it, so that Ctrl-Z or a signal to the group cannot stop us too.
                 let _ = setsid();
                 while let Some(signal) = signals.try_next() {
                     signal.catch_up(children.main());
                 }
-                Watch { children: &mut children, orders: Some(orders), report, stop, input: &mut input }
+                let (orders, is_detached) = (Some(orders), detached.is_some());
+                Watch { children: &mut children, orders, report, stop, input: &mut input, is_detached }
                     .run()
                     .await
             }
@@ -220,9 +262,13 @@ impl Watchdog {
             if let Some(file) = &file {
                 deadline_file::remove(file);
             }
-            dead_session::end_and_log(&self.session_file, Proof::WatchdogOf(parent), self.linger).await;
-            let _ =
-                fs::remove_dir_all(file.as_deref().map_or(&*self.folder, deadline_file::temporary_folder));
+            if tally.remove() {
+                dead_session::end_and_log(&self.session_file, Proof::WatchdogOf(parent), self.linger).await;
+                let _ = fs::remove_dir_all(&self.folder);
+            }
+            if let Some(file) = &file {
+                let _ = fs::remove_dir_all(deadline_file::temporary_folder(file));
+            }
         } else if let End::Exited(code) = end {
             return Ok(code);
         }
@@ -241,12 +287,16 @@ struct Watch<'a> {
     /// Keeps COMMAND from taking the parent's death for the end of its input.
     input: &'a mut Option<fs::File>,
     stop: Stop,
+    is_detached: bool,
 }
 
 impl Watch<'_> {
     /// Returns when all processes have ended, or have had their grace time. The caller kills what is left.
     async fn run(mut self) -> End {
-        let code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
+        let mut code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
+        if self.is_detached && code.is_some() {
+            code = self.wait(Children::session_ended, Stop::terminate_at).await.and(code);
+        }
         if code.is_some() {
             let _ = rustix::io::write(&self.report, &[0]);
             let drained = Instant::now() + self.stop.grace_after_end.min(LONGEST_DRAIN);
@@ -289,6 +339,9 @@ impl Watch<'_> {
                 happened = event(self.children) => return Some(happened),
                 order = order => match order {
                     Some(Order::Move(stop)) => self.stop = stop,
+                    Some(Order::PassOn(signal)) if self.is_detached => {
+                        signal.signal().map(|signal| self.children.signal_all(signal));
+                    }
                     Some(Order::PassOn(signal)) => signal.pass_on(self.children.main()),
                     Some(Order::EndOfInput) => *self.input = None,
                     Some(Order::Start { .. }) => {}
@@ -305,7 +358,12 @@ impl Watch<'_> {
 
 /// `None` when the pipe is closed. Cancel safe.
 async fn next(orders: &mut Lines<BufReader<pipe::Receiver>>) -> Option<Order> {
-    serde_json::from_str(&orders.next_line().await.ok()??).ok()
+    loop {
+        // A long order may be torn in a small pipe. That must not look like the death of `elect run`.
+        if let Ok(Ok(order)) = orders.next_line().await.transpose()?.map(|line| serde_json::from_str(&line)) {
+            return Some(order);
+        }
+    }
 }
 
 /// Sleeps until an instant of `CLOCK_BOOTTIME`. If that passes during a suspend, it returns when the machine resumes.

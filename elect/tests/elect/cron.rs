@@ -450,3 +450,44 @@ async fn a_failure_during_the_drain_is_a_failure() -> Result<()> {
     assert_eq!((first.ended().await?.code, second.ended().await?.code), (Some(3), Some(1)));
     Ok(())
 }
+
+#[tokio::test]
+async fn a_person_is_told_why_nothing_runs_and_how_to_run_it() -> Result<()> {
+    let site = Site::any().await?;
+    let mut once = cron(&site, &["--once"], RARELY, "echo ran");
+    finish(&once).await?;
+    let again = finish(once.env("SSH_CONNECTION", "")).await?;
+    assert!(again.stdout.is_empty() && again.stderr.contains("add --now"), "{again:?}");
+    assert_eq!(finish(&cron(&site, &["--once", "--now"], RARELY, "echo ran")).await?.stdout, "ran\n");
+    Ok(())
+}
+
+#[tokio::test]
+async fn hosts_with_different_rules_for_a_time_zone_run_a_local_time_once() -> Result<()> {
+    for hours in [[2, 1], [1, 2]] {
+        let site = Site::any().await?;
+        let mut said = String::new();
+        for hours in hours {
+            // RFC 8536: a zone with one offset.
+            let counts = [0, 0, 0, 0, 1, 4, hours * 3600].map(i32::to_be_bytes).concat();
+            fs::write(
+                site.folder.path().join("Poland"),
+                [&b"TZif"[..], &[0; 16], &counts, b"\0\0CET\0"].concat(),
+            )?;
+            let mut host = cron(&site, &["--once", "--time-zone", "Poland"], RARELY, "echo >> ran");
+            said = finish(host.env("TZDIR", site.folder.path())).await?.stderr;
+        }
+        assert!(lines(&site, "ran").len() == 1 && said.contains("update tzdata"), "{hours:?}: {said}");
+    }
+    Ok(())
+}
+
+// A Paxos group that was just founded may have lost saves.
+on_backends!(a_command_learns_that_its_cursor_may_be_stale: paxos = Paxos);
+async fn a_command_learns_that_its_cursor_may_be_stale(site: Site) -> Result<()> {
+    let script = r#"for _ in 1 2; do "$ELECT" checkpoint --json; "$ELECT" checkpoint --save 1; done"#;
+    let ended = finish(&cron(&site, &["--once"], RARELY, script)).await?;
+    let stale: Vec<_> = ended.stdout.lines().map(|line| line.contains(r#""may_be_stale":true"#)).collect();
+    assert_eq!(stale, [true, false], "{ended:?}");
+    Ok(())
+}

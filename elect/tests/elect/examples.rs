@@ -13,6 +13,7 @@ use testkit::{
 };
 
 use crate::{
+    crontab,
     machine::{Machine, Systemd, UNITS, around},
     run::UNTIL_GO,
     support::{ELECT, PATIENCE, Running, Site, finish},
@@ -134,6 +135,42 @@ async fn the_systemd_unit_of_a_library_service_ends_its_session_after_a_crash() 
 }
 
 #[tokio::test]
+async fn the_crontabs_unit_reloads_and_lets_a_job_finish_and_the_default_kill_mode_is_loud() -> Result<()> {
+    if !need::has(Tool::Systemd) {
+        return Ok(());
+    }
+    for kill_mode in ["KillMode=mixed", ""] {
+        let site = Site::any().await?;
+        let (name, output) = (crontab::name(&site), site.folder.path().join("output"));
+        let machine = Machine::new("first")?;
+        let unit = include_str!("../../examples/elect-crontab@.service").replace("KillMode=mixed", kill_mode);
+        machine.install(&format!("{UNITS}/elect-crontab@.service"), &unit)?;
+        // Without D-Bus, only root can ask systemd.
+        let own = format!("[Service]\nUser=root\nStandardOutput=append:{}\n", output.display());
+        machine.install(&format!("{UNITS}/elect-crontab@.service.d/own.conf"), &own)?;
+        machine.install(&format!("/etc/elect/{name}.env"), &format!("ELECT_URL={}\n", site.lasting_url()))?;
+        let file = format!("/etc/elect/{name}.crontab");
+        let edit = crontab::job("edit", &format!("echo '@daily true' >> {file}; trap '' TERM; {UNTIL_GO}"));
+        machine.install(&file, &format!("HOME={}\n{edit}", site.folder.path().display()))?;
+        let (systemd, unit) = (machine.boot().await?, format!("elect-crontab@{name}"));
+        systemd.systemctl(&["start", &unit]).await?;
+        let log = appears(&output, "edit: started").await?;
+        assert_eq!(log.contains("KillMode=control-group"), kill_mode.is_empty(), "{log}");
+        systemd.systemctl(&["reload", &unit]).await?;
+        appears(&output, "jobs=2").await?;
+
+        systemd.systemctl(&["stop", "--no-block", &unit]).await?;
+        appears(&output, "draining").await?;
+        fs::write(site.folder.path().join("go"), "")?;
+        systemd.systemctl(&["stop", &unit]).await?;
+        assert_eq!(systemd.systemctl(&["show", "--value", "--property=Result", &unit]).await?, "success");
+        let status = finish(&site.elect(&["status", &format!("{name}.cron.edit")])).await?;
+        assert_eq!(status.stdout.contains(" 1 finished"), !kill_mode.is_empty(), "{status:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
     if !need::has(Tool::Cron) {
         return Ok(());
@@ -142,7 +179,8 @@ async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
     let (election, output) = (site.election("nightly-report"), site.folder.path().join("output"));
     let table = include_str!("../../examples/nightly-report.cron")
         .replace("postgres://reports:PASSWORD@db/reports", &site.url())
-        .replace("nightly-report --", &format!("{election} --"));
+        .replace("nightly-report --", &format!("{election} --"))
+        .replace("/var/backups", &site.folder.path().to_string_lossy());
     let preload = format!("LD_PRELOAD={}", need::faketime().context("no libfaketime")?.display());
     let mut machines = Vec::new();
     for i in 0..5 {
@@ -161,6 +199,8 @@ async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
     site.candidates(&election, 0).await?;
     let ran = appears(&output, "host-").await?;
     assert_eq!(ran.lines().count(), 1, "{ran}");
+    let report = finish(Command::new("zcat").arg(site.folder.path().join("report.gz"))).await?;
+    assert_eq!(report.stdout, "started\n", "{report:?}");
     Ok(())
 }
 

@@ -5,6 +5,7 @@ mod chaos;
 mod checkpoint;
 mod command_line;
 mod cron;
+mod crontab;
 mod examples;
 mod idle;
 mod machine;

@@ -10,6 +10,7 @@ use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
     cron::{RARELY, cron},
+    crontab,
     serve::Server,
     shards::{join, join_failing},
     support::{PATIENCE, Site, finish},
@@ -140,6 +141,23 @@ async fn a_one_shot_job_raises_the_alarm_by_its_ticks_and_not_by_its_leader() ->
     browser.shows(&["Unfinished ticks in", "has failed"]).await?;
     finish(&cron(&site, &["--rerun", tick.trim()], RARELY, "true")).await?;
     browser.shows(&[", finished", "Not running"]).await?;
+    assert_eq!(browser.evaluate("document.title").await?, "Elections");
+    browser.process.end_input();
+    browser.process.ended(PATIENCE).await
+}
+
+#[tokio::test]
+#[ignore = "needs chromium: cargo xtask test page"]
+async fn without_names_the_page_shows_the_last_run_of_each_job_as_jobs_come_and_go() -> Result<()> {
+    // On Raft it would show the jobs of other tests too.
+    let Some(site) = Site::on(testkit::Backend::Etcd).await? else { return Ok(()) };
+    let server = Server::start(&site, &["--refresh", "200ms"]).await?;
+    let mut browser = Browser::open(&site, &server.address).await?;
+    let idle: String = (0..3).map(|n| format!("{RARELY} true {n}\n")).collect();
+    let host = crontab::start(&site, "app-1", &[], &(crontab::job("fails", "exit 3") + &idle))?;
+    browser.shows(&["Unfinished ticks in", ".cron.fails", "\tapp-1\t", " s\t3\t"]).await?;
+    crontab::reload(&site, &host, "app-1", &idle)?;
+    browser.shows(&["jobs: 3", &format!("Next tick\n{}.cron.true-", crontab::name(&site))]).await?;
     assert_eq!(browser.evaluate("document.title").await?, "Elections");
     browser.process.end_input();
     browser.process.ended(PATIENCE).await

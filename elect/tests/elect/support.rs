@@ -179,7 +179,17 @@ async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
 /// `elect` with these arguments and no URL.
 pub(crate) fn elect(arguments: &[&str]) -> Command {
     let mut command = Command::new(ELECT);
-    command.args(arguments).env_remove("ELECT_URL").env_remove("RUST_LOG");
+    command.args(arguments);
+    for name in [
+        "ELECT_URL",
+        "RUST_LOG",
+        "INVOCATION_ID",
+        "JOURNAL_STREAM",
+        "KUBERNETES_SERVICE_HOST",
+        "SSH_CONNECTION",
+    ] {
+        command.env_remove(name);
+    }
     command
 }
 

@@ -1,0 +1,473 @@
+//! Reads a crontab. The format is that of Debian's cron, with `CRON_TZ`, `@every`, and options in comments.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::BTreeMap,
+    env, fs, mem,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::{Parser, error::ErrorKind};
+use election::{ElectionName, schedule::Schedule};
+use jiff::{
+    Timestamp,
+    tz::{Offset, TimeZone},
+};
+
+use crate::{
+    job::{Job, JobOptions},
+    supervise::{supervisor::Program, watchdog::Detached},
+};
+
+/// With two such names, an election's name has at most 128 bytes.
+const MAX_NAME_BYTES: usize = 60;
+
+/// The list of the jobs must fit into a candidate's value.
+const MAX_JOBS: usize = 500;
+
+/// The variables must fit into one order to a watchdog.
+const MAX_VARIABLES_BYTES: usize = 32 * 1024;
+
+/// Words of the shell that are no programs, and with which a line may begin.
+const BUILT_IN: [&str; 22] = [
+    "case", "cd", "command", "echo", "eval", "exec", "exit", "export", "for", "if", "kill", "printf", "set",
+    "source", "test", "time", "trap", "ulimit", "umask", "unset", "until", "while",
+];
+
+/// A crontab, and what the command line adds to it.
+#[derive(Clone)]
+pub(super) struct Source {
+    pub(super) path: PathBuf,
+    /// The election of its hosts.
+    pub(super) hosts: ElectionName,
+    pub(super) time_zone: Option<String>,
+    pub(super) defaults: JobOptions,
+}
+
+/// A line with a job.
+#[derive(Debug, Clone)]
+pub(super) struct Line {
+    /// From 1.
+    pub(super) number: usize,
+    pub(super) job: Job,
+    /// What follows the first `%`.
+    pub(super) input: String,
+    is_named: bool,
+}
+
+impl Line {
+    pub(super) fn election(&self) -> &str {
+        self.job.program.election.as_str()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        self.election().rsplit('.').next().unwrap_or_default()
+    }
+
+    /// Whether both do the same, wherever they stand.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        (&self.job, &self.input) == (&other.job, &other.input)
+    }
+}
+
+/// The options in the comments above a line.
+#[derive(Parser)]
+#[command(no_binary_name = true, disable_help_flag = true)]
+struct Comment {
+    #[arg(long, value_parser = name)]
+    name: Option<String>,
+    #[arg(long)]
+    time_zone: Option<String>,
+    #[command(flatten)]
+    options: JobOptions,
+}
+
+impl Comment {
+    fn of(words: &[String]) -> Result<Self> {
+        Self::try_parse_from(words).map_err(|error| {
+            let remedy = match error.kind() {
+                ErrorKind::UnknownArgument => {
+                    ": write --name NAME, --time-zone ZONE, or an option of the jobs from `elect crontab --help`. The \
+                     others are for the whole process, on its command line"
+                }
+                _ => "",
+            };
+            anyhow!("{}{remedy}", error.to_string().lines().next().unwrap_or_default().trim_start_matches("error: "))
+        })
+    }
+}
+
+/// Parses the name of a crontab or a job.
+pub(super) fn name(text: &str) -> Result<String, String> {
+    let is_valid = (1..=MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(is_of_name);
+    is_valid.then(|| text.to_owned()).ok_or_else(|| format!("give 1 to {MAX_NAME_BYTES} of A-Z a-z 0-9 _ -"))
+}
+
+fn is_of_name(c: char) -> bool {
+    c.is_ascii_alphanumeric() || matches!(c, '_' | '-')
+}
+
+impl Source {
+    /// Logs what it cannot honour. The error names every line that is wrong.
+    pub(super) fn read(&self) -> Result<Vec<Line>> {
+        let path = self.path.display();
+        let text = fs::read(&self.path).with_context(|| format!("cannot read {path}"))?;
+        ensure!(
+            !text.is_empty(),
+            "{path} is empty, as while it is written: for no jobs, leave a comment in it"
+        );
+        let Reader { lines, warnings, errors, .. } = self.parse(&text);
+        for (number, warning) in warnings {
+            tracing::warn!("{path}:{number}: {warning}");
+        }
+        let errors: Vec<_> =
+            errors.iter().map(|(number, error)| format!("{path}:{number}: {error}")).collect();
+        ensure!(errors.is_empty(), "{}", errors.join("\n"));
+        ensure!(
+            lines.len() <= MAX_JOBS,
+            "{path} has {} jobs, the limit is {MAX_JOBS}: split it in two",
+            lines.len()
+        );
+        Ok(lines)
+    }
+
+    fn parse(&self, text: &[u8]) -> Reader<'_> {
+        let mut reader = Reader {
+            source: self,
+            number: 0,
+            // Not the shell of the person who has started `elect`.
+            variables: [("SHELL".to_owned(), "/bin/sh".to_owned())].into(),
+            comment: Vec::new(),
+            lines: Vec::new(),
+            warnings: Vec::new(),
+            errors: Vec::new(),
+        };
+        // The empty line ends a comment that has no job.
+        for line in text.split_inclusive(|byte| *byte == b'\n').chain([&b""[..]]) {
+            reader.number += 1;
+            if let Err(error) = reader.line(line) {
+                let error = error.downcast::<election::Error>().map_or_else(
+                    |error| error.to_string(),
+                    |error| error.reason().replace("six with the second first, ", ""),
+                );
+                reader.errors.push((reader.number, error));
+            }
+        }
+        reader.tell_apart();
+        reader
+    }
+}
+
+struct Reader<'a> {
+    source: &'a Source,
+    number: usize,
+    variables: BTreeMap<String, String>,
+    /// The words of the `# elect:` lines directly above.
+    comment: Vec<String>,
+    lines: Vec<Line>,
+    /// Both with the number of their line.
+    warnings: Vec<(usize, String)>,
+    errors: Vec<(usize, String)>,
+}
+
+impl Reader<'_> {
+    fn warn(&mut self, warning: impl Into<String>) {
+        self.warnings.push((self.number, warning.into()));
+    }
+
+    fn line(&mut self, bytes: &[u8]) -> Result<()> {
+        let mut comment = mem::take(&mut self.comment);
+        let text = String::from_utf8_lossy(bytes);
+        let text = text.trim_ascii_start();
+        if let Some(remark) = text.strip_prefix('#').map(|rest| rest.trim_start_matches('#').trim()) {
+            if let Some(options) = options_in(remark) {
+                comment.extend(options.split_whitespace().map(|word| word.replace(['"', '\''], "")));
+                Comment::of(&comment)?;
+                self.comment = comment;
+                return Ok(());
+            }
+            if !comment.is_empty() && split_schedule(remark).0.parse::<Schedule>().is_ok() {
+                self.warn("this job is commented out, so the options above it apply to no line: move or remove them");
+                return Ok(());
+            }
+        } else if !text.is_empty() {
+            ensure!(
+                str::from_utf8(bytes).is_ok() && !text.contains('\0'),
+                "the line is not text in UTF-8: convert it with iconv"
+            );
+            let text = text
+                .strip_suffix('\n')
+                .context("the file may be cut off: end its last line with a newline")?;
+            let Some((name, value)) = assignment(text) else { return self.job(text, Comment::of(&comment)?) };
+            self.assign(name, value)?;
+        }
+        if !comment.is_empty() {
+            self.errors.push((
+                self.number - 1,
+                "these options belong to no job: put them directly above its line".into(),
+            ));
+        }
+        Ok(())
+    }
+
+    fn assign(&mut self, name: &str, value: &str) -> Result<()> {
+        // The value is not quoted here: it may be secret.
+        let value = unquoted(value).with_context(|| {
+            format!("the value of {name} must end with the quote that begins it, and have no other")
+        })?;
+        match name {
+            "CRON_TZ" if !value.is_empty() => drop(Schedule::cron("@daily", value)?),
+            "SHELL" => ensure!(
+                self.is_program(value),
+                "SHELL is {value:?}: give the path of a program, without arguments"
+            ),
+            "MAILTO" if !value.is_empty() => {
+                self.warn("MAILTO is ignored: the output goes to that of elect, and `elect status` tells of failures");
+            }
+            "HOME" if !Path::new(value).is_dir() => {
+                self.warn("HOME is no folder: the jobs below fail until it is")
+            }
+            "PATH" if value.contains(['$', '~']) => {
+                self.warn("as under cron, $ and ~ are not expanded: write PATH out")
+            }
+            "RANDOM_DELAY" => self.warn("RANDOM_DELAY is ignored: begin the commands with a sleep"),
+            "ELECT_URL" => self.warn(
+                "ELECT_URL is only passed to the commands: elect itself takes --url or its environment",
+            ),
+            "TZ" if !self.time_zone().is_ok_and(|zone| zone == value) => {
+                self.warn("as under cron, TZ is only passed to the commands: for the schedules, set CRON_TZ above it");
+            }
+            "LOGNAME" => {
+                self.warn("as under cron, LOGNAME cannot be changed");
+                return Ok(());
+            }
+            _ => {}
+        }
+        self.variables.insert(name.to_owned(), value.to_owned());
+        let bytes = serde_json::to_vec(&self.variables)?.len();
+        ensure!(
+            bytes <= MAX_VARIABLES_BYTES,
+            "the variables have {bytes} bytes, the limit is {MAX_VARIABLES_BYTES}: set {name} in the environment of elect"
+        );
+        Ok(())
+    }
+
+    fn job(&mut self, text: &str, comment: Comment) -> Result<()> {
+        let (expression, rest) = split_schedule(text);
+        if expression == "@reboot" {
+            self.warn("@reboot is not run, since it is no tick that the machines share: leave it to cron or systemd");
+            return Ok(());
+        }
+        ensure!(
+            !text.ends_with('\r'),
+            "the line ends with a carriage return: convert the file with dos2unix"
+        );
+        ensure!(
+            !rest.is_empty() && !text.starts_with(char::is_alphabetic),
+            "the line is neither NAME=VALUE, nor five fields and a command, as in \"0 3 * * * make-report\""
+        );
+        let schedule = match comment.time_zone {
+            Some(zone) => Schedule::cron(expression, &zone)?,
+            None if expression.starts_with("@every") => expression.parse()?,
+            None => Schedule::cron(expression, &self.time_zone()?)?,
+        };
+        let (command, input) = split_input(rest);
+        self.check_first_word(&command)?;
+        ensure!(
+            command.split(" #").skip(1).all(|remark| options_in(remark.trim()).is_none()),
+            "these options would go to the shell: put them on a line of their own, above the job"
+        );
+        if command.trim_end_matches(['"', '\'']).ends_with('+') && !input.is_empty() {
+            self.warn("as under cron, a % ends the command: in the format of a date, write \\%");
+        }
+        let is_named = comment.name.is_some();
+        let name = comment.name.unwrap_or_else(|| with_checksum(&program_of(&command), rest.trim_end()));
+        let program = Program {
+            election: ElectionName::new(format!("{}.{name}", self.source.hosts))?,
+            command: [&self.variables["SHELL"], "-c", &command].map(Into::into).into(),
+            detached: Some(Detached { variables: self.variables.clone() }),
+        };
+        let options = comment.options.or(self.source.defaults);
+        let job = Job { program, schedule, options, retries: options.asks_for_retries() };
+        self.lines.push(Line { number: self.number, job, input, is_named });
+        Ok(())
+    }
+
+    fn time_zone(&self) -> Result<String> {
+        let given =
+            self.variables.get("CRON_TZ").filter(|zone| !zone.is_empty()).or(self.source.time_zone.as_ref());
+        given.cloned().or_else(zone_of_machine).context(
+            "this machine's time zone has no name: set CRON_TZ above the line, or give --time-zone, as in Europe/Berlin",
+        )
+    }
+
+    /// Finds a sixth column, which the shell would take for the program.
+    fn check_first_word(&mut self, command: &str) -> Result<()> {
+        let (word, rest) = split_words(command, 1);
+        if rest.is_empty() || BUILT_IN.contains(&word) {
+            return Ok(());
+        }
+        ensure!(
+            format!("* * * * {word}").parse::<Schedule>().is_err(),
+            "{word:?} would be a sixth field, and a crontab has five: for seconds, write \"@every 10s\""
+        );
+        let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+        let is_user = users.lines().any(|line| line.split(':').next() == Some(word));
+        let is_of_system =
+            ["/etc/crontab", "/etc/cron.d"].iter().any(|path| self.source.path.starts_with(path));
+        let remedy = "all lines run as the user of elect, so remove a column of users";
+        match (is_user, self.is_program(word)) {
+            (true, false) => bail!("{word:?} is a user, and no program: {remedy}"),
+            (true, true) if is_of_system => self.warn(format!("{word:?} is run as a program: {remedy}")),
+            (false, false) if word.chars().all(is_of_name) => {
+                self.warn(format!("{word:?} is not in PATH. If it is a user: {remedy}"));
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn is_program(&self, word: &str) -> bool {
+        let path = self.variables.get("PATH").map(Into::into).or_else(|| env::var_os("PATH"));
+        env::split_paths(&path.unwrap_or("/usr/bin:/bin".into())).any(|folder| folder.join(word).is_file())
+    }
+
+    /// Gives lines with equal commands names of their own, which do not depend on their order.
+    fn tell_apart(&mut self) {
+        for (index, twin) in self.twins(|line| !line.is_named) {
+            let warning = format!(
+                "line {twin} has the same command, so an edit of the schedule begins a new record: name the job, with \
+                 `# elect: --name NAME` above it"
+            );
+            self.warnings.push((self.lines[index].number, warning));
+        }
+        let differences: [fn(&Job) -> String; 2] = [
+            |job| job.schedule.to_string(),
+            |job| {
+                job.program
+                    .detached
+                    .iter()
+                    .flat_map(|it| &it.variables)
+                    .flat_map(|(name, value)| [name, "=", value, "\n"])
+                    .collect()
+            },
+        ];
+        for difference in differences {
+            for (index, _) in self.twins(|line| !line.is_named) {
+                let line = &mut self.lines[index];
+                if let Ok(election) = with_checksum(line.election(), &difference(&line.job)).parse() {
+                    line.job.program.election = election;
+                }
+            }
+        }
+        for (index, twin) in self.twins(|_| true) {
+            let error = format!(
+                "line {twin} is the same job: give each a name of its own, with `# elect: --name NAME`"
+            );
+            self.errors.push((self.lines[index].number, error));
+        }
+    }
+
+    /// The index of each such line whose election another has too, and the number of that other.
+    fn twins(&self, is_such: fn(&Line) -> bool) -> Vec<(usize, usize)> {
+        let such = || self.lines.iter().enumerate().filter(|(_, line)| is_such(line));
+        let twin = |(index, line): (usize, &Line)| {
+            let (_, twin) =
+                such().find(|(other, twin)| *other != index && twin.election() == line.election())?;
+            Some((index, twin.number))
+        };
+        such().filter_map(twin).collect()
+    }
+}
+
+/// What follows `elect:` in a comment. A slip in that word must not make the options a remark.
+fn options_in(remark: &str) -> Option<&str> {
+    let (_, rest) = remark.split_at_checked(5).filter(|(word, _)| word.eq_ignore_ascii_case("elect"))?;
+    let rest = rest.trim_start();
+    rest.strip_prefix(':').or(rest.starts_with("--").then_some(rest))
+}
+
+/// The name and what follows the `=`, if the line sets a variable.
+fn assignment(line: &str) -> Option<(&str, &str)> {
+    let (name, value) = line.split_once('=')?;
+    let name = name.trim_ascii_end();
+    let name = within_quotes(name).or((!name.contains([' ', '\t'])).then_some(name))?;
+    (!name.is_empty()).then_some((name, value.trim_ascii()))
+}
+
+/// Cron removes the blanks before a closing quote, and then a second pair of quotes.
+fn unquoted(value: &str) -> Option<&str> {
+    if !value.starts_with(['"', '\'']) {
+        return Some(value);
+    }
+    let inner = within_quotes(value).filter(|inner| !inner.contains(&value[..1]))?.trim_ascii_end();
+    Some(within_quotes(inner).unwrap_or(inner))
+}
+
+fn within_quotes(text: &str) -> Option<&str> {
+    ['"', '\''].into_iter().find_map(|quote| text.strip_prefix(quote)?.strip_suffix(quote))
+}
+
+fn split_schedule(line: &str) -> (&str, &str) {
+    match split_words(line, 1) {
+        ("@every", _) => split_words(line, 2),
+        (word, rest) if word.starts_with('@') => (word, rest),
+        _ => split_words(line, 5),
+    }
+}
+
+/// The first words, and the rest.
+fn split_words(text: &str, words: usize) -> (&str, &str) {
+    let rest = (0..words)
+        .fold(text, |rest, _| rest.trim_start_matches(|c: char| !c.is_ascii_whitespace()).trim_ascii_start());
+    (text[..text.len() - rest.len()].trim_ascii_end(), rest)
+}
+
+/// The command, and its standard input. That follows the first `%`, and has a newline for each later one.
+fn split_input(text: &str) -> (String, String) {
+    let mut command = String::new();
+    let mut chars = text.chars().peekable();
+    while let Some(c) = chars.next().filter(|c| *c != '%') {
+        command.push(chars.next_if(|next| c == '\\' && matches!(next, '%' | '\\')).unwrap_or(c));
+    }
+    let parts: Vec<_> = chars.collect::<String>().split("\\%").map(|part| part.replace('%', "\n")).collect();
+    let mut input = parts.join("%");
+    if !input.is_empty() && !input.ends_with('\n') {
+        input.push('\n');
+    }
+    (command, input)
+}
+
+/// The name of the program, as far as that can be told without a shell. It is part of the job's name, so it must not change.
+fn program_of(command: &str) -> String {
+    const STARTERS: [&str; 16] = [
+        "bash", "bundle", "chronic", "env", "exec", "ionice", "nice", "node", "nohup", "perl", "php",
+        "python", "python3", "ruby", "sh", "timeout",
+    ];
+    const PRELUDES: [&str; 7] = [".", "[", "cd", "export", "set", "sleep", "test"];
+    let mut steps = command.split(['&', ';', '|']).map(str::split_whitespace);
+    let step = steps.find(|words| words.clone().next().is_some_and(|first| !PRELUDES.contains(&first)));
+    // What follows an assignment may be part of a secret.
+    let words = step.into_iter().flatten().take_while(|word| !word.contains('='));
+    let mut stems = words.filter_map(|word| Path::new(word).file_stem()?.to_str());
+    let is_program =
+        |stem: &&str| !STARTERS.contains(stem) && !stem.starts_with(|c: char| c == '-' || c.is_ascii_digit());
+    let stem = stems.find(is_program).unwrap_or_default();
+    let name: String = stem.chars().filter(|c| is_of_name(*c)).skip_while(|c| *c == '-').take(24).collect();
+    if name.is_empty() { "job".to_owned() } else { name }
+}
+
+fn with_checksum(name: &str, text: &str) -> String {
+    format!("{name}-{:08x}", crc32fast::hash(text.as_bytes()))
+}
+
+/// As for the C library, a machine without a zone has UTC. All names of that are one, so that machines agree.
+fn zone_of_machine() -> Option<String> {
+    let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
+    let is_utc = zone.to_offset(Timestamp::UNIX_EPOCH) == Offset::UTC
+        && zone.following(Timestamp::UNIX_EPOCH).next().is_none();
+    if is_utc { Some("UTC") } else { zone.iana_name() }.map(str::to_owned)
+}

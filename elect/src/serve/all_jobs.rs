@@ -1,0 +1,87 @@
+//! `elect serve` without names: it finds the scheduled jobs, as they come and go.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    convert::Infallible,
+    future::pending,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Result;
+use election::{Coordinator, ElectionName, schedule::report, shards::group_of};
+use election_core::backend::log_due;
+use futures::{
+    StreamExt,
+    future::{AbortHandle, abortable},
+    stream::{self, FuturesUnordered},
+};
+use tokio::{sync::watch, time::sleep};
+
+use super::{RETRY_AFTER, tracker::Tracker};
+use crate::ticks::Ticks;
+
+/// A search reads every checkpoint, so it is this much rarer than `--refresh`.
+const REFRESHES_PER_SEARCH: u32 = 10;
+
+/// Keeps a tracker for each job, and for the hosts of each crontab, in `served`.
+pub(super) async fn follow(
+    coordinator: &Arc<dyn Coordinator>,
+    refresh: Duration,
+    served: &watch::Sender<Vec<Arc<Tracker>>>,
+) -> Result<Infallible> {
+    let track = async |tracker: Arc<Tracker>| {
+        while let Err(error) = tracker.run(coordinator, refresh, pending()).await {
+            tracing::error!(election = tracker.election(), error = %format!("{error:#}"), "the election has failed");
+            sleep(RETRY_AFTER).await;
+        }
+    };
+    let pauses = stream::iter([Duration::ZERO]).chain(stream::repeat(refresh * REFRESHES_PER_SEARCH));
+    let mut searches = pin!(pauses.then(sleep).then(|()| search(&**coordinator)));
+    let mut tracked = BTreeMap::<ElectionName, (Arc<Tracker>, AbortHandle)>::new();
+    let mut running = FuturesUnordered::new();
+    loop {
+        let found = tokio::select! {
+            Some(found) = searches.next() => found,
+            Some(_) = running.next() => continue,
+        };
+        let found = match found {
+            Err(error) if error.is_retryable() => {
+                if log_due(&error.reason()) {
+                    tracing::warn!(%error, "cannot list the jobs, retrying");
+                }
+                continue;
+            }
+            Ok(found) if tracked.keys().eq(&found) => continue,
+            found => found?,
+        };
+        for (election, (_, handle)) in tracked.iter().filter(|(election, _)| !found.contains(*election)) {
+            handle.abort();
+            report::nothing_due(election.as_str());
+        }
+        tracked.retain(|election, _| found.contains(election));
+        for election in found {
+            tracked.entry(election.clone()).or_insert_with(|| {
+                let tracker = Arc::new(Tracker::new(election, None, Duration::ZERO));
+                let (tracking, handle) = abortable(track(tracker.clone()));
+                running.push(tracking);
+                (tracker, handle)
+            });
+        }
+        served.send_replace(tracked.values().map(|(tracker, _)| tracker.clone()).collect());
+    }
+}
+
+async fn search(coordinator: &dyn Coordinator) -> election::Result<BTreeSet<ElectionName>> {
+    let mut found = BTreeSet::new();
+    for election in coordinator.elections().await? {
+        if group_of(election.as_str()).is_none()
+            && let Some(ticks) = Ticks::read(coordinator, election.as_str()).await?.filter(Ticks::is_listed)
+        {
+            found.extend(ticks.hosts(election.as_str()).map(ElectionName::new).transpose()?);
+            found.insert(election);
+        }
+    }
+    Ok(found)
+}

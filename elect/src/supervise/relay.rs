@@ -1,0 +1,91 @@
+//! [`Relay`]: copies the output of COMMAND to that of `elect`, with the election's name on each line.
+
+use std::{
+    convert::Infallible,
+    io::{self, BufRead, BufReader, PipeWriter, Read, Write},
+    process::Command,
+    sync::Mutex,
+    thread,
+    time::Duration,
+};
+
+use election_core::backend::log_due;
+use serde_json::json;
+use tokio::{
+    sync::{Semaphore, mpsc},
+    time::timeout,
+};
+
+use crate::clock::Timestamp;
+
+/// A longer line is split, in bytes.
+const LONGEST_LINE: u64 = 64 * 1024;
+
+/// How long the end of a run waits for its last lines.
+const LAST_LINES: Duration = Duration::from_secs(1);
+
+/// How many streams may wait to write. The lines of further ones are dropped, or each run would leave threads behind.
+const MAX_WAITING: usize = 256;
+
+/// It has a thread for each stream. If the output of `elect` is read slowly, COMMAND waits.
+pub(super) struct Relay {
+    /// Closed when both threads have ended.
+    threads: mpsc::Receiver<Infallible>,
+}
+
+impl Relay {
+    pub(super) fn connect(command: &mut Command, election: &str, json: bool) -> io::Result<Self> {
+        let (running, threads) = mpsc::channel(1);
+        let start = |stream: &'static str, write: fn(&[u8]) -> io::Result<()>| -> io::Result<PipeWriter> {
+            let (reader, writer) = io::pipe()?;
+            let (election, running) = (election.to_owned(), running.clone());
+            thread::Builder::new().name(stream.into()).spawn(move || {
+                for_each_line(reader, |line| {
+                    let named = if json {
+                        let message = String::from_utf8_lossy(line);
+                        let event = json!({
+                            "timestamp": Timestamp::now(), "event": "output", "election": election, "stream": stream,
+                            "message": message,
+                        });
+                        format!("{event}\n").into_bytes()
+                    } else {
+                        [election.as_bytes(), b": ", line, b"\n"].concat()
+                    };
+                    in_turn(|| write(&named));
+                });
+                drop(running);
+            })?;
+            Ok(writer)
+        };
+        command.stdout(start("stdout", |line| io::stdout().write_all(line))?);
+        command.stderr(start("stderr", |line| io::stderr().write_all(line))?);
+        Ok(Self { threads })
+    }
+
+    /// Call it when no process of COMMAND is left. After the wait, the threads go on by themselves.
+    pub(super) async fn finish(mut self) {
+        let _ = timeout(LAST_LINES, self.threads.recv()).await;
+    }
+}
+
+/// One write at a time: both streams may be one pipe, in which long lines would mix.
+fn in_turn(write: impl FnOnce() -> io::Result<()>) {
+    static WAITING: Semaphore = Semaphore::const_new(MAX_WAITING);
+    static TURN: Mutex<()> = Mutex::new(());
+    if let Ok(_waiting) = WAITING.try_acquire() {
+        let _turn = TURN.lock();
+        // A job must not fail because the reader of the log has gone.
+        let _ = write();
+    } else if log_due("the output is not read") {
+        tracing::warn!("the output of elect is not read: dropping that of the jobs");
+    }
+}
+
+fn for_each_line(source: impl Read, mut visit: impl FnMut(&[u8])) {
+    let mut source = BufReader::new(source);
+    let mut line = Vec::new();
+    while source.by_ref().take(LONGEST_LINE).read_until(b'\n', &mut line).is_ok_and(|length| length > 0) {
+        visit(line.strip_suffix(b"\n").unwrap_or(&line));
+        line.clear();
+    }
+}

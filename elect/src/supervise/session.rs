@@ -1,0 +1,168 @@
+//! [`Session`]: what all commands of one `elect` process share.
+
+use std::{
+    cell::OnceCell,
+    future::pending,
+    path::{self, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::Result;
+use clap::Args;
+use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, clock::Instant};
+use election_core::backend::{ShutdownNotice, url};
+use tokio::time::sleep;
+
+use super::{
+    children::Children,
+    folder::Folder,
+    grace::{self, Grace},
+    signals::{Received, Signals},
+    tally::Tally,
+};
+use crate::{
+    candidacy::Candidacy,
+    options::{Global, duration},
+};
+
+/// How often the deadline is read in a TTL, while too little of it is left to start COMMAND.
+pub(super) const READS_PER_TTL: u32 = 100;
+
+/// How long to wait for the service to confirm that this process has left. After that, the TTL decides.
+const LEAVE_WITHIN: Duration = Duration::from_secs(5);
+
+// A doc comment would replace the help of the commands.
+#[derive(Debug, Args)]
+pub(crate) struct SessionOptions {
+    #[command(flatten)]
+    candidacy: Candidacy,
+    /// The time from SIGTERM to SIGKILL, after a failed renewal or the end of COMMAND [default: a tenth of the TTL]
+    ///
+    /// It ends before the leadership's deadline, and may be at most a fifth of the TTL. If the URL has no ttl, the TTL
+    /// is raised to fit. With the 2s TTL of Raft and Paxos the default is 200ms, and --grace 1s makes the TTL 5s. After
+    /// the end of COMMAND the default is at least 500ms. On Redis, more than 3s needs a higher max_ttl. For a transfer,
+    /// see --stop-timeout.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    grace: Option<Duration>,
+}
+
+impl SessionOptions {
+    /// Adds what the URL lacks: a TTL for the grace time, and a session file for the watchdog. Returns that file too.
+    fn complete_url(&self, given: &str, own_file: PathBuf) -> Result<(String, PathBuf)> {
+        let ttl = grace::ttl_parameter(self.grace, given, parameter(given, "ttl").as_deref())?;
+        let mut added = Vec::from_iter(ttl);
+        let file = match parameter(given, "session_file").filter(|file| !file.is_empty()) {
+            Some(file) => path::absolute(file)?,
+            None => {
+                added.push(format!("session_file={}", url::encode(&own_file.to_string_lossy())));
+                own_file
+            }
+        };
+        let separator = if given.contains('?') { '&' } else { '?' };
+        Ok((format!("{given}{separator}{}", added.join("&")), file))
+    }
+}
+
+/// The connection to the service, and what a watchdog needs to end its session.
+pub(crate) struct Session<'a> {
+    pub(crate) global: &'a Global,
+    pub(crate) candidate: Candidate,
+    /// Whether routine events are logged.
+    pub(crate) is_verbose: bool,
+    /// It has no main child: each command has a sibling of it.
+    pub(crate) children: Children,
+    pub(super) tally: Tally,
+    /// The session file and the temporary folder, both absolute.
+    pub(super) file: PathBuf,
+    pub(super) folder: PathBuf,
+    url: String,
+    grace: Option<Duration>,
+    connected: OnceCell<(Arc<dyn Coordinator>, ShutdownNotice)>,
+}
+
+impl<'a> Session<'a> {
+    /// Keep `folder` until the session is left. `one_shot` is the option, if any, that makes this a short run.
+    pub(crate) fn new(
+        options: &SessionOptions,
+        global: &'a Global,
+        folder: &Folder,
+        one_shot: Option<&str>,
+    ) -> Result<Self> {
+        let children = Children::adopt()?;
+        let (url, file) = options.complete_url(global.url()?, folder.path().join("session"))?;
+        if let Some(option) = one_shot.filter(|_| parameter(&url, "node").is_some()) {
+            tracing::warn!(
+                "with {option} a member leaves its group, and without a majority the leader's COMMAND is stopped: keep \
+                 the members running as a service, and remove node=, and any data= and listen=, from this URL"
+            );
+        }
+        Ok(Self {
+            global,
+            candidate: options.candidacy.candidate(global)?,
+            // cron mails all output.
+            is_verbose: global.json || one_shot.is_none(),
+            children,
+            tally: Tally::new()?,
+            file,
+            folder: folder.path().to_owned(),
+            url,
+            grace: options.grace,
+            connected: OnceCell::new(),
+        })
+    }
+
+    /// Connects at the first call. `election` is any of those that it is for.
+    pub(crate) async fn connect(&self, election: &ElectionName) -> election::Result<&dyn Coordinator> {
+        if let Some((coordinator, _)) = self.connected.get() {
+            return Ok(&**coordinator);
+        }
+        let coordinator = election::connect(&self.url).await?;
+        let notice = coordinator.elector(election.as_str())?.status().shutdown_notice();
+        Ok(&*self.connected.get_or_init(|| (coordinator, notice)).0)
+    }
+
+    /// Tells the backend if `signal` begins the shutdown.
+    pub(crate) fn announce(&self, signal: Received) {
+        if let Some((_, notice)) = self.connected.get().filter(|_| signal.is_final()) {
+            notice.give();
+        }
+    }
+
+    /// Waits until enough of the leadership is left to start COMMAND. `None` if it ends or begins to stop first.
+    pub(crate) async fn room_to_start(&self, leadership: &LeadershipHandle) -> Option<Grace> {
+        let grace = Grace::new(self.grace, leadership.timing());
+        while Instant::now() >= grace.before(leadership.valid_until().ok()?).terminate_at() {
+            sleep(leadership.timing().ttl / READS_PER_TTL).await;
+        }
+        Some(grace)
+    }
+
+    /// Closes the session, unless a signal asks not to wait for that.
+    pub(crate) async fn leave(&self, signals: &mut Signals) {
+        let Some((coordinator, _)) = self.connected.get() else { return };
+        let unanswered = async {
+            sleep(LEAVE_WITHIN).await;
+            // The file goes with the session. After that a member only stays, for a bounded time, for others' quorum.
+            if parameter(&self.url, "node").is_some() && !self.file.exists() {
+                pending::<()>().await;
+            }
+        };
+        tokio::select! {
+            biased;
+            closed = coordinator.close() => {
+                if let Err(error) = closed {
+                    tracing::warn!(%error, "the session is left to expire");
+                }
+            }
+            () = unanswered => tracing::warn!("the service does not answer: the session is left to expire"),
+            _ = signals.stop_requested() => {}
+        }
+    }
+}
+
+/// The value of a parameter of the URL. As in the backends, the last one counts.
+fn parameter(url: &str, name: &str) -> Option<String> {
+    let named = url::parameters(url.split_once('?')?.1).flatten().filter(|(found, _)| *found == name);
+    named.last().map(|(_, value)| value)
+}

@@ -1,0 +1,407 @@
+//! `elect crontab`. The reading of the file has unit tests too.
+
+use std::{fs, process::Command, time::Duration};
+
+use anyhow::{Context, Result};
+use election::schedule::Tick;
+use rustix::process::Signal;
+use serde_json::Value;
+use testkit::{
+    need::{self, Tool},
+    process::{Usage, children},
+    proxy::Direction,
+    until,
+};
+use tokio::time::sleep;
+
+use crate::{
+    cron::RARELY,
+    machine::Machine,
+    run::{UNTIL_GO, wrapped},
+    supervised::{death_of, ensure_dead, ensure_dead_in_time, is_alive, lines, send},
+    support::{ELECT, Ended, PATIENCE, Running, Site, finish, on_backends},
+};
+
+/// A crontab's name that no other test uses.
+pub(crate) fn name(site: &Site) -> String {
+    site.election("tab").replace('.', "-")
+}
+
+fn election(site: &Site, job: &str) -> String {
+    format!("{}.cron.{job}", name(site))
+}
+
+fn write(site: &Site, file: &str, text: &str) -> Result<()> {
+    Ok(fs::write(site.folder.path().join(file), text)?)
+}
+
+/// The file has the host's name.
+fn crontab(site: &Site, host: &str, options: &[&str]) -> Command {
+    let mut command = site.elect(&["crontab", "--id", host, &name(site), host]);
+    command.args(options).env("ELECT", ELECT).env("ELECT_URL", site.lasting_url());
+    command.env("HOME", site.folder.path()).env("TZ", "UTC");
+    command
+}
+
+pub(crate) fn start(site: &Site, host: &str, options: &[&str], text: &str) -> Result<Running> {
+    write(site, host, text)?;
+    Running::start(&crontab(site, host, options))
+}
+
+pub(crate) fn reload(site: &Site, process: &Running, host: &str, text: &str) -> Result<()> {
+    write(site, host, text)?;
+    process.signal(Signal::HUP)
+}
+
+/// A line that runs every second. `name` may be followed by options.
+pub(crate) fn job(name: &str, command: &str) -> String {
+    format!("# elect: --name {name}\n@every 1s {command}\n")
+}
+
+/// Waits until the file has `count` lines that contain `text`, and returns all lines.
+async fn has(site: &Site, file: &str, count: usize, text: &str) -> Result<Vec<String>> {
+    until(format!("{count} lines with {text:?} in {file}"), PATIENCE, || async {
+        let all = lines(site, file);
+        Ok((all.iter().filter(|line| line.contains(text)).count() >= count).then_some(all))
+    })
+    .await
+}
+
+async fn status_until(site: &Site, is_it: impl Fn(&Ended) -> bool) -> Result<Ended> {
+    let status = site.elect(&["status", &format!("{}.cron", name(site))]);
+    let found =
+        until("the status", PATIENCE, || async { Ok(Some(finish(&status).await?).filter(&is_it)) }).await;
+    let Err(error) = found else { return found };
+    Err(error.context(format!("{:?}", finish(&status).await?)))
+}
+
+/// Each line begins with its tick.
+fn assert_once_each(ran: &[String]) {
+    let ticks = ran.iter().map(|line| line.split(' ').next());
+    assert!(ticks.is_sorted_by(|earlier, later| earlier < later), "a tick ran twice: {ran:?}");
+}
+
+on_backends!(each_line_runs_once_for_each_tick_on_one_of_the_hosts);
+async fn each_line_runs_once_for_each_tick_on_one_of_the_hosts(site: Site) -> Result<()> {
+    // So many that Kubernetes stores the list apart from the queue.
+    let idle: String = (0..12).map(|n| format!("{RARELY} true {n}\n")).collect();
+    let text = job("pipe", "echo $ELECT_TICK $ELECT_ID | cat >> piped && echo out && printf err >&2")
+        + "@every 1s (sleep 0.1; echo $ELECT_TICK $ELECT_ID >> late) > /dev/null 2>&1 &\n"
+        + &idle;
+    let first = start(&site, "a", &[], &text)?;
+    let pipe = election(&site, "pipe");
+    assert_eq!(first.prints("out").await?, format!("{pipe}: out"));
+    first.logs(&format!("{pipe}: err")).await?;
+    let second = start(&site, "b", &["--json"], &text)?;
+    site.candidates(&pipe, 2).await?;
+    first.signal(Signal::TERM)?;
+    assert_eq!(first.ended().await?.signal, Some(Signal::TERM.as_raw()));
+    for file in ["piped", "late"] {
+        let ran = has(&site, file, 1, " b").await?;
+        site.assert_no_stall();
+        assert_once_each(&ran);
+    }
+    let output: Value = serde_json::from_str(&second.prints("out").await?)?;
+    assert!(output["election"] == *pipe && output["message"] == "out", "{output}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_bad_job_harms_no_other() -> Result<()> {
+    let site = Site::any().await?;
+    let taken = election(&site, "taken");
+    finish(&site.elect(&["run", &taken, "--", ELECT, "checkpoint", "--save", "7"])).await?;
+    let text = [
+        job("good", "echo $ELECT_TICK >> good"),
+        job("taken", "true"),
+        job("hangs", &format!("echo $$ >> hangs; {UNTIL_GO}")),
+        job("fails", "echo $ELECT_TICK >> fails; exit 3"),
+        job("retries --attempts 2 --retry-delay 0s", "echo $ELECT_ATTEMPT >> retries; exit 3"),
+        job("kills", "echo >> kills; kill -KILL 0"),
+        job("slow --timeout 100ms --stop-timeout 0s", "echo >> slow; trap '' TERM; sleep 600"),
+        job("floods", "mkdir once || exit 0; head -c 200000 /dev/zero; echo; seq 20000"),
+        job("background", "mkdir once2 || exit 0; (sleep 3; echo >> background) &"),
+        "HOME=/no/such\n".to_owned() + &job("homeless", "true"),
+    ];
+    let host = start(&site, "a", &[], &text.concat())?;
+    host.logs("is not a schedule's").await?;
+    status_until(&site, |status| status.code == Some(1) && status.stdout.contains("taken: the checkpoint"))
+        .await?;
+    for (file, count, text) in [("retries", 1, "2"), ("kills", 2, ""), ("slow", 2, ""), ("background", 1, "")]
+    {
+        has(&site, file, count, text).await.with_context(|| host.stderr())?;
+    }
+    host.logs("homeless: elect: cannot enter HOME").await?;
+    host.prints("floods: 20000").await?;
+    assert_eq!(host.stdout().matches("floods: ").count(), 20_004);
+    for file in ["good", "fails"] {
+        assert_once_each(&has(&site, file, 3, "").await?);
+    }
+    assert!(matches!(&lines(&site, "hangs")[..], [pid] if is_alive(pid.parse()?)), "{}", host.stderr());
+    Ok(())
+}
+
+/// A job that ignores SIGTERM, and has an orphan. It writes the pids of its watchdog, itself and that.
+fn stubborn(name: &str) -> String {
+    job(
+        name,
+        &format!(
+            "trap '' TERM; echo $PPID $$ $(setsid sh -c '{UNTIL_GO}' >&2 & echo $!) >> {name}.$ELECT_ID; {UNTIL_GO}"
+        ),
+    )
+}
+
+async fn pids(site: &Site, file: &str) -> Result<Vec<u32>> {
+    Ok(has(site, file, 1, "").await?[0].split(' ').flat_map(str::parse).collect())
+}
+
+#[tokio::test]
+async fn a_killed_watchdog_costs_only_its_own_job() -> Result<()> {
+    let site = Site::any().await?;
+    let _host = start(&site, "a", &[], &(stubborn("x") + &stubborn("y")))?;
+    let (x, y) = (pids(&site, "x.a").await?, pids(&site, "y.a").await?);
+    send(x[0], Signal::KILL)?;
+    has(&site, "x.a", 2, "").await?;
+    ensure_dead(&x).context("SAFETY BROKEN")?;
+    assert!(y.iter().copied().all(is_alive));
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_session_of_a_dead_host_is_ended_only_when_every_job_is_dead() -> Result<()> {
+    let site = Site::any().await?;
+    let url = format!("{}&ttl=10m", site.url());
+    let host = start(&site, "a", &["--url", &url, "--grace", "100ms"], &(stubborn("x") + &stubborn("y")))?;
+    let (x, y) = (pids(&site, "x.a").await?, pids(&site, "y.a").await?);
+    // Or it would resume the watchdog.
+    host.signal(Signal::STOP)?;
+    send(y[0], Signal::STOP)?;
+    host.signal(Signal::KILL)?;
+    death_of(&x).await?;
+    let (records, lives) = (site.records(&election(&site, "y")).await?, is_alive(y[2]));
+    let _ = send(y[0], Signal::CONT);
+    assert!(lives, "TIMING: the watchdog was resumed");
+    assert_eq!(records.len(), 1, "SAFETY BROKEN: the session has ended beside a job");
+    site.candidates(&election(&site, "y"), 0).await?;
+    ensure_dead(&y[1..]).context("SAFETY BROKEN")
+}
+
+#[tokio::test]
+async fn the_jobs_of_a_host_that_is_cut_off_or_paused_are_dead_before_they_are_repeated() -> Result<()> {
+    for is_paused in [false, true] {
+        let site = Site::any().await?;
+        let ((link, url), text) = (site.proxied().await?, stubborn("x") + &stubborn("y"));
+        let first = start(&site, "a", &["--url", &url], &text)?;
+        let (x, y) = (pids(&site, "x.a").await?, pids(&site, "y.a").await?);
+        let _second = start(&site, "b", &[], &text)?;
+        if is_paused {
+            first.signal(Signal::STOP)?
+        } else {
+            link.sever()
+        }
+        pids(&site, "x.b").await?;
+        ensure_dead_in_time(&site, &[&x[1..], &y[1..]].concat())?;
+        first.signal(Signal::CONT)?;
+        link.heal().await?;
+        site.candidates(&election(&site, "y"), 2).await?;
+    }
+    Ok(())
+}
+
+on_backends!(an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice);
+async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site) -> Result<()> {
+    let line = |form| format!("@every 1s echo $ELECT_TICK {form} >> ran\n");
+    let long = |schedule| format!("# elect: --name long\n{schedule} echo >> long; {UNTIL_GO}\n");
+    let old = line("old") + &job("fails", "false") + &long("@every 1s");
+    let new = long(RARELY) + &line("new") + "@every 2s echo >> added\n";
+    let (first, second) = (start(&site, "a", &[], &old)?, start(&site, "b", &[], &old)?);
+    site.candidates(&election(&site, "long"), 2).await?;
+    has(&site, "long", 1, "").await?;
+    status_until(&site, |status| status.code == Some(1) && status.stdout.contains("fails: the tick")).await?;
+
+    reload(&site, &first, "a", &new)?;
+    first.logs("may be its earlier form").await?;
+    second.logs("has another file").await?;
+    reload(&site, &second, "b", &format!("{new}61 * * * * true\n"))?;
+    second.logs("the jobs stay as they were: b:5: ").await?;
+    has(&site, "added", 1, "").await?;
+    let ran = has(&site, "ran", lines(&site, "ran").len() + 1, "").await?;
+    site.assert_no_stall();
+    assert!(ran.iter().all(|line| line.ends_with("old")), "{ran:?}");
+
+    reload(&site, &second, "b", &new)?;
+    assert_once_each(&has(&site, "ran", 1, "new").await?);
+    write(&site, "go", "")?;
+    let status =
+        status_until(&site, |status| !status.stdout.contains("fails") && status.stdout.contains(RARELY))
+            .await?;
+    let long = status.stdout.lines().find(|line| line.contains(RARELY)).unwrap_or_default();
+    assert!(long.contains(" 1 finished") && lines(&site, "long").len() == 1, "{status:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_line_that_is_named_during_its_run_does_not_run_beside_itself() -> Result<()> {
+    let site = Site::any().await?;
+    let command = format!("echo $ELECT_TICK >> ran; {UNTIL_GO}");
+    let host = start(&site, "a", &[], &format!("@every 1s {command}\n"))?;
+    host.prints("started").await?;
+    reload(&site, &host, "a", &job("named --catch-up 1000", &command))?;
+    host.logs("the job waits until").await?;
+    assert_eq!(lines(&site, "ran").len(), 1);
+    write(&site, "go", "")?;
+    let ran = has(&site, "ran", 2, "").await?;
+    assert_eq!(ran[1].parse::<Tick>()?.unix_seconds(), ran[0].parse::<Tick>()?.unix_seconds() + 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn status_is_red_for_a_failed_job_until_its_line_is_removed_and_without_hosts() -> Result<()> {
+    // A listing must not show the jobs of other tests, as it does on Raft.
+    let Some(site) = Site::on(testkit::Backend::Etcd).await? else { return Ok(()) };
+    let listing = async |code, text: &str| {
+        let is_it = |status: &Ended| status.code == Some(code) && status.stdout.contains(text);
+        until(text, PATIENCE, || async { Ok(Some(finish(&site.elect(&["status"])).await?).filter(is_it)) })
+            .await
+    };
+    let idle = format!("{RARELY} true\n");
+    let host = start(&site, "a", &[], &(job("fails", "exit 3") + &idle))?;
+    listing(1, "  3\n").await?;
+    reload(&site, &host, "a", &idle)?;
+    assert!(!listing(0, "jobs: 1").await?.stdout.contains("fails"));
+    assert_eq!(children(host.id()), [0; 0]);
+    host.signal(Signal::TERM)?;
+    listing(1, "no host runs").await.map(drop)
+}
+
+#[tokio::test]
+async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> {
+    let site = Site::any().await?;
+    let text = format!(
+        "# elect: --name x\n{RARELY} mkdir lock || exit; {UNTIL_GO}; rmdir lock; echo $ELECT_TICK; exit 3\n"
+    );
+    let _host = start(&site, "a", &[], &text)?;
+    status_until(&site, |status| status.stdout.contains(RARELY)).await?;
+    let first = start(&site, "b", &["--now", "x"], &text)?;
+    first.prints("started").await?;
+    let second = start(&site, "c", &["--now", &election(&site, "x")], &text)?;
+    site.candidates(&election(&site, "x"), 2).await?;
+    write(&site, "go", "")?;
+    let (first, second) = (first.ended().await?, second.ended().await?);
+    assert!(
+        first.code == Some(3) && second.code == Some(3) && first.stdout != second.stdout,
+        "{first:?} {second:?}"
+    );
+    let status = status_until(&site, |_| true).await?;
+    assert!(status.code == Some(0) && status.stdout.contains(" 0 finished  "), "{status:?}");
+    assert!(status.stdout.contains("(by hand)  c ") && status.stdout.ends_with("  3\n"), "{status:?}");
+
+    let unknown = finish(&crontab(&site, "a", &["--now", "y"])).await?;
+    assert!(unknown.code == Some(125) && unknown.stderr.contains("one of x"), "{unknown:?}");
+    let check =
+        finish(crontab(&site, "a", &["--check"]).env_remove("ELECT_URL").env("TZ", "Asia/Tokyo")).await?;
+    assert_eq!(check.stdout.matches("-02-28T15:00:00Z").count(), 3, "{check:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_signal_to_the_process_group_lets_every_tick_finish() -> Result<()> {
+    let site = Site::any().await?;
+    write(&site, "a", &(job("x", UNTIL_GO) + &job("y", UNTIL_GO)))?;
+    let host = Running::start(&wrapped(&["setsid"], &crontab(&site, "a", &["--drain", "1h"])))?;
+    tokio::try_join!(host.prints("x: started"), host.prints("y: started"))?;
+    finish(Command::new("sh").args(["-c", &format!("kill -TERM -{}", host.id())])).await?;
+    host.logs("draining").await?;
+    write(&site, "go", "")?;
+    host.ended().await?;
+    let status = status_until(&site, |_| true).await?;
+    assert_eq!(status.stdout.matches(" 1 finished").count(), 2, "{status:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_line_means_what_it_means_to_debians_cron() -> Result<()> {
+    const VARIABLES: [&str; 14] = [
+        "A = b c  ",
+        "A=\"\"",
+        "A=' '",
+        "A=\" b  c  \"",
+        "A=\"'b'\"",
+        "A='\" b \"'",
+        "A=b\"",
+        "A=b #c",
+        "A==b",
+        "A=b\\",
+        "A=~/$HOME%\\%",
+        "'A' = c",
+        "\t A=b\r",
+        "#A=c",
+    ];
+    const COMMANDS: [&str; 14] = [
+        "a", "a%", "a%b", "a%b%", "a%%", "a%b%%c", r"a\\%b", r"a\\\%b", r"a%b\\c", r"a%b\\%c", r"a%b\",
+        r"a\n\", "'a%b' #c", "A=b  ",
+    ];
+    if !need::has(Tool::Cron) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let folder = site.folder.path().display();
+    let text = |program: &str, schedule: &str| {
+        let cases = VARIABLES.iter().zip(COMMANDS).enumerate();
+        let cases = cases.map(|(n, (variable, command))| {
+            format!("OUT={program}.{n}\n{variable}\n {schedule}\t {command}\n")
+        });
+        format!("SHELL=/usr/local/bin/record\nHOME={folder}/home\n{}", cases.collect::<String>())
+    };
+    fs::create_dir(site.folder.path().join("home"))?;
+    let machine = Machine::new("oracle")?;
+    let record = r#"{ printf '[%s]' "$A" "$PWD" "$@"; cat; echo end; } > $OUT.new; mv $OUT.new ../$OUT"#;
+    machine.install("/usr/local/bin/record", &format!("#!/bin/sh\n{record}\n"))?;
+    machine.install("/etc/for-cron", &text("cron", "@reboot"))?;
+    machine.install("/etc/for-elect", &text("elect", "@every 2s"))?;
+    let both = format!("crontab /etc/for-cron && cron && exec elect crontab {} /etc/for-elect", name(&site));
+    let both = Running::start(machine.command(&["sh", "-c", &both]).env("ELECT_URL", site.lasting_url()))?;
+    for n in 0..COMMANDS.len() {
+        let seen = async |program| {
+            has(&site, &format!("{program}.{n}"), 1, "end").await.with_context(|| both.stderr())
+        };
+        assert_eq!(seen("elect").await?, seen("cron").await?, "{:?}, {:?}", VARIABLES[n], COMMANDS[n]);
+    }
+    Ok(())
+}
+
+/// Starts a host with lines that never run, and waits until it is idle.
+async fn idle_host(site: &Site, url: &str, count: usize) -> Result<Running> {
+    let host = start(
+        site,
+        "a",
+        &["--url", url],
+        &(0..count).map(|n| format!("{RARELY} true {n}\n")).collect::<String>(),
+    )?;
+    status_until(site, |status| status.stdout.matches(RARELY).count() == count).await?;
+    sleep(site.service.ttl()).await;
+    Ok(host)
+}
+
+on_backends!(twenty_idle_lines_cost_at_most_twice_what_one_does);
+async fn twenty_idle_lines_cost_at_most_twice_what_one_does(site: Site) -> Result<()> {
+    let mut costs = Vec::new();
+    for count in [1, 20] {
+        let (link, url) = site.proxied().await?;
+        let host = idle_host(&site, &url, count).await?;
+        // With a delay, the link counts what the host sends.
+        link.delay(Direction::ToServer, Duration::from_millis(1));
+        let before = link.disturbed();
+        sleep(site.service.ttl() * 2).await;
+        assert_eq!(children(host.id()), [0; 0]);
+        costs.push([link.disturbed() - before, Usage::of(host.id())?.resident]);
+        host.signal(Signal::TERM)?;
+        host.ended().await?;
+    }
+    println!(
+        "{}: packets and bytes of memory, with 1 and 20 lines: {costs:?}",
+        site.url().split(':').next().unwrap_or_default()
+    );
+    assert!(costs[0].iter().zip(costs[1]).all(|(one, twenty)| (1..=2 * one).contains(&twenty)), "{costs:?}");
+    Ok(())
+}
