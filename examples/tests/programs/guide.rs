@@ -152,8 +152,9 @@ fn the_pages_list_the_dependencies_of_their_programs() -> Result<()> {
     let (ours, facade, locked) = (read("examples/Cargo.toml")?, read("Cargo.toml")?, read("Cargo.lock")?);
     let (_, dependencies) = ours.split_once("[dependencies]").context("no dependencies")?;
     let crates: Vec<&str> = dependencies.lines().filter_map(|line| line.split([' ', '.']).next()).collect();
-    // That page's program is on an older client, and is built as a project of its own.
-    for (name, page) in pages()?.into_iter().filter(|(name, _)| name != "postgres-client.md") {
+    // The first has no program. That of the second is on an older client, and is built as a project of its own.
+    let others = ["crontab.md", "postgres-client.md"];
+    for (name, page) in pages()?.into_iter().filter(|(name, _)| !others.contains(&&**name)) {
         let (manifest, code) = (blocks(&page, "toml")[0].1, blocks(&page, "rust")[0].1);
         let tokens = code.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
         let roots = tokens.filter_map(|token| Some(token.split_once("::")?.0.replace('_', "-")));
