@@ -86,8 +86,8 @@ struct Daemon<'a> {
     started: BTreeMap<String, Started>,
     /// Each returns its election. None may be dropped, or wait for anything else: it supervises a command.
     jobs: FuturesUnordered<LocalBoxFuture<'a, String>>,
-    /// For the name of a job that has not started yet, that of the job which it seems to replace.
-    earlier_forms: BTreeMap<String, String>,
+    /// For the name of a job that has not started yet, those of the jobs which it may replace.
+    earlier_forms: BTreeMap<String, Vec<String>>,
     /// Those that were logged, and still hold.
     warnings: BTreeSet<String>,
 }
@@ -175,7 +175,7 @@ impl Daemon<'_> {
             let (election, schedule) = (line.election(), line.job.schedule.to_string());
             tracing::info!(event = "scheduled", election, line = line.number, schedule, "read a job");
             self.earlier_forms
-                .extend(old.other_form(line.name(), &new).map(|other| (line.name().into(), other.into())));
+                .extend(old.other_forms(line.name(), &new).map(|forms| (line.name().into(), forms)));
         }
         let (needed, limit) = (limits::DESCRIPTORS + lines.len() * DESCRIPTORS_PER_RUN, limits::open_files());
         if needed > limit {
@@ -198,7 +198,7 @@ impl Daemon<'_> {
             job.is_wanted.send_replace(false);
         }
         let Some(left) = left else { return };
-        self.earlier_forms.extend(left.into_iter().map(|(name, (_, other))| (name.into(), other.into())));
+        self.earlier_forms.extend(left.into_iter().map(|(name, (_, forms))| (name.into(), forms)));
         let warnings = hosts.warnings(&own);
         for warning in warnings.difference(&self.warnings) {
             tracing::warn!(event = "versions", "{warning}");
@@ -208,8 +208,9 @@ impl Daemon<'_> {
             self.started.entry(line.election().to_owned()).or_insert_with(|| {
                 let ((is_wanted, wanted), (signals, received)) =
                     (watch::channel(true), mpsc::unbounded_channel());
-                let earlier = self.earlier_forms.remove(line.name()).filter(|other| other != line.name());
-                let earlier = earlier.map(|other| format!("{}.{other}", self.source.hosts));
+                let earlier = self.earlier_forms.remove(line.name()).unwrap_or_default();
+                let earlier = earlier.iter().filter(|other| *other != line.name());
+                let earlier = earlier.map(|other| format!("{}.{other}", self.source.hosts)).collect();
                 self.jobs.push(run_job(line.clone(), earlier, self.session, wanted, received).boxed_local());
                 Started { line: line.clone(), is_wanted, signals }
             });
@@ -226,10 +227,10 @@ impl Daemon<'_> {
 }
 
 /// Runs the ticks of a line, while it is wanted or until something goes wrong. Returns its election.
-/// It goes on where the job of the election `earlier` stops.
+/// It goes on where the jobs of the elections `earlier` stop.
 async fn run_job(
     line: Line,
-    earlier: Option<String>,
+    earlier: Vec<String>,
     session: &Session<'_>,
     mut is_wanted: watch::Receiver<bool>,
     mut signals: mpsc::UnboundedReceiver<Received>,
@@ -239,14 +240,19 @@ async fn run_job(
     let schedule = async {
         let supervisor = supervisor;
         let coordinator = session.connect(&line.job.program.election).await?;
-        let mut job = line.job.scheduler(coordinator)?.leaving_between_ticks();
-        if let Some(earlier) = &earlier {
-            let record = tokio::select! {
+        let mut records = Vec::new();
+        for earlier in &earlier {
+            tokio::select! {
                 () = supervisor.closed() => return Ok(()),
-                record = final_record(coordinator, earlier).instrument(span.clone()) => record?,
-            };
-            job = record.iter().fold(job, Job::replacing);
+                record = final_record(coordinator, earlier).instrument(span.clone()) => records.extend(record?),
+            }
         }
+        // It may replace any of them, and must not repeat a tick.
+        let furthest = records.iter().max_by_key(|record| record.last.map(|last| last.tick));
+        let job = furthest
+            .into_iter()
+            .fold(line.job.scheduler(coordinator)?, Job::replacing)
+            .leaving_between_ticks();
         job.lead_until(supervisor.closed(), session.candidate.clone(), |run| {
             Attempt::hand_over(run, &supervisor)
         })

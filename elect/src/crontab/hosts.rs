@@ -51,18 +51,16 @@ impl Version {
         Self(lines.iter().map(entry).collect())
     }
 
-    /// The name of what may be the line `name` of `own` in another form: that job with another schedule, or a job with its
-    /// schedule that `own` lacks.
-    pub(super) fn other_form(&self, name: &str, own: &Self) -> Option<&str> {
+    /// The names of what may be the line `name` of `own` in another form: that job with another schedule, or the jobs with
+    /// its schedule that `own` lacks. `None` if there are none.
+    pub(super) fn other_forms(&self, name: &str, own: &Self) -> Option<Vec<String>> {
         let schedule = own.0.get(name)?.schedule;
-        let found = match self.0.get_key_value(name) {
-            Some(same) => Some(same).filter(|(_, theirs)| theirs.schedule != schedule),
-            None => self
-                .0
-                .iter()
-                .find(|(other, theirs)| theirs.schedule == schedule && !own.0.contains_key(*other)),
-        };
-        found.map(|(name, _)| name.as_str())
+        if let Some(same) = self.0.get(name) {
+            return (same.schedule != schedule).then(|| vec![name.to_owned()]);
+        }
+        let is_replaced =
+            |other: &&String| self.0[*other].schedule == schedule && !own.0.contains_key(*other);
+        Some(Vec::from_iter(self.0.keys().filter(is_replaced).cloned())).filter(|forms| !forms.is_empty())
     }
 
     /// The names of the jobs that only one has, or that differ.
@@ -91,17 +89,17 @@ impl Hosts {
         Self(queue.into_iter().map(|host| (host.id, Version::decode(&host.value))).collect())
     }
 
-    /// Of the jobs in `own`, those that are left to a host ahead: with its id, and its name for the job. `None` until `own`
+    /// Of the jobs in `own`, those that are left to a host ahead: with its id, and its forms of the job. `None` until `own`
     /// is in the queue.
     pub(super) fn left_to_others<'a>(
         &'a self,
         own: &'a Version,
-    ) -> Option<BTreeMap<&'a str, (&'a str, &'a str)>> {
+    ) -> Option<BTreeMap<&'a str, (&'a str, Vec<String>)>> {
         let ahead = &self.0[..self.0.iter().position(|(_, version)| version.as_ref() == Some(own))?];
         let left = |name: &'a String| {
             let mut versions =
                 ahead.iter().filter_map(|(id, version)| Some((id.as_str(), version.as_ref()?)));
-            versions.find_map(|(id, version)| Some((name.as_str(), (id, version.other_form(name, own)?))))
+            versions.find_map(|(id, version)| Some((name.as_str(), (id, version.other_forms(name, own)?))))
         };
         Some(own.0.keys().filter_map(left).collect())
     }
@@ -119,7 +117,8 @@ impl Hosts {
                 ),
             });
         }
-        for (name, (id, other)) in self.left_to_others(own).unwrap_or_default() {
+        for (name, (id, forms)) in self.left_to_others(own).unwrap_or_default() {
+            let other = forms.join(" or ");
             warnings.insert(format!(
                 "{name} does not run here while {id:?} has what may be its earlier form, {other}: give all \
                  hosts the same file and time zone"

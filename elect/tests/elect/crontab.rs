@@ -256,6 +256,19 @@ async fn a_line_that_is_named_during_its_run_does_not_run_beside_itself() -> Res
 }
 
 #[tokio::test]
+async fn of_two_edited_lines_neither_repeats_the_ticks_that_the_other_has_missed() -> Result<()> {
+    let site = Site::any().await?;
+    let text = |[slow, quick]: [&str; 2]| job(slow, UNTIL_GO) + &job(quick, "echo $ELECT_TICK >> ran");
+    let host = start(&site, "a", &["--catch-up", "1000"], &text(["a", "b"]))?;
+    has(&site, "ran", 3, "").await?;
+    reload(&site, &host, "a", &text(["c", "d"]))?;
+    host.logs("the job waits until").await?;
+    write(&site, "go", "")?;
+    assert_once_each(&has(&site, "ran", lines(&site, "ran").len() + 1, "").await?);
+    Ok(())
+}
+
+#[tokio::test]
 async fn status_is_red_for_a_failed_job_until_its_line_is_removed_and_without_hosts() -> Result<()> {
     // A listing must not show the jobs of other tests, as it does on Raft.
     let Some(site) = Site::on(testkit::Backend::Etcd).await? else { return Ok(()) };

@@ -102,7 +102,7 @@ fn only_an_edited_line_is_left_to_another_version() {
         ("# elect: --name named\n@daily a\n@hourly b\n", &[2]),
     ] {
         let lines = lines(text);
-        let left = lines.iter().filter(|line| old.other_form(line.name(), &Version::of(&lines)).is_some());
+        let left = lines.iter().filter(|line| old.other_forms(line.name(), &Version::of(&lines)).is_some());
         assert_eq!(left.map(|line| line.number).collect::<Vec<_>>(), expected, "{text}");
     }
 }
