@@ -42,5 +42,11 @@ pub(crate) fn all(PackageArguments { profile, all_features }: &PackageArguments)
 
 pub(crate) fn crates() -> Result<()> {
     let dry_run = ["publish", "--dry-run", "--workspace", "--all-features", "--locked"];
-    machine::provide(machine::needs::BUILD)?.to(Run::cargo().args(dry_run)).succeed()
+    // Cargo caches our packages by their folder and version, and would verify against those of an earlier commit.
+    let commit = Run::new("git").args(["rev-parse", "--short", "HEAD"]).output()?;
+    let folder = target_dir().join(format!("crates-{}", commit.trim()));
+    let dry_run = Run::cargo().args(dry_run).args(["--target-dir"]).args([&folder]);
+    let verified = machine::provide(machine::needs::BUILD)?.to(dry_run).succeed();
+    let _ = std::fs::remove_dir_all(folder);
+    verified
 }
