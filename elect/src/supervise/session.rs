@@ -18,8 +18,8 @@ use super::{
     children::Children,
     folder::Folder,
     grace::{self, Grace},
+    live_commands::LiveCommands,
     signals::{Received, Signals},
-    tally::Tally,
 };
 use crate::{
     candidacy::Candidacy,
@@ -72,7 +72,7 @@ pub(crate) struct Session<'a> {
     pub(crate) is_verbose: bool,
     /// It has no main child: each command has a sibling of it.
     pub(crate) children: Children,
-    pub(super) tally: Tally,
+    pub(super) live_commands: LiveCommands,
     /// The session file and the temporary folder, both absolute.
     pub(super) file: PathBuf,
     pub(super) folder: PathBuf,
@@ -103,7 +103,7 @@ impl<'a> Session<'a> {
             // cron mails all output.
             is_verbose: global.json || one_shot.is_none(),
             children,
-            tally: Tally::new()?,
+            live_commands: LiveCommands::new()?,
             file,
             folder: folder.path().to_owned(),
             url,

@@ -19,7 +19,7 @@ use super::{
     folder::Folder,
     grace::Grace,
     input::Input,
-    relay::Relay,
+    prefixed_output::PrefixedOutput,
     running::{Event, Limits, Running, reason_to_end},
     session::{READS_PER_TTL, Session, SessionOptions},
     signals::{Received, Signals, Source},
@@ -73,7 +73,7 @@ pub(crate) struct Supervisor<'a> {
 struct Channels {
     orders: Orders,
     checkpoint: Option<CheckpointSocket>,
-    relay: Option<Relay>,
+    output: Option<PrefixedOutput>,
 }
 
 impl<'a> Supervisor<'a> {
@@ -127,14 +127,15 @@ impl<'a> Supervisor<'a> {
             Err(_) => watchdog.env_remove(checkpoint_socket::VARIABLE),
         };
         self.input.connect(&mut watchdog).context("cannot open a pipe")?;
-        let relay =
-            self.names_output.then(|| Relay::connect(&mut watchdog, election.as_str(), session.global.json));
-        let relay = relay.transpose().context("cannot read the command's output")?;
-        session.tally.add()?;
-        let started = self.children.start(&mut watchdog).inspect_err(|_| _ = session.tally.remove());
+        let output = self
+            .names_output
+            .then(|| PrefixedOutput::connect(&mut watchdog, election.as_str(), session.global.json));
+        let output = output.transpose().context("cannot read the command's output")?;
+        session.live_commands.add()?;
+        let started = self.children.start(&mut watchdog).inspect_err(|_| _ = session.live_commands.remove());
         started.context("cannot start the watchdog")?;
         self.children.keep_main_running();
-        Ok(Channels { orders, checkpoint: checkpoint.ok(), relay })
+        Ok(Channels { orders, checkpoint: checkpoint.ok(), output })
     }
 
     /// Runs COMMAND. Whatever it returns, no process of COMMAND is left.
@@ -145,7 +146,7 @@ impl<'a> Supervisor<'a> {
         limits: Limits,
         signals: &mut impl Source,
     ) -> Result<Ended> {
-        let Channels { orders, checkpoint, relay } = self.channels()?;
+        let Channels { orders, checkpoint, output } = self.channels()?;
         let Self { session, program, linger, children, folder, input, next, .. } = self;
         let drain = Drain::new(limits.drain, program.detached.is_some(), children, session.global);
         let leadership = duty.leadership();
@@ -156,15 +157,15 @@ impl<'a> Supervisor<'a> {
         show_progress();
         if session.is_verbose {
             duty.log_start();
-            // So that the line comes before COMMAND's. With a relay there are other jobs, which must not wait.
-            if relay.is_none() {
+            // So that the line comes before COMMAND's. With prefixed output there are other jobs, which must not wait.
+            if output.is_none() {
                 stderr::flush(ttl / READS_PER_TTL);
             }
         }
         let claim = leadership.claim();
         let mut running = Running::new(&claim, &orders, grace, drain);
         if let Err(error) = folder.begin(running.deadline) {
-            *next = Some(Channels { orders, checkpoint, relay });
+            *next = Some(Channels { orders, checkpoint, output });
             return Err(error);
         }
         children.note_bystanders();
@@ -244,8 +245,8 @@ impl<'a> Supervisor<'a> {
         if ended.code.is_none() {
             children.kill_all().await;
         }
-        session.tally.remove();
-        OptionFuture::from(relay.map(Relay::finish)).await;
+        session.live_commands.remove();
+        OptionFuture::from(output.map(PrefixedOutput::finish)).await;
         match ended.code {
             Some(code) if session.is_verbose => {
                 tracing::info!(event = "ended", election, code, "the command has ended");
@@ -274,7 +275,7 @@ impl<'a> Supervisor<'a> {
     pub(crate) async fn close(&mut self) {
         self.children.kill_main().await;
         if self.next.take().is_some() {
-            self.session.tally.remove();
+            self.session.live_commands.remove();
         }
     }
 }

@@ -43,9 +43,9 @@ use super::{
     dead_session::{self, Proof},
     deadline_file,
     exec::{Exec, own_program},
+    live_commands::LiveCommands,
     session::Session,
     signals::{Received, Signals},
-    tally::Tally,
 };
 use crate::{exit, options::Global, stderr};
 
@@ -175,8 +175,8 @@ pub(crate) struct Watchdog {
     pipe: i32,
     /// That of the pipe for the report.
     report: i32,
-    /// That of the session's tally.
-    tally: i32,
+    /// That of the session's count of live commands.
+    live_commands: i32,
     /// The parent's temporary folder, to remove if it dies.
     folder: PathBuf,
     session_file: PathBuf,
@@ -203,7 +203,8 @@ impl Watchdog {
         command: &[OsString],
     ) -> Command {
         let mut watchdog = own_program("_watchdog", session.global);
-        let pipes = [orders.writer.as_raw_fd(), orders.report.as_raw_fd(), session.tally.descriptor()];
+        let pipes =
+            [orders.writer.as_raw_fd(), orders.report.as_raw_fd(), session.live_commands.descriptor()];
         watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.folder, &session.file]);
         watchdog.arg(humantime::format_duration(linger).to_string()).arg("--").args(command);
         watchdog
@@ -216,13 +217,13 @@ impl Watchdog {
         let of_parent = |pipe| format!("/proc/{}/fd/{pipe}", self.parent);
         let pipe = pipe::OpenOptions::new().open_receiver(of_parent(self.pipe));
         let report = pipe::OpenOptions::new().open_sender(of_parent(self.report));
-        let tally = Tally::open(&of_parent(self.tally));
+        let live_commands = LiveCommands::open(&of_parent(self.live_commands));
         let parent = ProcessId::with_parent(self.parent);
         ensure!(parent_id() == self.parent, "`elect run` has died");
         let (parent, _) = parent?;
         let mut orders = BufReader::new(pipe.context("cannot open the pipe from `elect run`")?).lines();
         let report = report.context("cannot open the pipe to `elect run`")?;
-        let tally = tally.context("cannot open the tally of `elect run`")?;
+        let live_commands = live_commands.context("cannot open the count of live commands of `elect run`")?;
 
         let mut file = None;
         let mut input;
@@ -262,7 +263,7 @@ impl Watchdog {
             if let Some(file) = &file {
                 deadline_file::remove(file);
             }
-            if tally.remove() {
+            if live_commands.remove() {
                 dead_session::end_and_log(&self.session_file, Proof::WatchdogOf(parent), self.linger).await;
                 let _ = fs::remove_dir_all(&self.folder);
             }

@@ -1,4 +1,4 @@
-//! [`Relay`]: copies the output of COMMAND to that of `elect`, with the election's name on each line.
+//! [`PrefixedOutput`]: copies the output of COMMAND to that of `elect`, with the election's name on each line.
 
 use std::{
     convert::Infallible,
@@ -28,12 +28,12 @@ const LAST_LINES: Duration = Duration::from_secs(1);
 const MAX_WAITING: usize = 256;
 
 /// It has a thread for each stream. If the output of `elect` is read slowly, COMMAND waits.
-pub(super) struct Relay {
+pub(super) struct PrefixedOutput {
     /// Closed when both threads have ended.
     threads: mpsc::Receiver<Infallible>,
 }
 
-impl Relay {
+impl PrefixedOutput {
     pub(super) fn connect(command: &mut Command, election: &str, json: bool) -> io::Result<Self> {
         let (running, threads) = mpsc::channel(1);
         let start = |stream: &'static str, write: fn(&[u8]) -> io::Result<()>| -> io::Result<PipeWriter> {

@@ -1,4 +1,4 @@
-//! [`Tally`]: how many commands of a session are not yet proven dead.
+//! [`LiveCommands`]: how many commands of a session are not yet proven dead.
 //!
 //! It is a pipe with a byte for each, so it outlives `elect`, and nothing can clean it away. If `elect` dies, each watchdog
 //! takes a byte once its command is dead, and the one that leaves none ends the session. The byte of a watchdog that was
@@ -11,9 +11,9 @@ use rustix::io::{ioctl_fionread, read, write};
 
 use super::watchdog::{both_ends, open_both_ends};
 
-pub(super) struct Tally(OwnedFd);
+pub(super) struct LiveCommands(OwnedFd);
 
-impl Tally {
+impl LiveCommands {
     pub(super) fn new() -> Result<Self> {
         both_ends().map(Self)
     }
