@@ -3,6 +3,7 @@
 use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
+    fmt::Display,
     fs, io, panic,
     process::{self, Command},
     rc::{Rc, Weak},
@@ -44,8 +45,9 @@ const OF_THIS_THREAD: WaitOptions = WaitOptions::from_bits_retain(0x4000_0000 | 
 /// - those of other threads, such as the credential plugin of a kubeconfig. The library that starts them also reaps them;
 /// - *bystanders*, which were there before the command. A shell leaves one for `> >(tee log)`.
 ///
-/// For several commands at a time, each has a [sibling](Self::sibling), whose main child must be a subreaper too. Then an
-/// orphan comes here only from a main child that was killed, and counts as a process of every command that ran then.
+/// For several commands at a time, each has a [sibling](Self::sibling), whose main child must be a subreaper too, and lead
+/// a session. Then an orphan comes here only from a main child that was killed. Its session tells whose it is. A daemon
+/// has left that, and counts as a process of every command that ran then.
 pub(crate) struct Children {
     changed: unix::Signal,
     /// How long to wait for `changed` before looking anyway.
@@ -55,8 +57,6 @@ pub(crate) struct Children {
     main: Option<Rc<Main>>,
     /// The descendants that the last search found, except those that `/proc` hides.
     known: Vec<ProcessId>,
-    /// Children from before the command that may be a sibling's. One that survives SIGKILL must not hold up this one too.
-    earlier: Vec<ProcessId>,
 }
 
 /// What siblings share, because each may reap any child.
@@ -73,11 +73,30 @@ struct Main {
     /// How it ended, once it is reaped. Its pid may then be reused.
     ended: OnceCell<WaitStatus>,
     is_resumed: Cell<bool>,
+    /// False once no child is in its session. Only then can another session get that id.
+    has_session: Cell<bool>,
+    /// The unreaped children from before its command. They may be a sibling's, so they are no bystanders.
+    earlier: RefCell<Vec<u32>>,
 }
 
 impl Family {
-    fn unreaped_mains(&self) -> impl Iterator<Item = Rc<Main>> {
-        self.mains.iter().filter_map(Weak::upgrade).filter(|main| main.ended.get().is_none())
+    fn mains(&self) -> impl Iterator<Item = Rc<Main>> {
+        self.mains.iter().filter_map(Weak::upgrade)
+    }
+
+    /// Call it for each child that is reaped, since its pid may be reused.
+    fn forget(&mut self, child: u32) {
+        self.bystanders.retain(|other| *other != child);
+        self.mains().for_each(|main| main.earlier.borrow_mut().retain(|other| *other != child));
+    }
+
+    fn forget_empty_sessions(&self) {
+        for main in self.mains() {
+            if main.ended.get().is_some() && main.has_session.get() {
+                let children = own_children().unwrap_or_default();
+                main.has_session.set(children.into_iter().any(|child| is_in_session(child, main.pid)));
+            }
+        }
     }
 }
 
@@ -107,7 +126,6 @@ impl Children {
             family,
             main: None,
             known: Vec::new(),
-            earlier: Vec::new(),
         })
     }
 
@@ -125,10 +143,10 @@ impl Children {
         let mut children = own_children().unwrap_or_default();
         children.retain(|pid| Some(*pid) != self.main().map(number));
         let mut family = self.family.borrow_mut();
-        if family.mains.iter().filter_map(Weak::upgrade).count() <= 1 {
+        if family.mains().count() <= 1 {
             family.bystanders = children;
-        } else {
-            self.earlier = children.into_iter().filter_map(identify).collect();
+        } else if let Some(main) = &self.main {
+            main.earlier.replace(children);
         }
     }
 
@@ -146,7 +164,13 @@ impl Children {
     pub(crate) fn start(&mut self, command: &mut Command) -> Result<()> {
         let child =
             command.spawn().context("cannot start a process: check `ulimit -u` and the pids limit")?;
-        let main = Main { pid: Pid::from_child(&child), ended: OnceCell::new(), is_resumed: false.into() };
+        let main = Main {
+            pid: Pid::from_child(&child),
+            ended: OnceCell::new(),
+            is_resumed: false.into(),
+            has_session: true.into(),
+            earlier: RefCell::default(),
+        };
         let mains = &mut self.family.borrow_mut().mains;
         mains.push(Rc::downgrade(self.main.insert(Rc::new(main))));
         mains.retain(|main| main.strong_count() > 0);
@@ -276,7 +300,7 @@ impl Children {
         for _ in 0..2 {
             let mut queue: VecDeque<_> = match self.roots() {
                 Some(roots) => roots.into_iter().map(listed).collect(),
-                None => scanned(process::id()).into(),
+                None => scanned(process::id()).into_iter().filter(|(pid, _)| !self.is_other(*pid)).collect(),
             };
             while let Some((pid, process)) = queue.pop_front() {
                 if identify(pid) == process && seen.insert(pid) {
@@ -294,46 +318,54 @@ impl Children {
     /// The children that belong to the command. `None` if the kernel does not list them.
     fn roots(&self) -> Option<Vec<u32>> {
         let mut children = own_children()?;
-        let others = self.others();
-        children.retain(|pid| !others.contains(pid));
+        children.retain(|child| !self.is_other(*child));
         Some(children)
     }
 
-    /// The children that are known not to be this command's.
-    fn others(&self) -> Vec<u32> {
+    /// Whether a child is known not to be this command's.
+    fn is_other(&self, child: u32) -> bool {
         let family = self.family.borrow();
-        let mains = family.unreaped_mains().map(|main| main.pid).filter(|pid| Some(*pid) != self.main());
-        let earlier = self.earlier.iter().filter(|child| identify(child.pid) == Some(**child));
-        mains
-            .map(number)
-            .chain(earlier.map(|child| child.pid))
-            .chain(family.bystanders.iter().copied())
-            .collect()
+        let is_own = |main: &Rc<Main>| self.main.as_ref().is_some_and(|own| Rc::ptr_eq(own, main));
+        let mut siblings = family.mains().filter(|main| !is_own(main));
+        let has_child = |main: Rc<Main>| {
+            (main.ended.get().is_none() && number(main.pid) == child)
+                || (main.has_session.get() && is_in_session(child, main.pid))
+        };
+        siblings.any(has_child)
+            || self.main.as_ref().is_some_and(|own| own.earlier.borrow().contains(&child))
+            || family.bystanders.contains(&child)
     }
 
     /// Reaps. Returns `false` only if the kernel says that no child is left but the others. Its list omits none: a child
     /// leaves it only when this thread reaps it.
     pub(crate) fn any_left(&mut self) -> bool {
-        self.reap() && (self.others().is_empty() || self.roots().is_none_or(|roots| !roots.is_empty()))
+        let are_others =
+            |children: Vec<u32>| !children.is_empty() && children.iter().all(|child| self.is_other(*child));
+        self.reap() && !own_children().is_some_and(are_others)
     }
 
     /// Reaps the children that have ended. Returns `false` only if the kernel says that no child is left.
-    fn reap(&mut self) -> bool {
+    fn reap(&self) -> bool {
         loop {
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED | OF_THIS_THREAD) {
                 Ok(Some((pid, status))) => {
                     let mut family = self.family.borrow_mut();
-                    let main = family.unreaped_mains().find(|main| main.pid == pid);
+                    let main = family.mains().find(|main| main.pid == pid && main.ended.get().is_none());
                     match (main, status.stopped()) {
                         (Some(main), true) if main.is_resumed.get() => _ = kill_process(pid, Signal::CONT),
-                        (_, true) => {}
                         (Some(main), false) => _ = main.ended.set(status),
-                        (None, false) => family.bystanders.retain(|other| *other != number(pid)),
+                        _ => {}
+                    }
+                    if !status.stopped() {
+                        family.forget(number(pid));
                     }
                 }
                 Err(Errno::INTR) => {}
                 Err(Errno::CHILD) => return false,
-                Ok(None) | Err(_) => return true,
+                Ok(None) | Err(_) => {
+                    self.family.borrow().forget_empty_sessions();
+                    return true;
+                }
             }
         }
     }
@@ -351,6 +383,18 @@ pub(crate) fn exit_code(status: WaitStatus) -> u8 {
 
 fn number(pid: Pid) -> u32 {
     pid.as_raw_pid().cast_unsigned()
+}
+
+/// False also if `/proc` hides it.
+fn is_in_session(pid: u32, leader: Pid) -> bool {
+    group_and_session(pid).is_some_and(|(_, session)| session == number(leader))
+}
+
+/// Not `getpgid` and `getsid`, which cannot return the 0 that stands for a leader outside of the pid namespace.
+pub(super) fn group_and_session(process: impl Display) -> Option<(u32, u32)> {
+    let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(2);
+    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
 /// `None` if there is no such process, or `/proc` hides it.

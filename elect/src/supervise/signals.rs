@@ -199,10 +199,8 @@ fn is_in_group(command: Pid, group: u32) -> bool {
     }
 }
 
-/// Not `getpgid`, which cannot return the 0 that stands for a group outside of the pid namespace.
 fn process_group(process: impl Display) -> Option<u32> {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    stat.rsplit_once(')')?.1.split_whitespace().nth(2)?.parse().ok()
+    super::children::group_and_session(process).map(|(group, _)| group)
 }
 
 /// Whether the main thread has `signal` blocked, which a process inherits from its parent.
