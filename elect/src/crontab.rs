@@ -1,6 +1,7 @@
 //! `elect crontab`: runs each line of a crontab as a [`Job`](crate::job::Job), all in one session.
 
 mod daemon;
+mod edits;
 mod file;
 mod hosts;
 

@@ -11,6 +11,7 @@ use election::{
     Coordinator, CoordinatorExt, Kind,
     schedule::{self, Backoff, Once, Rerun, Schedule, Tick},
 };
+use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
@@ -32,7 +33,7 @@ use crate::{
 };
 
 // A doc comment would replace the help of the commands.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Args)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Args, Serialize)]
 pub(crate) struct JobOptions {
     /// Never starts a tick twice: an interrupted one is skipped, and a failed one is not tried again
     #[arg(long)]
@@ -223,7 +224,7 @@ impl Job {
         let job = tokio::select! {
             biased;
             () = supervisor.closed() => return Err(election::Loss::Closed.into()),
-            connected = session.connect(&self.program.election) => self.scheduler(connected?)?,
+            connected = session.connect(&self.program.election) => self.scheduler(&**connected?)?,
         };
         let (election, candidate) = (self.program.election.as_str(), session.candidate.clone());
         let (shutdown, work) = (supervisor.closed(), |run| Attempt::hand_over(run, &supervisor));

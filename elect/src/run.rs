@@ -118,7 +118,7 @@ impl Run {
     /// Connects and campaigns.
     async fn wait_for_turn(&self, session: &Session<'_>) -> Result<Turn> {
         let give_up_at = self.wait.map(|wait| Instant::now() + wait);
-        let coordinator = session.connect(&self.supervision.election).await?;
+        let coordinator = &**session.connect(&self.supervision.election).await?;
         let election = self.supervision.election.as_str();
         let id = session.candidate.id().as_str();
         if session.is_verbose {

@@ -3,11 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
-use election::schedule::Job;
 use futures::{
     FutureExt, StreamExt,
     future::{Fuse, LocalBoxFuture},
@@ -22,8 +22,9 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
+    edits::Edits,
     file::{Line, Source},
-    hosts::{Hosts, Member, Version, final_record},
+    hosts::{Member, REMIND_EVERY, Version},
 };
 use crate::{
     job::Attempt,
@@ -43,9 +44,6 @@ use crate::{
 /// The wait before a job whose scheduler or supervisor has failed is started again.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// How often the warnings about other versions of the file are repeated.
-const REMIND_EVERY: Duration = Duration::from_secs(600);
-
 /// What this process holds open for a job that runs.
 const DESCRIPTORS_PER_RUN: usize = 10;
 
@@ -64,10 +62,9 @@ pub(super) async fn run(source: &Source, options: &SessionOptions, global: &Glob
     let mut daemon = Daemon {
         source,
         session: &session,
-        lines: Vec::new(),
+        edits: Arc::new(Edits::new(source.hosts.clone())),
         started: BTreeMap::new(),
         jobs: FuturesUnordered::new(),
-        earlier_forms: BTreeMap::new(),
         warnings: BTreeSet::new(),
     };
     daemon.load(lines);
@@ -81,13 +78,12 @@ pub(super) async fn run(source: &Source, options: &SessionOptions, global: &Glob
 struct Daemon<'a> {
     source: &'a Source,
     session: &'a Session<'a>,
-    lines: Vec<Line>,
+    /// It has the file, and what is known of the other hosts.
+    edits: Arc<Edits>,
     /// By election, for each of `jobs`.
     started: BTreeMap<String, Started>,
     /// Each returns its election. None may be dropped, or wait for anything else: it supervises a command.
     jobs: FuturesUnordered<LocalBoxFuture<'a, String>>,
-    /// For the name of a job that has not started yet, those of the jobs which it may replace.
-    earlier_forms: BTreeMap<String, Vec<String>>,
     /// Those that were logged, and still hold.
     warnings: BTreeSet<String>,
 }
@@ -103,14 +99,13 @@ impl Daemon<'_> {
     /// Returns after a signal or a fatal error, when all jobs have ended.
     async fn serve(&mut self, signals: &mut Signals) -> Result<u8> {
         let Self { source, session, .. } = *self;
-        let (own, hosts) =
-            (watch::Sender::new(Version::of(&self.lines)), watch::Sender::new(Hosts::default()));
+        let Edits { own, hosts, .. } = &*self.edits.clone();
         let mut changes = hosts.subscribe();
         let member = async {
-            let coordinator = session.connect(&source.hosts).await?;
+            let coordinator = &**session.connect(&source.hosts).await?;
             // A priority would reorder the versions.
             let candidate = session.candidate.clone().with_priority(0);
-            Member { coordinator, election: &source.hosts, candidate }.run(own.subscribe(), &hosts).await
+            Member { coordinator, election: &source.hosts, candidate }.run(own.subscribe(), hosts).await
         };
         let mut member = Box::pin(member);
         let mut reading = pin!(Fuse::terminated());
@@ -129,11 +124,7 @@ impl Daemon<'_> {
                     _ => {}
                 },
                 Ok(read) = &mut reading => match read {
-                    Ok(lines) => {
-                        self.load(lines);
-                        let version = Version::of(&self.lines);
-                        own.send_if_modified(|own| std::mem::replace(own, version) != *own);
-                    }
+                    Ok(lines) => self.load(lines),
                     Err(error) => tracing::error!(event = "refused", "the jobs stay as they were: {error:#}"),
                 },
                 Err(error) = &mut member => break Err(error),
@@ -146,7 +137,7 @@ impl Daemon<'_> {
                 _ = reaper.main_ended() => {}
                 Some(election) = self.jobs.next() => drop(self.started.remove(&election)),
             }
-            self.follow(&hosts.borrow());
+            self.follow();
         };
         // This host starts no more ticks, so no line may be left to it.
         drop(member);
@@ -162,56 +153,57 @@ impl Daemon<'_> {
     }
 
     /// Takes a new version of the file.
-    fn load(&mut self, lines: Vec<Line>) {
-        for old in self.lines.iter().filter(|old| lines.iter().all(|line| line.name() != old.name())) {
+    fn load(&self, lines: Vec<Line>) {
+        let old = self.edits.own.borrow().clone();
+        for line in lines.iter().filter(|line| !old.has(line)) {
+            let (election, schedule) = (line.election(), line.job.schedule.to_string());
+            tracing::info!(event = "scheduled", election, line = line.number, schedule, "read a job");
+        }
+        let (jobs, new) = (lines.len(), Version::of(lines));
+        for old in old.lines().filter(|old| new.line(old.name()).is_none()) {
             tracing::info!(
                 event = "removed",
                 election = old.election(),
                 "the job is no longer in the file. If its command was edited, that is a new job, with a new record"
             );
         }
-        let (old, new) = (Version::of(&self.lines), Version::of(&lines));
-        for line in lines.iter().filter(|line| !self.lines.iter().any(|old| old.is_like(line))) {
-            let (election, schedule) = (line.election(), line.job.schedule.to_string());
-            tracing::info!(event = "scheduled", election, line = line.number, schedule, "read a job");
-            self.earlier_forms
-                .extend(old.other_forms(line.name(), &new).map(|forms| (line.name().into(), forms)));
-        }
-        let (needed, limit) = (limits::DESCRIPTORS + lines.len() * DESCRIPTORS_PER_RUN, limits::open_files());
+        let (needed, limit) = (limits::DESCRIPTORS + jobs * DESCRIPTORS_PER_RUN, limits::open_files());
         if needed > limit {
             tracing::warn!(
                 "to run all jobs at once takes {needed} open files, with a limit of {limit}: raise `ulimit -n` or systemd's \
                  LimitNOFILE="
             );
         }
-        tracing::info!(event = "loaded", file = ?self.source.path, jobs = lines.len(), "read the crontab");
-        self.lines = lines;
+        tracing::info!(event = "loaded", file = ?self.source.path, jobs, "read the crontab");
+        self.edits.own.send_replace(Arc::new(new));
     }
 
     /// Ends and starts jobs. A job that has changed starts again when its run under way has ended.
-    fn follow(&mut self, hosts: &Hosts) {
-        let own = Version::of(&self.lines);
+    fn follow(&mut self) {
+        let (own, hosts) = (self.edits.own.borrow().clone(), self.edits.hosts.borrow().clone());
         let left = hosts.left_to_others(&own);
-        let is_own = |line: &&Line| left.as_ref().is_none_or(|left| !left.contains_key(line.name()));
-        let wanted: Vec<_> = self.lines.iter().filter(is_own).collect();
-        for job in self.started.values().filter(|job| !wanted.iter().any(|line| line.is_like(&job.line))) {
+        let is_own = |line: &Line| left.as_ref().is_none_or(|left| !left.contains_key(line.name()));
+        for job in self.started.values().filter(|job| !(own.has(&job.line) && is_own(&job.line))) {
             job.is_wanted.send_replace(false);
         }
-        let Some(left) = left else { return };
-        self.earlier_forms.extend(left.into_iter().map(|(name, (_, forms))| (name.into(), forms)));
-        let warnings = hosts.warnings(&own);
+        let Some(left) = &left else { return };
+        let of_job = |(name, id)| {
+            format!(
+                "{name} does not run here while {id:?} has it with another schedule: give all hosts the same file and \
+                 time zone"
+            )
+        };
+        let warnings: BTreeSet<_> = hosts.warnings(&own).chain(left.iter().map(of_job)).collect();
         for warning in warnings.difference(&self.warnings) {
             tracing::warn!(event = "versions", "{warning}");
         }
         self.warnings = warnings;
-        for line in wanted {
+        for line in own.lines().filter(|line| is_own(line)) {
             self.started.entry(line.election().to_owned()).or_insert_with(|| {
                 let ((is_wanted, wanted), (signals, received)) =
                     (watch::channel(true), mpsc::unbounded_channel());
-                let earlier = self.earlier_forms.remove(line.name()).unwrap_or_default();
-                let earlier = earlier.iter().filter(|other| *other != line.name());
-                let earlier = earlier.map(|other| format!("{}.{other}", self.source.hosts)).collect();
-                self.jobs.push(run_job(line.clone(), earlier, self.session, wanted, received).boxed_local());
+                let job = run_job(Arc::new(line.clone()), self.edits.clone(), self.session, wanted, received);
+                self.jobs.push(job.boxed_local());
                 Started { line: line.clone(), is_wanted, signals }
             });
         }
@@ -227,10 +219,9 @@ impl Daemon<'_> {
 }
 
 /// Runs the ticks of a line, while it is wanted or until something goes wrong. Returns its election.
-/// It goes on where the jobs of the elections `earlier` stop.
 async fn run_job(
-    line: Line,
-    earlier: Vec<String>,
+    line: Arc<Line>,
+    edits: Arc<Edits>,
     session: &Session<'_>,
     mut is_wanted: watch::Receiver<bool>,
     mut signals: mpsc::UnboundedReceiver<Received>,
@@ -240,19 +231,14 @@ async fn run_job(
     let schedule = async {
         let supervisor = supervisor;
         let coordinator = session.connect(&line.job.program.election).await?;
-        let mut records = Vec::new();
-        for earlier in &earlier {
-            tokio::select! {
-                () = supervisor.closed() => return Ok(()),
-                record = final_record(coordinator, earlier).instrument(span.clone()) => records.extend(record?),
+        let origin = {
+            let shared = (edits, coordinator.clone(), line.clone());
+            move |default| {
+                let (edits, coordinator, line) = shared.clone();
+                async move { edits.origin(&*coordinator, &line, default).await }
             }
-        }
-        // It may replace any of them, and must not repeat a tick.
-        let furthest = records.iter().max_by_key(|record| record.last.map(|last| last.tick));
-        let job = furthest
-            .into_iter()
-            .fold(line.job.scheduler(coordinator)?, Job::replacing)
-            .leaving_between_ticks();
+        };
+        let job = line.job.scheduler(&**coordinator)?.with_origin(origin).leave_between_ticks();
         job.lead_until(supervisor.closed(), session.candidate.clone(), |run| {
             Attempt::hand_over(run, &supervisor)
         })
@@ -279,7 +265,7 @@ async fn run_job(
         }
         anyhow::Ok(())
     };
-    let (supervised, scheduled) = tokio::join!(supervise.instrument(span.clone()), schedule);
+    let (supervised, scheduled) = tokio::join!(supervise.instrument(span), schedule);
     if let Err(error) = supervised.and_then(|()| Ok(scheduled?)) {
         tracing::error!(
             election = line.election(),

@@ -55,6 +55,8 @@ pub(super) struct Line {
     pub(super) job: Job,
     /// What follows the first `%`.
     pub(super) input: String,
+    /// The name that its command gives it.
+    default_name: String,
     is_named: bool,
 }
 
@@ -65,6 +67,15 @@ impl Line {
 
     pub(super) fn name(&self) -> &str {
         self.election().rsplit('.').next().unwrap_or_default()
+    }
+
+    pub(super) fn program(&self) -> &str {
+        program_in(&self.default_name)
+    }
+
+    /// Whether `job` is a name that this line's command would give it.
+    pub(super) fn has_command_of(&self, job: &str) -> bool {
+        job.starts_with(&self.default_name)
     }
 
     /// Whether both do the same, wherever they stand.
@@ -284,7 +295,8 @@ impl Reader<'_> {
             self.warn("as under cron, a % ends the command: in the format of a date, write \\%");
         }
         let is_named = comment.name.is_some();
-        let name = comment.name.unwrap_or_else(|| with_checksum(&program_of(&command), rest.trim_end()));
+        let default_name = with_checksum(&program_of(&command), rest.trim_end());
+        let name = comment.name.as_ref().unwrap_or(&default_name);
         let program = Program {
             election: ElectionName::new(format!("{}.{name}", self.source.hosts))?,
             command: [&self.variables["SHELL"], "-c", &command].map(Into::into).into(),
@@ -292,7 +304,7 @@ impl Reader<'_> {
         };
         let options = comment.options.or(self.source.defaults);
         let job = Job { program, schedule, options, retries: options.asks_for_retries() };
-        self.lines.push(Line { number: self.number, job, input, is_named });
+        self.lines.push(Line { number: self.number, job, input, default_name, is_named });
         Ok(())
     }
 
@@ -462,6 +474,15 @@ fn program_of(command: &str) -> String {
 
 fn with_checksum(name: &str, text: &str) -> String {
     format!("{name}-{:08x}", crc32fast::hash(text.as_bytes()))
+}
+
+/// A job's name without its checksums.
+pub(super) fn program_in(mut name: &str) -> &str {
+    let is_checksum = |text: &str| text.len() == 8 && text.chars().all(|c| c.is_ascii_hexdigit());
+    while let Some((rest, _)) = name.rsplit_once('-').filter(|(_, last)| is_checksum(last)) {
+        name = rest;
+    }
+    name
 }
 
 /// As for the C library, a machine without a zone has UTC. All names of that are one, so that machines agree.

@@ -1,137 +1,158 @@
 //! What the hosts of a crontab know of each other.
 //!
 //! Each queues in one election, with its [`Version`] of the file as the value, and goes to the back when that changes. So
-//! older versions stand ahead. An edited line runs only in the form that stands ahead, and a job that no host has is retired.
+//! older versions stand ahead. A job runs only on the schedule that stands ahead, and one that no host has is retired.
 //! This only chooses the jobs of a host: that none runs beside itself is up to its own election.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
     future::pending,
+    mem,
+    sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, Result};
 use election::{
-    Candidate, CandidateStatus, Coordinator, ElectionName,
-    schedule::{self, State},
+    Candidate, CandidateStatus, Coordinator, ElectionName, ElectorExt, LeadershipHandle, schedule,
 };
 use election_core::{Backoff, backend::log_due};
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryFutureExt, stream};
 use serde::{Deserialize, Serialize};
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use serde_json::json;
+use tokio::{sync::watch, time::sleep};
 
 use super::file::Line;
 use crate::crontab_names::{MARK, hosts_of};
 
 /// How long a job must be missing from all versions before it is retired. A host is out of the queue while it reloads.
-const MISSING_FOR: Duration = Duration::from_secs(2);
+pub(super) const MISSING_FOR: Duration = Duration::from_secs(2);
 
-/// A file's jobs, by name.
-#[derive(Debug, Clone, PartialEq)]
-pub(super) struct Version(BTreeMap<String, Checksums>);
+/// How often the warnings about other versions of the file are repeated.
+pub(super) const REMIND_EVERY: Duration = Duration::from_secs(600);
+
+/// For the records of removed jobs.
+pub(super) const REQUESTS_AT_A_TIME: usize = 16;
+
+/// What other hosts learn of a file: its jobs, by name.
+type Jobs = BTreeMap<String, Checksums>;
 
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-struct Checksums {
-    schedule: u32,
+pub(super) struct Checksums {
+    pub(super) schedule: u32,
+    pub(super) program: u16,
     /// Of the command, the variables and the options. It is short, so that it tells little of a secret in them.
     rest: u16,
 }
 
+pub(super) fn checksum(text: &str) -> u32 {
+    crc32fast::hash(text.as_bytes())
+}
+
+/// The file of this host.
+#[derive(Default)]
+pub(super) struct Version {
+    lines: BTreeMap<String, Line>,
+    jobs: Jobs,
+}
+
 impl Version {
-    pub(super) fn of(lines: &[Line]) -> Self {
-        let entry = |line: &Line| {
-            let schedule = crc32fast::hash(line.job.schedule.to_string().as_bytes());
-            let rest = crc32fast::hash(format!("{:?}", (&line.job, &line.input)).as_bytes()) as u16;
-            (line.name().to_owned(), Checksums { schedule, rest })
+    pub(super) fn of(lines: Vec<Line>) -> Self {
+        let checksums = |line @ Line { job, input, .. }: &Line| {
+            let rest = json!([job.program.command, job.program.detached, job.options, input]);
+            Checksums {
+                schedule: checksum(&job.schedule.to_string()),
+                program: checksum(line.program()) as u16,
+                rest: checksum(&rest.to_string()) as u16,
+            }
         };
-        Self(lines.iter().map(entry).collect())
+        let jobs = lines.iter().map(|line| (line.name().to_owned(), checksums(line))).collect();
+        Self { jobs, lines: lines.into_iter().map(|line| (line.name().to_owned(), line)).collect() }
     }
 
-    /// The names of what may be the line `name` of `own` in another form: that job with another schedule, or the jobs with
-    /// its schedule that `own` lacks. `None` if there are none.
-    pub(super) fn other_forms(&self, name: &str, own: &Self) -> Option<Vec<String>> {
-        let schedule = own.0.get(name)?.schedule;
-        if let Some(same) = self.0.get(name) {
-            return (same.schedule != schedule).then(|| vec![name.to_owned()]);
-        }
-        let is_replaced =
-            |other: &&String| self.0[*other].schedule == schedule && !own.0.contains_key(*other);
-        Some(Vec::from_iter(self.0.keys().filter(is_replaced).cloned())).filter(|forms| !forms.is_empty())
+    pub(super) fn lines(&self) -> impl ExactSizeIterator<Item = &Line> {
+        self.lines.values()
+    }
+
+    pub(super) fn line(&self, name: &str) -> Option<&Line> {
+        self.lines.get(name)
+    }
+
+    /// Whether it has a line that does the same.
+    pub(super) fn has(&self, line: &Line) -> bool {
+        self.line(line.name()).is_some_and(|own| own.is_like(line))
     }
 
     /// The names of the jobs that only one has, or that differ.
-    fn differences(&self, other: &Self) -> String {
-        let names: BTreeSet<_> = self.0.keys().chain(other.0.keys()).map(String::as_str).collect();
-        Vec::from_iter(names.into_iter().filter(|name| other.0.get(*name) != self.0.get(*name))).join(", ")
+    fn differences(&self, other: &Jobs) -> String {
+        let names: BTreeSet<_> = self.jobs.keys().chain(other.keys()).map(String::as_str).collect();
+        Vec::from_iter(names.into_iter().filter(|name| other.get(*name) != self.jobs.get(*name))).join(", ")
     }
 
     fn encode(&self) -> String {
-        let jobs = serde_json::json!(self.0).to_string();
-        format!("{MARK}version {:08x}, jobs: {}\n{jobs}", crc32fast::hash(jobs.as_bytes()), self.0.len())
-    }
-
-    fn decode(value: &[u8]) -> Option<Self> {
-        let (_, jobs) = str::from_utf8(value).ok()?.strip_prefix(MARK)?.split_once('\n')?;
-        serde_json::from_str(jobs).ok().map(Self)
+        let jobs = json!(self.jobs).to_string();
+        format!("{MARK}version {:08x}, jobs: {}\n{jobs}", checksum(&jobs), self.jobs.len())
     }
 }
 
-/// The ids in the order of the queue, each with its version unless that cannot be read.
-#[derive(Default, PartialEq)]
-pub(super) struct Hosts(Vec<(String, Option<Version>)>);
+fn decode(value: &[u8]) -> Option<Jobs> {
+    let (_, jobs) = str::from_utf8(value).ok()?.strip_prefix(MARK)?.split_once('\n')?;
+    serde_json::from_str(jobs).ok()
+}
+
+/// The ids in the order of the queue, each with its jobs unless those cannot be read.
+#[derive(Clone, Default, PartialEq)]
+pub(super) struct Hosts(Arc<[(String, Option<Jobs>)]>);
 
 impl Hosts {
     fn of(queue: Vec<CandidateStatus>) -> Self {
-        Self(queue.into_iter().map(|host| (host.id, Version::decode(&host.value))).collect())
+        Self(queue.into_iter().map(|host| (host.id, decode(&host.value))).collect())
     }
 
-    /// Of the jobs in `own`, those that are left to a host ahead: with its id, and its forms of the job. `None` until `own`
-    /// is in the queue.
-    pub(super) fn left_to_others<'a>(
-        &'a self,
-        own: &'a Version,
-    ) -> Option<BTreeMap<&'a str, (&'a str, Vec<String>)>> {
-        let ahead = &self.0[..self.0.iter().position(|(_, version)| version.as_ref() == Some(own))?];
-        let left = |name: &'a String| {
-            let mut versions =
-                ahead.iter().filter_map(|(id, version)| Some((id.as_str(), version.as_ref()?)));
-            versions.find_map(|(id, version)| Some((name.as_str(), (id, version.other_forms(name, own)?))))
-        };
-        Some(own.0.keys().filter_map(left).collect())
+    pub(super) fn contains(&self, id: &str) -> bool {
+        self.0.iter().any(|(other, _)| other == id)
+    }
+
+    /// The jobs of each host, with its id, its place in the queue, and the job's name.
+    pub(super) fn all_jobs(&self) -> impl Iterator<Item = (&str, usize, &str, &Checksums)> {
+        self.0.iter().enumerate().flat_map(|(place, (id, jobs))| {
+            jobs.iter().flatten().map(move |(name, job)| (id.as_str(), place, name.as_str(), job))
+        })
+    }
+
+    /// The place of the first host with `own`. `None` until that is in the queue.
+    pub(super) fn place_of(&self, own: &Version) -> Option<usize> {
+        self.0.iter().position(|(_, jobs)| jobs.as_ref() == Some(&own.jobs))
+    }
+
+    /// The jobs of `own` that a host ahead has with another schedule, each with its id. `None` until `own` is in the queue.
+    pub(super) fn left_to_others(&self, own: &Version) -> Option<BTreeMap<&str, &str>> {
+        let own_place = self.place_of(own)?;
+        let left = self.all_jobs().filter(|(_, place, name, job)| {
+            *place < own_place && own.jobs.get(*name).is_some_and(|own| own.schedule != job.schedule)
+        });
+        Some(left.map(|(id, _, name, _)| (name, id)).collect())
     }
 
     /// What the operator should know of the other versions.
-    pub(super) fn warnings(&self, own: &Version) -> BTreeSet<String> {
-        let mut warnings = BTreeSet::new();
-        for (id, version) in self.0.iter().filter(|(_, version)| version.as_ref() != Some(own)) {
-            warnings.insert(match version.as_ref().map(|theirs| theirs.differences(own)) {
+    pub(super) fn warnings(&self, own: &Version) -> impl Iterator<Item = String> {
+        self.0.iter().filter(|(_, jobs)| jobs.as_ref() != Some(&own.jobs)).map(|(id, jobs)| {
+            match jobs.as_ref().map(|theirs| own.differences(theirs)) {
                 None => format!("{id:?} is no host of a crontab, or has a newer elect: no job is retired"),
                 Some(jobs) => format!(
-                    "{id:?} has another file or other options, for {jobs}. Jobs of one name share a record, \
-                     and a line that has got another name and schedule may run twice: give all hosts the same \
-                     file, and another crontab another NAME"
+                    "{id:?} has another file or other options, for {jobs}. Jobs of one name share a record, and lines \
+                     with other programs and schedules both run: give all hosts the same file, and another crontab \
+                     another NAME"
                 ),
-            });
-        }
-        for (name, (id, forms)) in self.left_to_others(own).unwrap_or_default() {
-            let other = forms.join(" or ");
-            warnings.insert(format!(
-                "{name} does not run here while {id:?} has what may be its earlier form, {other}: give all \
-                 hosts the same file and time zone"
-            ));
-        }
-        warnings
+            }
+        })
     }
 
     /// The names of all their jobs, if those are known.
     fn jobs(&self) -> Option<BTreeSet<String>> {
-        let versions: Vec<_> = self.0.iter().map(|(_, version)| version.as_ref()).collect::<Option<_>>()?;
-        (!versions.is_empty())
-            .then(|| versions.iter().flat_map(|version| version.0.keys().cloned()).collect())
+        let all: Vec<_> = self.0.iter().map(|(_, jobs)| jobs.as_ref()).collect::<Option<_>>()?;
+        (!all.is_empty()).then(|| all.iter().flat_map(|jobs| jobs.keys().cloned()).collect())
     }
 }
 
@@ -146,7 +167,7 @@ impl Member<'_> {
     /// Keeps `own` in the queue and `hosts` up to date, and retires jobs. Fails only with errors that are not retryable.
     pub(super) async fn run(
         &self,
-        own: watch::Receiver<Version>,
+        own: watch::Receiver<Arc<Version>>,
         hosts: &watch::Sender<Hosts>,
     ) -> Result<Infallible> {
         tokio::select! {
@@ -156,27 +177,16 @@ impl Member<'_> {
         }
     }
 
-    async fn queue(&self, mut own: watch::Receiver<Version>) -> Result<Infallible> {
+    async fn queue(&self, mut own: watch::Receiver<Arc<Version>>) -> Result<Infallible> {
         let elector = self.coordinator.elector(self.election.as_str())?;
-        let mut backoff = Backoff::default();
         loop {
-            let candidate = self.candidate.clone().with_value(own.borrow_and_update().encode())?;
-            let elected = tokio::select! {
-                Ok(()) = own.changed() => continue,
-                elected = elector.campaign(candidate) => elected,
-            };
-            let Some(leadership) = unless_retryable(elected)? else {
-                sleep(backoff.next_delay()).await;
-                continue;
-            };
-            backoff.reset();
+            let queued = own.borrow().clone();
+            let candidate = self.candidate.clone().with_value(queued.encode())?;
+            let hold = async |leadership: LeadershipHandle| leadership.step_down_requested().await;
             tokio::select! {
-                Ok(()) = own.changed() => {}
-                _ = leadership.lost() => {}
-                _ = leadership.step_down_requested() => {}
+                Ok(()) = own.wait_for(|own| own.jobs != queued.jobs).map_ok(drop) => {}
+                led = elector.lead(candidate, hold) => drop(unless_retryable(led)?),
             }
-            // If this fails, the record goes with the session.
-            let _ = leadership.resign().await;
         }
     }
 
@@ -184,7 +194,8 @@ impl Member<'_> {
         let mut queues = self.coordinator.observe_candidates(self.election.as_str());
         loop {
             let queue = unless_retryable(queues.next().await.context("the watch of the hosts has ended")?)?;
-            hosts.send_replace(Hosts::of(queue.unwrap_or_default()));
+            let now = Hosts::of(queue.unwrap_or_default());
+            hosts.send_if_modified(|hosts| mem::replace(hosts, now) != *hosts);
         }
     }
 
@@ -192,13 +203,9 @@ impl Member<'_> {
         loop {
             let jobs = hosts.borrow_and_update().jobs();
             let retire = async {
-                let mut backoff = Backoff::new(MISSING_FOR, Duration::from_secs(600));
                 sleep(MISSING_FOR).await;
-                while let Some(jobs) = &jobs
-                    && let Err(error) = self.retire_all_but(jobs).await
-                {
-                    tracing::warn!(%error, "cannot retire the jobs of removed lines, retrying");
-                    sleep(backoff.next_delay()).await;
+                if let Some(jobs) = &jobs {
+                    self.retire_all_but(jobs).await;
                 }
                 pending::<Infallible>().await
             };
@@ -209,51 +216,50 @@ impl Member<'_> {
         }
     }
 
-    async fn retire_all_but(&self, jobs: &BTreeSet<String>) -> election::Result<()> {
-        let (elections, hosts) = (self.coordinator.elections().await?, self.election.as_str());
-        let is_removed = |election: &&str| {
-            hosts_of(election) == Some(hosts) && !jobs.contains(&election[hosts.len() + 1..])
-        };
-        let retire = async |election: &str| {
-            if schedule::retire(self.coordinator, election, self.candidate.clone()).await? {
+    async fn retire_all_but(&self, jobs: &BTreeSet<String>) {
+        let retire = async |name: String| {
+            let election = format!("{}.{name}", self.election);
+            if persist(async || schedule::retire(self.coordinator, &election, self.candidate.clone()).await)
+                .await
+            {
                 tracing::info!(event = "retired", election, "no host has this job any more");
             }
-            Ok(())
         };
-        // One whose last run goes on, or whose record is damaged, must not hold up the others.
-        let all = stream::iter(elections.iter().map(ElectionName::as_str).filter(is_removed)).map(retire);
-        all.buffer_unordered(16).collect::<Vec<_>>().await.into_iter().collect()
+        let removed =
+            persist(async || jobs_except(self.coordinator, self.election, |name| jobs.contains(name)).await);
+        // One whose last run goes on must not hold up the others.
+        stream::iter(removed.await).for_each_concurrent(REQUESTS_AT_A_TIME, retire).await;
     }
 }
 
-/// Waits until no host runs the job of `election`, and returns its record.
-pub(super) async fn final_record(
-    coordinator: &dyn Coordinator,
-    election: &str,
-) -> election::Result<Option<State>> {
-    let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
-    let began = Instant::now();
+/// Repeats a step of a retirement. After an error that is not retryable, it returns the default.
+async fn persist<T: Default>(step: impl AsyncFn() -> election::Result<T>) -> T {
+    let mut backoff = Backoff::new(MISSING_FOR, Duration::from_secs(60));
     loop {
-        let queue = unless_retryable(coordinator.live_candidates(election).await)?;
-        match queue.as_ref().map(|queue| queue.first().filter(|first| first.token.is_some())) {
-            Some(None) => {
-                if let Some(record) = unless_retryable(coordinator.checkpoint(election).await)? {
-                    return Ok(State::read(&record).unwrap_or_default());
-                }
+        match unless_retryable(step().await) {
+            Ok(Some(done)) => return done,
+            Ok(None) => sleep(backoff.next_delay()).await,
+            Err(error) => {
+                tracing::warn!(%error, "cannot retire the job of a removed line");
+                return T::default();
             }
-            Some(Some(leader)) if began.elapsed() > MISSING_FOR && log_due(election) => {
-                tracing::warn!(
-                    "the job waits until {:?} has ended what may be its earlier form, {election}",
-                    leader.id
-                );
-            }
-            _ => {}
         }
-        sleep(backoff.next_delay()).await;
     }
 }
 
-fn unless_retryable<T>(result: election::Result<T>) -> election::Result<Option<T>> {
+/// The names of the jobs that the service knows of the crontab of `hosts`, except those that are kept.
+pub(super) async fn jobs_except(
+    coordinator: &dyn Coordinator,
+    hosts: &ElectionName,
+    is_kept: impl Fn(&str) -> bool,
+) -> election::Result<Vec<String>> {
+    let (elections, hosts) = (coordinator.elections().await?, hosts.as_str());
+    let jobs =
+        elections.iter().map(ElectionName::as_str).filter(|election| hosts_of(election) == Some(hosts));
+    Ok(jobs.map(|job| &job[hosts.len() + 1..]).filter(|name| !is_kept(name)).map(str::to_owned).collect())
+}
+
+pub(super) fn unless_retryable<T>(result: election::Result<T>) -> election::Result<Option<T>> {
     match result {
         Err(error) if error.is_retryable() => {
             if log_due(&error.reason()) {

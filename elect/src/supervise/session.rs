@@ -113,13 +113,13 @@ impl<'a> Session<'a> {
     }
 
     /// Connects at the first call. `election` is any of those that it is for.
-    pub(crate) async fn connect(&self, election: &ElectionName) -> election::Result<&dyn Coordinator> {
+    pub(crate) async fn connect(&self, election: &ElectionName) -> election::Result<&Arc<dyn Coordinator>> {
         if let Some((coordinator, _)) = self.connected.get() {
-            return Ok(&**coordinator);
+            return Ok(coordinator);
         }
         let coordinator = election::connect(&self.url).await?;
         let notice = coordinator.elector(election.as_str())?.status().shutdown_notice();
-        Ok(&*self.connected.get_or_init(|| (coordinator, notice)).0)
+        Ok(&self.connected.get_or_init(|| (coordinator, notice)).0)
     }
 
     /// Tells the backend if `signal` begins the shutdown.

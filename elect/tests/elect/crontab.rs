@@ -168,6 +168,31 @@ async fn a_killed_watchdog_costs_only_its_own_job() -> Result<()> {
 }
 
 #[tokio::test]
+async fn a_process_that_cannot_be_killed_holds_up_only_its_own_job() -> Result<()> {
+    if !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let site = Site::any().await?;
+    let of_other_user = job("x", "echo $PPID $$ >> x.a; exec setpriv --reuid 65534 sleep 70");
+    write(&site, "a", &(of_other_user + &stubborn("y")))?;
+    let host = Running::start(&wrapped(&["setpriv", "--bounding-set=-kill"], &crontab(&site, "a", &[])))?;
+    let (x, y) = (pids(&site, "x.a").await?, pids(&site, "y.a").await?);
+    let is_changed =
+        || fs::read_to_string(format!("/proc/{}/comm", x[1])).is_ok_and(|name| name == "sleep\n");
+    until("the change of user", PATIENCE, || async { Ok(is_changed().then_some(())) }).await?;
+    send(x[0], Signal::KILL)?;
+    host.logs("survive SIGKILL").await?;
+    send(y[0], Signal::KILL)?;
+    has(&site, "y.a", 2, "").await?;
+    ensure_dead(&y).context("SAFETY BROKEN")?;
+    assert!(is_alive(x[1]) && lines(&site, "x.a").len() == 1, "{}", host.stderr());
+    send(x[1], Signal::KILL)?;
+    has(&site, "x.a", 2, "").await?;
+    host.signal(Signal::KILL)?;
+    send(lines(&site, "x.a")[1].split(' ').next_back().context("no pid")?.parse()?, Signal::KILL)
+}
+
+#[tokio::test]
 async fn the_session_of_a_dead_host_is_ended_only_when_every_job_is_dead() -> Result<()> {
     let site = Site::any().await?;
     let url = format!("{}&ttl=10m", site.url());
@@ -213,7 +238,7 @@ async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site)
     let line = |form| format!("@every 1s echo $ELECT_TICK {form} >> ran\n");
     let long = |schedule| format!("# elect: --name long\n{schedule} echo >> long; {UNTIL_GO}\n");
     let old = line("old") + &job("fails", "false") + &long("@every 1s");
-    let new = long(RARELY) + &line("new") + "@every 2s echo >> added\n";
+    let new = long(RARELY) + &line("new") + "@every 2s date >> added\n";
     let (first, second) = (start(&site, "a", &[], &old)?, start(&site, "b", &[], &old)?);
     site.candidates(&election(&site, "long"), 2).await?;
     has(&site, "long", 1, "").await?;
@@ -248,6 +273,8 @@ async fn a_line_that_is_named_during_its_run_does_not_run_beside_itself() -> Res
     host.prints("started").await?;
     reload(&site, &host, "a", &job("named --catch-up 1000", &command))?;
     host.logs("the job waits until").await?;
+    reload(&site, &host, "a", &(job("named --catch-up 999", &command) + "@every 2s echo >> added\n"))?;
+    has(&site, "added", 2, "").await?;
     assert_eq!(lines(&site, "ran").len(), 1);
     write(&site, "go", "")?;
     let ran = has(&site, "ran", 2, "").await?;
@@ -256,15 +283,49 @@ async fn a_line_that_is_named_during_its_run_does_not_run_beside_itself() -> Res
 }
 
 #[tokio::test]
-async fn of_two_edited_lines_neither_repeats_the_ticks_that_the_other_has_missed() -> Result<()> {
+async fn an_earlier_form_that_hangs_holds_up_no_other_edited_line() -> Result<()> {
+    // The first pair is told apart by its commands. Of the second, only the schedule is known.
+    for (old, starts_again) in [("@every 1s", false), ("# elect: --name NAME\n@every 1s", true)] {
+        let site = Site::any().await?;
+        let text = |heading: &str, [slow, quick]: [&str; 2]| {
+            let line = |name: &str, command: &str| format!("{} {command}\n", heading.replace("NAME", name));
+            line(slow, UNTIL_GO) + &line(quick, "echo $ELECT_TICK >> ran")
+        };
+        let host = start(&site, "a", &["--catch-up", "1000"], &text(old, ["a", "b"]))?;
+        has(&site, "ran", 3, "").await?;
+        reload(&site, &host, "a", &text("# elect: --name NAME\n@every 1s", ["c", "d"]))?;
+        host.logs("no host has this job").await?;
+        assert_once_each(&has(&site, "ran", lines(&site, "ran").len() + 2, "").await?);
+        host.logs(if starts_again { "starts beside" } else { "the job waits until" }).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_line_with_another_command_and_schedule_runs_in_one_form_through_lost_sessions() -> Result<()> {
     let site = Site::any().await?;
-    let text = |[slow, quick]: [&str; 2]| job(slow, UNTIL_GO) + &job(quick, "echo $ELECT_TICK >> ran");
-    let host = start(&site, "a", &["--catch-up", "1000"], &text(["a", "b"]))?;
-    has(&site, "ran", 3, "").await?;
-    reload(&site, &host, "a", &text(["c", "d"]))?;
-    host.logs("the job waits until").await?;
-    write(&site, "go", "")?;
-    assert_once_each(&has(&site, "ran", lines(&site, "ran").len() + 1, "").await?);
+    let (link, url) = site.proxied().await?;
+    let _old = start(&site, "a", &["--url", &url], "@every 2s echo $ELECT_TICK old >> ran\n")?;
+    has(&site, "ran", 1, "old").await?;
+    let new = start(&site, "b", &[], "@every 1s echo $ELECT_TICK new >> ran\n")?;
+    let forms = |ran: Vec<String>| {
+        assert_once_each(&ran);
+        let mut forms: Vec<_> = ran.iter().filter_map(|line| line.split(' ').nth(1)).collect();
+        forms.dedup();
+        forms.join(" ")
+    };
+    let more = async |form| {
+        let before = lines(&site, "ran").iter().filter(|line| line.ends_with(form)).count();
+        has(&site, "ran", before + 3, form).await.map(forms)
+    };
+    assert_eq!(more("old").await?, "old");
+    link.sever();
+    assert_eq!(more("new").await?, "old new");
+    link.heal().await?;
+    site.candidates(&format!("{}.cron", name(&site)), 2).await?;
+    assert_eq!(more("new").await?, "old new");
+    new.signal(Signal::TERM)?;
+    assert_eq!(more("old").await?, "old new old");
     Ok(())
 }
 

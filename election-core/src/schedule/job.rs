@@ -1,11 +1,14 @@
 //! [`Job`]: the settings of a scheduled job.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
 use super::clock::WallClock;
 use super::expression::Schedule;
-use super::state::State;
 use super::tick::Tick;
 use crate::backoff::Backoff;
 use crate::candidate::ElectionName;
@@ -34,8 +37,17 @@ pub struct Job {
     pub(super) tolerance: Duration,
     pub(super) clock: WallClock,
     pub(super) leaves_between_ticks: bool,
-    /// If it is new or retired, it begins after this one.
-    pub(super) begins_after: Option<Tick>,
+    pub(super) origin: Option<Origin>,
+}
+
+/// See [`Job::with_origin`].
+#[derive(Clone)]
+pub(super) struct Origin(pub(super) Arc<dyn Fn(Tick) -> BoxFuture<'static, Result<Tick>> + Send + Sync>);
+
+impl fmt::Debug for Origin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Origin")
+    }
 }
 
 impl Job {
@@ -55,7 +67,7 @@ impl Job {
             tolerance: Duration::from_secs(10),
             clock: WallClock::system(),
             leaves_between_ticks: false,
-            begins_after: None,
+            origin: None,
         })
     }
 
@@ -133,16 +145,28 @@ impl Job {
         Self { clock, ..self }
     }
 
-    /// If this job is new or retired, it begins with the first tick that the job of `other` has not started.
-    #[doc(hidden)]
-    pub fn replacing(self, other: &State) -> Self {
-        Self { begins_after: other.was_scheduled().then_some(other.handled), ..self }
+    /// Sets the *origin*: the instant after which a job has its first tick, if it is new or was [retired](super::retire).
+    /// By default that is about when the job was started.
+    ///
+    /// The leader that finds the job so calls `origin` with the default. No tick runs until that has returned, so it can
+    /// wait for a job that this one replaces, and return how far that [has come](super::State::handled). Ticks between
+    /// the origin and the present count as [missed](Self::with_catch_up).
+    ///
+    /// The call is dropped if the leadership ends, and the next leader makes it again. After a retryable error it is
+    /// repeated, and any other ends the job in this process.
+    pub fn with_origin<F>(self, origin: impl Fn(Tick) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Tick>> + Send + 'static,
+    {
+        Self { origin: Some(Origin(Arc::new(move |default| origin(default).boxed()))), ..self }
     }
 
-    /// Makes [`lead_until`](Self::lead_until) leave the election while the next tick is minutes away, so that an idle
-    /// job costs no requests. Whichever process comes back first runs that tick. One with a priority stays.
-    #[doc(hidden)]
-    pub fn leaving_between_ticks(self) -> Self {
+    /// Leaves the election while the next tick is more than four TTLs and 80 s away, so that an idle job costs no
+    /// requests. That is worth it for many jobs on a backend that renews each election, as Kubernetes does.
+    ///
+    /// The process that comes back first runs the tick. One with a [priority](crate::Candidate::with_priority) stays.
+    /// Between ticks the election then has no leader, so a job whose processes are all gone shows only as overdue.
+    pub fn leave_between_ticks(self) -> Self {
         Self { leaves_between_ticks: true, ..self }
     }
 }

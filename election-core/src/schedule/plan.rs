@@ -52,6 +52,13 @@ impl Job {
         }
     }
 
+    /// The record of this job before its schedule has begun.
+    pub(super) fn unscheduled(&self) -> State {
+        let mut state = State::new(&self.schedule, Tick::EPOCH);
+        (state.is_retired, state.tolerance) = (true, self.tolerance.as_secs());
+        state
+    }
+
     /// Makes a loaded state this job's. A changed schedule has no ticks of its own up to `origin`.
     pub(super) fn adopt(&self, election: &str, state: &mut State, origin: Tick) {
         state.tolerance = self.tolerance.as_secs();

@@ -11,6 +11,7 @@ use super::state::State;
 use super::store::{Store, read};
 use super::tick::Tick;
 use super::{refused, report};
+use crate::backoff::Backoff;
 use crate::candidate::Candidate;
 use crate::elector::Coordinator;
 use crate::elector_ext::ElectorExt;
@@ -126,8 +127,7 @@ pub async fn retire(coordinator: &dyn Coordinator, election: &str, candidate: Ca
     let clock = WallClock::system();
     let retire = |state: &mut State| {
         if let Some(last) = state.unfinished() {
-            let outcome = state.set_outcome(last, Err(Reason::CutShort));
-            state.counts.add(outcome, 1);
+            state.conclude(last, Err(Reason::CutShort));
             report::gap(election, Gap::of(last.tick, Reason::CutShort), 1);
         }
         if let Some(tick) = state.next_tick().filter(|tick| tick.time() <= clock.now()) {
@@ -157,10 +157,9 @@ async fn edit<T: Send>(
         Ok(Some(changed))
     };
     let explain = async {
-        let mut pause = Duration::from_secs(3);
+        let mut backoff = Backoff::new(Duration::from_secs(6), Duration::from_secs(600));
         loop {
-            sleep(pause).await;
-            pause = (pause * 4).min(Duration::from_secs(600));
+            sleep(backoff.next_delay()).await;
             if let Some(leader) = coordinator.candidates(election).await.unwrap_or_default().first() {
                 tracing::warn!(election, "waiting for the leader, {:?}: {advice}", leader.id);
             }

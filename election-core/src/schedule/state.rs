@@ -43,8 +43,8 @@ pub struct State {
     /// The latest call of the work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_run: Option<LastRun>,
-    /// Whether no process runs the schedule: the job is [retired](super::retire), or has only been
-    /// [run by hand](super::Job::run_now).
+    /// Whether no process runs the schedule: the job is [retired](super::retire), has only been
+    /// [run by hand](super::Job::run_now), or waits for its [origin](super::Job::with_origin).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_retired: bool,
     /// See [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
@@ -53,8 +53,8 @@ pub struct State {
     /// The job's own [cursor](super::Run::cursor).
     #[serde(skip)]
     pub cursor: Bytes,
-    /// Every tick up to this instant has been started or skipped. Only `rewind` lowers it.
-    pub(super) handled: Tick,
+    /// Every tick up to this instant has been started or skipped. Only [`rewind`](super::rewind) lowers it.
+    pub handled: Tick,
     /// In seconds. It is saved for readers that do not know the job's settings.
     pub(super) tolerance: u64,
     /// Of the handled ticks after this instant, each has finished unless it is in a gap or still started.
@@ -208,7 +208,7 @@ impl State {
             || self.change.is_some_and(|change| change.to == schedule.checksum() && tick <= change.at)
     }
 
-    /// False if the job has only been run by hand.
+    /// False if the job has only been run by hand, or has waited for its origin.
     pub(super) fn was_scheduled(&self) -> bool {
         self.handled > Tick::EPOCH
     }
@@ -262,6 +262,12 @@ impl State {
             Err(reason) => self.add_gap(Gap::of(tick, reason)),
         }
         outcome
+    }
+
+    /// Records and counts the outcome of a tick that gets no more attempts.
+    pub(super) fn conclude(&mut self, last: LastTick, result: Result<(), Reason>) {
+        let outcome = self.set_outcome(last, result);
+        self.counts.add(outcome, 1);
     }
 
     pub(super) fn add_gap(&mut self, gap: Gap) {

@@ -31,8 +31,9 @@ impl Tick {
         UNIX_EPOCH + Duration::from_secs(self.unix_seconds().unsigned_abs())
     }
 
-    /// The second in which `time` lies.
-    pub(super) fn floor(time: SystemTime) -> Self {
+    /// Returns the second in which `time` lies, within the years 1970 to 9999.
+    #[must_use]
+    pub fn floor(time: SystemTime) -> Self {
         Self::EPOCH.plus(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
     }
 

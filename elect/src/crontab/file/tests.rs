@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::crontab::hosts::Version;
+use crate::crontab::{edits::Likeness, hosts::checksum};
 
 fn source() -> Source {
     let defaults = Comment::parse_from(["--timeout", "1h"]).options;
@@ -92,17 +92,18 @@ fn options_and_zones_apply_to_their_lines() {
 }
 
 #[test]
-fn only_an_edited_line_is_left_to_another_version() {
-    let old = Version::of(&lines("@daily a\n@hourly b\n"));
-    for (text, expected) in [
-        ("@hourly b\n@daily a\n@daily added\n", &[][..]),
-        ("@daily a\n@weekly unrelated\n", &[]),
-        ("@daily a --edited\n@hourly b\n", &[1]),
-        ("@daily a\n@weekly b\n", &[2]),
-        ("# elect: --name named\n@daily a\n@hourly b\n", &[2]),
-    ] {
-        let lines = lines(text);
-        let left = lines.iter().filter(|line| old.other_forms(line.name(), &Version::of(&lines)).is_some());
-        assert_eq!(left.map(|line| line.number).collect::<Vec<_>>(), expected, "{text}");
-    }
+fn a_job_may_be_an_earlier_form_of_a_line_with_its_command_program_or_schedule() {
+    let old = &lines("@daily ./backup.sh all\n@hourly ./backup.sh all\n")[0];
+    let (schedule, program) = (checksum(&old.job.schedule.to_string()), checksum(old.program()) as u16);
+    let likeness = |text: &str| Likeness::of(&lines(text)[0], old.name(), schedule, None);
+    let rising = [
+        "@weekly report\n",
+        "@daily report\n",
+        "@weekly /opt/backup.sh\n",
+        "# elect: --name backup\n@daily pg_dump\n",
+        "# elect: --name named\n@weekly ./backup.sh all\n",
+    ]
+    .map(likeness);
+    assert!(!rising[0].is_any() && rising.is_sorted_by(|less, more| less < more), "{rising:?}");
+    assert_eq!(Likeness::of(&lines("@weekly backup\n")[0], "nightly", schedule, Some(program)), rising[2]);
 }

@@ -1,5 +1,6 @@
 //! What a job's process does while it leads.
 
+use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -10,10 +11,12 @@ use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
 use super::{Activity, Goal, READ_CLOCK_EVERY, Runner, STARTING};
+use crate::checkpoint::Checkpoint;
 use crate::clock::rounded;
 use crate::error::{Kind, Result};
 use crate::failure::{Declined, Failure};
 use crate::leadership::LeadershipHandle;
+use crate::schedule::job::Origin;
 use crate::schedule::outcome::{Gap, Reason};
 use crate::schedule::plan::Plan;
 use crate::schedule::repair::Rerun;
@@ -80,14 +83,10 @@ impl Runner<'_> {
         let loaded = State::read(&checkpoint)?;
         let now = self.job.now();
         let mut state = match self.goal {
-            Goal::Every => self.adopt(loaded, now),
-            Goal::One(tick) => self.adopt(loaded, tick.minus(1)),
+            Goal::Every => self.adopt(&leadership, &checkpoint, loaded, now).await?,
+            Goal::One(tick) => self.adopt(&leadership, &checkpoint, loaded, tick.minus(1)).await?,
             Goal::Again(rerun) => self.permit(rerun, loaded)?,
-            Goal::Now => loaded.unwrap_or_else(|| {
-                let mut state = State::new(&self.job.schedule, Tick::EPOCH);
-                (state.is_retired, state.tolerance) = (true, self.job.tolerance.as_secs());
-                state
-            }),
+            Goal::Now => loaded.unwrap_or_else(|| self.job.unscheduled()),
         };
         state.doubt_if_stale(&checkpoint, now);
         if checkpoint.may_be_stale && !state.cursor.is_empty() {
@@ -100,34 +99,68 @@ impl Runner<'_> {
     }
 
     /// A new or changed schedule begins after `origin`, but a new one has the ticks for which this process has waited.
-    fn adopt(&self, loaded: Option<State>, origin: Tick) -> State {
+    async fn adopt(
+        &self,
+        leadership: &LeadershipHandle,
+        checkpoint: &Checkpoint,
+        loaded: Option<State>,
+        origin: Tick,
+    ) -> Result<State> {
         let job = self.job;
-        let is_absent = loaded.is_none();
         // A tick in the future may have been rewound.
         let is_past = |tick: &Tick| *tick <= job.now().plus(job.tolerance.as_secs());
         let concluded = self.concluded.lock().filter(is_past);
         let seen = concluded.max(self.latest.lock().as_ref().map(Run::tick).filter(is_past));
-        let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
-        let first = job.begins_after.filter(|_| seen.is_none()).unwrap_or(match &loaded {
-            None => concluded.unwrap_or(started).min(origin),
+        let mut state = loaded.unwrap_or_else(|| job.unscheduled());
+        let was_scheduled = state.was_scheduled();
+        if state.is_retired {
+            let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
             // While it was retired, another job may have done its work.
-            Some(state) if state.was_scheduled() => origin,
-            Some(_) => started.min(origin),
-        });
-        let mut state = loaded.unwrap_or_else(|| State::new(&job.schedule, first));
-        if std::mem::take(&mut state.is_retired) {
-            if let Some(from) = state.next_tick().filter(|next| state.was_scheduled() && *next <= first) {
+            let default = if was_scheduled { origin } else { concluded.unwrap_or(started).min(origin) };
+            let first = self.ask_for_origin(leadership, checkpoint, &state, default).await?;
+            state.is_retired = false;
+            if let Some(from) = state.next_tick().filter(|next| was_scheduled && *next <= first) {
                 tracing::warn!(election = self.election, %from, "the job was retired, and its ticks since then are not made up");
             }
             state.switch_to(&job.schedule, first);
         }
         job.adopt(self.election, &mut state, origin);
         state.is_resident = self.goal == Goal::Every && !job.leaves_between_ticks;
-        if let Some(seen) = seen.filter(|seen| is_absent || state.handled < *seen) {
+        if let Some(seen) = seen.filter(|seen| !was_scheduled || state.handled < *seen) {
             tracing::warn!(election = self.election, %seen, "the job's record is gone, or older than this process has seen it");
             state.doubt_until(job.now());
         }
-        state
+        Ok(state)
+    }
+
+    /// Makes the call of [`with_origin`](crate::schedule::Job::with_origin), which may take any time.
+    async fn ask_for_origin(
+        &self,
+        leadership: &LeadershipHandle,
+        checkpoint: &Checkpoint,
+        retired: &State,
+        default: Tick,
+    ) -> Result<Tick> {
+        let Some(Origin(origin)) = &self.job.origin else { return Ok(default) };
+        let mut retired = retired.clone();
+        retired.doubt_if_stale(checkpoint, self.job.now());
+        let wait = async {
+            sleep(STARTING).await;
+            // Without a save, waiting processes would take this leader for one that runs no job.
+            Store::create(leadership.clone(), retired).await?;
+            leadership.turn_requested().await;
+            leadership.grant_turn();
+            pending().await
+        };
+        expect_progress(leadership, Duration::MAX);
+        let origin = tokio::select! {
+            biased;
+            loss = leadership.lost() => Err(loss.into()),
+            origin = retry(|| origin(default)) => origin,
+            failed = wait => failed,
+        };
+        expect_progress(leadership, Duration::ZERO);
+        origin
     }
 
     /// Runs ticks until the leadership ends, which is an error, or until this process should resign.
@@ -364,11 +397,7 @@ impl Runner<'_> {
         result: Result<(), Reason>,
         run: Option<&Run>,
     ) -> Result<()> {
-        let save = save_end(store, run, |state| {
-            let outcome = state.set_outcome(last, result);
-            state.counts.add(outcome, 1);
-        });
-        save.await?;
+        save_end(store, run, |state| state.conclude(last, result)).await?;
         match result {
             Ok(()) => report::finished(self.election, last.tick, last.attempts),
             Err(reason) => report::gap(self.election, Gap::of(last.tick, reason), 1),

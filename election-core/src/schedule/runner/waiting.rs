@@ -160,7 +160,9 @@ impl Runner<'_> {
                 "the leader, {id:?}, runs no scheduled job, so no tick runs: give the job an election of its own"
             )));
         };
-        *self.concluded.lock() = Some(state.concluded());
+        if state.was_scheduled() {
+            *self.concluded.lock() = Some(state.concluded());
+        }
         let running = state.unfinished().map(|last| last.tick);
         Ok(match self.goal {
             _ if state
@@ -172,7 +174,7 @@ impl Runner<'_> {
                 Some(format!("the leader, {id:?}, is still at a run by hand"))
             }
             Goal::Again(_) | Goal::Now => running.map(|running| still_runs(id, running)),
-            _ if !state.follows(&self.job.schedule, state.handled) => {
+            _ if !state.is_retired && !state.follows(&self.job.schedule, state.handled) => {
                 Some(format!("the leader, {id:?}, {}", self.mismatch(&state)))
             }
             Goal::One(tick) => {

@@ -69,7 +69,7 @@ async fn a_retired_job_keeps_its_record_and_makes_up_no_tick() {
 #[tokio::test(start_paused = true)]
 async fn hosts_that_leave_between_ticks_are_back_in_time_to_take_over() {
     let world = World::new();
-    let start = || world.start(world.job("*/5 * * * *").leaving_between_ticks(), take_20s);
+    let start = || world.start(world.job("*/5 * * * *").leave_between_ticks(), take_20s);
     let queue = async || world.service.connect().candidates(ELECTION).await.unwrap().len();
     let first = start();
     world.until(100).await;
@@ -146,8 +146,40 @@ async fn a_job_that_replaces_another_neither_repeats_nor_loses_a_tick() {
         world.until(time).await;
         let job = Job { election: "new".parse().unwrap(), ..world.job(MINUTELY) };
         job.clock.step_back(secs(behind));
-        let _new = world.start(job.replacing(&world.state().await), succeed);
+        let handled = world.state().await.handled;
+        let _new = world.start(job.with_origin(move |_| async move { Ok(handled) }), succeed);
         world.until(140).await;
         assert_eq!(world.ticks(), [60, 120]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_waits_for_its_origin_through_a_crash_and_a_run_by_hand() {
+    let world = World::new();
+    let (began, asked) = (world.began, Arc::new(Mutex::new(Vec::new())));
+    let start = || {
+        let asked = asked.clone();
+        let job = world.job(MINUTELY).with_origin(move |default| {
+            asked.lock().push(default);
+            tokio::time::sleep_until(began + secs(200)).map(|()| Ok(at(120)))
+        });
+        world.start(job, succeed)
+    };
+    let first = start();
+    world.until(5).await;
+    let second = start();
+    world.until(100).await;
+    first.crash();
+    world.until(130).await;
+    let work = world.recorded(succeed);
+    let by_hand =
+        world.spawn(world.job(MINUTELY), async move |job, told| job.run_now(told, candidate(), work).await);
+    by_hand.exit().await.unwrap();
+    world.until(240).await;
+    second.stop().await;
+    // A job that has begun does not ask.
+    let _third = start();
+    world.until(300).await;
+    assert_eq!((world.ticks(), world.gaps().await), (vec![130, 180, 240, 300], vec![]));
+    assert_eq!(*asked.lock(), [at(0), at(5), at(5)]);
 }
