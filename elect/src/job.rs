@@ -37,7 +37,7 @@ use crate::{
 pub(crate) struct JobOptions {
     /// Never starts a tick twice: an interrupted one is skipped, and a failed one is not tried again
     #[arg(long)]
-    at_most_once: bool,
+    pub(crate) at_most_once: bool,
     /// How often a tick is started before it has failed. After a failure, a waiting machine takes over [default: 3]
     ///
     /// Unless this or --retry-delay is given, `elect crontab` repeats only a run that was interrupted.

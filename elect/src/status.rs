@@ -204,7 +204,10 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
         vec![["ELECTION", "LAST TICK", "OUTCOME", "NEXT TICK", "SO FAR", "SCHEDULE"].map(str::to_owned)];
     let mut problems = Vec::new();
     for Report { election, queue, ticks } in reports {
-        let Some(Ticks { schedule, last, next, overdue, problem, counts, gaps, retired, .. }) = ticks else {
+        let Some(Ticks {
+            schedule, last, next, overdue, problem, counts, gaps, retired, waiting_since, ..
+        }) = ticks
+        else {
             continue;
         };
         let (tick, outcome) = match last {
@@ -214,6 +217,7 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
         };
         let next = match last {
             _ if *retired => "none (not scheduled)".to_owned(),
+            _ if waiting_since.is_some() => "none (waits to begin)".to_owned(),
             Some(last) if last.outcome == Outcome::Started && queue.state.leader().is_none() => {
                 format!("{tick} (unfinished)")
             }

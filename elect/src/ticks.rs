@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use election::{
     Coordinator, Kind,
-    schedule::{Counts, Gap, LastRun, Outcome, State, Tick, WallClock, report},
+    schedule::{Counts, Gap, LastRun, Outcome, Schedule, State, Tick, WallClock, report},
 };
 use election_core::backend::log_due;
 use serde::Serialize;
@@ -17,6 +17,9 @@ const OVERDUE: Duration = Duration::from_secs(10);
 /// The same if a timer or a CronJob has to start a process for it, unless the period is shorter.
 const ONE_SHOT_OVERDUE: Duration = Duration::from_secs(120);
 
+/// The same for a job that waits to begin, as while a new crontab reaches the hosts one by one.
+const WAITING_OVERDUE: Duration = Duration::from_secs(600);
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Ticks {
     pub(crate) schedule: String,
@@ -25,6 +28,11 @@ pub(crate) struct Ticks {
     pub(crate) last_run: Option<LastRun>,
     /// Whether no process runs the schedule.
     pub(crate) retired: bool,
+    /// Set while the job waits to begin.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) waiting_since: Option<Tick>,
+    #[serde(skip)]
+    was_scheduled: bool,
     pub(crate) counts: Counts,
     /// The latest ticks that have not finished, oldest first.
     pub(crate) gaps: Vec<Explained>,
@@ -62,6 +70,7 @@ impl Ticks {
             self.resident || self.last.as_ref().is_some_and(|last| last.outcome == Outcome::Started);
         let has_recovered = self.gaps.last().is_none_or(|latest| Some(latest.gap.last) < self.last_success);
         self.retired
+            || (self.waiting_since.is_some() && !self.overdue)
             || ((has_leader || !needs_leader) && has_recovered && !self.overdue && self.problem.is_none())
     }
 
@@ -72,7 +81,7 @@ impl Ticks {
 
     /// Whether it is shown without being named. A job that has only been run by hand is.
     pub(crate) fn is_listed(&self) -> bool {
-        !self.retired || (self.last.is_none() && self.last_run.is_some())
+        !self.retired || (!self.was_scheduled && self.last_run.is_some())
     }
 
     /// Sets the metrics that the library reports in a job's leader. `counted` has the counts of the last call.
@@ -110,14 +119,31 @@ impl Ticks {
         };
         let Some(state) = state else { return Ok(None) };
         let now = WallClock::system().now();
-        let next = state.next_tick();
+        let waited_for = state
+            .waiting_since
+            .and_then(|since| state.schedule.parse::<Schedule>().ok()?.next_after(since.time()));
+        let next = state.next_tick().or(waited_for);
         let period =
             next.zip(state.last).and_then(|(next, last)| next.time().duration_since(last.tick.time()).ok());
-        let patience = if state.is_resident {
+        let patience = if waited_for.is_some() {
+            WAITING_OVERDUE
+        } else if state.is_resident {
             OVERDUE
         } else {
             period.unwrap_or(Duration::MAX).clamp(OVERDUE, ONE_SHOT_OVERDUE)
         };
+        let overdue = next.is_some_and(|tick| tick.time() + patience < now);
+        let in_future = state.tick_in_future(now).map(|tick| {
+                format!(
+                    "the saved tick {tick} lies in the future (it is {} here), and none runs until then: correct the \
+                     clock that is wrong, and only if the clock that saved it was ahead, run \
+                     `elect checkpoint --rewind {election}`",
+                    humantime::format_rfc3339_seconds(now)
+                )
+        });
+        let stuck = state.waiting_since.filter(|_| overdue).map(|since| {
+            format!("the job has waited to begin since {since}, and its leader's log says for what: for a crontab, give all hosts the same file")
+        });
         let explain =
             |gap: &Gap| Explained { gap: *gap, outcome: gap.reason.outcome(), message: gap.to_string() };
         Ok(Some(Self {
@@ -130,18 +156,13 @@ impl Ticks {
             counts: state.counts,
             gaps: state.gaps.iter().map(explain).collect(),
             resident: state.is_resident,
-            due: state.due_tick().filter(|_| state.tick_in_future(now).is_none()),
+            due: state.due_tick().or(waited_for).filter(|_| state.tick_in_future(now).is_none()),
             next: next.map(|tick| tick.to_string()),
-            overdue: next.is_some_and(|tick| tick.time() + patience < now),
-            problem: state.tick_in_future(now).map(|tick| {
-                format!(
-                    "the saved tick {tick} lies in the future (it is {} here), and none runs until then: correct the \
-                     clock that is wrong, and only if the clock that saved it was ahead, run \
-                     `elect checkpoint --rewind {election}`",
-                    humantime::format_rfc3339_seconds(now)
-                )
-            }),
-            retired: state.is_retired,
+            overdue,
+            problem: in_future.or(stuck),
+            retired: state.is_retired && state.waiting_since.is_none(),
+            waiting_since: state.waiting_since,
+            was_scheduled: state.was_scheduled(),
             last_run: state.last_run,
             schedule: state.schedule,
         }))

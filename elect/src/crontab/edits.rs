@@ -173,7 +173,7 @@ impl<'a> Wait<'a> {
                 && Likeness::of(self.line, name, job.schedule, Some(job.program)).is_any()
             {
                 self.warn(format!(
-                    "the job does not run here while {id:?} has what may be its earlier form, {name}: give all hosts \
+                    "the job does not run here while {id:?} has what may be another form of it, {name}: give all hosts \
                      the same file"
                 ));
                 return None;
@@ -200,7 +200,13 @@ impl<'a> Wait<'a> {
         for Form { name, .. } in active() {
             self.warn(format!("the job starts beside the last run of {name}, which may be its earlier form"));
         }
-        Some(self.origin(&forms))
+        let origin = self.origin(&forms);
+        for (name, tick) in forms.iter().filter_map(|form| Some((form.name, self.to_repeat(form)?))) {
+            if tick > origin {
+                tracing::warn!(election = self.line.election(), %tick, "the job takes over the interrupted tick of {name}");
+            }
+        }
+        Some(origin)
     }
 
     /// The jobs that are as like the line as any that it may replace. One whose command another line has is that line's.
@@ -234,7 +240,18 @@ impl<'a> Wait<'a> {
             Some(false) => Some(Tick::floor(now - self.changed.elapsed())),
             None => Some(self.default),
         };
-        forms().map(|form| form.record.handled).chain(earliest).max().unwrap_or(self.default)
+        let before = |tick: Tick| Tick::floor(tick.time() - Duration::from_secs(1));
+        let done = forms().map(|form| self.to_repeat(form).map_or(form.record.handled, before));
+        done.chain(earliest).max().unwrap_or(self.default)
+    }
+
+    /// The last tick of a replaced job, if that was interrupted and the line would repeat its own.
+    fn to_repeat(&self, form: &Form) -> Option<Tick> {
+        let repeats = form.likeness.schedule
+            && self.replaced.contains(form.name)
+            && !self.line.job.options.at_most_once;
+        let last = form.record.last.filter(|last| repeats && last.outcome == Outcome::Interrupted)?;
+        (last.tick == form.record.handled).then_some(last.tick)
     }
 
     fn warn(&mut self, warning: String) {

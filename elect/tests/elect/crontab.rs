@@ -245,7 +245,7 @@ async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site)
     status_until(&site, |status| status.code == Some(1) && status.stdout.contains("fails: the tick")).await?;
 
     reload(&site, &first, "a", &new)?;
-    first.logs("may be its earlier form").await?;
+    first.logs("may be another form of it").await?;
     second.logs("has another file").await?;
     reload(&site, &second, "b", &format!("{new}61 * * * * true\n"))?;
     second.logs("the jobs stay as they were: b:5: ").await?;
@@ -279,6 +279,22 @@ async fn a_line_that_is_named_during_its_run_does_not_run_beside_itself() -> Res
     write(&site, "go", "")?;
     let ran = has(&site, "ran", 2, "").await?;
     assert_eq!(ran[1].parse::<Tick>()?.unix_seconds(), ran[0].parse::<Tick>()?.unix_seconds() + 1);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_tick_that_is_interrupted_by_an_edit_is_repeated_unless_it_may_run_at_most_once() -> Result<()> {
+    for (options, step) in [("", 0), ("--at-most-once", 1)] {
+        let site = Site::any().await?;
+        let command = format!("echo $ELECT_TICK >> ran; {UNTIL_GO}");
+        let host = start(&site, "a", &["--drain", "0s"], &format!("@every 1s {command}\n"))?;
+        host.prints("started").await?;
+        host.signal(Signal::TERM)?;
+        host.ended().await?;
+        let _host = start(&site, "a", &[], &job(&format!("named --catch-up 1000 {options}"), &command))?;
+        let ran = has(&site, "ran", 2, "").await?;
+        assert_eq!(ran[1].parse::<Tick>()?.unix_seconds(), ran[0].parse::<Tick>()?.unix_seconds() + step);
+    }
     Ok(())
 }
 
@@ -319,6 +335,14 @@ async fn a_line_with_another_command_and_schedule_runs_in_one_form_through_lost_
         has(&site, "ran", before + 3, form).await.map(forms)
     };
     assert_eq!(more("old").await?, "old");
+    let waiting = status_until(&site, |status| status.stdout.contains("waits to begin")).await?;
+    assert!(!waiting.stdout.contains("has waited"), "{waiting:?}");
+    if need::has(Tool::Faketime) {
+        let mut status = site.elect(&["status", &format!("{}.cron", name(&site))]);
+        status.env("LD_PRELOAD", need::faketime().context("no libfaketime")?);
+        let later = finish(status.env("FAKETIME", "+11m").env("DONT_FAKE_MONOTONIC", "1")).await?;
+        assert!(later.code == Some(1) && later.stdout.contains("has waited to begin"), "{later:?}");
+    }
     link.sever();
     assert_eq!(more("new").await?, "old new");
     link.heal().await?;

@@ -88,7 +88,7 @@ impl fmt::Display for Reason {
             Self::Error => "the last attempt ended with an error or a timeout",
             Self::Crashed => "the last attempt lost its process or its leadership",
             Self::NoProgress => "five attempts in a row were stopped without advancing the cursor",
-            Self::CutShort => "cut short, and the job runs at most once or a repeat is too late",
+            Self::CutShort => "cut short, and the job runs at most once, is retired, or a repeat is too late",
             Self::Rerun => "a rerun is under way, or was cut short",
             Self::Missed => "missed, and outside the catch-up",
             Self::TooLate => "past the maximum lateness",

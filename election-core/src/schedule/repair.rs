@@ -121,19 +121,24 @@ pub async fn rewind(
 /// # Cancel safety
 /// If the future is dropped, the job may or may not be retired.
 pub async fn retire(coordinator: &dyn Coordinator, election: &str, candidate: Candidate) -> Result<bool> {
-    if read(coordinator, election).await?.0.is_none_or(|state| state.is_retired) {
+    let is_retired = |state: &State| state.is_retired && state.waiting_since.is_none();
+    if read(coordinator, election).await?.0.is_none_or(|state| is_retired(&state)) {
         return Ok(false);
     }
     let clock = WallClock::system();
     let retire = |state: &mut State| {
+        if is_retired(state) {
+            return None;
+        }
         if let Some(last) = state.unfinished() {
             state.conclude(last, Err(Reason::CutShort));
             report::gap(election, Gap::of(last.tick, Reason::CutShort), 1);
         }
         if let Some(tick) = state.next_tick().filter(|tick| tick.time() <= clock.now()) {
-            tracing::warn!(election, %tick, "the job is retired, and this tick is the first that it has not run");
+            tracing::warn!(election, %tick, "the job is retired, and runs neither this tick nor later ones");
         }
-        (!std::mem::replace(&mut state.is_retired, true)).then_some(())
+        (state.is_retired, state.waiting_since) = (true, None);
+        Some(())
     };
     let advice = "the job is retired when that process has stopped running it";
     Ok(edit(coordinator, election, candidate, &clock, advice, retire).await?.is_some())

@@ -47,6 +47,9 @@ pub struct State {
     /// [run by hand](super::Job::run_now), or waits for its [origin](super::Job::with_origin).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_retired: bool,
+    /// Since when the job has waited for its [origin](super::Job::with_origin), if that takes more than a second.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_since: Option<Tick>,
     /// See [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub cursor_may_be_stale: bool,
@@ -191,6 +194,7 @@ impl State {
             is_resident: false,
             last_run: None,
             is_retired: false,
+            waiting_since: None,
             cursor_may_be_stale: false,
             cursor: Bytes::new(),
             handled,
@@ -208,8 +212,9 @@ impl State {
             || self.change.is_some_and(|change| change.to == schedule.checksum() && tick <= change.at)
     }
 
-    /// False if the job has only been run by hand, or has waited for its origin.
-    pub(super) fn was_scheduled(&self) -> bool {
+    /// Returns whether its schedule has ever begun. It has not if the job has only been run by hand, or only waited.
+    #[must_use]
+    pub fn was_scheduled(&self) -> bool {
         self.handled > Tick::EPOCH
     }
 

@@ -118,7 +118,7 @@ impl Runner<'_> {
             // While it was retired, another job may have done its work.
             let default = if was_scheduled { origin } else { concluded.unwrap_or(started).min(origin) };
             let first = self.ask_for_origin(leadership, checkpoint, &state, default).await?;
-            state.is_retired = false;
+            (state.is_retired, state.waiting_since) = (false, None);
             if let Some(from) = state.next_tick().filter(|next| was_scheduled && *next <= first) {
                 tracing::warn!(election = self.election, %from, "the job was retired, and its ticks since then are not made up");
             }
@@ -144,6 +144,7 @@ impl Runner<'_> {
         let Some(Origin(origin)) = &self.job.origin else { return Ok(default) };
         let mut retired = retired.clone();
         retired.doubt_if_stale(checkpoint, self.job.now());
+        retired.waiting_since.get_or_insert(self.job.now());
         let wait = async {
             sleep(STARTING).await;
             // Without a save, waiting processes would take this leader for one that runs no job.
@@ -457,7 +458,7 @@ impl Runner<'_> {
         if store.state().is_retired {
             tracing::warn!(
                 election = self.election,
-                "no process has this job on a schedule: if one has it under another name, this run may overlap its ticks"
+                "the job's schedule is not running: if a process has the job under another name, this run may overlap its ticks"
             );
         }
         let run = self.attempt_once(store, LastTick::first_attempt(self.job.now()), |_| ()).await?;

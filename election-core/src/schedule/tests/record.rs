@@ -175,7 +175,9 @@ async fn a_job_waits_for_its_origin_through_a_crash_and_a_run_by_hand() {
     let by_hand =
         world.spawn(world.job(MINUTELY), async move |job, told| job.run_now(told, candidate(), work).await);
     by_hand.exit().await.unwrap();
+    assert_eq!(world.state().await.waiting_since, Some(at(0)));
     world.until(240).await;
+    assert_eq!(world.state().await.waiting_since, None);
     second.stop().await;
     // A job that has begun does not ask.
     let _third = start();
