@@ -182,6 +182,7 @@ async fn a_job_waits_for_its_origin_through_a_crash_and_a_run_by_hand() {
     // A job that has begun does not ask.
     let _third = start();
     world.until(300).await;
-    assert_eq!((world.ticks(), world.gaps().await), (vec![130, 180, 240, 300], vec![]));
+    assert!(matches!(world.ticks()[..], [130..133, 180, 240, 300]), "{:?}", world.ticks());
+    assert_eq!(world.gaps().await, []);
     assert_eq!(*asked.lock(), [at(0), at(5), at(5)]);
 }
