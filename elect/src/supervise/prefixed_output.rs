@@ -2,7 +2,7 @@
 
 use std::{
     convert::Infallible,
-    io::{self, BufRead, BufReader, PipeWriter, Read, Write},
+    io::{self, BufRead, BufReader, PipeWriter, Read},
     process::Command,
     sync::Mutex,
     thread,
@@ -10,13 +10,14 @@ use std::{
 };
 
 use election_core::backend::log_due;
+use rustix::fs::fstat;
 use serde_json::json;
 use tokio::{
     sync::{Semaphore, mpsc},
     time::timeout,
 };
 
-use crate::clock::Timestamp;
+use crate::{clock::Timestamp, output::write_all};
 
 /// A longer line is split, in bytes.
 const LONGEST_LINE: u64 = 64 * 1024;
@@ -36,7 +37,10 @@ pub(super) struct PrefixedOutput {
 impl PrefixedOutput {
     pub(super) fn connect(command: &mut Command, election: &str, json: bool) -> io::Result<Self> {
         let (running, threads) = mpsc::channel(1);
-        let start = |stream: &'static str, write: fn(&[u8]) -> io::Result<()>| -> io::Result<PipeWriter> {
+        let start = |stream: &'static str,
+                     turn: &'static Turn,
+                     write: fn(&[u8]) -> io::Result<()>|
+         -> io::Result<PipeWriter> {
             let (reader, writer) = io::pipe()?;
             let (election, running) = (election.to_owned(), running.clone());
             thread::Builder::new().name(stream.into()).spawn(move || {
@@ -51,14 +55,20 @@ impl PrefixedOutput {
                     } else {
                         [election.as_bytes(), b": ", line, b"\n"].concat()
                     };
-                    in_turn(|| write(&named));
+                    turn.take(|| write(&named));
                 });
                 drop(running);
             })?;
             Ok(writer)
         };
-        command.stdout(start("stdout", |line| io::stdout().write_all(line))?);
-        command.stderr(start("stderr", |line| io::stderr().write_all(line))?);
+        static TURNS: [Turn; 2] =
+            [const { Turn { waiting: Semaphore::const_new(MAX_WAITING), writing: Mutex::new(()) } }; 2];
+        let [out, err] = [fstat(io::stdout()), fstat(io::stderr())]
+            .map(|stat| stat.map(|stat| (stat.st_dev, stat.st_ino)));
+        command.stdout(start("stdout", &TURNS[0], |line| write_all(io::stdout().lock(), line))?);
+        command.stderr(start("stderr", &TURNS[usize::from(out != err)], |line| {
+            write_all(io::stderr().lock(), line)
+        })?);
         Ok(Self { threads })
     }
 
@@ -68,16 +78,21 @@ impl PrefixedOutput {
     }
 }
 
-/// One write at a time: both streams may be one pipe, in which long lines would mix.
-fn in_turn(write: impl FnOnce() -> io::Result<()>) {
-    static WAITING: Semaphore = Semaphore::const_new(MAX_WAITING);
-    static TURN: Mutex<()> = Mutex::new(());
-    if let Ok(_waiting) = WAITING.try_acquire() {
-        let _turn = TURN.lock();
-        // A job must not fail because the reader of the log has gone.
-        let _ = write();
-    } else if log_due("the output is not read") {
-        tracing::warn!("the output of elect is not read: dropping that of the jobs");
+/// One write to a file at a time: both streams may be one pipe, in which long lines would mix.
+struct Turn {
+    waiting: Semaphore,
+    writing: Mutex<()>,
+}
+
+impl Turn {
+    fn take(&self, write: impl FnOnce() -> io::Result<()>) {
+        if let Ok(_waiting) = self.waiting.try_acquire() {
+            let _turn = self.writing.lock();
+            // A job must not fail because the reader of the log has gone.
+            let _ = write();
+        } else if log_due("the output is not read") {
+            tracing::warn!("the output of elect is not read: dropping that of the jobs");
+        }
     }
 }
 
