@@ -11,9 +11,10 @@ use election::{
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
+use tokio::time::{Instant, sleep};
 
 use crate::{
-    crontab_names::{SUFFIX, hosts_of},
+    crontab_names::{self, SUFFIX, hosts_of},
     exit,
     options::{Global, Role},
     output::{self, table},
@@ -24,6 +25,9 @@ use crate::{
 
 /// How many elections are read at a time. Each read may wait for a renewal.
 const AT_A_TIME: usize = 256;
+
+/// How long a host that has just started may take to write the record of a job.
+const FIRST_SAVE: Duration = Duration::from_secs(5);
 
 /// How many ranges of shards a row of the table has.
 const RANGES: usize = 8;
@@ -80,9 +84,9 @@ impl Status {
         let coordinator = global.connect(Role::Observer).await?;
         let is_listing = self.elections.is_empty();
         let listed = if is_listing || self.elections.iter().any(|name| name.as_str().ends_with(SUFFIX)) {
-            coordinator.elections().await?
+            crontab_names::elections(&*coordinator).await?
         } else {
-            Vec::new()
+            BTreeSet::new()
         };
         let named: Vec<_> = self.elections.iter().map(ElectionName::as_str).collect();
         let is_wanted =
@@ -150,10 +154,17 @@ async fn read_elections<'a>(
     names: Vec<&'a str>,
     is_listing: bool,
 ) -> Result<Vec<Report<'a>>> {
+    let began = Instant::now();
     let reads = names.into_iter().map(async |election| {
         let candidates = if_readable(coordinator.live_candidates(election).await, is_listing)?;
         let queue = candidates.map(Queue::from).unwrap_or_default();
-        anyhow::Ok(Report { election, queue, ticks: Ticks::read(coordinator, election).await? })
+        loop {
+            let ticks = Ticks::read(coordinator, election).await?;
+            if ticks.as_ref().is_none_or(|ticks| !ticks.lacks_record) || began.elapsed() > FIRST_SAVE {
+                return anyhow::Ok(Report { election, queue, ticks });
+            }
+            sleep(FIRST_SAVE / 10).await;
+        }
     });
     stream::iter(reads).buffered(AT_A_TIME).try_collect().await
 }

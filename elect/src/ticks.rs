@@ -9,7 +9,7 @@ use election::{
 use election_core::backend::log_due;
 use serde::Serialize;
 
-use crate::crontab_names::hosts_of;
+use crate::crontab_names::{hosts_of, jobs_of};
 
 /// How late the next tick may be before it is called overdue.
 const OVERDUE: Duration = Duration::from_secs(10);
@@ -33,6 +33,9 @@ pub(crate) struct Ticks {
     pub(crate) waiting_since: Option<Tick>,
     #[serde(skip)]
     was_scheduled: bool,
+    /// Whether a host of a crontab has the job, and has not saved that it runs it.
+    #[serde(skip)]
+    pub(crate) lacks_record: bool,
     pub(crate) counts: Counts,
     /// The latest ticks that have not finished, oldest first.
     pub(crate) gaps: Vec<Explained>,
@@ -117,12 +120,28 @@ impl Ticks {
             }
             read => read?,
         };
+        let seems_gone = state.as_ref().is_none_or(|state| state.is_retired && state.waiting_since.is_none());
+        // A job can be retired while its only host is cut off, or during a run that goes on when its line is back.
+        let is_back = match hosts_of(election).filter(|_| seems_gone) {
+            Some(hosts) => jobs_of(coordinator, hosts).await?.iter().any(|job| job.as_str() == election),
+            None => false,
+        };
+        if is_back && !state.as_ref().is_some_and(State::was_scheduled) {
+            let problem = "a host has this job, but has saved no record of it: the host's log says why. A record that was \
+                           removed is back within an hour";
+            return Ok(Some(Self {
+                lacks_record: true,
+                problem: Some(problem.to_owned()),
+                ..Self::default()
+            }));
+        }
         let Some(state) = state else { return Ok(None) };
         let now = WallClock::system().now();
-        let waited_for = state
-            .waiting_since
-            .and_then(|since| state.schedule.parse::<Schedule>().ok()?.next_after(since.time()));
-        let next = state.next_tick().or(waited_for);
+        let next_after = |time| state.schedule.parse::<Schedule>().ok()?.next_after(time);
+        let waited_for = state.waiting_since.and_then(|since| next_after(since.time()));
+        let running = state.last.filter(|last| last.outcome == Outcome::Started);
+        let resumes = is_back.then(|| next_after(running.map_or(now, |last| last.tick.time()))).flatten();
+        let next = state.next_tick().or(waited_for).or(resumes);
         let period =
             next.zip(state.last).and_then(|(next, last)| next.time().duration_since(last.tick.time()).ok());
         let patience = if waited_for.is_some() {
@@ -156,13 +175,14 @@ impl Ticks {
             counts: state.counts,
             gaps: state.gaps.iter().map(explain).collect(),
             resident: state.is_resident,
-            due: state.due_tick().or(waited_for).filter(|_| state.tick_in_future(now).is_none()),
+            due: state.due_tick().or(next).filter(|_| state.tick_in_future(now).is_none()),
             next: next.map(|tick| tick.to_string()),
             overdue,
             problem: in_future.or(stuck),
-            retired: state.is_retired && state.waiting_since.is_none(),
+            retired: seems_gone && !is_back,
             waiting_since: state.waiting_since,
             was_scheduled: state.was_scheduled(),
+            lacks_record: false,
             last_run: state.last_run,
             schedule: state.schedule,
         }))

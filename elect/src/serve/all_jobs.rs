@@ -20,7 +20,7 @@ use futures::{
 use tokio::{sync::watch, time::sleep};
 
 use super::{RETRY_AFTER, tracker::Tracker};
-use crate::ticks::Ticks;
+use crate::{crontab_names, ticks::Ticks};
 
 /// A search reads every checkpoint, so it is this much rarer than `--refresh`.
 const REFRESHES_PER_SEARCH: u32 = 10;
@@ -75,7 +75,7 @@ pub(super) async fn follow(
 
 async fn search(coordinator: &dyn Coordinator) -> election::Result<BTreeSet<ElectionName>> {
     let mut found = BTreeSet::new();
-    for election in coordinator.elections().await? {
+    for election in crontab_names::elections(coordinator).await? {
         if group_of(election.as_str()).is_none()
             && let Some(ticks) = Ticks::read(coordinator, election.as_str()).await?.filter(Ticks::is_listed)
         {
