@@ -5,12 +5,12 @@ mod edits;
 mod file;
 mod hosts;
 
-use std::{iter::successors, path::PathBuf};
+use std::{iter::successors, path::PathBuf, sync::Arc};
 
 use anyhow::{Context, Result};
 use clap::Args;
 use election::{
-    ElectionName,
+    Coordinator, ElectionName,
     schedule::{Tick, WallClock},
 };
 use serde_json::json;
@@ -23,7 +23,9 @@ use crate::{
     output,
     supervise::{input::Input, session::SessionOptions, signals::Signals},
 };
+use edits::Edits;
 use file::{Line, Source};
+use hosts::Version;
 
 /// Runs a crontab: each line once for each of its ticks, on one of the machines
 ///
@@ -81,8 +83,18 @@ impl Crontab {
             format!("{} has no job {name:?}: give --now one of {}", source.path.display(), names.join(", "))
         })?;
         let goal = self.rerun.map_or(Goal::Now, |tick| Goal::Again { tick, force: self.force });
+        let edits = Edits::new(source.hosts.clone());
+        edits.own.send_replace(Arc::new(Version::of(lines.clone())));
+        let permit = async |coordinator: &dyn Coordinator| edits.permit_by_hand(coordinator, line).await;
         line.job
-            .run_alone(goal, Input::Text(line.input.clone()), &self.session, global, Signals::catch()?)
+            .run_alone(
+                goal,
+                Input::Text(line.input.clone()),
+                permit,
+                &self.session,
+                global,
+                Signals::catch()?,
+            )
             .await
     }
 }

@@ -105,6 +105,8 @@ pub(crate) struct Job {
     pub(crate) options: JobOptions,
     /// Whether a run that fails by itself is tried again, as one that was interrupted is.
     pub(crate) retries: bool,
+    /// See [`schedule::Job::with_fingerprint`].
+    pub(crate) fingerprint: Option<u64>,
 }
 
 /// The ticks for which the process was started.
@@ -144,11 +146,12 @@ enum Finish {
 }
 
 impl Job {
-    /// Runs it as the only job of this process. Returns the exit code.
+    /// Runs it as the only job of this process, unless `permit` fails. Returns the exit code.
     pub(crate) async fn run_alone(
         &self,
         goal: Goal,
         input: Input,
+        permit: impl AsyncFnOnce(&dyn Coordinator) -> election::Result<()>,
         options: &SessionOptions,
         global: &Global,
         mut signals: Signals,
@@ -171,7 +174,7 @@ impl Job {
         let (to_supervisor, attempts) = mpsc::unbounded_channel();
         let (finish, done) = tokio::join!(
             self.supervise(&session, &mut supervisor, &mut signals, attempts),
-            self.schedule(goal, &session, to_supervisor),
+            self.schedule(goal, permit, &session, to_supervisor),
         );
         supervisor.close().await;
         session.leave(&mut signals).await;
@@ -209,6 +212,7 @@ impl Job {
             job = job.at_most_once();
         }
         job = options.attempts.into_iter().fold(job, Job::with_attempts);
+        job = self.fingerprint.into_iter().fold(job, Job::with_fingerprint);
         job = options.catch_up.into_iter().fold(job, Job::with_catch_up);
         job = options.max_lateness.into_iter().fold(job, Job::with_max_lateness);
         Ok(options.tolerance.into_iter().fold(job, Job::with_tolerance))
@@ -218,13 +222,19 @@ impl Job {
     async fn schedule(
         &self,
         goal: Goal,
+        permit: impl AsyncFnOnce(&dyn Coordinator) -> election::Result<()>,
         session: &Session<'_>,
         supervisor: mpsc::UnboundedSender<Attempt>,
     ) -> election::Result<()> {
+        let connect = async {
+            let coordinator = &**session.connect(&self.program.election).await?;
+            permit(coordinator).await?;
+            self.scheduler(coordinator)
+        };
         let job = tokio::select! {
             biased;
             () = supervisor.closed() => return Err(election::Loss::Closed.into()),
-            connected = session.connect(&self.program.election) => self.scheduler(&**connected?)?,
+            job = connect => job?,
         };
         let (election, candidate) = (self.program.election.as_str(), session.candidate.clone());
         let (shutdown, work) = (supervisor.closed(), |run| Attempt::hand_over(run, &supervisor));
@@ -358,7 +368,8 @@ impl Attempt {
         if let Some(code) = failure.or(ended.code) {
             run.set_exit_code(code);
         }
-        if !job.retries {
+        // What this machine could not start, another may.
+        if !job.retries && !ended.could_not_start {
             run.give_up();
         }
         if let Some(result) = result {

@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
+use election::schedule::{Backoff, Run};
 use futures::{
     FutureExt, StreamExt,
     future::{Fuse, LocalBoxFuture},
@@ -24,7 +25,7 @@ use tracing::Instrument;
 use super::{
     edits::Edits,
     file::{Line, Source},
-    hosts::{Member, REMIND_EVERY, Version},
+    hosts::{Member, REMIND_EVERY, Version, retire_if_removed},
 };
 use crate::{
     job::Attempt,
@@ -41,8 +42,9 @@ use crate::{
     },
 };
 
-/// The wait before a job whose scheduler or supervisor has failed is started again.
-const RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The bounds of the wait before a job whose scheduler or supervisor has failed is started again.
+const SHORTEST_PAUSE: Duration = Duration::from_secs(2);
+const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 /// What this process holds open for a job that runs.
 const DESCRIPTORS_PER_RUN: usize = 10;
@@ -218,7 +220,7 @@ impl Daemon<'_> {
     }
 }
 
-/// Runs the ticks of a line, while it is wanted or until something goes wrong. Returns its election.
+/// Runs the ticks of a line while it is wanted. Returns its election.
 async fn run_job(
     line: Arc<Line>,
     edits: Arc<Edits>,
@@ -226,23 +228,52 @@ async fn run_job(
     mut is_wanted: watch::Receiver<bool>,
     mut signals: mpsc::UnboundedReceiver<Received>,
 ) -> String {
+    let mut backoff = Backoff::new(SHORTEST_PAUSE, LONGEST_PAUSE);
+    loop {
+        let began = Instant::now();
+        let Err(error) = run_ticks(&line, &edits, session, &mut is_wanted, &mut signals).await else { break };
+        if began.elapsed() > LONGEST_PAUSE {
+            backoff.reset();
+        }
+        let pause = backoff.next_delay();
+        tracing::error!(
+            election = line.election(),
+            "this host leaves the job to the others for {pause:.0?}: {error:#}"
+        );
+        if timeout(pause, is_wanted.wait_for(|is_wanted| !is_wanted)).await.is_ok() {
+            break;
+        }
+    }
+    line.election().to_owned()
+}
+
+/// Returns when the job is not wanted any more, or something has gone wrong.
+async fn run_ticks(
+    line: &Arc<Line>,
+    edits: &Arc<Edits>,
+    session: &Session<'_>,
+    is_wanted: &mut watch::Receiver<bool>,
+    signals: &mut mpsc::UnboundedReceiver<Received>,
+) -> Result<()> {
     let (supervisor, attempts) = mpsc::unbounded_channel();
     let span = tracing::warn_span!("job", name = %line.name());
     let schedule = async {
         let supervisor = supervisor;
         let coordinator = session.connect(&line.job.program.election).await?;
         let origin = {
-            let shared = (edits, coordinator.clone(), line.clone());
+            let shared = (edits.clone(), coordinator.clone(), line.clone());
             move |default| {
                 let (edits, coordinator, line) = shared.clone();
                 async move { edits.origin(&*coordinator, &line, default).await }
             }
         };
         let job = line.job.scheduler(&**coordinator)?.with_origin(origin).leave_between_ticks();
-        job.lead_until(supervisor.closed(), session.candidate.clone(), |run| {
-            Attempt::hand_over(run, &supervisor)
-        })
-        .await
+        let (hosts, name, supervisor) = (&edits.hosts, line.name(), &supervisor);
+        let work = |run: Run| async move {
+            retire_if_removed(hosts.subscribe(), name, &run, Attempt::hand_over(run.clone(), supervisor))
+                .await
+        };
+        job.lead_until(supervisor.closed(), session.candidate.clone(), work).await
     };
     let supervise = async {
         let mut attempts = attempts;
@@ -257,7 +288,7 @@ async fn run_job(
             // A job has processes, threads and files only while it runs.
             let mut supervisor = Supervisor::new(session, &line.job.program, Folder::create()?)?;
             (supervisor.input, supervisor.names_output) = (Input::Text(line.input.clone()), true);
-            let attempted = Box::pin(attempt.run(&line.job, &mut supervisor, grace, &mut signals)).await;
+            let attempted = Box::pin(attempt.run(&line.job, &mut supervisor, grace, &mut *signals)).await;
             supervisor.close().await;
             if attempted?.signal.is_some() {
                 break;
@@ -266,12 +297,5 @@ async fn run_job(
         anyhow::Ok(())
     };
     let (supervised, scheduled) = tokio::join!(supervise.instrument(span), schedule);
-    if let Err(error) = supervised.and_then(|()| Ok(scheduled?)) {
-        tracing::error!(
-            election = line.election(),
-            "this host leaves the job to the others for {RETRY_AFTER:?}: {error:#}"
-        );
-        let _ = timeout(RETRY_AFTER, is_wanted.wait_for(|is_wanted| !is_wanted)).await;
-    }
-    line.election().to_owned()
+    supervised.and_then(|()| Ok(scheduled?))
 }

@@ -3,6 +3,8 @@
 //! It begins once those jobs are retired, with the tick after their last. The records tell that, so it holds through
 //! reloads, restarts and lost sessions. A host that comes back with the old file finds its job retired, and waits in turn.
 //! If neither form has begun, the one that stands ahead in the queue of the hosts does.
+//!
+//! A line whose name alone has changed takes over the latest record of its earlier forms.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,21 +13,18 @@ use std::{
 };
 
 use election::{
-    Coordinator, ElectionName,
-    schedule::{Outcome, State, Tick, WallClock},
+    Coordinator, ElectionName, Error, Kind, Operation,
+    schedule::{Origin, Outcome, State, Tick, WallClock},
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::{
     sync::{Mutex, watch},
-    time::{Instant, timeout},
+    time::{Instant, sleep, timeout},
 };
 
 use super::{
-    file::{Line, program_in},
-    hosts::{
-        Hosts, MISSING_FOR, REMIND_EVERY, REQUESTS_AT_A_TIME, Version, checksum, jobs_except,
-        unless_retryable,
-    },
+    file::{Line, checksum, program_in, program_of_fingerprint},
+    hosts::{Hosts, MISSING_FOR, REMIND_EVERY, REQUESTS_AT_A_TIME, Version, jobs_except, unless_retryable},
 };
 
 /// The bounds of the wait between two reads of the records. It grows while the hosts stay the same.
@@ -57,10 +56,21 @@ impl Likeness {
         }
     }
 
+    fn of_record(line: &Line, name: &str, record: &State) -> Self {
+        let by_name =
+            Self::of(line, name, checksum(&record.schedule), record.fingerprint.map(program_of_fingerprint));
+        Self { command: has_command(line, name, record), ..by_name }
+    }
+
     /// Whether the other job may be an earlier form of the line.
     pub(super) fn is_any(self) -> bool {
         self != Self::default()
     }
+}
+
+/// Whether the job with that name and record has had the command of `line`.
+fn has_command(line: &Line, name: &str, record: &State) -> bool {
+    line.has_command_of(name) || record.fingerprint == line.job.fingerprint
 }
 
 pub(super) struct Edits {
@@ -82,25 +92,55 @@ impl Edits {
         }
     }
 
-    /// Waits until the job of `line` may begin, and returns the instant after which it has its first tick.
+    /// Waits until the job of `line` may begin.
     pub(super) async fn origin(
         &self,
         coordinator: &dyn Coordinator,
         line: &Line,
         default: Tick,
-    ) -> election::Result<Tick> {
+    ) -> election::Result<Origin> {
         let mut changes = self.hosts.subscribe();
         let mut wait = Wait::new(line, default);
         loop {
             let (hosts, own) = (changes.borrow_and_update().clone(), self.own.borrow().clone());
             if let Some(records) = unless_retryable(self.records(coordinator).await)?
-                && let Some(origin) = wait.look(&own, &hosts, &records)
+                && let Some(forms) = wait.look(&own, &hosts, &records)
+                && let Some(record) = unless_retryable(read(coordinator, line.election()).await)?
             {
-                return Ok(origin);
+                return Ok(wait.begin(&own, record.as_ref(), &forms));
             }
             let pause = (wait.changed.elapsed() / 8).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
             if timeout(pause, changes.changed()).await.is_ok() {
                 wait.changed = Instant::now();
+            }
+        }
+    }
+
+    /// Refuses a run of `line` by hand while its command is scheduled under another name, which has its record.
+    pub(super) async fn permit_by_hand(
+        &self,
+        coordinator: &dyn Coordinator,
+        line: &Line,
+    ) -> election::Result<()> {
+        let other = async || {
+            if read(coordinator, line.election()).await?.is_some_and(|record| !record.is_retired) {
+                return Ok(None);
+            }
+            let records = self.records(coordinator).await?;
+            let mut others =
+                records.iter().filter(|(name, record)| is_in_use(record) && has_command(line, name, record));
+            Ok(others.next().map(|(name, _)| name.clone()))
+        };
+        loop {
+            match unless_retryable(other().await)? {
+                None => sleep(MISSING_FOR).await,
+                Some(None) => return Ok(()),
+                Some(Some(name)) => {
+                    return Err(Error::new(Kind::Refused, Operation::Lead).with_message(format!(
+                        "its command still runs as the job {name}, and this run could overlap that: first give this file to \
+                         all hosts, or use theirs with --now {name}"
+                    )));
+                }
             }
         }
     }
@@ -114,18 +154,46 @@ impl Edits {
         }
         let (began, own) = (Instant::now(), self.own.borrow().clone());
         let read = async |name: String| {
-            let checkpoint = coordinator.checkpoint(&format!("{}.{name}", self.election)).await;
-            match checkpoint.and_then(|checkpoint| State::read(&checkpoint)) {
-                Err(error) if error.is_retryable() => Err(error),
-                // No job runs on a damaged record.
-                record => Ok(record.unwrap_or_default().map(|record| (name, record))),
-            }
+            let record = read(coordinator, &format!("{}.{name}", self.election)).await?;
+            Ok::<_, Error>(record.map(|record| (name, record)))
         };
         let names = jobs_except(coordinator, &self.election, |name| own.line(name).is_some()).await?;
         let records: Vec<_> =
             stream::iter(names).map(read).buffered(REQUESTS_AT_A_TIME).try_collect().await?;
         Ok(latest.insert((began, Arc::new(records.into_iter().flatten().collect()))).1.clone())
     }
+}
+
+async fn read(coordinator: &dyn Coordinator, election: &str) -> election::Result<Option<State>> {
+    match coordinator.checkpoint(election).await.and_then(|checkpoint| State::read(&checkpoint)) {
+        Err(error) if error.is_retryable() => Err(error),
+        // No job runs on a damaged record.
+        record => Ok(record.unwrap_or_default()),
+    }
+}
+
+/// Of the forms that were `line` under another name, the one with the latest record, if that is later than its own.
+fn renamed<'f>(
+    own: &Version,
+    line: &Line,
+    record: Option<&State>,
+    forms: &'f [Form<'f>],
+) -> Option<&'f Form<'f>> {
+    // Of lines that do the same, only the schedule tells whose record it is.
+    let twins = || {
+        own.lines()
+            .filter(|other| other.name() != line.name() && other.job.fingerprint == line.job.fingerprint)
+    };
+    let is_own = |form: &&Form| {
+        form.record.fingerprint == line.job.fingerprint
+            && twins().all(|twin| form.likeness.schedule && twin.job.schedule != line.job.schedule)
+    };
+    let age = |record: &State| (record.handled, record.last_run.as_ref().map(|run| run.started));
+    let latest =
+        forms.iter().filter(is_own).filter(|form| form.is_credible()).max_by_key(|form| age(form.record))?;
+    let has_begun = latest.record.was_scheduled() || latest.record.last_run.is_some();
+    let loses_cursor = latest.record.cursor.is_empty() && record.is_some_and(|own| !own.cursor.is_empty());
+    (has_begun && !loses_cursor && Some(age(latest.record)) > record.map(age)).then_some(latest)
 }
 
 /// A job that may be an earlier form of a line.
@@ -136,11 +204,21 @@ struct Form<'a> {
 }
 
 impl Form<'_> {
-    /// The id of the host that has started a tick which has no outcome yet.
-    fn runs_on(&self) -> Option<&str> {
-        self.record.last.filter(|last| last.outcome == Outcome::Started)?;
-        Some(&self.record.last_run.as_ref()?.host)
+    /// A wrong clock must not stop the new job too.
+    fn is_credible(&self) -> bool {
+        self.record.tick_in_future(WallClock::system().now()).is_none()
     }
+}
+
+/// Whether the job is scheduled, or at its last run.
+fn is_in_use(record: &State) -> bool {
+    !record.is_retired || runs_on(record).is_some()
+}
+
+/// The id of the host that has started a tick which has no outcome yet. A job that waits to begin runs nowhere.
+fn runs_on(record: &State) -> Option<&str> {
+    record.last.filter(|last| last.outcome == Outcome::Started && record.waiting_since.is_none())?;
+    Some(&record.last_run.as_ref()?.host)
 }
 
 /// The job of a line, until it begins.
@@ -149,26 +227,25 @@ struct Wait<'a> {
     default: Tick,
     /// When the hosts last changed.
     changed: Instant,
-    /// The jobs that it has seen before their retirement.
+    /// The jobs that it has seen before their retirement, or during their last run.
     replaced: BTreeSet<String>,
-    /// The checksums of the programs that hosts have told, by job.
-    programs: BTreeMap<String, u16>,
     logged: Option<(String, Instant)>,
 }
 
 impl<'a> Wait<'a> {
     fn new(line: &'a Line, default: Tick) -> Self {
-        let (replaced, programs, logged) = Default::default();
-        Self { line, default, changed: Instant::now(), replaced, programs, logged }
+        Self { line, default, changed: Instant::now(), replaced: BTreeSet::new(), logged: None }
     }
 
-    /// Returns the job's origin if it may begin, and logs a lasting reason if not.
-    fn look(&mut self, own: &Version, hosts: &Hosts, records: &Records) -> Option<Tick> {
+    /// Returns the job's closest forms if it may begin, and logs a lasting reason if not.
+    fn look<'r>(&mut self, own: &Version, hosts: &Hosts, records: &'r Records) -> Option<Vec<Form<'r>>> {
         let is_active = |name: &str| records.get(name).is_some_and(|record| !record.is_retired);
-        self.replaced.extend(records.keys().filter(|name| is_active(name)).cloned());
+        let in_use = records.iter().filter(|(_, record)| is_in_use(record));
+        self.replaced.extend(in_use.map(|(name, _)| name.clone()));
+        // A job whose line is gone must stay retired.
+        own.line(self.line.name())?;
         let own_place = hosts.place_of(own)?;
         for (id, place, name, job) in hosts.all_jobs().filter(|(_, _, name, _)| own.line(name).is_none()) {
-            self.programs.insert(name.to_owned(), job.program);
             if (is_active(name) || place < own_place)
                 && Likeness::of(self.line, name, job.schedule, Some(job.program)).is_any()
             {
@@ -180,12 +257,11 @@ impl<'a> Wait<'a> {
             }
         }
         let forms = self.closest_forms(own, records);
-        let active = || forms.iter().filter(|form| !form.record.is_retired);
-        for form @ Form { name, likeness, .. } in active() {
-            match form.runs_on().filter(|_| self.changed.elapsed() > MISSING_FOR) {
-                // That host starts no more ticks of it. The run may hang, and a schedule is little to go by.
-                Some(id) if hosts.contains(id) && !likeness.command && !likeness.program => continue,
-                Some(id) => self.warn(format!(
+        for Form { name, likeness, record } in &forms {
+            // A run may hang, and a schedule is too little to wait for that.
+            match runs_on(record).filter(|_| likeness.command || likeness.program) {
+                None if record.is_retired => continue,
+                Some(id) if self.changed.elapsed() > MISSING_FOR => self.warn(format!(
                     "the job waits until {id:?} has ended what may be its earlier form, {name}"
                 )),
                 None if self.changed.elapsed() > PATIENCE => {
@@ -193,34 +269,64 @@ impl<'a> Wait<'a> {
                         "the job waits for the retirement of what may be its earlier form, {name}"
                     ));
                 }
-                None => {}
+                _ => {}
             }
             return None;
         }
-        for Form { name, .. } in active() {
-            self.warn(format!("the job starts beside the last run of {name}, which may be its earlier form"));
-        }
-        let origin = self.origin(&forms);
-        for (name, tick) in forms.iter().filter_map(|form| Some((form.name, self.to_repeat(form)?))) {
-            if tick > origin {
-                tracing::warn!(election = self.line.election(), %tick, "the job takes over the interrupted tick of {name}");
-            }
-        }
-        Some(origin)
+        Some(forms)
     }
 
-    /// The jobs that are as like the line as any that it may replace. One whose command another line has is that line's.
-    fn closest_forms<'r>(&self, own: &Version, records: &'r Records) -> Vec<Form<'r>> {
-        let forms = records.iter().map(|(name, record)| {
-            let program = self.programs.get(name).copied();
-            Form {
-                name,
-                record,
-                likeness: Likeness::of(self.line, name, checksum(&record.schedule), program),
+    /// Returns where the job begins, and logs what it has of its forms. `record` is its own.
+    fn begin(&self, own: &Version, record: Option<&State>, forms: &[Form]) -> Origin {
+        let (election, after) = (self.line.election(), self.after(forms));
+        let renamed = renamed(own, self.line, record, forms);
+        for form @ Form { name, record, .. } in forms {
+            if runs_on(record).is_some() {
+                tracing::warn!(
+                    event = "versions",
+                    election,
+                    "the job starts beside the last run of {name}, which may be its earlier form"
+                );
             }
+            if let Some(tick) = self.to_repeat(form).filter(|tick| *tick > after) {
+                tracing::warn!(election, %tick, "the job takes over the interrupted tick of {name}");
+            }
+            if renamed.is_none_or(|taken| taken.name != *name)
+                && self.replaced.contains(*name)
+                && !record.cursor.is_empty()
+            {
+                tracing::warn!(
+                    election,
+                    "the job does not get the cursor of {name}, which may be its earlier form: to keep a cursor, name the \
+                     job first, and edit its command or its variables after a reload"
+                );
+            }
+        }
+        if let Some(Form { name, .. }) = renamed {
+            tracing::info!(
+                event = "renamed",
+                election,
+                "the job goes on with the record of {name}, which had its command"
+            );
+        }
+        Origin { after, record: renamed.map(|form| form.record.clone()) }
+    }
+
+    /// The jobs that are as like the line as any that it may replace. One whose command another line has is that line's,
+    /// unless only this one has its schedule.
+    fn closest_forms<'r>(&self, own: &Version, records: &'r Records) -> Vec<Form<'r>> {
+        let is_of_a_line = |form: &Form| {
+            own.lines().any(|line| {
+                has_command(line, form.name, form.record)
+                    && (!form.likeness.schedule || line.job.schedule == self.line.job.schedule)
+            })
+        };
+        let forms = records.iter().map(|(name, record)| Form {
+            name,
+            record,
+            likeness: Likeness::of_record(self.line, name, record),
         });
-        let is_free =
-            |form: &Form| form.likeness.command || !own.lines().any(|line| line.has_command_of(form.name));
+        let is_free = |form: &Form| form.likeness.command || !is_of_a_line(form);
         let mut forms: Vec<_> = forms.filter(|form| form.likeness.is_any() && is_free(form)).collect();
         let best =
             forms.iter().filter(|form| self.replaced.contains(form.name)).map(|form| form.likeness).max();
@@ -229,10 +335,9 @@ impl<'a> Wait<'a> {
     }
 
     /// No tick of a form runs again. Those that a replaced job has left are made up, unless its schedule was another.
-    fn origin(&self, forms: &[Form]) -> Tick {
+    fn after(&self, forms: &[Form]) -> Tick {
         let now = WallClock::system().now();
-        // A wrong clock must not stop the new job too.
-        let forms = || forms.iter().filter(|form| form.record.tick_in_future(now).is_none());
+        let forms = || forms.iter().filter(|form| form.is_credible());
         let replaced = forms().filter(|form| self.replaced.contains(form.name));
         let earliest = match replaced.map(|form| form.likeness.schedule).max() {
             Some(true) => None,

@@ -16,6 +16,7 @@ use jiff::{
     Timestamp,
     tz::{Offset, TimeZone},
 };
+use serde_json::json;
 
 use crate::{
     job::{Job, JobOptions},
@@ -28,8 +29,9 @@ const MAX_NAME_BYTES: usize = 60;
 /// The list of the jobs must fit into a candidate's value.
 const MAX_JOBS: usize = 500;
 
-/// The variables must fit into one order to a watchdog.
+/// The variables and the command must fit into one order to a watchdog.
 const MAX_VARIABLES_BYTES: usize = 32 * 1024;
+const MAX_COMMAND_BYTES: usize = 16 * 1024;
 
 /// Words of the shell that are no programs, and with which a line may begin.
 const BUILT_IN: [&str; 22] = [
@@ -156,6 +158,8 @@ impl Source {
             warnings: Vec::new(),
             errors: Vec::new(),
         };
+        // A byte order mark would become part of the first variable's name.
+        let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
         // The empty line ends a comment that has no job.
         for line in text.split_inclusive(|byte| *byte == b'\n').chain([&b""[..]]) {
             reader.number += 1;
@@ -281,11 +285,21 @@ impl Reader<'_> {
             "the line is neither NAME=VALUE, nor five fields and a command, as in \"0 3 * * * make-report\""
         );
         let schedule = match comment.time_zone {
-            Some(zone) => Schedule::cron(expression, &zone)?,
-            None if expression.starts_with("@every") => expression.parse()?,
-            None => Schedule::cron(expression, &self.time_zone()?)?,
+            Some(zone) => Schedule::cron(expression, &zone),
+            None if expression.starts_with("@every") => expression.parse(),
+            None => Schedule::cron(expression, &self.time_zone()?),
         };
-        let (command, input) = split_input(rest);
+        // Under cron, 31 February is a way to switch a line off.
+        if schedule.as_ref().is_err_and(|error| error.reason().contains("never fires")) {
+            self.warn("the schedule never fires, so the line counts as removed");
+            return Ok(());
+        }
+        let (schedule, (command, input)) = (schedule?, split_input(rest));
+        let bytes = json!(command).to_string().len();
+        ensure!(
+            bytes <= MAX_COMMAND_BYTES,
+            "the command has {bytes} bytes, the limit is {MAX_COMMAND_BYTES}: move it to a script"
+        );
         self.check_first_word(&command)?;
         ensure!(
             command.split(" #").skip(1).all(|remark| options_in(remark.trim()).is_none()),
@@ -297,13 +311,14 @@ impl Reader<'_> {
         let is_named = comment.name.is_some();
         let default_name = with_checksum(&program_of(&command), rest.trim_end());
         let name = comment.name.as_ref().unwrap_or(&default_name);
+        let fingerprint = Some(fingerprint(&default_name, &self.variables));
         let program = Program {
             election: ElectionName::new(format!("{}.{name}", self.source.hosts))?,
-            command: [&self.variables["SHELL"], "-c", &command].map(Into::into).into(),
-            detached: Some(Detached { variables: self.variables.clone() }),
+            command: [&self.variables["SHELL"], "-c"].map(Into::into).into(),
+            detached: Some(Detached { line: command, variables: self.variables.clone() }),
         };
         let options = comment.options.or(self.source.defaults);
-        let job = Job { program, schedule, options, retries: options.asks_for_retries() };
+        let job = Job { program, schedule, options, retries: options.asks_for_retries(), fingerprint };
         self.lines.push(Line { number: self.number, job, input, default_name, is_named });
         Ok(())
     }
@@ -312,7 +327,7 @@ impl Reader<'_> {
         let given =
             self.variables.get("CRON_TZ").filter(|zone| !zone.is_empty()).or(self.source.time_zone.as_ref());
         given.cloned().or_else(zone_of_machine).context(
-            "this machine's time zone has no name: set CRON_TZ above the line, or give --time-zone, as in Europe/Berlin",
+            "this machine's time zone has no IANA name: set CRON_TZ above the line, or give --time-zone, as in Europe/Berlin",
         )
     }
 
@@ -351,7 +366,7 @@ impl Reader<'_> {
     fn tell_apart(&mut self) {
         for (index, twin) in self.twins(|line| !line.is_named) {
             let warning = format!(
-                "line {twin} has the same command, so an edit of the schedule begins a new record: name the job, with \
+                "line {twin} has the same command, so an edit of the schedule or the variables may begin a new record: name the job, with \
                  `# elect: --name NAME` above it"
             );
             self.warnings.push((self.lines[index].number, warning));
@@ -472,8 +487,23 @@ fn program_of(command: &str) -> String {
     if name.is_empty() { "job".to_owned() } else { name }
 }
 
+pub(super) fn checksum(text: &str) -> u32 {
+    crc32fast::hash(text.as_bytes())
+}
+
+/// What a line does, whatever its name. The upper half is the checksum of its program.
+fn fingerprint(default_name: &str, variables: &BTreeMap<String, String>) -> u64 {
+    let all = checksum(&json!([default_name, variables]).to_string());
+    u64::from(checksum(program_in(default_name))) << 32 | u64::from(all)
+}
+
+/// The checksum of the program, as short as the hosts tell it.
+pub(super) fn program_of_fingerprint(fingerprint: u64) -> u16 {
+    (fingerprint >> 32) as u16
+}
+
 fn with_checksum(name: &str, text: &str) -> String {
-    format!("{name}-{:08x}", crc32fast::hash(text.as_bytes()))
+    format!("{name}-{:08x}", checksum(text))
 }
 
 /// A job's name without its checksums.
@@ -487,7 +517,8 @@ pub(super) fn program_in(mut name: &str) -> &str {
 
 /// As for the C library, a machine without a zone has UTC. All names of that are one, so that machines agree.
 fn zone_of_machine() -> Option<String> {
-    let zone = TimeZone::try_system().unwrap_or(TimeZone::UTC);
+    let has_none = || env::var_os("TZ").is_none_or(|zone| zone.is_empty());
+    let zone = TimeZone::try_system().ok().or_else(|| has_none().then_some(TimeZone::UTC))?;
     let is_utc = zone.to_offset(Timestamp::UNIX_EPOCH) == Offset::UTC
         && zone.following(Timestamp::UNIX_EPOCH).next().is_none();
     if is_utc { Some("UTC") } else { zone.iana_name() }.map(str::to_owned)

@@ -9,22 +9,27 @@ use std::{
     convert::Infallible,
     future::pending,
     mem,
+    pin::pin,
     sync::Arc,
     time::Duration,
 };
 
 use anyhow::{Context, Result};
 use election::{
-    Candidate, CandidateStatus, Coordinator, ElectionName, ElectorExt, LeadershipHandle, schedule,
+    Candidate, CandidateStatus, Coordinator, ElectionName, ElectorExt, LeadershipHandle,
+    schedule::{self, Run},
 };
 use election_core::{Backoff, backend::log_due};
 use futures::{StreamExt, TryFutureExt, stream};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
-use tokio::{sync::watch, time::sleep};
+use tokio::{
+    sync::watch,
+    time::{sleep, timeout},
+};
 
-use super::file::Line;
-use crate::crontab_names::{MARK, hosts_of};
+use super::file::{Line, checksum};
+use crate::crontab_names::{MARK, decode, hosts_of};
 
 /// How long a job must be missing from all versions before it is retired. A host is out of the queue while it reloads.
 pub(super) const MISSING_FOR: Duration = Duration::from_secs(2);
@@ -44,10 +49,6 @@ pub(super) struct Checksums {
     pub(super) program: u16,
     /// Of the command, the variables and the options. It is short, so that it tells little of a secret in them.
     rest: u16,
-}
-
-pub(super) fn checksum(text: &str) -> u32 {
-    crc32fast::hash(text.as_bytes())
 }
 
 /// The file of this host.
@@ -96,11 +97,6 @@ impl Version {
     }
 }
 
-fn decode(value: &[u8]) -> Option<Jobs> {
-    let (_, jobs) = str::from_utf8(value).ok()?.strip_prefix(MARK)?.split_once('\n')?;
-    serde_json::from_str(jobs).ok()
-}
-
 /// The ids in the order of the queue, each with its jobs unless those cannot be read.
 #[derive(Clone, Default, PartialEq)]
 pub(super) struct Hosts(Arc<[(String, Option<Jobs>)]>);
@@ -108,10 +104,6 @@ pub(super) struct Hosts(Arc<[(String, Option<Jobs>)]>);
 impl Hosts {
     fn of(queue: Vec<CandidateStatus>) -> Self {
         Self(queue.into_iter().map(|host| (host.id, decode(&host.value))).collect())
-    }
-
-    pub(super) fn contains(&self, id: &str) -> bool {
-        self.0.iter().any(|(other, _)| other == id)
     }
 
     /// The jobs of each host, with its id, its place in the queue, and the job's name.
@@ -222,7 +214,7 @@ impl Member<'_> {
             if persist(async || schedule::retire(self.coordinator, &election, self.candidate.clone()).await)
                 .await
             {
-                tracing::info!(event = "retired", election, "no host has this job any more");
+                log_retirement(&election);
             }
         };
         let removed =
@@ -230,6 +222,39 @@ impl Member<'_> {
         // One whose last run goes on must not hold up the others.
         stream::iter(removed.await).for_each_concurrent(REQUESTS_AT_A_TIME, retire).await;
     }
+}
+
+/// Awaits `work`, and retires the job meanwhile if no host has it any more. `run` may hang.
+pub(super) async fn retire_if_removed<T>(
+    mut hosts: watch::Receiver<Hosts>,
+    job: &str,
+    run: &Run,
+    work: impl Future<Output = T>,
+) -> T {
+    let is_missing = |hosts: &Hosts| hosts.jobs().is_some_and(|jobs| !jobs.contains(job));
+    let removed = async {
+        loop {
+            hosts.wait_for(is_missing).map_ok(drop).await.ok()?;
+            if timeout(MISSING_FOR, hosts.wait_for(|hosts| !is_missing(hosts))).await.is_err() {
+                return Some(());
+            }
+        }
+    };
+    let mut work = pin!(work);
+    tokio::select! {
+        biased;
+        done = &mut work => return done,
+        Some(()) = removed => {}
+    }
+    // After an error the run is over, and the job is retired like an idle one.
+    if run.retire().await.is_ok() {
+        log_retirement(run.leadership().election().as_str());
+    }
+    work.await
+}
+
+fn log_retirement(election: &str) {
+    tracing::info!(event = "retired", election, "no host has this job any more");
 }
 
 /// Repeats a step of a retirement. After an error that is not retryable, it returns the default.

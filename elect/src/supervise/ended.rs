@@ -11,6 +11,8 @@ use super::signals::Received;
 pub(crate) struct Ended {
     /// COMMAND's exit code; `None` if it was stopped by force.
     pub(crate) code: Option<u8>,
+    /// Whether `code` is that of a watchdog which could not start COMMAND.
+    pub(crate) could_not_start: bool,
     /// Why the supervisor has asked COMMAND to end, if it has.
     pub(crate) asked: Option<Reason>,
     /// The signal by which this process was told to stop meanwhile. COMMAND has got it too.

@@ -225,6 +225,7 @@ impl<'a> Supervisor<'a> {
         let Running { mut ended, drain, deadline, last_deadline, .. } = running;
         // A watchdog that exits has no child left. One that was killed leaves its children to us.
         ended.code = watchdog.filter(|status| status.exited()).map(exit_code);
+        ended.could_not_start = ended.code.is_some() && !orders.has_command_ended();
         // A signal that COMMAND has survived was a reload, or a request for a thread dump.
         ended.signal =
             ended.signal.filter(|signal| signal.is_final() || ended.code == Some(signal.exit_code()));

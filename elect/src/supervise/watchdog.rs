@@ -4,6 +4,7 @@
 //! SIGKILL, which no exit code can be mistaken for.
 
 use std::{
+    cell::Cell,
     collections::BTreeMap,
     env,
     ffi::OsString,
@@ -56,6 +57,9 @@ const LONGEST_SLEEP: Duration = Duration::from_millis(100);
 /// SIGTERM would make a `tee` or `gzip` lose the end of COMMAND's output.
 const LONGEST_DRAIN: Duration = Duration::from_secs(1);
 
+/// How long processes may outlast a line's shell before that is logged.
+const BACKGROUND_UNSAID: Duration = Duration::from_secs(2);
+
 /// When COMMAND is stopped unless a renewal comes first, in nanoseconds of `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stop {
@@ -105,6 +109,8 @@ pub(crate) enum Order {
 /// when those that it has put in the background have, too.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Detached {
+    /// COMMAND's last argument. Among the watchdog's, a script's `pgrep -f` would take it for another run.
+    pub(crate) line: String,
     /// Not the watchdog's, which needs those of `elect` to end the session.
     pub(crate) variables: BTreeMap<String, String>,
 }
@@ -113,7 +119,7 @@ impl Detached {
     /// Call it in the watchdog.
     fn prepare(&self, command: &mut Command) -> Result<()> {
         let _ = setsid();
-        command.envs(&self.variables).process_group(0);
+        command.arg(&self.line).envs(&self.variables).process_group(0);
         let given = self.variables.get("HOME");
         match given.map(PathBuf::from).or_else(env::home_dir) {
             Some(home) if home.join(".").is_dir() => _ = command.env("HOME", &home).current_dir(home),
@@ -133,21 +139,31 @@ pub(crate) struct Orders {
     writer: OwnedFd,
     /// Gets a byte when COMMAND has ended by itself.
     report: pipe::Receiver,
+    has_reported: Cell<bool>,
 }
 
 impl Orders {
     pub(crate) fn new() -> Result<Self> {
-        Ok(Self { writer: both_ends()?, report: pipe::Receiver::from_owned_fd(both_ends()?)? })
+        Ok(Self {
+            writer: both_ends()?,
+            report: pipe::Receiver::from_owned_fd(both_ends()?)?,
+            has_reported: false.into(),
+        })
     }
 
     /// Waits until COMMAND has ended by itself. What it has left behind may still run. Cancel safe.
     pub(crate) async fn command_ended(&self) {
         while self.report.readable().await.is_ok() {
             if self.report.try_read(&mut [0]).is_ok() {
-                return;
+                return self.has_reported.set(true);
             }
         }
         pending().await
+    }
+
+    /// Whether COMMAND has ended by itself.
+    pub(crate) fn has_command_ended(&self) -> bool {
+        self.has_reported.get() || rustix::io::read(&self.report, &mut [0]) == Ok(1)
     }
 
     /// Never blocks. If the pipe is full the order is dropped whole, and the earlier deadline stands.
@@ -296,7 +312,16 @@ impl Watch<'_> {
     async fn run(mut self) -> End {
         let mut code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
         if self.is_detached && code.is_some() {
-            code = self.wait(Children::session_ended, Stop::terminate_at).await.and(code);
+            let soon = Instant::now() + BACKGROUND_UNSAID;
+            let mut ended = self.wait(Children::session_ended, |stop| stop.terminate_at().min(soon)).await;
+            if ended.is_none() && self.orders.is_some() && Instant::now() < self.stop.terminate_at() {
+                tracing::info!(
+                    event = "background",
+                    "the shell has ended: the run lasts until its background processes have too"
+                );
+                ended = self.wait(Children::session_ended, Stop::terminate_at).await;
+            }
+            code = ended.and(code);
         }
         if code.is_some() {
             let _ = rustix::io::write(&self.report, &[0]);

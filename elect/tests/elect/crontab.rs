@@ -1,6 +1,11 @@
 //! `elect crontab`. The reading of the file has unit tests too.
 
-use std::{fs, process::Command, time::Duration};
+use std::{
+    fs,
+    io::{self, BufRead, BufReader},
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::{Context, Result};
 use election::schedule::Tick;
@@ -12,7 +17,10 @@ use testkit::{
     proxy::Direction,
     until,
 };
-use tokio::time::sleep;
+use tokio::{
+    task::spawn_blocking,
+    time::{sleep, timeout},
+};
 
 use crate::{
     cron::RARELY,
@@ -118,7 +126,7 @@ async fn a_bad_job_harms_no_other() -> Result<()> {
         job("fails", "echo $ELECT_TICK >> fails; exit 3"),
         job("retries --attempts 2 --retry-delay 0s", "echo $ELECT_ATTEMPT >> retries; exit 3"),
         job("kills", "echo >> kills; kill -KILL 0"),
-        job("slow --timeout 100ms --stop-timeout 0s", "echo >> slow; trap '' TERM; sleep 600"),
+        job("slow --timeout 100ms --stop-timeout 0s", "echo $ELECT_TICK >> slow; trap '' TERM; sleep 600"),
         job("floods", "mkdir once || exit 0; head -c 200000 /dev/zero; echo; seq 20000"),
         job("background", "mkdir once2 || exit 0; (sleep 3; echo >> background) &"),
         "HOME=/no/such\n".to_owned() + &job("homeless", "true"),
@@ -127,14 +135,14 @@ async fn a_bad_job_harms_no_other() -> Result<()> {
     host.logs("is not a schedule's").await?;
     status_until(&site, |status| status.code == Some(1) && status.stdout.contains("taken: the checkpoint"))
         .await?;
-    for (file, count, text) in [("retries", 1, "2"), ("kills", 2, ""), ("slow", 2, ""), ("background", 1, "")]
-    {
+    for (file, count, text) in [("retries", 1, "2"), ("kills", 2, ""), ("background", 1, "")] {
         has(&site, file, count, text).await.with_context(|| host.stderr())?;
     }
+    host.logs("the shell has ended").await?;
     host.logs("homeless: elect: cannot enter HOME").await?;
     host.prints("floods: 20000").await?;
     assert_eq!(host.stdout().matches("floods: ").count(), 20_004);
-    for file in ["good", "fails"] {
+    for file in ["good", "fails", "slow"] {
         assert_once_each(&has(&site, file, 3, "").await?);
     }
     assert!(matches!(&lines(&site, "hangs")[..], [pid] if is_alive(pid.parse()?)), "{}", host.stderr());
@@ -300,21 +308,190 @@ async fn a_tick_that_is_interrupted_by_an_edit_is_repeated_unless_it_may_run_at_
 
 #[tokio::test]
 async fn an_earlier_form_that_hangs_holds_up_no_other_edited_line() -> Result<()> {
-    // The first pair is told apart by its commands. Of the second, only the schedule is known.
-    for (old, starts_again) in [("@every 1s", false), ("# elect: --name NAME\n@every 1s", true)] {
+    // In the last case only the schedule is left to go by.
+    let (unnamed, named) = ("@every 1s", "# elect: --name NAME\n@every 1s");
+    for (old, new, log) in [
+        (unnamed, "", "the job waits until"),
+        (named, "", "the job waits until"),
+        (named, "true;", "starts beside"),
+    ] {
         let site = Site::any().await?;
-        let text = |heading: &str, [slow, quick]: [&str; 2]| {
+        let text = |heading: &str, [slow, quick]: [&str; 2], first: &str| {
             let line = |name: &str, command: &str| format!("{} {command}\n", heading.replace("NAME", name));
-            line(slow, UNTIL_GO) + &line(quick, "echo $ELECT_TICK >> ran")
+            line(slow, &format!("{first}{UNTIL_GO}")) + &line(quick, "echo $ELECT_TICK >> ran")
         };
-        let host = start(&site, "a", &["--catch-up", "1000"], &text(old, ["a", "b"]))?;
+        let host = start(&site, "a", &["--catch-up", "1000"], &text(old, ["a", "b"], ""))?;
         has(&site, "ran", 3, "").await?;
-        reload(&site, &host, "a", &text("# elect: --name NAME\n@every 1s", ["c", "d"]))?;
+        reload(&site, &host, "a", &text(named, ["c", "d"], new))?;
         host.logs("no host has this job").await?;
         assert_once_each(&has(&site, "ran", lines(&site, "ran").len() + 2, "").await?);
-        host.logs(if starts_again { "starts beside" } else { "the job waits until" }).await?;
+        host.logs(log).await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn undoing_an_edit_during_a_long_run_repeats_no_tick() -> Result<()> {
+    for restarts in [false, true] {
+        let site = Site::any().await?;
+        let old = job("old", &format!("echo $ELECT_TICK old >> ran; {UNTIL_GO}"));
+        let options = ["--catch-up", "1000", "--drain", "1h"];
+        let mut host = start(&site, "a", &options, &old)?;
+        host.prints("started").await?;
+        reload(&site, &host, "a", &job("new", "true; echo $ELECT_TICK new >> ran"))?;
+        has(&site, "ran", 2, "new").await?;
+        if restarts {
+            host.signal(Signal::TERM)?;
+            write(&site, "go", "")?;
+            host.ended().await?;
+            host = start(&site, "a", &options, &old)?;
+        } else {
+            reload(&site, &host, "a", &old)?;
+            write(&site, "go", "")?;
+        }
+        assert_once_each(&has(&site, "ran", 3, "old").await.with_context(|| host.stderr())?);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_line_keeps_its_cursor_under_other_names_but_not_with_other_variables_too() -> Result<()> {
+    let site = Site::any().await?;
+    let command = "echo $ELECT_TICK $ELECT_ELECTION from $($ELECT checkpoint) >> ran; $ELECT checkpoint --save $ELECT_TICK";
+    let unnamed = format!("@every 1s {command}\n");
+    let host = start(&site, "a", &[], &unnamed)?;
+    let more = async |name: &str| {
+        let name = election(&site, name);
+        let before = lines(&site, "ran").iter().filter(|line| line.contains(&name)).count();
+        has(&site, "ran", before + 1, &name).await.with_context(|| host.stderr())
+    };
+    let mut ran = more("echo").await?;
+    for (text, name) in
+        [(job("a", command), "a"), (job("b", command), "b"), (job("a", command), "a"), (unnamed, "echo")]
+    {
+        reload(&site, &host, "a", &text)?;
+        ran = more(name).await?;
+    }
+    site.assert_no_stall();
+    for pair in ran.windows(2) {
+        assert_eq!(pair[0].split(' ').next(), pair[1].split(' ').next_back(), "{ran:#?}");
+    }
+    reload(&site, &host, "a", &format!("TENANT=2\n{}", job("c", command)))?;
+    let ran = more("c").await?;
+    assert!(ran.iter().any(|line| line.ends_with(".c from")), "{ran:#?}");
+    host.logs("does not get the cursor").await.map(drop)
+}
+
+#[tokio::test]
+async fn a_renamed_job_keeps_its_alert_and_runs_by_hand_only_when_it_has_its_record() -> Result<()> {
+    let site = Site::any().await?;
+    let command = "$ELECT checkpoint; $ELECT checkpoint --save 7; [ -e go ]";
+    let old = start(&site, "a", &[], &job("old", command))?;
+    status_until(&site, |status| status.code == Some(1) && status.stdout.contains("old: the tick")).await?;
+    let new = format!("# elect: --name new\n{RARELY} {command}\n");
+    let early = start(&site, "b", &["--now", "new"], &new)?.ended().await?;
+    assert!(early.code == Some(1) && early.stderr.contains("--now old"), "{early:?}");
+    reload(&site, &old, "a", &new)?;
+    let red = status_until(&site, |status| status.code == Some(1) && status.stdout.contains("new: the tick"))
+        .await?;
+    let failed =
+        red.stdout.lines().find(|line| line.contains(RARELY)).and_then(|line| line.split_whitespace().nth(1));
+    write(&site, "go", "")?;
+    let rerun =
+        start(&site, "b", &["--now", "new", "--rerun", failed.context("no tick")?], &new)?.ended().await?;
+    assert!(rerun.code == Some(0) && rerun.stdout == "7", "{rerun:?}");
+    status_until(&site, |status| status.code == Some(0)).await.map(drop)
+}
+
+#[tokio::test]
+async fn an_edited_line_waits_for_its_earlier_form_even_if_another_line_has_that_command() -> Result<()> {
+    let site = Site::any().await?;
+    let twin = format!("# elect: --name twin\n{RARELY} {UNTIL_GO}\n");
+    let host = start(&site, "a", &[], &format!("@every 1s {UNTIL_GO}\n{twin}"))?;
+    host.prints("started").await?;
+    reload(&site, &host, "a", &format!("@every 1s {UNTIL_GO}; true\n{twin}"))?;
+    host.logs("the job waits until").await.map(drop)
+}
+
+#[tokio::test]
+async fn status_is_red_for_a_job_that_a_host_has_even_if_its_record_is_retired_or_missing() -> Result<()> {
+    let site = Site::any().await?;
+    let is_red = async |text: &str| {
+        status_until(&site, |status| status.code == Some(1) && status.stdout.contains(text)).await
+    };
+    let host = start(&site, "a", &[], &job("hangs", UNTIL_GO))?;
+    host.prints("started").await?;
+    reload(&site, &host, "a", "# no jobs\n")?;
+    status_until(&site, |status| status.code == Some(0) && !status.stdout.contains("hangs")).await?;
+    reload(&site, &host, "a", &job("hangs", UNTIL_GO))?;
+    is_red("(overdue)").await?;
+    let stranger =
+        Running::start(&site.elect(&["run", &election(&site, "taken"), "--", "sh", "-c", UNTIL_GO]))?;
+    stranger.prints("started").await?;
+    reload(&site, &host, "a", &job("taken", "true"))?;
+    is_red("taken: a host has this job").await.map(drop)
+}
+
+#[tokio::test]
+async fn what_one_host_cannot_start_runs_on_another() -> Result<()> {
+    let site = Site::any().await?;
+    let line = job("x --catch-up 1000", "echo $ELECT_ATTEMPT $ELECT_ID >> ran");
+    let broken = start(&site, "a", &[], &format!("HOME=/no/such\n{line}"))?;
+    broken.logs("cannot enter HOME").await?;
+    let _sound = start(&site, "b", &[], &line)?;
+    assert!(!has(&site, "ran", 1, "").await?[0].starts_with("1 "), "{}", broken.stderr());
+    Ok(())
+}
+
+/// `pgrep -f` in a script that guards itself: MahoCommerce/maho#993.
+#[tokio::test]
+async fn only_the_shell_has_the_command_among_its_arguments() -> Result<()> {
+    let site = Site::any().await?;
+    let mark = name(&site).replace('-', "_");
+    let _host = start(&site, "a", &[], &job("x", &format!(": {mark}; echo $$ >> pid; {UNTIL_GO}")))?;
+    let has_mark = |pid: &String| {
+        fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|all| all.contains(&mark))
+    };
+    let shell = has(&site, "pid", 1, "").await?;
+    let status = fs::read_to_string(format!("/proc/{}/status", shell[0]))?;
+    let watchdog =
+        status.lines().find_map(|line| line.strip_prefix("PPid:")).context("no parent")?.trim().to_owned();
+    assert!(has_mark(&shell[0]) && !has_mark(&watchdog));
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_slow_reader_loses_no_line_and_holds_up_only_its_own_stream() -> Result<()> {
+    let site = Site::any().await?;
+    write(&site, "a", &(job("out", "mkdir once || exit 0; seq 20000") + &job("err", "echo line >&2")))?;
+    let (reader, writer) = io::pipe()?;
+    rustix::io::ioctl_fionbio(&writer, true)?;
+    let mut host = crontab(&site, "a", &[]);
+    let host = tokio::process::Command::from({
+        host.stdout(writer).stderr(fs::File::create(site.folder.path().join("log"))?);
+        host
+    })
+    .kill_on_drop(true)
+    .spawn()?;
+    has(&site, "log", 3, "err: line").await?;
+    let last = spawn_blocking(|| BufReader::new(reader).lines().nth(19_999));
+    let last = timeout(PATIENCE, last).await??.context("the output has ended")??;
+    drop(host);
+    assert!(last.ends_with("out: 20000"), "{last}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn equal_commands_in_two_crontabs_have_a_record_each() -> Result<()> {
+    let site = Site::any().await?;
+    let _first = start(&site, "a", &[], "@every 1s echo $ELECT_TICK >> $ELECT_ID.ran\n")?;
+    let mut second = site.elect(&["crontab", "--id", "b", &format!("{}2", name(&site)), "a"]);
+    let _second = Running::start(second.env("HOME", site.folder.path()))?;
+    until("a tick that both have run", PATIENCE, || async {
+        Ok(lines(&site, "a.ran").into_iter().find(|tick| lines(&site, "b.ran").contains(tick)))
+    })
+    .await
+    .map(drop)
 }
 
 #[tokio::test]
@@ -399,6 +576,8 @@ async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> 
     let check =
         finish(crontab(&site, "a", &["--check"]).env_remove("ELECT_URL").env("TZ", "Asia/Tokyo")).await?;
     assert_eq!(check.stdout.matches("-02-28T15:00:00Z").count(), 3, "{check:?}");
+    let check = finish(crontab(&site, "a", &["--check"]).env("TZ", "Europe/Berlim")).await?;
+    assert!(check.code == Some(125) && check.stderr.contains("a:2: this machine's time zone"), "{check:?}");
     Ok(())
 }
 

@@ -159,6 +159,14 @@ impl Schedule {
         self.after(tick.minus(1)) == Some(tick)
     }
 
+    /// Its text without the time zone.
+    pub(super) fn expression(&self) -> &str {
+        self.text
+            .strip_prefix("CRON_TZ=")
+            .and_then(|rest| rest.split_once(' '))
+            .map_or(&self.text, |(_, rest)| rest)
+    }
+
     /// What a clock in the schedule's zone shows at `tick`, in seconds since it showed 1970, by this host's rules.
     pub(super) fn local_time(&self, tick: Tick) -> Option<i64> {
         let Rule::Cron(_, zone) = &self.rule else { return None };
@@ -166,7 +174,7 @@ impl Schedule {
     }
 
     /// The last tick after `from` that would repeat a time of day up to the [local time](Self::local_time) `done`. There
-    /// is one only if `done` is by other rules for the zone.
+    /// is one only if `done` is by another zone, or by other rules for this one.
     pub(super) fn last_repetition(&self, from: Tick, done: i64) -> Option<Tick> {
         /// No two offsets differ by more.
         const TWO_DAYS: u64 = 2 * 24 * 60 * 60;

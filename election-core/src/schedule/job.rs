@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 
 use super::clock::WallClock;
 use super::expression::Schedule;
+use super::state::State;
 use super::tick::Tick;
 use crate::backoff::Backoff;
 use crate::candidate::ElectionName;
@@ -37,16 +38,28 @@ pub struct Job {
     pub(super) tolerance: Duration,
     pub(super) clock: WallClock,
     pub(super) leaves_between_ticks: bool,
-    pub(super) origin: Option<Origin>,
+    pub(super) origin: Option<FindOrigin>,
+    pub(super) fingerprint: Option<u64>,
 }
 
-/// See [`Job::with_origin`].
-#[derive(Clone)]
-pub(super) struct Origin(pub(super) Arc<dyn Fn(Tick) -> BoxFuture<'static, Result<Tick>> + Send + Sync>);
+/// Where a job begins that is new or was retired. See [`Job::with_origin`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Origin {
+    /// The job has its first tick after this instant.
+    pub after: Tick,
+    /// A record to go on with, in place of the job's own: its cursor, its counts and its gaps.
+    /// What it says of ticks later than `after` is dropped, so those run again.
+    pub record: Option<State>,
+}
 
-impl fmt::Debug for Origin {
+#[derive(Clone)]
+pub(super) struct FindOrigin(
+    pub(super) Arc<dyn Fn(Tick) -> BoxFuture<'static, Result<Origin>> + Send + Sync>,
+);
+
+impl fmt::Debug for FindOrigin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Origin")
+        f.write_str("FindOrigin")
     }
 }
 
@@ -68,6 +81,7 @@ impl Job {
             clock: WallClock::system(),
             leaves_between_ticks: false,
             origin: None,
+            fingerprint: None,
         })
     }
 
@@ -145,20 +159,26 @@ impl Job {
         Self { clock, ..self }
     }
 
-    /// Sets the *origin*: the instant after which a job has its first tick, if it is new or was [retired](super::retire).
-    /// By default that is about when the job was started.
+    /// Sets where the job begins, if it is new or was [retired](super::retire). By default it has its first tick after
+    /// about the time when it was started, and keeps its own record.
     ///
-    /// The leader that finds the job so calls `origin` with the default. No tick runs until that has returned, so it can
-    /// wait for a job that this one replaces, and return how far that [has come](super::State::handled). Ticks between
+    /// The leader that finds the job so calls `origin` with that time. No tick runs until that has returned, so it can
+    /// wait for a job that this one replaces, and begin after the tick to which that [has come](super::State::handled). Ticks between
     /// the origin and the present count as [missed](Self::with_catch_up).
     ///
     /// The call is dropped if the leadership ends, and the next leader makes it again. After a retryable error it is
     /// repeated, and any other ends the job in this process.
     pub fn with_origin<F>(self, origin: impl Fn(Tick) -> F + Send + Sync + 'static) -> Self
     where
-        F: Future<Output = Result<Tick>> + Send + 'static,
+        F: Future<Output = Result<Origin>> + Send + 'static,
     {
-        Self { origin: Some(Origin(Arc::new(move |default| origin(default).boxed()))), ..self }
+        Self { origin: Some(FindOrigin(Arc::new(move |default| origin(default).boxed()))), ..self }
+    }
+
+    /// Sets a number that is [saved in the record](State::fingerprint), such as a checksum of what the job does. By
+    /// that, a job with another name can find the record [to begin with](Self::with_origin).
+    pub fn with_fingerprint(self, fingerprint: u64) -> Self {
+        Self { fingerprint: Some(fingerprint), ..self }
     }
 
     /// Leaves the election while the next tick is more than four TTLs and 80 s away, so that an idle job costs no

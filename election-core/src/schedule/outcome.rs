@@ -58,7 +58,7 @@ pub enum Reason {
     ScheduleChanged,
     /// The checkpoint [may be stale](crate::Checkpoint::may_be_stale), and an earlier leader may have run the tick.
     MayHaveRun,
-    /// Its local time has had a tick already, on a host with other rules for the time zone.
+    /// Its local time has had a tick already, on a host with another time zone, or other rules for it.
     ZoneRules,
 }
 
@@ -94,7 +94,7 @@ impl fmt::Display for Reason {
             Self::TooLate => "past the maximum lateness",
             Self::ScheduleChanged => "missed, and not in the new schedule",
             Self::MayHaveRun => "the service may have lost the record of an earlier run",
-            Self::ZoneRules => "a host with other rules for the time zone has run it: update tzdata on all",
+            Self::ZoneRules => "its local time has had a run, in another time zone or by other rules: give all hosts one zone, and update tzdata",
         })
     }
 }

@@ -56,12 +56,13 @@ impl Job {
     pub(super) fn unscheduled(&self) -> State {
         let mut state = State::new(&self.schedule, Tick::EPOCH);
         (state.is_retired, state.tolerance) = (true, self.tolerance.as_secs());
+        state.fingerprint = self.fingerprint;
         state
     }
 
     /// Makes a loaded state this job's. A changed schedule has no ticks of its own up to `origin`.
     pub(super) fn adopt(&self, election: &str, state: &mut State, origin: Tick) {
-        state.tolerance = self.tolerance.as_secs();
+        (state.tolerance, state.fingerprint) = (self.tolerance.as_secs(), self.fingerprint);
         let schedule = self.schedule.to_string();
         if let Some(warning) = self.other_zone_rules(state) {
             tracing::warn!(election, schedule, "{warning}");
@@ -88,8 +89,8 @@ impl Job {
         let (tick, saved) = state.local_time.filter(|_| state.schedule == self.schedule.to_string())?;
         (self.schedule.local_time(tick) != Some(saved)).then(|| {
             format!(
-                "the host that ran the tick {tick} has other rules for the time zone: update tzdata on all hosts, and \
-                 restart the job's processes"
+                "the tick {tick} ran in another time zone, or by other rules for it: unless you have changed the zone, \
+                 give all hosts the same, update tzdata on all, and restart the job's processes"
             )
         })
     }

@@ -110,7 +110,7 @@ pub async fn rewind(
 }
 
 /// Records that no process runs a job any more, so that it is not reported as failed or overdue. Returns `false` if it
-/// was retired already, or has no record.
+/// was retired already and has no tick half done, or if it has no record.
 ///
 /// The record and the cursor are kept. A tick that is half done counts as interrupted. If the job is started again, it
 /// begins with its next tick. This campaigns, so it waits until the job's processes have stopped.
@@ -121,7 +121,8 @@ pub async fn rewind(
 /// # Cancel safety
 /// If the future is dropped, the job may or may not be retired.
 pub async fn retire(coordinator: &dyn Coordinator, election: &str, candidate: Candidate) -> Result<bool> {
-    let is_retired = |state: &State| state.is_retired && state.waiting_since.is_none();
+    let is_retired =
+        |state: &State| state.is_retired && state.waiting_since.is_none() && state.unfinished().is_none();
     if read(coordinator, election).await?.0.is_none_or(|state| is_retired(&state)) {
         return Ok(false);
     }

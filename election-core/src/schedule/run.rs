@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
-use super::state::{LastRun, LastTick, MAX_CURSOR_BYTES};
+use super::state::{LastRun, LastTick, MAX_CURSOR_BYTES, State};
 use super::store::Store;
 use super::tick::Tick;
 use crate::deadline::Loss;
@@ -248,6 +248,18 @@ impl Run {
         self.0.exit_code.get_or_init(|| code);
     }
 
+    /// [Retires](super::retire) the job while this attempt goes on, so that a job which replaces it need not wait. The
+    /// outcome is still saved. If any process goes on with the job, that begins at its [origin](super::Job::with_origin).
+    ///
+    /// # Errors
+    /// As [`save_cursor`](Self::save_cursor).
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the retirement may be saved, and be undone by the next save.
+    pub async fn retire(&self) -> Result<()> {
+        self.save("retire the job", |state| state.is_retired = true).await
+    }
+
     /// For a supervisor that has had to kill the work: the attempt counts as one that has crashed, whatever it returns.
     #[doc(hidden)]
     pub fn abandon(&self) {
@@ -278,24 +290,30 @@ impl Run {
     /// If the future is dropped, later attempts may find the old or the new cursor.
     pub async fn save_cursor(&self, cursor: impl Into<Bytes>) -> Result<()> {
         let cursor = cursor.into();
-        let error =
-            |kind| Error::new(kind, Operation::Checkpoint).with_election(self.leadership().election());
         if cursor.len() > MAX_CURSOR_BYTES {
-            return Err(error(Kind::InvalidConfig).with_message(format!(
+            return Err(self.error(Kind::InvalidConfig).with_message(format!(
                 "the cursor has {} bytes, the limit is {MAX_CURSOR_BYTES}, and the saved one is unchanged: store the \
                  data elsewhere and save its address",
                 cursor.len()
             )));
         }
+        self.save("save the cursor", |state| (state.cursor, state.cursor_may_be_stale) = (cursor, false))
+            .await
+    }
+
+    fn error(&self, kind: Kind) -> Error {
+        Error::new(kind, Operation::Checkpoint).with_election(self.leadership().election())
+    }
+
+    async fn save(&self, action: &str, change: impl FnOnce(&mut State)) -> Result<()> {
         let saved = self.0.store.update(|state| {
             if self.0.ending.get().is_some() {
-                return Err(error(Kind::Refused).with_message(format!(
-                    "the attempt at {} has ended: save the cursor before the work returns",
+                return Err(self.error(Kind::Refused).with_message(format!(
+                    "the attempt at {} has ended: {action} before the work returns",
                     self.tick()
                 )));
             }
-            state.cursor = cursor;
-            state.cursor_may_be_stale = false;
+            change(state);
             Ok(())
         });
         // If the leadership has ended, this error tells the work to stop, as a failed check does.

@@ -44,12 +44,16 @@ pub struct State {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_run: Option<LastRun>,
     /// Whether no process runs the schedule: the job is [retired](super::retire), has only been
-    /// [run by hand](super::Job::run_now), or waits for its [origin](super::Job::with_origin).
+    /// [run by hand](super::Job::run_now), or waits for its [origin](super::Job::with_origin). A
+    /// [last run](super::Run::retire) may still go on.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_retired: bool,
     /// Since when the job has waited for its [origin](super::Job::with_origin), if that takes more than a second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_since: Option<Tick>,
+    /// See [`Job::with_fingerprint`](super::Job::with_fingerprint).
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub fingerprint: Option<u64>,
     /// See [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub cursor_may_be_stale: bool,
@@ -195,6 +199,7 @@ impl State {
             last_run: None,
             is_retired: false,
             waiting_since: None,
+            fingerprint: None,
             cursor_may_be_stale: false,
             cursor: Bytes::new(),
             handled,
@@ -315,11 +320,24 @@ impl State {
 
     /// Goes on with the ticks of `schedule` after `origin`.
     pub(super) fn switch_to(&mut self, schedule: &Schedule, origin: Tick) {
+        // Hosts that differ only in their zones must not each run the same time of day.
+        let has_same_times =
+            self.parsed_schedule().is_some_and(|old| old.expression() == schedule.expression());
+        self.local_time = self.local_time.filter(|_| has_same_times);
         self.schedule = schedule.to_string();
         self.handled = self.handled.max(origin);
         self.known_after = self.handled;
-        self.local_time = None;
         self.change = None;
+    }
+
+    /// Becomes `record`, without its ticks later than `after`. The doubts of both remain.
+    pub(super) fn take_over(&mut self, mut record: Self, after: Tick) {
+        if record.handled > after {
+            record.rewind(after);
+        }
+        record.in_doubt = record.in_doubt.max(self.in_doubt);
+        record.cursor_may_be_stale |= self.cursor_may_be_stale;
+        *self = record;
     }
 
     /// Keeps what a load has said of lost saves, because after the next save it says so no more.

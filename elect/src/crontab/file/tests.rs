@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::crontab::{edits::Likeness, hosts::checksum};
+use crate::crontab::edits::Likeness;
 
 fn source() -> Source {
     let defaults = Comment::parse_from(["--timeout", "1h"]).options;
@@ -38,7 +38,7 @@ fn what_cannot_be_honoured_is_named_with_its_line() {
         ("@daily nobody /bin/true\n", true, "is a user"),
         ("@daily true\n@daily true\n", true, "line 3 is the same job"),
         ("61 * * * * true\n", true, "the minute"),
-        ("0 0 30 2 * true\n", true, "never fires"),
+        ("0 0 30 2 * true\n", false, "never fires"),
         ("* * * * * * true\n", true, "sixth field"),
         ("0 0 3 * * MON true\n", true, "sixth field"),
         ("* * * * true\n", true, "five fields"),
@@ -50,6 +50,7 @@ fn what_cannot_be_honoured_is_named_with_its_line() {
         ("@daily rm -r /srv", true, "cut off"),
         ("@daily a\0b\n", true, "UTF-8"),
         (&long, true, "the limit is 32768"),
+        (&format!("@daily echo {long}"), true, "the limit is 16384"),
         ("# elect: name=a\n@daily true\n", true, "--name NAME"),
         ("#Elect --timeout 5\n@daily true\n", true, "unit"),
         ("# elect: --name a.b\n@daily true\n", true, "A-Z"),
@@ -65,6 +66,11 @@ fn what_cannot_be_honoured_is_named_with_its_line() {
             "{text}: {found:?}"
         );
     }
+}
+
+#[test]
+fn a_byte_order_mark_hides_no_variable() {
+    assert!(lines("\u{feff}CRON_TZ=Asia/Tokyo\n@daily true\n")[0].job.schedule.to_string().contains("Tokyo"));
 }
 
 #[test]

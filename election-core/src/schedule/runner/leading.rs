@@ -16,7 +16,7 @@ use crate::clock::rounded;
 use crate::error::{Kind, Result};
 use crate::failure::{Declined, Failure};
 use crate::leadership::LeadershipHandle;
-use crate::schedule::job::Origin;
+use crate::schedule::job::{FindOrigin, Origin};
 use crate::schedule::outcome::{Gap, Reason};
 use crate::schedule::plan::Plan;
 use crate::schedule::repair::Rerun;
@@ -117,12 +117,16 @@ impl Runner<'_> {
             let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
             // While it was retired, another job may have done its work.
             let default = if was_scheduled { origin } else { concluded.unwrap_or(started).min(origin) };
-            let first = self.ask_for_origin(leadership, checkpoint, &state, default).await?;
+            let Origin { after, record } =
+                self.ask_for_origin(leadership, checkpoint, &state, default).await?;
+            if let Some(record) = record {
+                state.take_over(record, after);
+            }
             (state.is_retired, state.waiting_since) = (false, None);
-            if let Some(from) = state.next_tick().filter(|next| was_scheduled && *next <= first) {
+            if let Some(from) = state.next_tick().filter(|next| state.was_scheduled() && *next <= after) {
                 tracing::warn!(election = self.election, %from, "the job was retired, and its ticks since then are not made up");
             }
-            state.switch_to(&job.schedule, first);
+            state.switch_to(&job.schedule, after);
         }
         job.adopt(self.election, &mut state, origin);
         state.is_resident = self.goal == Goal::Every && !job.leaves_between_ticks;
@@ -140,8 +144,10 @@ impl Runner<'_> {
         checkpoint: &Checkpoint,
         retired: &State,
         default: Tick,
-    ) -> Result<Tick> {
-        let Some(Origin(origin)) = &self.job.origin else { return Ok(default) };
+    ) -> Result<Origin> {
+        let Some(FindOrigin(origin)) = &self.job.origin else {
+            return Ok(Origin { after: default, record: None });
+        };
         let mut retired = retired.clone();
         retired.doubt_if_stale(checkpoint, self.job.now());
         retired.waiting_since.get_or_insert(self.job.now());
@@ -180,7 +186,7 @@ impl Runner<'_> {
         loop {
             expect_progress(&store.leadership, Duration::ZERO);
             let state = store.state();
-            if state.tick_in_future(self.job.clock.now()).is_some() {
+            if state.is_retired || state.tick_in_future(self.job.clock.now()).is_some() {
                 return Ok(());
             }
             *self.concluded.lock() = Some(state.concluded());
@@ -422,6 +428,12 @@ impl Runner<'_> {
             return Ok(run);
         }
         let before = store.state();
+        if before.is_retired {
+            tracing::warn!(
+                election = self.election,
+                "the job's schedule is not running: if a process has the job under another name, this run may overlap its ticks"
+            );
+        }
         if let Some(other) = before.unfinished().filter(|_| !before.cursor.is_empty()) {
             return Err(refused(format!(
                 "the tick {} is half done, and this run would share its cursor: let the job end that tick first",
@@ -455,12 +467,6 @@ impl Runner<'_> {
     }
 
     async fn run_now(&self, store: &Arc<Store>) -> Result<()> {
-        if store.state().is_retired {
-            tracing::warn!(
-                election = self.election,
-                "the job's schedule is not running: if a process has the job under another name, this run may overlap its ticks"
-            );
-        }
         let run = self.attempt_once(store, LastTick::first_attempt(self.job.now()), |_| ()).await?;
         save_end(store, Some(&run), |_| ()).await?;
         verdict_of_one(&run, "the run")

@@ -147,9 +147,73 @@ async fn a_job_that_replaces_another_neither_repeats_nor_loses_a_tick() {
         let job = Job { election: "new".parse().unwrap(), ..world.job(MINUTELY) };
         job.clock.step_back(secs(behind));
         let handled = world.state().await.handled;
-        let _new = world.start(job.with_origin(move |_| async move { Ok(handled) }), succeed);
+        let _new = world.start(
+            job.with_origin(move |_| async move { Ok(Origin { after: handled, record: None }) }),
+            succeed,
+        );
         world.until(140).await;
         assert_eq!(world.ticks(), [60, 120]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_goes_on_with_the_record_of_its_origin() {
+    // In the second case it repeats the last tick.
+    for (after, ticks, gaps) in [(60, vec![60], 1), (59, vec![60, 60], 0)] {
+        let world = World::new();
+        let old = world.start(world.job(MINUTELY).with_attempts(1).with_fingerprint(1), async |run| {
+            run.save_cursor("7").await.unwrap();
+            Err("no")
+        });
+        world.until(61).await;
+        old.stop().await;
+        let origin = Origin { after: at(after), record: Some(world.state().await) };
+        let job = Job { election: "new".parse().unwrap(), ..world.job(MINUTELY).with_fingerprint(2) };
+        let _new = world.start(job.with_origin(move |_| std::future::ready(Ok(origin.clone()))), succeed);
+        world.until(70).await;
+        let new = State::read(&world.service.connect().checkpoint("new").await.unwrap()).unwrap().unwrap();
+        assert_eq!((world.ticks(), new.gaps.len(), &new.cursor[..]), (ticks, gaps, &b"7"[..]));
+        assert_eq!((world.state().await.fingerprint, new.fingerprint), (Some(1), Some(2)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_is_retired_during_a_run_makes_up_no_tick() {
+    for crashes in [false, true] {
+        let world = World::new();
+        let host = world.start(world.job(MINUTELY), async |run| {
+            if run.tick() == at(60) {
+                run.retire().await.unwrap();
+                sleep(secs(130)).await;
+            }
+            Ok(())
+        });
+        world.until(100).await;
+        assert!(world.state().await.is_retired);
+        if crashes {
+            host.crash();
+            assert!(retire(&*world.service.connect(), ELECTION, candidate()).await.unwrap());
+            assert_eq!(world.last().await, (at(60), Outcome::Interrupted, 1));
+        } else {
+            world.until(240).await;
+            assert_eq!((world.ticks(), world.state().await.counts.finished), (vec![60, 240], 2));
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_in_another_time_zone_does_not_repeat_a_time_of_day() {
+    let world = World::new();
+    // Berlin is an hour ahead of UTC.
+    let berlin = world.start(world.job("CRON_TZ=Europe/Berlin 1 1 * * *"), succeed);
+    world.until(61).await;
+    berlin.stop().await;
+    let utc = world.start(world.job("1 1 * * *"), succeed);
+    for (time, ticks) in [(3660, vec![60]), (90_060, vec![60, 90_060])] {
+        world.until(world.began.elapsed().as_secs() + 1).await;
+        utc.clock.step_forward(at(time).time().duration_since(utc.clock.now()).unwrap());
+        sleep(secs(2)).await;
+        assert_eq!((world.ticks(), world.gaps().await), (ticks, vec![(3660, 3660, Reason::ZoneRules)]));
     }
 }
 
@@ -161,7 +225,7 @@ async fn a_job_waits_for_its_origin_through_a_crash_and_a_run_by_hand() {
         let asked = asked.clone();
         let job = world.job(MINUTELY).with_origin(move |default| {
             asked.lock().push(default);
-            tokio::time::sleep_until(began + secs(200)).map(|()| Ok(at(120)))
+            tokio::time::sleep_until(began + secs(200)).map(|()| Ok(Origin { after: at(120), record: None }))
         });
         world.start(job, succeed)
     };
