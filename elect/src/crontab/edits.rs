@@ -19,12 +19,14 @@ use election::{
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::{
     sync::{Mutex, watch},
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
 use super::{
     file::{Line, checksum, program_in, program_of_fingerprint},
-    hosts::{Hosts, MISSING_FOR, REMIND_EVERY, REQUESTS_AT_A_TIME, Version, jobs_except, unless_retryable},
+    hosts::{
+        Hosts, MISSING_FOR, REMIND_EVERY, REQUESTS_AT_A_TIME, Version, jobs_except, persist, unless_retryable,
+    },
 };
 
 /// The bounds of the wait between two reads of the records. It grows while the hosts stay the same.
@@ -100,14 +102,14 @@ impl Edits {
         default: Tick,
     ) -> election::Result<Origin> {
         let mut changes = self.hosts.subscribe();
-        let mut wait = Wait::new(line, default);
+        let record = persist(|| read(coordinator, line.election())).await?;
+        let mut wait = Wait::new(line, record, default);
         loop {
             let (hosts, own) = (changes.borrow_and_update().clone(), self.own.borrow().clone());
             if let Some(records) = unless_retryable(self.records(coordinator).await)?
                 && let Some(forms) = wait.look(&own, &hosts, &records)
-                && let Some(record) = unless_retryable(read(coordinator, line.election()).await)?
             {
-                return Ok(wait.begin(&own, record.as_ref(), &forms));
+                return Ok(wait.begin(&own, &forms));
             }
             let pause = (wait.changed.elapsed() / 8).clamp(SHORTEST_PAUSE, LONGEST_PAUSE);
             if timeout(pause, changes.changed()).await.is_ok() {
@@ -116,33 +118,28 @@ impl Edits {
         }
     }
 
-    /// Refuses a run of `line` by hand while its command is scheduled under another name, which has its record.
+    /// Refuses a run of `line` by hand while its command has its schedule or its cursor under another name.
     pub(super) async fn permit_by_hand(
         &self,
         coordinator: &dyn Coordinator,
         line: &Line,
     ) -> election::Result<()> {
-        let other = async || {
-            if read(coordinator, line.election()).await?.is_some_and(|record| !record.is_retired) {
-                return Ok(None);
-            }
-            let records = self.records(coordinator).await?;
-            let mut others =
-                records.iter().filter(|(name, record)| is_in_use(record) && has_command(line, name, record));
-            Ok(others.next().map(|(name, _)| name.clone()))
-        };
-        loop {
-            match unless_retryable(other().await)? {
-                None => sleep(MISSING_FOR).await,
-                Some(None) => return Ok(()),
-                Some(Some(name)) => {
-                    return Err(Error::new(Kind::Refused, Operation::Lead).with_message(format!(
-                        "its command still runs as the job {name}, and this run could overlap that: first give this file to \
-                         all hosts, or use theirs with --now {name}"
-                    )));
-                }
-            }
+        let own = persist(|| read(coordinator, line.election())).await?;
+        if own.as_ref().is_some_and(|own| !own.is_retired) {
+            return Ok(());
         }
+        let records = persist(|| self.records(coordinator)).await?;
+        let is_in_the_way = |(name, record): &(&String, &State)| {
+            let has_cursor =
+                !record.cursor.is_empty() && record.was_scheduled() && supersedes(line, record, own.as_ref());
+            has_command(line, name, record)
+                && (is_in_use(record) || record.waiting_since.is_some() || has_cursor)
+        };
+        let Some((name, _)) = records.iter().find(is_in_the_way) else { return Ok(()) };
+        Err(Error::new(Kind::Refused, Operation::Lead).with_message(format!(
+            "its command has its record under the name {name}: give all hosts the same file as this run, and wait until \
+             `elect status` shows the job's next tick"
+        )))
     }
 
     /// Returns what was read after this call began. The jobs that call at the same time share one read.
@@ -172,28 +169,21 @@ async fn read(coordinator: &dyn Coordinator, election: &str) -> election::Result
     }
 }
 
-/// Of the forms that were `line` under another name, the one with the latest record, if that is later than its own.
-fn renamed<'f>(
-    own: &Version,
-    line: &Line,
-    record: Option<&State>,
-    forms: &'f [Form<'f>],
-) -> Option<&'f Form<'f>> {
-    // Of lines that do the same, only the schedule tells whose record it is.
-    let twins = || {
-        own.lines()
-            .filter(|other| other.name() != line.name() && other.job.fingerprint == line.job.fingerprint)
-    };
-    let is_own = |form: &&Form| {
-        form.record.fingerprint == line.job.fingerprint
-            && twins().all(|twin| form.likeness.schedule && twin.job.schedule != line.job.schedule)
-    };
-    let age = |record: &State| (record.handled, record.last_run.as_ref().map(|run| run.started));
-    let latest =
-        forms.iter().filter(is_own).filter(|form| form.is_credible()).max_by_key(|form| age(form.record))?;
-    let has_begun = latest.record.was_scheduled() || latest.record.last_run.is_some();
-    let loses_cursor = latest.record.cursor.is_empty() && record.is_some_and(|own| !own.cursor.is_empty());
-    (has_begun && !loses_cursor && Some(age(latest.record)) > record.map(age)).then_some(latest)
+/// How far a record has come.
+fn progress(record: &State) -> (Tick, Option<Tick>) {
+    (record.handled, record.last_run.as_ref().map(|run| run.started))
+}
+
+/// Whether `other` is a record of `line` under another name, and to be preferred to its `own`.
+fn supersedes(line: &Line, other: &State, own: Option<&State>) -> bool {
+    // Two records that the line has had side by side stay apart.
+    let is_of_twin = own.is_some_and(|own| {
+        own.was_scheduled() && own.fingerprint == other.fingerprint && own.lineage != other.lineage
+    });
+    other.fingerprint == line.job.fingerprint
+        && (other.was_scheduled() || other.last_run.is_some())
+        && Some(progress(other)) > own.map(progress)
+        && !is_of_twin
 }
 
 /// A job that may be an earlier form of a line.
@@ -224,30 +214,49 @@ fn runs_on(record: &State) -> Option<&str> {
 /// The job of a line, until it begins.
 struct Wait<'a> {
     line: &'a Line,
+    /// Its own.
+    record: Option<State>,
     default: Tick,
     /// When the hosts last changed.
     changed: Instant,
-    /// The jobs that it has seen before their retirement, or during their last run.
+    /// The jobs that have been in use while it waited.
     replaced: BTreeSet<String>,
+    /// Whether it has waited for a host that ran it under a name which is now another line's.
+    has_moved: bool,
     logged: Option<(String, Instant)>,
 }
 
 impl<'a> Wait<'a> {
-    fn new(line: &'a Line, default: Tick) -> Self {
-        Self { line, default, changed: Instant::now(), replaced: BTreeSet::new(), logged: None }
+    fn new(line: &'a Line, record: Option<State>, default: Tick) -> Self {
+        Self {
+            line,
+            record,
+            default,
+            changed: Instant::now(),
+            replaced: BTreeSet::new(),
+            has_moved: false,
+            logged: None,
+        }
     }
 
     /// Returns the job's closest forms if it may begin, and logs a lasting reason if not.
     fn look<'r>(&mut self, own: &Version, hosts: &Hosts, records: &'r Records) -> Option<Vec<Form<'r>>> {
         let is_active = |name: &str| records.get(name).is_some_and(|record| !record.is_retired);
-        let in_use = records.iter().filter(|(_, record)| is_in_use(record));
+        // The wait may have begun under an earlier leader.
+        let since = self.record.as_ref().and_then(|own| own.waiting_since).unwrap_or(self.default);
+        let in_use =
+            records.iter().filter(|(_, record)| is_in_use(record) || record.retired_at > Some(since));
         self.replaced.extend(in_use.map(|(name, _)| name.clone()));
         // A job whose line is gone must stay retired.
         own.line(self.line.name())?;
         let own_place = hosts.place_of(own)?;
-        for (id, place, name, job) in hosts.all_jobs().filter(|(_, _, name, _)| own.line(name).is_none()) {
-            if (is_active(name) || place < own_place)
-                && Likeness::of(self.line, name, job.schedule, Some(job.program)).is_any()
+        for (id, place, name, job) in hosts.all_jobs() {
+            let has_moved = own.has_moved(job, name, self.line.name());
+            self.has_moved |= has_moved;
+            if has_moved
+                || (own.line(name).is_none()
+                    && (is_active(name) || place < own_place)
+                    && Likeness::of(self.line, name, job.schedule, Some(job.program)).is_any())
             {
                 self.warn(format!(
                     "the job does not run here while {id:?} has what may be another form of it, {name}: give all hosts \
@@ -276,10 +285,11 @@ impl<'a> Wait<'a> {
         Some(forms)
     }
 
-    /// Returns where the job begins, and logs what it has of its forms. `record` is its own.
-    fn begin(&self, own: &Version, record: Option<&State>, forms: &[Form]) -> Origin {
+    /// Returns where the job begins, and logs what it has of its forms.
+    fn begin(&self, own: &Version, forms: &[Form]) -> Origin {
         let (election, after) = (self.line.election(), self.after(forms));
-        let renamed = renamed(own, self.line, record, forms);
+        let renamed = self.renamed(own, forms);
+        let cursor = renamed.map(|form| form.record).or(self.record.as_ref()).map(|record| &record.cursor);
         for form @ Form { name, record, .. } in forms {
             if runs_on(record).is_some() {
                 tracing::warn!(
@@ -291,9 +301,10 @@ impl<'a> Wait<'a> {
             if let Some(tick) = self.to_repeat(form).filter(|tick| *tick > after) {
                 tracing::warn!(election, %tick, "the job takes over the interrupted tick of {name}");
             }
-            if renamed.is_none_or(|taken| taken.name != *name)
-                && self.replaced.contains(*name)
+            if self.replaced.contains(*name)
                 && !record.cursor.is_empty()
+                && cursor != Some(&record.cursor)
+                && renamed.is_none_or(|taken| taken.record.lineage != record.lineage)
             {
                 tracing::warn!(
                     election,
@@ -310,6 +321,22 @@ impl<'a> Wait<'a> {
             );
         }
         Origin { after, record: renamed.map(|form| form.record.clone()) }
+    }
+
+    /// The form whose record the job takes over.
+    fn renamed<'f>(&self, own: &Version, forms: &'f [Form<'f>]) -> Option<&'f Form<'f>> {
+        let line = self.line;
+        let twins = || {
+            own.lines()
+                .filter(|other| other.name() != line.name() && other.job.fingerprint == line.job.fingerprint)
+        };
+        let is_own = |form: &&Form| {
+            supersedes(line, form.record, self.record.as_ref())
+                && form.is_credible()
+                // Of lines that do the same, only the schedule tells whose record it is.
+                && twins().all(|twin| form.likeness.schedule && twin.job.schedule != line.job.schedule)
+        };
+        forms.iter().filter(is_own).max_by_key(|form| progress(form.record))
     }
 
     /// The jobs that are as like the line as any that it may replace. One whose command another line has is that line's,
@@ -340,6 +367,8 @@ impl<'a> Wait<'a> {
         let forms = || forms.iter().filter(|form| form.is_credible());
         let replaced = forms().filter(|form| self.replaced.contains(form.name));
         let earliest = match replaced.map(|form| form.likeness.schedule).max() {
+            // That job is never retired, so no record tells how far it has come with this command.
+            _ if self.has_moved => Some(Tick::floor(now)),
             Some(true) => None,
             // The old schedule has counted until its last host dropped it.
             Some(false) => Some(Tick::floor(now - self.changed.elapsed())),

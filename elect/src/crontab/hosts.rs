@@ -85,6 +85,11 @@ impl Version {
         self.line(line.name()).is_some_and(|own| own.is_like(line))
     }
 
+    /// Whether what another host runs as `from` is `to` here, and `from` is another line.
+    pub(super) fn has_moved(&self, job: &Checksums, from: &str, to: &str) -> bool {
+        self.jobs.get(to) == Some(job) && self.jobs.get(from).is_some_and(|own| own != job)
+    }
+
     /// The names of the jobs that only one has, or that differ.
     fn differences(&self, other: &Jobs) -> String {
         let names: BTreeSet<_> = self.jobs.keys().chain(other.keys()).map(String::as_str).collect();
@@ -209,18 +214,19 @@ impl Member<'_> {
     }
 
     async fn retire_all_but(&self, jobs: &BTreeSet<String>) {
+        let failed =
+            |error: &election::Error| tracing::warn!(%error, "cannot retire the job of a removed line");
         let retire = async |name: String| {
             let election = format!("{}.{name}", self.election);
-            if persist(async || schedule::retire(self.coordinator, &election, self.candidate.clone()).await)
-                .await
-            {
+            let retire = || schedule::retire(self.coordinator, &election, self.candidate.clone());
+            if persist(retire).await.inspect_err(failed).unwrap_or_default() {
                 log_retirement(&election);
             }
         };
-        let removed =
-            persist(async || jobs_except(self.coordinator, self.election, |name| jobs.contains(name)).await);
+        let removed = persist(|| jobs_except(self.coordinator, self.election, |name| jobs.contains(name)));
+        let removed = removed.await.inspect_err(failed).unwrap_or_default();
         // One whose last run goes on must not hold up the others.
-        stream::iter(removed.await).for_each_concurrent(REQUESTS_AT_A_TIME, retire).await;
+        stream::iter(removed).for_each_concurrent(REQUESTS_AT_A_TIME, retire).await;
     }
 }
 
@@ -257,17 +263,15 @@ fn log_retirement(election: &str) {
     tracing::info!(event = "retired", election, "no host has this job any more");
 }
 
-/// Repeats a step of a retirement. After an error that is not retryable, it returns the default.
-async fn persist<T: Default>(step: impl AsyncFn() -> election::Result<T>) -> T {
+/// Repeats a request until it succeeds or fails for good.
+pub(super) async fn persist<T, F: Future<Output = election::Result<T>>>(
+    request: impl Fn() -> F,
+) -> election::Result<T> {
     let mut backoff = Backoff::new(MISSING_FOR, Duration::from_secs(60));
     loop {
-        match unless_retryable(step().await) {
-            Ok(Some(done)) => return done,
-            Ok(None) => sleep(backoff.next_delay()).await,
-            Err(error) => {
-                tracing::warn!(%error, "cannot retire the job of a removed line");
-                return T::default();
-            }
+        match unless_retryable(request().await)? {
+            Some(done) => return Ok(done),
+            None => sleep(backoff.next_delay()).await,
         }
     }
 }

@@ -390,7 +390,7 @@ async fn a_renamed_job_keeps_its_alert_and_runs_by_hand_only_when_it_has_its_rec
     status_until(&site, |status| status.code == Some(1) && status.stdout.contains("old: the tick")).await?;
     let new = format!("# elect: --name new\n{RARELY} {command}\n");
     let early = start(&site, "b", &["--now", "new"], &new)?.ended().await?;
-    assert!(early.code == Some(1) && early.stderr.contains("--now old"), "{early:?}");
+    assert!(early.code == Some(1) && early.stderr.contains("under the name old"), "{early:?}");
     reload(&site, &old, "a", &new)?;
     let red = status_until(&site, |status| status.code == Some(1) && status.stdout.contains("new: the tick"))
         .await?;
@@ -401,6 +401,70 @@ async fn a_renamed_job_keeps_its_alert_and_runs_by_hand_only_when_it_has_its_rec
         start(&site, "b", &["--now", "new", "--rerun", failed.context("no tick")?], &new)?.ended().await?;
     assert!(rerun.code == Some(0) && rerun.stdout == "7", "{rerun:?}");
     status_until(&site, |status| status.code == Some(0)).await.map(drop)
+}
+
+#[tokio::test]
+async fn a_line_that_comes_back_takes_a_later_copy_of_its_record_but_not_that_of_a_twin() -> Result<()> {
+    let site = Site::any().await?;
+    // Only `copy` clears the cursor.
+    let command = "n=${ELECT_ELECTION##*.}; echo $n from $($ELECT checkpoint) >> ran; $ELECT checkpoint --save \"${n#copy}\"";
+    let host = start(&site, "a", &[], &(job("x", command) + &job("twin", command)))?;
+    has(&site, "ran", 1, "x from x").await?;
+    let first_run = async |name: &str| {
+        reload(&site, &host, "a", &job(name, command))?;
+        status_until(&site, |status| {
+            status.stdout.contains("jobs: 1")
+                && status.stdout.matches("@every").count() == 1
+                && status.stdout.contains(&format!(".{name} "))
+        })
+        .await?;
+        let own = || Vec::from_iter(lines(&site, "ran").into_iter().filter(|line| line.starts_with(name)));
+        let before = own().len();
+        until("a run", PATIENCE, || async { Ok((own().len() > before).then(own)) }).await
+    };
+    first_run("twin").await?;
+    assert!(!first_run("x").await?.contains(&"x from twin".to_owned()));
+    first_run("copy").await?;
+    assert_eq!(
+        first_run("x").await?.iter().filter(|line| *line == "x from").count(),
+        2,
+        "{:?}",
+        lines(&site, "ran")
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_edited_line_repeats_the_tick_of_a_host_that_dies_while_it_waits() -> Result<()> {
+    let site = Site::any().await?;
+    let text = |form| format!("@every 1s echo $ELECT_TICK {form} >> ran; {UNTIL_GO}\n");
+    let first = start(&site, "a", &["--catch-up", "1000"], &text("old"))?;
+    first.prints("started").await?;
+    reload(&site, &first, "a", &text("new"))?;
+    first.logs("the job waits until").await?;
+    let _second = start(&site, "b", &["--catch-up", "1000"], &text("new"))?;
+    site.candidates(&format!("{}.cron", name(&site)), 2).await?;
+    // It then waits to retire the old form.
+    sleep(Duration::from_secs(3)).await;
+    first.signal(Signal::KILL)?;
+    let ran = has(&site, "ran", 2, "").await?;
+    assert_eq!(ran[0].replace("old", "new"), ran[1]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_line_whose_name_goes_to_another_runs_in_one_form() -> Result<()> {
+    let site = Site::any().await?;
+    let command = "echo $ELECT_TICK $ELECT_ID >> ran";
+    let new = job("two", command) + &job("one", "true");
+    let first = start(&site, "a", &[], &job("one", command))?;
+    has(&site, "ran", 1, "a").await?;
+    let second = start(&site, "b", &[], &new)?;
+    second.logs("may be another form of it").await?;
+    has(&site, "ran", lines(&site, "ran").len() + 2, "").await?;
+    first.signal(Signal::TERM)?;
+    assert_once_each(&has(&site, "ran", 1, "b").await?);
+    Ok(())
 }
 
 #[tokio::test]

@@ -159,6 +159,10 @@ impl Schedule {
         self.after(tick.minus(1)) == Some(tick)
     }
 
+    pub(super) fn has_fixed_times(&self) -> bool {
+        matches!(&self.rule, Rule::Cron(cron, _) if cron.determine_job_type() == JobType::FixedTime)
+    }
+
     /// Its text without the time zone.
     pub(super) fn expression(&self) -> &str {
         self.text
@@ -178,8 +182,7 @@ impl Schedule {
     pub(super) fn last_repetition(&self, from: Tick, done: i64) -> Option<Tick> {
         /// No two offsets differ by more.
         const TWO_DAYS: u64 = 2 * 24 * 60 * 60;
-        let is_fixed =
-            matches!(&self.rule, Rule::Cron(cron, _) if cron.determine_job_type() == JobType::FixedTime);
+        let is_fixed = self.has_fixed_times();
         let repeats = |tick: &Tick| is_fixed && self.local_time(*tick) <= Some(done);
         self.ticks(from, from.plus(TWO_DAYS)).take_while(repeats).last()
     }

@@ -57,6 +57,7 @@ impl Job {
         let mut state = State::new(&self.schedule, Tick::EPOCH);
         (state.is_retired, state.tolerance) = (true, self.tolerance.as_secs());
         state.fingerprint = self.fingerprint;
+        state.lineage = self.fingerprint.map(|_| crc32fast::hash(self.election.as_str().as_bytes()));
         state
     }
 
@@ -66,6 +67,16 @@ impl Job {
         let schedule = self.schedule.to_string();
         if let Some(warning) = self.other_zone_rules(state) {
             tracing::warn!(election, schedule, "{warning}");
+        }
+        if state.schedule != schedule && state.has_times_of(&self.schedule) {
+            tracing::warn!(
+                election,
+                from = state.schedule,
+                to = schedule,
+                "the time zone has changed: all hosts must have the same"
+            );
+            // A time of day that has passed in this zone, and had not come in the other, is still due.
+            state.switch_to(&self.schedule, state.handled);
         }
         let to = self.schedule.checksum();
         state.change = match state.change {

@@ -136,9 +136,10 @@ pub async fn retire(coordinator: &dyn Coordinator, election: &str, candidate: Ca
             report::gap(election, Gap::of(last.tick, Reason::CutShort), 1);
         }
         if let Some(tick) = state.next_tick().filter(|tick| tick.time() <= clock.now()) {
-            tracing::warn!(election, %tick, "the job is retired, and runs neither this tick nor later ones");
+            tracing::warn!(election, %tick, "the job is retired, and leaves this tick and later ones to any job that replaces it");
         }
-        (state.is_retired, state.waiting_since) = (true, None);
+        (state.is_retired, state.retired_at, state.waiting_since) =
+            (true, Some(Tick::floor(clock.now())), None);
         Some(())
     };
     let advice = "the job is retired when that process has stopped running it";

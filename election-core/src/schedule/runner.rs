@@ -73,6 +73,8 @@ pub(super) struct Runner<'a> {
     latest: Mutex<Option<Run>>,
     /// [`State::concluded`], as last seen, in case the service loses the record.
     concluded: Mutex<Option<Tick>>,
+    /// For a run by hand: whether the job was not retired when this process began to wait.
+    has_seen_schedule: Mutex<bool>,
     activity: watch::Sender<Activity>,
     /// Why it campaigns no more: its goal is reached or out of reach, or an error that no retry mends.
     end: Mutex<Option<Result<()>>>,
@@ -100,6 +102,7 @@ impl<'a> Runner<'a> {
             began: Instant::now(),
             latest: Mutex::default(),
             concluded: Mutex::default(),
+            has_seen_schedule: Mutex::default(),
             activity: watch::Sender::new(Activity::Waiting),
             end: Mutex::default(),
             ended: Notify::new(),

@@ -48,12 +48,18 @@ pub struct State {
     /// [last run](super::Run::retire) may still go on.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_retired: bool,
+    /// When [`retire`](super::retire) has retired the job, if it has not begun again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub retired_at: Option<Tick>,
     /// Since when the job has waited for its [origin](super::Job::with_origin), if that takes more than a second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_since: Option<Tick>,
     /// See [`Job::with_fingerprint`](super::Job::with_fingerprint).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fingerprint: Option<u64>,
+    /// With a fingerprint: a checksum of the election in which this record began. Its [copies](super::Origin::record) keep it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub lineage: Option<u32>,
     /// See [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub cursor_may_be_stale: bool,
@@ -198,8 +204,10 @@ impl State {
             is_resident: false,
             last_run: None,
             is_retired: false,
+            retired_at: None,
             waiting_since: None,
             fingerprint: None,
+            lineage: None,
             cursor_may_be_stale: false,
             cursor: Bytes::new(),
             handled,
@@ -318,12 +326,16 @@ impl State {
         }
     }
 
+    /// Whether `schedule` has fixed times of day, and is the saved one but for the time zone.
+    pub(super) fn has_times_of(&self, schedule: &Schedule) -> bool {
+        schedule.has_fixed_times()
+            && self.parsed_schedule().is_some_and(|old| old.expression() == schedule.expression())
+    }
+
     /// Goes on with the ticks of `schedule` after `origin`.
     pub(super) fn switch_to(&mut self, schedule: &Schedule, origin: Tick) {
         // Hosts that differ only in their zones must not each run the same time of day.
-        let has_same_times =
-            self.parsed_schedule().is_some_and(|old| old.expression() == schedule.expression());
-        self.local_time = self.local_time.filter(|_| has_same_times);
+        self.local_time = self.local_time.filter(|_| self.has_times_of(schedule));
         self.schedule = schedule.to_string();
         self.handled = self.handled.max(origin);
         self.known_after = self.handled;

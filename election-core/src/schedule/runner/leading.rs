@@ -122,7 +122,7 @@ impl Runner<'_> {
             if let Some(record) = record {
                 state.take_over(record, after);
             }
-            (state.is_retired, state.waiting_since) = (false, None);
+            (state.is_retired, state.retired_at, state.waiting_since) = (false, None, None);
             if let Some(from) = state.next_tick().filter(|next| state.was_scheduled() && *next <= after) {
                 tracing::warn!(election = self.election, %from, "the job was retired, and its ticks since then are not made up");
             }
@@ -428,6 +428,12 @@ impl Runner<'_> {
             return Ok(run);
         }
         let before = store.state();
+        if before.is_retired && *self.has_seen_schedule.lock() {
+            return Err(refused(
+                "the job was retired while this run waited, and another may have replaced it: run that"
+                    .into(),
+            ));
+        }
         if before.is_retired {
             tracing::warn!(
                 election = self.election,

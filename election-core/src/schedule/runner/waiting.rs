@@ -44,12 +44,16 @@ impl Runner<'_> {
                 match self.goal {
                     Goal::Every => pending().await,
                     Goal::One(tick) => self.wait_for_tick(tick).await,
-                    Goal::Again(rerun) => {
-                        // A rerun that will be refused should move no leader.
-                        self.permit(rerun, read(self.coordinator, self.election).await?.0)?;
+                    Goal::Again(_) | Goal::Now => {
+                        let (state, _) = read(self.coordinator, self.election).await?;
+                        *self.has_seen_schedule.lock() |=
+                            state.as_ref().is_some_and(|state| !state.is_retired);
+                        if let Goal::Again(rerun) = self.goal {
+                            // A rerun that will be refused should move no leader.
+                            self.permit(rerun, state)?;
+                        }
                         self.ask_for_turn().await
                     }
-                    Goal::Now => self.ask_for_turn().await,
                 }
             };
             tokio::select! {

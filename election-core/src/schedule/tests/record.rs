@@ -218,6 +218,34 @@ async fn a_host_in_another_time_zone_does_not_repeat_a_time_of_day() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_host_in_another_time_zone_makes_up_a_time_of_day_that_has_passed_there() {
+    let world = World::new();
+    let utc = world.start(world.job("1 1 * * *"), succeed);
+    world.until(100).await;
+    utc.stop().await;
+    let _berlin = world.start(world.job("CRON_TZ=Europe/Berlin 1 1 * * *"), succeed);
+    world.until(110).await;
+    assert_eq!(world.ticks(), [60]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_run_by_hand_is_refused_if_its_job_is_retired_while_it_waits() {
+    let world = World::new();
+    let host = world.start(world.job(MINUTELY), async |run| {
+        sleep(secs(20)).await;
+        run.retire().await.unwrap();
+        Ok(())
+    });
+    world.until(61).await;
+    let (work, operator) = (world.recorded(succeed), Candidate::new("operator").unwrap());
+    let by_hand =
+        world.spawn(world.job(MINUTELY), async move |job, told| job.run_now(told, operator, work).await);
+    by_hand.fails(Kind::Refused, "was retired while").await;
+    host.stop().await;
+    assert_eq!(world.ticks(), [60]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_job_waits_for_its_origin_through_a_crash_and_a_run_by_hand() {
     let world = World::new();
     let (began, asked) = (world.began, Arc::new(Mutex::new(Vec::new())));
