@@ -110,6 +110,16 @@ impl Status {
         };
         // The session has no records, so it does no harm if it is left to expire.
         coordinator.close().await.ok();
+        // The service may still list a dead host with its jobs.
+        let led: BTreeSet<_> = reports
+            .iter()
+            .filter(|report| report.queue.state.leader().is_some())
+            .map(|report| report.election)
+            .collect();
+        for report in &mut reports {
+            let has_host = hosts_of(report.election).is_some_and(|hosts| led.contains(hosts));
+            report.ticks.take_if(|ticks| ticks.lacks_record && !has_host);
+        }
         let crontabs: BTreeSet<_> = reports.iter().filter_map(Report::hosts).collect();
         reports.retain(|report| match &report.ticks {
             _ if named.contains(&report.election) || crontabs.contains(report.election) => true,

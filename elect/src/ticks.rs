@@ -139,8 +139,8 @@ impl Ticks {
         let now = WallClock::system().now();
         let next_after = |time| state.schedule.parse::<Schedule>().ok()?.next_after(time);
         let waited_for = state.waiting_since.and_then(|since| next_after(since.time()));
-        let running = state.last.filter(|last| last.outcome == Outcome::Started);
-        let resumes = is_back.then(|| next_after(running.map_or(now, |last| last.tick.time()))).flatten();
+        let resumes =
+            is_back.then(|| next_after(state.unfinished().map_or(now, |last| last.tick.time()))).flatten();
         let next = state.next_tick().or(waited_for).or(resumes);
         let period =
             next.zip(state.last).and_then(|(next, last)| next.time().duration_since(last.tick.time()).ok());

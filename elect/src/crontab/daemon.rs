@@ -43,7 +43,7 @@ use crate::{
 };
 
 /// The bounds of the wait before a job whose scheduler or supervisor has failed is started again.
-const SHORTEST_PAUSE: Duration = Duration::from_secs(2);
+const SHORTEST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
 /// What this process holds open for a job that runs.

@@ -176,7 +176,7 @@ fn progress(record: &State) -> (Tick, Option<Tick>) {
 
 /// Whether `other` is a record of `line` under another name, and to be preferred to its `own`.
 fn supersedes(line: &Line, other: &State, own: Option<&State>) -> bool {
-    // Two records that the line has had side by side stay apart.
+    // With the same command, a record that is no copy of its own is that of another line.
     let is_of_twin = own.is_some_and(|own| {
         own.was_scheduled() && own.fingerprint == other.fingerprint && own.lineage != other.lineage
     });
@@ -207,7 +207,7 @@ fn is_in_use(record: &State) -> bool {
 
 /// The id of the host that has started a tick which has no outcome yet. A job that waits to begin runs nowhere.
 fn runs_on(record: &State) -> Option<&str> {
-    record.last.filter(|last| last.outcome == Outcome::Started && record.waiting_since.is_none())?;
+    record.unfinished().filter(|_| record.waiting_since.is_none())?;
     Some(&record.last_run.as_ref()?.host)
 }
 

@@ -230,7 +230,7 @@ impl Member<'_> {
     }
 }
 
-/// Awaits `work`, and retires the job meanwhile if no host has it any more. `run` may hang.
+/// Awaits `work`, and retires the job meanwhile if no host has it any more: a run that hangs must not keep it scheduled.
 pub(super) async fn retire_if_removed<T>(
     mut hosts: watch::Receiver<Hosts>,
     job: &str,

@@ -75,8 +75,7 @@ impl Job {
                 to = schedule,
                 "the time zone has changed: all hosts must have the same"
             );
-            // A time of day that has passed in this zone, and had not come in the other, is still due.
-            state.switch_to(&self.schedule, state.handled);
+            state.move_to_zone_of(&self.schedule, origin);
         }
         let to = self.schedule.checksum();
         state.change = match state.change {

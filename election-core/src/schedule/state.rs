@@ -48,7 +48,8 @@ pub struct State {
     /// [last run](super::Run::retire) may still go on.
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_retired: bool,
-    /// When [`retire`](super::retire) has retired the job, if it has not begun again.
+    /// When [`retire`](super::retire) has retired the job, if it has not begun again. [`Run::retire`](super::Run::retire) does
+    /// not set it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired_at: Option<Tick>,
     /// Since when the job has waited for its [origin](super::Job::with_origin), if that takes more than a second.
@@ -235,8 +236,9 @@ impl State {
         self.schedule.parse().ok()
     }
 
-    /// The tick that was started and has no outcome yet.
-    pub(super) fn unfinished(&self) -> Option<LastTick> {
+    /// Returns the tick that was started and has no outcome yet.
+    #[must_use]
+    pub fn unfinished(&self) -> Option<LastTick> {
         self.last.filter(|last| last.outcome == Outcome::Started)
     }
 
@@ -334,12 +336,26 @@ impl State {
 
     /// Goes on with the ticks of `schedule` after `origin`.
     pub(super) fn switch_to(&mut self, schedule: &Schedule, origin: Tick) {
-        // Hosts that differ only in their zones must not each run the same time of day.
         self.local_time = self.local_time.filter(|_| self.has_times_of(schedule));
         self.schedule = schedule.to_string();
         self.handled = self.handled.max(origin);
         self.known_after = self.handled;
         self.change = None;
+    }
+
+    /// Goes on with a schedule that [has its times](Self::has_times_of), from the local time to which it has come. So no
+    /// time of day is lost, and none runs twice.
+    pub(super) fn move_to_zone_of(&mut self, schedule: &Schedule, now: Tick) {
+        let begun = || Some((self.handled, self.parsed_schedule()?.local_time(self.handled)?));
+        let Some((tick, done)) = self.local_time.or_else(begun) else { return };
+        let Some(shown) = schedule.local_time(tick) else { return };
+        // When a clock in the new zone shows `done`.
+        let same =
+            if shown < done { tick.plus(done.abs_diff(shown)) } else { tick.minus(done.abs_diff(shown)) };
+        self.switch_to(schedule, same.min(now));
+        if same <= now {
+            self.local_time = self.local_time.and(Some((same, done)));
+        }
     }
 
     /// Becomes `record`, without its ticks later than `after`. The doubts of both remain.

@@ -229,6 +229,24 @@ async fn a_host_in_another_time_zone_makes_up_a_time_of_day_that_has_passed_ther
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_job_that_moves_west_later_in_the_day_neither_runs_nor_reports_that_day() {
+    // In the second case it has begun after its time of day.
+    for (begins, ticks) in [(0, vec![60]), (100, vec![])] {
+        let world = World::new();
+        world.until(begins).await;
+        let berlin = world.start(world.job("CRON_TZ=Europe/Berlin 1 1 * * *"), succeed);
+        world.until(110).await;
+        berlin.stop().await;
+        let utc = world.job("1 1 * * *");
+        utc.clock.step_forward(secs(7200));
+        let _utc = world.start(utc, succeed);
+        world.until(120).await;
+        let state = world.state().await;
+        assert_eq!((world.ticks(), state.next_tick(), state.gaps), (ticks, Some(at(90_060)), vec![]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_run_by_hand_is_refused_if_its_job_is_retired_while_it_waits() {
     let world = World::new();
     let host = world.start(world.job(MINUTELY), async |run| {
