@@ -442,10 +442,8 @@ async fn an_edited_line_repeats_the_tick_of_a_host_that_dies_while_it_waits() ->
     first.prints("started").await?;
     reload(&site, &first, "a", &text("new"))?;
     first.logs("the job waits until").await?;
-    let _second = start(&site, "b", &["--catch-up", "1000"], &text("new"))?;
-    site.candidates(&format!("{}.cron", name(&site)), 2).await?;
-    // It then waits to retire the old form.
-    sleep(Duration::from_secs(3)).await;
+    let second = start(&site, "b", &["--catch-up", "1000"], &text("new"))?;
+    second.logs("the job is retired when that process has stopped").await?;
     first.signal(Signal::KILL)?;
     let ran = has(&site, "ran", 2, "").await?;
     assert_eq!(ran[0].replace("old", "new"), ran[1]);
