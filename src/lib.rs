@@ -71,7 +71,7 @@ pub mod clock {
 
 use std::sync::Arc;
 
-pub use election_core::backend::GenericCoordinator;
+pub use election_core::backend::{GenericCoordinator, Revoker};
 #[cfg(feature = "schedule")]
 pub use election_core::schedule;
 pub use election_core::session_file::SessionFile;
@@ -137,20 +137,16 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Coordinator>> {
     (scheme::backend_of(url)?.connect)(url).await
 }
 
-/// Ends the session that a [session file](SessionFile) names, unless it has already ended. This is for supervisors,
-/// which read the file with `election_core::session_file`.
-///
-/// **The session's process, and every process that it started, must be dead**, or there can be two leaders. This
-/// function does not check that; the command `elect revoke` does.
+/// Returns a [`Revoker`] for the service at `url`. This is for a supervisor of your own, in place of `elect revoke`. It
+/// reads the [session files](SessionFile) with `election_core::session_file`.
 ///
 /// # Errors
-/// `InvalidConfig` if `url` or `handle` is invalid. Any other error means that the end was not confirmed: the session
-/// then expires with its TTL.
+/// [`Kind::InvalidConfig`] if `url` is invalid. It does not wait for the service.
 ///
 /// # Cancel safety
-/// Cancel safe: the session ends now or with its TTL.
-pub async fn end_session(url: &str, handle: &str) -> Result<()> {
-    (scheme::backend_of(url)?.end_session)(url, handle).await
+/// Cancel safe: it changes nothing.
+pub async fn revoker(url: &str) -> Result<Revoker> {
+    (scheme::backend_of(url)?.revoker)(url).await
 }
 
 /// Runs the Rust blocks of these pages as doc tests.

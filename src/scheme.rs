@@ -4,7 +4,7 @@ use std::pin::Pin;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use election_core::backend::{Backend, GenericCoordinator};
+use election_core::backend::{Backend, GenericCoordinator, Revoker};
 use election_core::{Coordinator, Error, Result};
 
 /// Every scheme, and the feature that it needs. `memory` is always enabled.
@@ -71,16 +71,14 @@ type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 #[derive(Clone, Copy)]
 pub(crate) struct Functions {
     pub(crate) connect: fn(&str) -> Call<'_, Arc<dyn Coordinator>>,
-    pub(crate) end_session: for<'a> fn(&'a str, &'a str) -> Call<'a, ()>,
+    pub(crate) revoker: fn(&str) -> Call<'_, Revoker>,
 }
 
 impl Functions {
     fn of<B: Backend<Config: FromStr<Err = Error>>>() -> Self {
         Self {
             connect: |url| Box::pin(async { Ok(GenericCoordinator::<B>::connect(url.parse()?).await? as _) }),
-            end_session: |url, handle| {
-                Box::pin(async { GenericCoordinator::<B>::end_session(url.parse()?, handle).await })
-            },
+            revoker: |url| Box::pin(async { GenericCoordinator::<B>::revoker(url.parse()?).await }),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Mutex, Sessions};
+use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Mutex, Revoke, Sessions};
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
 };
@@ -16,8 +16,9 @@ use crate::campaign::OwnKey;
 use crate::config::Config;
 use crate::observe::{self, newest_own_record};
 use crate::own_record_watch::OwnRecordWatch;
+use crate::revoker::Revoker;
 use crate::servers::Servers;
-use crate::session::{self, Session};
+use crate::session::Session;
 use crate::watch::Watches;
 use crate::{checkpoint, listing, mailbox};
 
@@ -28,7 +29,8 @@ impl Backend for Etcd {
     type Config = Config;
     type Record = OwnKey;
 
-    async fn new(config: Config) -> Result<Self> {
+    async fn new(mut config: Config) -> Result<Self> {
+        config.session.file = config.session.session_file();
         let servers = Servers::new(&config).await?;
         let mut comparison = JoinSet::new();
         comparison.spawn(servers.clone().keep_comparing());
@@ -106,7 +108,7 @@ impl Backend for Etcd {
         mailbox::send(self, lease.0, to, request).await
     }
 
-    async fn end_session(config: Config, handle: &str) -> Result<()> {
-        session::end(Servers::new(&config).await?, config.session.timeout, handle).await
+    async fn revoker(config: Config) -> Result<impl Revoke> {
+        Ok(Revoker { servers: Servers::new(&config).await?, timeout: config.session.timeout })
     }
 }

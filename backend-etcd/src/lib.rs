@@ -71,6 +71,7 @@ mod observe;
 mod own_record_watch;
 mod record;
 mod requests;
+mod revoker;
 mod servers;
 mod session;
 mod watch;

@@ -11,7 +11,7 @@ use election_core::clock::rounded;
 use election_core::{Backoff, Error, Kind, Operation, Result};
 use etcd_client::{
     Client, DeleteResponse, Error as EtcdError, GetResponse, LeaseGrantResponse, LeaseRevokeResponse,
-    ResponseHeader, TxnResponse,
+    LeaseTimeToLiveResponse, ResponseHeader, TxnResponse,
 };
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -273,7 +273,14 @@ macro_rules! responses {
     };
 }
 
-responses!(DeleteResponse, GetResponse, LeaseGrantResponse, LeaseRevokeResponse, TxnResponse);
+responses!(
+    DeleteResponse,
+    GetResponse,
+    LeaseGrantResponse,
+    LeaseRevokeResponse,
+    LeaseTimeToLiveResponse,
+    TxnResponse
+);
 
 pub(crate) fn header(header: Option<&ResponseHeader>, operation: Operation) -> Result<&ResponseHeader> {
     header.ok_or_else(|| malformed(operation))

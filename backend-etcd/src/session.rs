@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, Retry, SessionService, SessionState, log_due, malformed_handle};
+use election_core::backend::{Mutex, Retry, SessionService, SessionState, log_due};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::session_file::SessionFile;
 use election_core::{CandidateId, ElectionName, Kind, Loss, Operation, Result};
@@ -268,11 +268,12 @@ impl Session {
         }
     }
 
-    /// The handle for a session file: all leases that may carry records, and `next`, to which they are about to move.
+    /// The handle for a session file: the cluster, all leases that may carry records, and `next`, to which they are about
+    /// to move.
     fn handle(&self, next: Option<i64>) -> String {
         let inner = self.inner.lock();
         let leases = inner.retired.iter().chain([&inner.lease]).map(|lease| lease.0).chain(next);
-        leases.map(|lease| lease.to_string()).collect::<Vec<_>>().join(" ")
+        format!("{}: {}", self.cluster, leases.map(|lease| lease.to_string()).collect::<Vec<_>>().join(" "))
     }
 
     /// Registers a record for renewal, if it is on the current lease. Otherwise returns `false`, and the caller must
@@ -522,15 +523,8 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
     Ok(())
 }
 
-/// Revokes the leases in the handle of another process's session.
-pub(crate) async fn end(servers: Arc<Servers>, total: Duration, handle: &str) -> Result<()> {
-    let leases = handle.split(' ').map(|lease| lease.parse().map_err(|_| malformed_handle(BACKEND)));
-    let leases = leases.collect::<Result<_>>()?;
-    revoke(servers, Timeouts::within(total), leases).await
-}
-
 /// Revokes leases. If that fails, they expire with their TTL.
-async fn revoke(servers: Arc<Servers>, timeouts: Timeouts, leases: Vec<i64>) -> Result<()> {
+pub(crate) async fn revoke(servers: Arc<Servers>, timeouts: Timeouts, leases: Vec<i64>) -> Result<()> {
     let revoked = join_all(leases.into_iter().map(|lease| requests::revoke(&servers, timeouts, lease))).await;
     let outcome = revoked.into_iter().collect();
     if let Err(error) = &outcome {

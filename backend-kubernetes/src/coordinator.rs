@@ -3,11 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, RequestLimiter, Sessions};
+use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, RequestLimiter, Revoke, Sessions};
 use election_core::clock::Instant;
-use election_core::{
-    Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
-};
+use election_core::{Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Result, SessionOptions};
 use tokio::sync::Notify;
 
 use crate::api::Api;
@@ -16,8 +14,9 @@ use crate::campaign::Contender;
 use crate::config::Config;
 use crate::pod::Pod;
 use crate::pod_label::LeaderLabel;
+use crate::revoker::Revoker;
 use crate::rights::Rights;
-use crate::session::{self, Session};
+use crate::session::Session;
 use crate::watch::Elections;
 use crate::{checkpoint, mailbox, observe};
 
@@ -116,8 +115,7 @@ impl Backend for Kubernetes {
         mailbox::send(self, name, to, request).await
     }
 
-    async fn end_session(config: Config, handle: &str) -> Result<()> {
-        let ended = session::end(&Api::new(&config)?, config.timing(), handle).await;
-        ended.map_err(|error| error.during(Operation::Close))
+    async fn revoker(config: Config) -> Result<impl Revoke> {
+        Ok(Revoker { api: Api::new(&config)?, timing: config.timing() })
     }
 }

@@ -149,6 +149,7 @@ mod pod;
 mod pod_label;
 #[cfg(feature = "url")]
 mod proxy;
+mod revoker;
 mod rights;
 mod session;
 mod session_leases;

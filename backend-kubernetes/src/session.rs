@@ -12,21 +12,19 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use election_core::backend::{
-    Mutex, SessionService, SessionState, depose, log_due, malformed_handle, random,
-};
+use election_core::backend::{Mutex, SessionService, SessionState, depose, log_due, random};
 use election_core::clock::{BootClock, Instant};
-use election_core::{Candidate, LeadershipHandle, Operation, Result, Timing};
+use election_core::{Candidate, LeadershipHandle, Operation, Result};
 use futures::future::join;
 use futures::{StreamExt, stream};
 
-use crate::api::{Api, Selector, retry};
+use crate::api::{Api, retry};
 use crate::backend::Kubernetes;
 use crate::election::Election;
 use crate::error::{BACKEND, is_over_quota};
 use crate::lease::{ElectionLease, Record};
 use crate::object::{ByteString, Lease, OwnerReference};
-use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES, NOT_OF_A_SESSION};
+use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES};
 
 /// How many Leases are renewed or released at a time. Each request in flight takes a connection.
 const IN_FLIGHT: usize = 16;
@@ -244,24 +242,8 @@ impl SessionService for Kubernetes {
     }
 }
 
-/// Closes another process's session, as that process would.
-pub(crate) async fn end(api: &Api, timing: Timing, session: &str) -> Result<()> {
-    if !session_leases::is_session_id(session) {
-        return Err(malformed_handle(BACKEND));
-    }
-    let (leases, revision) = retry(api.timeout).run(|| api.list(Selector::Labels(NOT_OF_A_SESSION))).await?;
-    let mut elections = Vec::new();
-    for lease in leases {
-        let election = Election::new(lease.metadata.name.clone(), api.clone(), timing);
-        election.learn(Some(lease), revision, None)?;
-        elections.push(election);
-    }
-    remove_records(api, session, elections).await?;
-    retry(api.timeout).run(|| session_leases::delete(api, session)).await
-}
-
 /// Removes all records of a session from these elections, each in one write that also names the next holder.
-async fn remove_records(api: &Api, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
+pub(crate) async fn remove_records(api: &Api, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
     let remove = |election: Arc<Election>| async move {
         let removed =
             election.update(|lease, _| Ok(lease.remove(|one| one.session == session).then_some(())));

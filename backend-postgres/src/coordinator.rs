@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Sessions};
+use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Revoke, Sessions};
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
 };
@@ -14,7 +14,7 @@ use crate::campaign::Record;
 use crate::config::Config;
 use crate::database::Database;
 use crate::session_row::Session;
-use crate::{checkpoint, mailbox, observe, session};
+use crate::{checkpoint, mailbox, observe};
 
 /// The coordinator on PostgreSQL: `PostgresCoordinator::connect(config)`.
 ///
@@ -98,8 +98,8 @@ impl Backend for Postgres {
         mailbox::send(&*sessions.current(Operation::Transfer).await?, election, to, request).await
     }
 
-    async fn end_session(mut config: Config, handle: &str) -> Result<()> {
+    async fn revoker(mut config: Config) -> Result<impl Revoke> {
         config.listen = Some(false);
-        session::end(&Database::new(config).await?, handle).await
+        Database::new(config).await
     }
 }

@@ -74,7 +74,8 @@ impl Database {
         Ok(Self { schema, config, notifications, limiter, transport, tags: RandomState::new() })
     }
 
-    /// Runs `call`, such as `renew(7, 1)`, in a transaction of its own, and returns after the commit.
+    /// Runs `call`, such as `renew(7, 1)` or `sessions WHERE id = 7`, in a transaction of its own, and returns after the
+    /// commit.
     ///
     /// It is one statement without parameters, which every client can send through every pooler. So the arguments are
     /// literals: numbers, hexadecimal digits, or names of `[A-Za-z0-9._-]`.

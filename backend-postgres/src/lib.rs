@@ -129,6 +129,7 @@ mod observe;
 #[cfg(feature = "url")]
 mod passfile;
 mod poller;
+mod revoker;
 mod row;
 mod session;
 mod session_row;

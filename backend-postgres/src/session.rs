@@ -27,7 +27,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use election_core::backend::{Mutex, SessionService, SessionState, malformed_handle, random};
+use election_core::backend::{Mutex, SessionService, SessionState, random};
 use election_core::clock::{BootClock, Instant};
 use election_core::{Error, Kind, Operation, Result};
 
@@ -185,11 +185,4 @@ impl SessionService for Postgres {
     fn handle(session: &Session) -> String {
         format!("{} {}", session.id, session.epoch)
     }
-}
-
-/// Closes another process's session, as that process would.
-pub(crate) async fn end(database: &Database, handle: &str) -> Result<()> {
-    let parse = |(id, epoch): (&str, &str)| id.parse::<i64>().ok().zip(epoch.parse::<i64>().ok());
-    let (id, epoch) = handle.split_once(' ').and_then(parse).ok_or_else(|| malformed_handle(BACKEND))?;
-    database.call(Operation::Close, &format!("close_session({id}, {epoch})")).await.map(drop)
 }

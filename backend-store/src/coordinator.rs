@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use election_core::backend::{
-    Backend, GenericCoordinator, LeaderFeed, SessionService, Sessions, malformed_handle,
+    Backend, GenericCoordinator, LeaderFeed, Revoke, SessionService, Sessions, malformed_handle,
 };
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Error, Kind, Leader, Operation, Result,
@@ -157,13 +157,30 @@ impl<C: Settings> Backend for Driver<C> {
         observe::send(&sessions.current(Operation::Transfer).await?, election, to, request).await
     }
 
-    async fn end_session(config: C, handle: &str) -> Result<()> {
-        let session = SessionId::parse(handle).ok_or_else(|| malformed_handle(C::BACKEND))?;
-        let deleted = Connection::new(config.into_config().await?)?.delete(&session.key()).await;
-        deleted.map_err(|error| error.during(Operation::Close))
+    async fn revoker(config: C) -> Result<impl Revoke> {
+        Connection::new(config.into_config().await?)
     }
 
     fn runtime() -> Result<Handle> {
         C::runtime()
     }
+}
+
+impl Revoke for Connection {
+    async fn exists(&self, handle: &str) -> Result<bool> {
+        let key = session_key(handle)?;
+        let attempt = || async {
+            let link = self.link().await?;
+            link.send(link.store.get(&key)).await
+        };
+        Ok(self.retry().run(attempt).await?.is_some())
+    }
+
+    async fn end(&self, handle: &str) -> Result<()> {
+        self.delete(&session_key(handle)?).await
+    }
+}
+
+fn session_key(handle: &str) -> Result<String> {
+    Ok(SessionId::parse(handle).ok_or_else(malformed_handle)?.key())
 }

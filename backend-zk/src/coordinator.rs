@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, SessionService, Sessions};
+use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Revoke, SessionService, Sessions};
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Error, Kind, Leader, Loss, Operation, Result,
     SessionOptions,
@@ -19,12 +19,13 @@ use crate::config::Config;
 use crate::connect::SessionFactory;
 use crate::diagnosis::requires_tls;
 use crate::error::BACKEND;
+use crate::revoker::Revoker;
 use crate::session::{self, Session, request_retry};
-use crate::{end_session, listing, mailbox, observe};
+use crate::{listing, mailbox, observe};
 
 /// The coordinator on ZooKeeper: `ZkCoordinator::connect(config)`.
 ///
-/// Only its own client can close a ZooKeeper session, so [`end_session`](GenericCoordinator::end_session) deletes the
+/// Only its own client can close a ZooKeeper session, so a [`revoker`](GenericCoordinator::revoker) deletes the
 /// session's records instead. Finding them takes one read for each election and each candidate under the root.
 pub type ZkCoordinator = GenericCoordinator<Zk>;
 
@@ -157,8 +158,8 @@ impl Backend for Zk {
         .await
     }
 
-    async fn end_session(config: Config, handle: &str) -> Result<()> {
-        Box::pin(end_session::delete_records(&SessionFactory::new(config).await?, handle)).await
+    async fn revoker(config: Config) -> Result<impl Revoke> {
+        Ok(Revoker::new(SessionFactory::new(config).await?))
     }
 }
 

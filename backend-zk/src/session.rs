@@ -18,7 +18,7 @@ use crate::error::{ClientError, kind};
 use crate::mailbox;
 use crate::own_records::OwnRecords;
 use crate::watch_budget::WatchBudget;
-use crate::znode_name::{self, SESSIONS};
+use crate::znode_name;
 
 /// Renews the session, and proves the renewal before this one.
 pub(crate) async fn renew(session: &Session) -> Result<()> {
@@ -172,7 +172,7 @@ impl Session {
     /// session is proven from the instant before it was requested.
     pub(crate) fn fresh(client: zk::Client, opening: Committed, config: &Config) -> Self {
         let timing = config.timing(client.session_timeout());
-        let heartbeat = format!("{}/{SESSIONS}/{:016x}", config.root, client.session_id().0);
+        let heartbeat = znode_name::heartbeat(&config.root, client.session_id().0);
         let chroot = client.path().trim_end_matches('/').len();
         Self {
             client,

@@ -21,6 +21,11 @@ use rand::RngExt;
 /// The child of the root that holds the heartbeat znodes.
 pub(crate) const SESSIONS: &str = ".sessions";
 
+/// The path of a session's heartbeat znode.
+pub(crate) fn heartbeat(root: &str, session: i64) -> String {
+    format!("{root}/{SESSIONS}/{session:016x}")
+}
+
 /// The child of the root that holds the checkpoints.
 pub(crate) const CHECKPOINTS: &str = ".checkpoints";
 

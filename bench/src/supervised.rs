@@ -4,7 +4,6 @@ use std::{fmt, path::PathBuf, process::Command, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use election::Coordinator;
-use election_core::backend::url::encode;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::{READY_WITHIN, WorkDir, process::LineProcess, until};
 
@@ -23,7 +22,7 @@ const TELL_PID: [&str; 4] = ["sh", "-c", r#"echo $$; exec "$@""#, "sh"];
 pub enum Supervisor {
     /// `elect run`, whose COMMAND is killed. The time ends when the next COMMAND, a shell, has printed a line.
     Run,
-    /// `elect revoke FILE -- SERVICE`, around a `driver` with a session file. The time ends when the next `driver` has
+    /// `elect revoke FILE -- SERVICE`, around a `driver`. The time ends when the next `driver` has
     /// printed that it leads.
     Revoke,
 }
@@ -95,7 +94,7 @@ impl Supervised {
             return Ok(Candidate { elect: LineProcess::start(&command)?, pid: None, _folder: folder });
         }
         let file = folder.path().join("session").display().to_string();
-        let (url, backend) = (format!("{url}&session_file={}", encode(&file)), environment.setting().backend);
+        let backend = environment.setting().backend;
         command.args(["revoke", &file, "--"]).args(TELL_PID).arg(environment.driver());
         command.args([backend.name(), "candidate", "--election", ELECTION, "--url", &url]);
         let mut elect = LineProcess::start(&command)?;

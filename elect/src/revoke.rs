@@ -1,9 +1,17 @@
 //! `elect revoke`: ends the session of a dead service, so that its successor need not wait for the TTL.
 
-use std::{ffi::OsString, path::PathBuf, time::Duration};
+use std::{
+    ffi::OsString,
+    path::{self, Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::Result;
 use clap::Args;
+use election_core::{
+    backend::url,
+    session_file::{self, SessionFile},
+};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -13,58 +21,103 @@ use crate::{
     output,
     supervise::{
         children::{Children, exit_code},
-        dead_session::{self, Outcome, Proof},
+        dead_session::{NOT_FOUND, Outcome, Proof, SessionFiles},
         exec::Exec,
+        folder::Folder,
         signals::Signals,
     },
 };
 
 /// Ends the session of a service that has died, so that the next one leads at once
 ///
-/// The service uses the library, with session_file=FILE in its URL. The session is ended only if the service and all
-/// that it started are proven dead; otherwise it expires with its TTL. On PostgreSQL, this command needs the same PG*
-/// variables as the service, and on S3 the same AWS_* variables: the file has only the URL.
+/// Put it before a service that uses the library: elect revoke -- billing
 ///
-/// In a systemd unit, the proof is that the unit's cgroup is empty: ExecStopPost=-elect revoke /run/billing/session
+/// The session is ended only if the service and all that it started are proven dead; otherwise it expires with its TTL.
+/// If the service connects through a client of its own, such as a pool of sqlx, set ELECT_URL to the same database or
+/// cluster. Soon after the start, the log says whether the session was found there.
 ///
-/// Anywhere else, such as in a container's entry point, let it start the service: elect revoke /run/billing/session -- billing
+/// Without COMMAND it is for a systemd unit with Environment=ELECT_SESSION_FILE=FILE, and the proof is that the unit's
+/// cgroup is empty: ExecStopPost=-elect revoke FILE
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {
     /// Waits this long after the death, for requests that the service had already sent, such as 200ms
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
-    /// The session file. It names the coordination service, and must belong to this user
-    file: PathBuf,
+    /// Where the service keeps its session. COMMAND finds it in ELECT_SESSION_FILE [default: a temporary file]
+    file: Option<PathBuf>,
     /// The service. When it ends, all that it started is killed, its session is ended, and its exit code is passed on
-    #[arg(last = true)]
+    #[arg(last = true, required_unless_present = "file")]
     command: Vec<OsString>,
 }
 
 impl Revoke {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        let linger = self.linger.unwrap_or_default();
-        if !self.command.is_empty() {
-            let mut signals = Signals::catch()?;
-            let mut children = Children::adopt()?;
-            children.start(&mut Exec::command(&self.command, global))?;
-            let code = supervise(&mut children, &mut signals).await;
-            dead_session::end_and_log(&self.file, Proof::NoChildren(&children.bystanders()), linger).await;
-            return Ok(signals.finish(code));
-        }
-        let (code, outcome, message) = match dead_session::end(&self.file, Proof::EmptyCgroup, linger).await?
-        {
-            Outcome::Ended => (exit::SUCCESS, "ended", "the session has ended".to_owned()),
-            Outcome::NoFile => {
-                (exit::SUCCESS, "no_file", format!("no session: {:?} does not exist", self.file))
+        match &self.file {
+            Some(file) if self.command.is_empty() => self.after_unit(file, global).await,
+            _ => {
+                let mut signals = Signals::catch()?;
+                let code = self.around_command(&mut signals, global).await?;
+                Ok(signals.finish(code))
             }
-            Outcome::Refused(why) => (exit::NO, "refused", format!("refused, so the TTL decides: {why:#}")),
+        }
+    }
+
+    async fn around_command(&self, signals: &mut Signals, global: &Global) -> Result<u8> {
+        let folder;
+        let path = if let Some(file) = &self.file {
+            SessionFile::new(file, "")?.path().to_owned()
+        } else {
+            folder = Folder::create()?;
+            folder.path().join("session")
         };
-        let line =
-            if global.json { json!({ "outcome": outcome, "message": message }).to_string() } else { message };
-        // A closed output must not turn a refusal into success.
-        let _ = output::print(&line);
+        let mut children = Children::adopt()?;
+        children.start(Exec::command(&self.command, global).env(session_file::VARIABLE, &path))?;
+        let (files, bystanders) = (files(path, global), children.bystanders());
+        let code = tokio::select! {
+            biased;
+            code = supervise(&mut children, signals) => code,
+            never = files.watch(Proof::NoChildren(&bystanders)) => match never {},
+        };
+        files.end_and_log(Proof::NoChildren(&children.bystanders()), self.linger.unwrap_or_default()).await;
         Ok(code)
     }
+
+    async fn after_unit(&self, file: &Path, global: &Global) -> Result<u8> {
+        let print = |outcome: &str, message: String| {
+            let line = if global.json {
+                json!({ "outcome": outcome, "message": message }).to_string()
+            } else {
+                message
+            };
+            // A closed output must not turn a refusal into success.
+            let _ = output::print(&line);
+        };
+        let files = files(path::absolute(file)?, global);
+        let outcomes = files.end(Proof::EmptyCgroup, self.linger.unwrap_or_default()).await;
+        if outcomes.is_empty() {
+            // After a clean exit in a unit this is as it should be. Elsewhere, the `--` may have been forgotten.
+            let in_unit = std::env::var_os("SERVICE_RESULT").is_some();
+            let hint = if in_unit { "" } else { ". To start a service, write `elect revoke -- COMMAND`" };
+            print("no_file", format!("no session: {file:?} does not exist{hint}"));
+        }
+        let mut code = Ok(exit::SUCCESS);
+        for outcome in outcomes {
+            match outcome {
+                Ok(Outcome::Ended) => print("ended", "the session has ended".into()),
+                Ok(Outcome::NotFound) => print("not_found", NOT_FOUND.into()),
+                Ok(Outcome::Refused(why)) => {
+                    print("refused", format!("refused, so the TTL decides: {why:#}"));
+                    code = code.and(Ok(exit::NO));
+                }
+                Err(error) => code = code.and(Err(error)),
+            }
+        }
+        code
+    }
+}
+
+fn files(path: PathBuf, global: &Global) -> SessionFiles {
+    SessionFiles::new(path, global.url().ok().map(|given| url::without(given, "session_file")))
 }
 
 /// Returns the exit code of the command once no descendant is left.

@@ -39,6 +39,7 @@ const OVERTIME: Duration = Duration::from_secs(3);
 ///
 /// COMMAND finds ELECT_ELECTION, ELECT_ID and ELECT_TOKEN, the fencing token, in its environment. `elect check` tells
 /// it whether it still leads, and `elect checkpoint` keeps its progress. For a scheduled job, use `elect cron`.
+/// For a program that campaigns by itself, with the library, use `elect revoke`.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
     #[command(flatten)]

@@ -30,7 +30,7 @@
 //! | [`Error`](crate::Error) | `new`, `invalid_config`, `with_backend`, `with_election`, `with_message`, `with_source`, `during`, `reason` |
 //! | [`Loss`](crate::Loss) | `during` |
 //! | [`Timing`](crate::Timing) | `for_ttl`, `with_drift`, `needed`, `validate` |
-//! | [`SessionOptions`](crate::SessionOptions) | `new`, `adjust`, `validate` |
+//! | [`SessionOptions`](crate::SessionOptions) | `new`, `adjust`, `validate`, `session_file` |
 //! | [`TlsOptions`](crate::TlsOptions) | `validate`, `validate_identity` |
 //! | [`Candidate`](crate::Candidate), [`CandidateStatus`](crate::CandidateStatus) | `attributes`, `with_key` |
 //! | [`Checkpoint`](crate::Checkpoint) | `with_epoch_age` |
@@ -47,9 +47,11 @@ mod observe;
 mod record_name;
 mod responder;
 mod retry;
+mod revoker;
 mod service;
 mod session;
 mod shared;
+mod supervisor;
 #[cfg(test)]
 mod tests;
 mod transfer;
@@ -75,5 +77,6 @@ pub use limiter::{RequestLimiter, RequestPermit};
 pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
 pub use record_name::{check_record_format, record_id};
 pub use retry::{Retry, ServerList};
+pub use revoker::{Revoke, Revoker};
 pub use service::{Backend, CandidateRecord, Joined};
 pub use session::{SessionService, Sessions, malformed_handle};

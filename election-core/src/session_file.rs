@@ -1,7 +1,8 @@
 //! Session files, with which a supervisor ends the session of a dead process instead of waiting for its TTL.
 //!
-//! With `session_file=PATH` in its URL, a process keeps its current session in that file: the [`Contents`]. Once the
-//! process and all that it started are dead, `elect revoke PATH` ends the session, and the next candidate leads.
+//! A coordinator keeps its current session in the file that [`VARIABLE`] names, or `session_file=PATH` in its URL: the
+//! [`Contents`]. `elect revoke -- SERVICE` sets that variable. Once the process and all that it started are dead, it ends
+//! the session, and the next candidate leads. Coordinators that are given the same path use [several files](paths).
 //!
 //! The file only speeds up a takeover. If it is missing, stale or cannot be written, the session expires with its TTL.
 //! It is replaced atomically, so the session and the [`Owner`] in it always belong together.
@@ -27,27 +28,53 @@ use crate::random::random;
 use crate::timing::Timing;
 pub use owner::{Owner, ProcessId};
 
+/// The environment variable with the path of the session file.
+pub const VARIABLE: &str = "ELECT_SESSION_FILE";
+
+/// How many coordinators can share one path.
+const MAX_FILES: usize = 32;
+
 /// The first line of a file, up to its format. Later versions may add lines, which are ignored.
 const HEADER: &str = "election session file, format ";
-const FORMAT: &str = "1";
+const FORMAT: &str = "2";
 
 /// The most that is read of a file, in bytes.
 const MAX_BYTES: u64 = 64 * 1024;
 
-/// The setting `session_file`: where a coordinator keeps its session. Give each coordinator a file of its own.
+const NOT_A_FILE: &str = "it exists and is not a regular file: give another path";
+
+/// Returns the files of the coordinators that share `path`: `path`, then `path+2` to `path+32`. Each takes the first that no
+/// living process has.
+pub fn paths(path: &Path) -> impl Iterator<Item = PathBuf> {
+    let others = (2..=MAX_FILES).map(|number| with_suffix(path, &format!("+{number}")));
+    [path.to_owned()].into_iter().chain(others)
+}
+
+fn is_special(path: &Path) -> bool {
+    fs::symlink_metadata(path).is_ok_and(|found| !found.is_file())
+}
+
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
+    let mut path = path.to_owned();
+    path.as_mut_os_string().push(suffix);
+    path
+}
+
+/// The setting `session_file`: where a coordinator keeps its session. Create one for each coordinator: clones share a file.
 #[derive(Clone)]
 pub struct SessionFile {
     path: PathBuf,
     url: String,
     /// The working directory in which `url` was given.
     directory: PathBuf,
+    writer: u64,
     /// Held during a write, so that writes keep their order and a hung disk blocks only one thread.
     writing: Arc<Mutex<()>>,
 }
 
 impl SessionFile {
     /// Creates the setting. The supervisor connects to `url`, which is stored in the file, with its password if it has
-    /// one. Only the process's user may read the file.
+    /// one. It is empty if there is none. Only the process's user may read the file.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the directory of `path` does not exist, if `path` exists and is
@@ -61,15 +88,26 @@ impl SessionFile {
                 "its directory does not exist: create it, as systemd's RuntimeDirectory= does",
             ));
         }
-        if fs::symlink_metadata(&path).is_ok_and(|found| !found.is_file()) {
-            return Err(invalid("it exists and is not a regular file: give another path"));
+        if is_special(&path) {
+            return Err(invalid(NOT_A_FILE));
         }
         Owner::current().map_err(|error| invalid("it needs Linux, with /proc mounted").with_source(error))?;
-        let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
-        Ok(Self { path, url: query::without(url, "session_file"), directory, writing: Arc::default() })
+        Ok(Self::unchecked(path, url))
     }
 
-    /// Returns the absolute path of the file.
+    /// A path that cannot be used is no error here: each write logs it, and its directory may yet be created.
+    pub(crate) fn from_environment(url: &str) -> Option<Self> {
+        let path = std::path::absolute(std::env::var_os(VARIABLE)?).ok()?;
+        Some(Self::unchecked(path, url))
+    }
+
+    fn unchecked(path: PathBuf, url: &str) -> Self {
+        let directory = std::env::current_dir().unwrap_or_else(|_| "/".into());
+        let url = query::without(url, "session_file");
+        Self { path, url, directory, writer: random(), writing: Arc::default() }
+    }
+
+    /// Returns the absolute path of the [first file](paths).
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -95,11 +133,33 @@ impl SessionFile {
 
     /// Removes the file, unless another process has replaced it.
     pub(crate) async fn remove(&self, timing: &Timing) {
-        self.access(timing, |file| match Contents::read(&file.path) {
-            Ok(found) if found.owner.is_same_process(&Owner::current()?) => fs::remove_file(&file.path),
-            _ => Ok(()),
+        self.access(timing, |file| {
+            file.find_own(&Owner::current()?).map_or(Ok(()), |(path, _)| fs::remove_file(path))
         })
         .await;
+    }
+
+    fn find_own(&self, own: &Owner) -> Option<(PathBuf, Contents)> {
+        paths(&self.path).filter(|path| path.is_file()).find_map(|path| {
+            let found = Contents::read(&path).ok()?;
+            (found.writer == self.writer && found.owner.is_same_process(own)).then_some((path, found))
+        })
+    }
+
+    /// Two coordinators may find the same. The one whose file is replaced then takes another, at its next renewal.
+    fn find_free(&self, own: &Owner) -> io::Result<PathBuf> {
+        for path in paths(&self.path) {
+            if is_special(&path) {
+                return Err(io::Error::other(NOT_A_FILE));
+            }
+            let is_alive = |other: Owner| other.shares_pids_with(own) && other.process.exists();
+            if !Contents::read(&path).is_ok_and(|found| is_alive(found.owner)) {
+                return Ok(path);
+            }
+        }
+        Err(io::Error::other(format!(
+            "{MAX_FILES} coordinators use this path: let elections share a coordinator"
+        )))
     }
 
     async fn access(&self, timing: &Timing, work: impl FnOnce(&Self) -> io::Result<()> + Send + 'static) {
@@ -132,21 +192,22 @@ impl SessionFile {
     fn write(&self, session: String) -> io::Result<()> {
         let url = self.url.clone();
         let directory = self.directory.clone();
-        let contents = Contents { url, directory, session, owner: Owner::current()? };
-        if Contents::read(&self.path).is_ok_and(|found| found == contents) {
-            return Ok(());
-        }
+        let contents = Contents { url, directory, session, writer: self.writer, owner: Owner::current()? };
+        let path = match self.find_own(&contents.owner) {
+            Some((_, found)) if found == contents => return Ok(()),
+            Some((path, _)) => path,
+            None => self.find_free(&contents.owner)?,
+        };
         // A name of its own, or two processes could mix their contents.
-        let mut temporary = self.path.clone().into_os_string();
-        temporary.push(format!(".{:016x}", random()));
+        let temporary = with_suffix(&path, &format!(".{:016x}", random()));
         let mut options = OpenOptions::new();
-        // `new` fails on every system but Linux, so no file is written without its mode.
+        // `Owner::current` fails on every system but Linux, so no file is written without its mode.
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let mut file = options.write(true).create_new(true).open(&temporary)?;
         let written = file.write_all(contents.encode().as_bytes());
         written
-            .and_then(|()| fs::rename(&temporary, &self.path))
+            .and_then(|()| fs::rename(&temporary, &path))
             .inspect_err(|_| drop(fs::remove_file(&temporary)))
     }
 }
@@ -169,12 +230,14 @@ impl fmt::Debug for SessionFile {
 /// What a session file contains.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Contents {
-    /// The URL of the service.
+    /// The URL of the service. Empty if the process has connected without one, as through a client of its own.
     pub url: String,
     /// The directory that relative paths in the URL start from.
     pub directory: PathBuf,
-    /// The session's [handle](crate::backend::SessionService::handle), for the backend's `end_session`.
+    /// The session's [handle](crate::backend::SessionService::handle), for a [`Revoker`](crate::backend::Revoker).
     pub session: String,
+    /// A random number that identifies the coordinator, through all its sessions.
+    pub writer: u64,
     /// The process that holds the session.
     pub owner: Owner,
 }
@@ -217,6 +280,7 @@ impl Contents {
             ("url", self.url.as_str()),
             ("directory", &self.directory.to_string_lossy()),
             ("session", &self.session),
+            ("writer", &self.writer.to_string()),
             ("boot", boot),
             ("pid_namespace", pid_namespace),
             ("process", &process.to_string()),
@@ -250,6 +314,7 @@ impl Contents {
             url: field("url")?,
             directory: field("directory")?.into(),
             session: field("session")?,
+            writer: field("writer")?.parse().ok()?,
             owner,
         })
     }

@@ -1,5 +1,6 @@
 //! [`SessionOptions`]: the settings that every backend has.
 
+use std::fmt;
 use std::time::Duration;
 
 use crate::error::{Error, Result};
@@ -14,7 +15,7 @@ use crate::timing::Timing;
 /// | `timeout=4s` | [`timeout`](Self::timeout) | the backend's |
 /// | `drift=0.01` | [`drift`](Self::drift) | 0.01 |
 /// | `margin=50ms` | [`margin`](Self::margin) | a hundredth of the TTL |
-/// | `session_file=/run/app/session` | [`file`](Self::file) | none |
+/// | `session_file=/run/app/session` | [`file`](Self::file) | `$ELECT_SESSION_FILE`, or none |
 ///
 /// Durations need a unit: `500ms`, `5s`, `1m`.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,6 +34,23 @@ pub struct SessionOptions {
     /// Where the session is kept, so that a supervisor can end it when this process has died: see
     /// [`session_file`](crate::session_file).
     pub file: Option<SessionFile>,
+    pub(crate) url: SourceUrl,
+}
+
+/// The URL from which the settings were parsed, or empty. It is no setting, and may contain a password.
+#[derive(Clone, Default)]
+pub(crate) struct SourceUrl(pub(crate) String);
+
+impl PartialEq for SourceUrl {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for SourceUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
 }
 
 impl SessionOptions {
@@ -43,7 +61,22 @@ impl SessionOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn new(ttl: Duration, timeout: Duration) -> Self {
-        Self { ttl, timeout, drift: Timing::for_ttl(ttl).drift, margin: None, file: None }
+        Self {
+            ttl,
+            timeout,
+            drift: Timing::for_ttl(ttl).drift,
+            margin: None,
+            file: None,
+            url: SourceUrl::default(),
+        }
+    }
+
+    /// Returns [`file`](Self::file), or else a new one at the path that the environment names. A backend that writes to it
+    /// must store it in `file` before the coordinator asks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn session_file(&self) -> Option<SessionFile> {
+        self.file.clone().or_else(|| SessionFile::from_environment(&self.url.0))
     }
 
     /// Applies the drift and the margin to the timing that a backend has chosen for the granted TTL, usually

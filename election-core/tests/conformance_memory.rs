@@ -39,8 +39,8 @@ impl Fixture for Memory {
         Some(Box::new(MemoryProcess { shared: coordinator.clone(), coordinator }))
     }
 
-    async fn end_session(&self, handle: &str) {
-        self.0.end_session(handle).expect("a handle of this backend");
+    async fn revoker(&self) -> election_core::backend::Revoker {
+        MemoryCoordinator::revoker(self.0.clone()).await.expect("a revoker")
     }
 
     fn ttl(&self) -> Duration {

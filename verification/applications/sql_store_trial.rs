@@ -142,7 +142,7 @@ async fn end_session(url: &str, coordinator: &dyn Coordinator) -> Result<()> {
     let session = BufReader::new(leader.stdout.take().unwrap()).lines().next_line().await?;
     leader.kill().await?;
     assert_eq!(coordinator.candidates("held").await?.len(), 1);
-    StoreCoordinator::end_session(adapter::config(url), &session.context("it did not lead")?).await?;
+    StoreCoordinator::revoker(adapter::config(url)).await?.end(&session.context("it did not lead")?).await?;
     Ok(coordinator.elector("held")?.campaign(Candidate::default()).await?.resign().await?)
 }
 

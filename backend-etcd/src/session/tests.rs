@@ -212,8 +212,12 @@ async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
     fixture.session.file = Some(SessionFile::new(&path, "").unwrap());
     replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
     let stored = election_core::session_file::Contents::read(&path).unwrap().session;
-    assert_eq!(stored, format!("{old} {}", fixture.leases_of_records().await[0]));
-    end(fixture.servers.clone(), TTL, &stored).await.unwrap();
+    assert_eq!(
+        stored,
+        format!("{}: {old} {}", fixture.session.cluster, fixture.leases_of_records().await[0])
+    );
+    let revoker = crate::revoker::Revoker { servers: fixture.servers.clone(), timeout: TTL };
+    election_core::backend::Revoke::end(&revoker, &stored).await.unwrap();
     assert!(fixture.leases_of_records().await.is_empty());
 }
 

@@ -195,7 +195,7 @@ async fn mistakes_in_the_configuration_are_explained_without_secrets() -> Result
         url_with(&admin, |config| config["clusters"][0]["cluster"]["tls-server-name"] = json!("other"))?;
     let error = connect_url(&other_name).await.unwrap_err();
     assert_error(&error, Kind::PermissionDenied, "certificate is not trusted");
-    let error = KubernetesCoordinator::end_session(admin.url()?.parse()?, "a,b").await.unwrap_err();
+    let error = KubernetesCoordinator::revoker(admin.url()?.parse()?).await?.end("a,b").await.unwrap_err();
     assert_error(&error, Kind::InvalidConfig, "the session is not one of this backend");
     Ok(())
 }

@@ -75,8 +75,8 @@ impl Fixture for Faulty {
         Some(self.start(Some(SessionFile::new(path, "").unwrap())).await)
     }
 
-    async fn end_session(&self, handle: &str) {
-        PausedCoordinator::end_session(Paused(self.world.link().config()), handle).await.unwrap();
+    async fn revoker(&self) -> election_core::backend::Revoker {
+        PausedCoordinator::revoker(Paused(self.world.link().config())).await.unwrap()
     }
 
     fn ttl(&self) -> Duration {

@@ -139,7 +139,7 @@ async fn a_reconnect_within_a_session_uses_the_new_certificates() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn end_session_uses_tls_and_the_password() {
+async fn a_revoker_uses_tls_and_the_password() {
     if !need::has(Tool::ZooKeeper) {
         return;
     }
@@ -151,7 +151,7 @@ async fn end_session_uses_tls_and_the_password() {
     let _leader = campaign(&elector(&coordinator, "ended"), "a").await;
     let admin = zk.admin_as("bob", "secret").await.unwrap();
     let session = records(&admin, "ended", 1).await[0].session;
-    ZkCoordinator::end_session(url.parse().unwrap(), &session.to_string()).await.unwrap();
+    ZkCoordinator::revoker(url.parse().unwrap()).await.unwrap().end(&session.to_string()).await.unwrap();
     records(&admin, "ended", 0).await;
 }
 

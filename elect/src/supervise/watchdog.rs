@@ -41,7 +41,7 @@ use tokio::{
 
 use super::{
     children::{Children, exit_code},
-    dead_session::{self, Proof},
+    dead_session::{Proof, SessionFiles},
     deadline_file,
     exec::{Exec, own_program},
     live_commands::LiveCommands,
@@ -280,7 +280,8 @@ impl Watchdog {
                 deadline_file::remove(file);
             }
             if live_commands.remove() {
-                dead_session::end_and_log(&self.session_file, Proof::WatchdogOf(parent), self.linger).await;
+                let files = SessionFiles::new(self.session_file, None);
+                files.end_and_log(Proof::WatchdogOf(parent), self.linger).await;
                 let _ = fs::remove_dir_all(&self.folder);
             }
             if let Some(file) = &file {

@@ -120,7 +120,7 @@ async fn the_systemd_unit_of_a_library_service_ends_its_session_after_a_crash() 
     let (election, output) = (site.election("billing"), site.folder.path().join("output"));
     // The session would outlast the test's patience.
     let ttl = format!("ttl={}ms", site.service.ttl().as_millis());
-    let url = site.url().replace(&ttl, "ttl=10m") + "&session_file=/run/billing/session";
+    let url = site.url().replace(&ttl, "ttl=10m");
     // `elect serve` stands for any program that uses the library.
     let program = format!("#!/bin/sh\nexec elect serve --campaign --listen 127.0.0.1:0 {election}\n");
     let unit = include_str!("../../examples/billing-library.service");

@@ -1,15 +1,16 @@
 //! `elect` on a PostgreSQL schema that has a history, or a transaction that holds its fence.
 
-use std::time::Duration;
+use std::{env, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use election::{
-    Candidate,
+    Candidate, Coordinator,
     postgres::{
-        RecordFence,
+        Config, PostgresCoordinator, RecordFence,
         tokio_postgres::{self, NoTls},
     },
 };
+use rustix::process::Signal;
 use testkit::{
     need::{self, Tool},
     postgres::{Postgres, PostgresOptions},
@@ -17,7 +18,10 @@ use testkit::{
     until,
 };
 
-use crate::support::{Ended, PATIENCE, elect, finish};
+use crate::{
+    supervised::{child_of, send},
+    support::{Ended, PATIENCE, Running, elect, finish},
+};
 
 /// A server, and its URL for `elect`.
 async fn start() -> Result<Option<(Postgres, String)>> {
@@ -91,5 +95,77 @@ async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_wa
     let (ended, _) = tokio::try_join!(finish(waiting.env("RUST_LOG", "info")), remedy)?;
     let says = |text| ended.stderr.contains(text);
     assert!(ended.code == Some(0) && says("has asked not to be ended") && says("migration"), "{ended:?}");
+    Ok(())
+}
+
+/// Not a test: a service with a client of its own and two coordinators, which is in a long fenced statement.
+#[tokio::test]
+async fn own_client_process() -> Result<()> {
+    let Ok(url) = env::var("OWN_CLIENT_URL") else { return Ok(()) };
+    let mut config = Config::default().with_client((url.parse::<tokio_postgres::Config>()?, NoTls));
+    (config.create, config.session.ttl) = (true, Duration::from_secs(3600));
+    let lead = async |election| {
+        PostgresCoordinator::connect(config.clone())
+            .await?
+            .elector(election)?
+            .campaign(Candidate::default())
+            .await
+    };
+    let (fenced, _other) = (lead("e").await?, lead("f").await?);
+    let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;
+    tokio::spawn(connection);
+    client.batch_execute(&format!("BEGIN; {}", RecordFence::new(&fenced)?.sql())).await?;
+    println!("fenced");
+    Ok(client.batch_execute("SELECT pg_sleep(300)").await?)
+}
+
+fn revoke_around_own_client(postgres: &Postgres, elect_url: &str) -> Result<Running> {
+    let mut revoke = elect(&["revoke", "--"]);
+    revoke.arg(env::current_exe()?).args(["--exact", "postgres::own_client_process", "--nocapture"]);
+    Running::start(revoke.env("OWN_CLIENT_URL", postgres.url()).env("ELECT_URL", elect_url))
+}
+
+/// Neither the TTL nor the next poll comes within the test's patience.
+#[tokio::test]
+async fn revoke_ends_all_sessions_and_fences_of_a_service_with_its_own_client_without_a_new_login()
+-> Result<()> {
+    let Some((postgres, url)) = start().await? else { return Ok(()) };
+    let url = url + "&ttl=1h";
+    let revoke = revoke_around_own_client(&postgres, &url)?;
+    revoke.prints("fenced").await?;
+    revoke.logs("found the session").await?;
+    let next = election::connect(&url).await?;
+    let (e, f) = (next.elector("e")?, next.elector("f")?);
+    let elected = async {
+        anyhow::Ok(tokio::try_join!(e.campaign(Candidate::default()), f.campaign(Candidate::default()))?)
+    };
+    let crash = async {
+        until("a second candidate", PATIENCE, || async { Ok(next.candidates("e").await?.get(1).map(drop)) })
+            .await?;
+        postgres.sql(0, "ALTER ROLE CURRENT_USER NOLOGIN").await?;
+        send(child_of(revoke.id())?, Signal::KILL)?;
+        revoke.ended().await
+    };
+    let both = tokio::time::timeout(PATIENCE, async { tokio::try_join!(elected, crash) }).await;
+    let (_, ended) = both.with_context(|| revoke.stderr())??;
+    assert_eq!((ended.code, ended.stderr.matches("ended the session").count()), (Some(137), 2), "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn revoke_warns_before_a_crash_if_elect_url_is_missing_or_another_database() -> Result<()> {
+    let Some((postgres, url)) = start().await? else { return Ok(()) };
+    for (url, says) in [
+        ("", "has connected without a URL"),
+        (&format!("{url}&dbname=template1"), "is not found at ELECT_URL"),
+        ("redis://127.0.0.1:1", "not one of this backend"),
+    ] {
+        let revoke = revoke_around_own_client(&postgres, url)?;
+        let warning = revoke.logs("a crash would cost the TTL").await?;
+        assert!(warning.contains(says), "{warning}");
+        send(child_of(revoke.id())?, Signal::KILL)?;
+        revoke.logs("the session is left to expire").await?;
+        revoke.ended().await?;
+    }
     Ok(())
 }

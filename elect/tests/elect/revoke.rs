@@ -21,7 +21,7 @@ use testkit::{
 use crate::{
     machine::Cgroup,
     supervised::{child_of, claiming, death_of, ensure_dead, lines, send, service},
-    support::{ELECT, Ended, Running, Site, finish, on_backends},
+    support::{ELECT, Ended, Running, Site, elect, finish, on_backends},
 };
 
 /// Starts the rest of its arguments, after an orphan in another session whose pid it writes to `orphan`.
@@ -75,12 +75,16 @@ fn assert_says(ended: &Ended, code: i32, says: &str) {
 }
 
 /// Writes a changed copy of `a.session`.
-fn forge(site: &Site, name: &str, change: impl FnOnce(&mut Owner)) -> Result<()> {
+fn forge(site: &Site, name: &str, change: impl FnOnce(&mut Contents)) -> Result<()> {
     let mut contents = Contents::read(&site.folder.path().join("a.session"))?;
-    change(&mut contents.owner);
+    change(&mut contents);
     let path = site.folder.path().join(name);
     fs::write(&path, contents.encode())?;
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o600))?)
+}
+
+fn looks_dead(owner: &mut Owner) {
+    (owner.process.started, owner.cgroup) = (1, "/gone.service".into());
 }
 
 on_backends!(as_an_entry_point_it_kills_the_orphans_and_ends_the_session);
@@ -91,6 +95,7 @@ async fn as_an_entry_point_it_kills_the_orphans_and_ends_the_session(site: Site)
     let leader = claiming(&site, 0).await?;
     let _second = service(&site, &site.url(), &election, "b", &[])?;
     site.candidates(&election, 2).await?;
+    first.logs("found the session").await?;
     send(leader.pids[0], Signal::KILL)?;
     assert_says(&first.ended().await?, 137, "ended the session");
     assert_eq!(site.records(&election).await?.len(), 1);
@@ -143,7 +148,6 @@ async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> R
     let site = Site::any().await?;
     let _leader = service(&site, &site.lasting_url(), &site.election("e"), "a", &[])?;
     claiming(&site, 0).await?;
-    let looks_dead = |owner: &mut Owner| (owner.process.started, owner.cgroup) = (1, "/gone.service".into());
     type Change = fn(&mut Owner);
     let changes: [(Change, &str); 5] = [
         (|owner| owner.boot = "earlier".into(), "earlier boot"),
@@ -153,14 +157,14 @@ async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> R
         (|owner| owner.cgroup = String::new(), "is not a cgroup"),
     ];
     for (change, says) in changes {
-        forge(&site, "forged", |owner| {
+        forge(&site, "forged", |Contents { owner, .. }| {
             looks_dead(owner);
             change(owner);
         })?;
         assert_says(&finish(&site.elect(&["revoke", "forged"])).await?, 1, says);
     }
     // Its pid now seems to be another process's.
-    forge(&site, "forged", |owner| owner.process.started = 1)?;
+    forge(&site, "forged", |Contents { owner, .. }| owner.process.started = 1)?;
     assert_says(&finish(&site.elect(&["revoke", "forged"])).await?, 1, "refused");
     // A supervisor with no child left, which has the pid of the service's parent.
     let reuse = r#"sed "s/^ancestors .*/ancestors $PPID@1/" a.session > forged; exit 5"#;
@@ -288,5 +292,54 @@ async fn a_service_that_was_started_before_it_is_neither_killed_nor_taken_for_de
     send(leader.pids[0], Signal::KILL)?;
     assert_says(&ended, 0, "was not started by");
     assert_eq!(records.len(), 1);
+    Ok(())
+}
+
+on_backends!(a_url_of_another_cluster_ends_no_session);
+async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
+    if !need::has(Tool::Cgroup) {
+        return Ok(());
+    }
+    let (twin, election) = (site.twin().await?, site.election("e"));
+    let _stranger = service(&twin, &twin.lasting_url(), &election, "a", &[])?;
+    let _leader = service(&site, &site.lasting_url(), &election, "a", &[])?;
+    tokio::try_join!(claiming(&site, 0), claiming(&twin, 0))?;
+    for (url, code, says) in [
+        (String::new(), 1, "has connected without a URL"),
+        (twin.url(), 1, "is not found at ELECT_URL"),
+        (site.url(), 0, "the session has ended"),
+    ] {
+        forge(&site, "forged", |contents| {
+            contents.url.clear();
+            looks_dead(&mut contents.owner);
+        })?;
+        assert_says(&finish(site.elect(&["revoke", "forged"]).env("ELECT_URL", url)).await?, code, says);
+        assert_eq!(twin.records(&election).await?.len(), 1);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn it_warns_if_no_session_appears_and_refuses_a_file_that_cannot_be_written() -> Result<()> {
+    let refused = finish(&elect(&["revoke", "/no/such/folder/session", "--", "true"])).await?;
+    assert_says(&refused, 125, "its directory does not exist");
+    let revoke = Running::start(&elect(&["revoke", "--", "sleep", "120"]))?;
+    revoke.logs("no session has appeared").await?;
+    revoke.signal(Signal::TERM)?;
+    revoke.ended().await.map(drop)
+}
+
+// The inner `elect` stands for any program that uses the library.
+on_backends!(a_campaign_behind_its_own_supervisor_fails_and_names_revoke);
+async fn a_campaign_behind_its_own_supervisor_fails_and_names_revoke(site: Site) -> Result<()> {
+    let (election, url) = (site.election("e"), site.lasting_url());
+    let nested = async |inner: &[&str]| {
+        finish(site.elect(&["run", &election, "--"]).args(inner).env("ELECT_URL", &url)).await
+    };
+    assert_says(&nested(&[ELECT, "run", &election, "--", "true"]).await?, 125, "`elect revoke -- PROGRAM`");
+    // With another token, the variables are those of an earlier leadership, or of another service.
+    let waits =
+        nested(&["env", "ELECT_TOKEN=0", ELECT, "run", "--wait", "300ms", &election, "--", "true"]).await?;
+    assert_eq!(waits.code, Some(76), "{waits:?}");
     Ok(())
 }

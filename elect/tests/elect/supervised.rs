@@ -74,13 +74,16 @@ async fn service_process() -> Result<()> {
 /// A service that leads for as long as it can, with the session file `ID.session`. `wrapper` is put before it.
 pub(crate) fn service(site: &Site, url: &str, election: &str, id: &str, wrapper: &[&str]) -> Result<Running> {
     let mut command = Command::new("env");
+    if !wrapper.contains(&"revoke") {
+        command.env("ELECT_SESSION_FILE", format!("{id}.session"));
+    }
     command.args(wrapper).arg(env::current_exe()?).args([
         "--exact",
         "supervised::service_process",
         "--nocapture",
     ]);
     let arguments = format!(
-        "worker --url {url}&session_file={id}.session --election {election} --id {id} --history {id}.jsonl \
+        "worker --url {url} --election {election} --id {id} --history {id}.jsonl \
          --check-every 20ms --resign 0 --drop 0 --cancel 0 --by-lead 0"
     );
     Running::start(command.env("SERVICE_ARGUMENTS", arguments).current_dir(site.folder.path()))

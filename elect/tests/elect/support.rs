@@ -56,6 +56,7 @@ pub(crate) use on_backends;
 /// One test's part of a server that it shares with other tests. To cut a process off, use [`Site::proxied`].
 pub(crate) struct Site {
     pub(crate) service: Arc<dyn Service>,
+    backend: Backend,
     root: String,
     /// A folder for the test's files.
     pub(crate) folder: WorkDir,
@@ -78,7 +79,15 @@ impl Site {
         running.insert(backend, Arc::downgrade(&service));
         let root = format!("test-{}", NEXT.fetch_add(1, Ordering::Relaxed));
         service.prepare(&root).await?;
-        Ok(Some(Self { service, root, folder: WorkDir::new("elect-")?, stalls: Stalls::watch() }))
+        Ok(Some(Self { backend, service, root, folder: WorkDir::new("elect-")?, stalls: Stalls::watch() }))
+    }
+
+    /// The same root in another cluster.
+    pub(crate) async fn twin(&self) -> Result<Self> {
+        let service = start(self.backend).await?;
+        service.prepare(&self.root).await?;
+        let (root, folder) = (self.root.clone(), WorkDir::new("elect-")?);
+        Ok(Self { backend: self.backend, service, root, folder, stalls: Stalls::watch() })
     }
 
     /// For a test that does not depend on the backend.

@@ -18,7 +18,7 @@ use super::grant::Grant;
 use super::responder::respond_for;
 use super::shared::Shared;
 use super::yielding::Negotiator;
-use super::{Backend, CandidateRecord, Joined, Retry};
+use super::{Backend, CandidateRecord, Joined, Retry, supervisor};
 use crate::backoff::Backoff;
 use crate::candidacy_tracker::TrackedCandidacy;
 use crate::candidate::{Candidate, ElectionName};
@@ -56,14 +56,22 @@ pub(super) async fn campaign_and_yield<B: Backend>(
         let (behind, is_behind) = oneshot::channel();
         let requeue = async {
             let Ok(negotiator): Result<Negotiator<B>, _> = is_behind.await else { return pending().await };
+            let since = *since.get_or_insert_with(Instant::now);
             // Boxed, so that a campaign that need not wait is small.
-            Box::pin(negotiator.requeue_requested(&candidate, *since.get_or_insert_with(Instant::now))).await
+            tokio::select! {
+                biased;
+                other = Box::pin(negotiator.requeue_requested(&candidate, since)) => Ok(other),
+                deadlock = Box::pin(supervisor::leads(shared, election)) => Err(deadlock),
+            }
         };
         tokio::select! {
             biased;
             _ = candidate.unfit() => {}
             won = campaign(shared, election, candidate.clone(), move |negotiator| _ = behind.send(negotiator)) => return won,
-            other = requeue => tracing::info!(%election, to = other, "yielding: going to the back of the queue"),
+            other = requeue => {
+                let other = other?;
+                tracing::info!(%election, to = other, "yielding: going to the back of the queue");
+            }
         }
     }
 }

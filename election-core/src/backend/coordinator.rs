@@ -19,7 +19,7 @@ use super::observe::{observe, observe_candidates};
 use super::shared::Shared;
 use super::transfer::transfer;
 use super::yielding::{Request, send, transfer_lock};
-use super::{Backend, Sessions};
+use super::{Backend, Revoker, Sessions};
 use crate::backoff::Backoff;
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
@@ -32,7 +32,6 @@ use crate::leader::Leader;
 use crate::leader_status::{LeaderStatus, Statuses};
 use crate::leadership::Leadership;
 use crate::runtime::run_on;
-use crate::session_options::SessionOptions;
 
 /// The [`Coordinator`] on the backend `B`: one connection and one session for all elections of a process.
 ///
@@ -44,7 +43,7 @@ impl<B: Backend> GenericCoordinator<B> {
     /// Connects to the service that `config` names. To get that from a URL, use [`str::parse`].
     ///
     /// An unreachable service is not an error, because it may start after this process. After the
-    /// [`timeout`](SessionOptions::timeout), this logs the reason, returns the coordinator and keeps trying. Until it
+    /// [`timeout`](crate::SessionOptions::timeout), this logs the reason, returns the coordinator and keeps trying. Until it
     /// connects, campaigns fail with a retryable error, and observers see
     /// [`Disconnected`](crate::LeaderEvent::Disconnected).
     ///
@@ -72,8 +71,8 @@ impl<B: Backend> GenericCoordinator<B> {
     /// Starts a coordinator on the current runtime.
     pub(crate) fn start(backend: B, clock: Arc<dyn Clock>) -> Arc<Self> {
         let backend = Arc::new(backend);
-        let SessionOptions { timeout, file, .. } = backend.options();
-        let sessions = Sessions::spawn(backend.clone(), *timeout, file.clone());
+        let options = backend.options();
+        let sessions = Sessions::spawn(backend.clone(), options.timeout, options.session_file());
         let shared = Shared {
             backend,
             sessions,
@@ -86,22 +85,16 @@ impl<B: Backend> GenericCoordinator<B> {
         Arc::new(Self(Arc::new(shared)))
     }
 
-    /// Ends the session that a [session file](crate::session_file) names, unless it has already ended. It starts no member
-    /// of an embedded group, even if `config` names one.
-    ///
-    /// **The session's process, and every process that it started, must be dead**, or there can be two leaders. This
-    /// function does not check that; the command `elect revoke` does.
+    /// Returns a [`Revoker`] for the service that `config` names. It does not wait for the service, and starts no member of
+    /// an embedded group.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if `config` or `handle` is invalid. Any other error means that the end
-    /// was not confirmed: the session then expires with its TTL.
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if a setting or a file cannot be used.
     ///
     /// # Cancel safety
-    /// Cancel safe: the session ends now or with its TTL.
-    pub async fn end_session(config: B::Config, handle: &str) -> Result<()> {
-        let handle = handle.to_owned();
-        let ended = run_on(&B::runtime()?, async move { B::end_session(config, &handle).await }).await;
-        ended.map_err(|error| error.with_backend(B::BACKEND))
+    /// Cancel safe: it changes nothing.
+    pub async fn revoker(config: B::Config) -> Result<Revoker> {
+        Revoker::new::<B>(config).await
     }
 
     fn name(name: &str) -> Result<ElectionName> {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::{LeaderFeed, Mailbox, RequestLimiter, SessionService, Sessions};
+use super::{LeaderFeed, Mailbox, RequestLimiter, Revoke, SessionService, Sessions};
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::elector::CandidateStatus;
@@ -195,12 +195,11 @@ pub trait Backend: SessionService + Sized {
         request: &str,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Removes the records of another process's session, given its [`handle`](SessionService::handle). A takeover waits
-    /// for this, so open no session if possible. It must be harmless when repeated, and when the session has long gone.
+    /// Like [`new`](Self::new), for a supervisor that only ends the sessions of other processes.
     ///
     /// # Errors
-    /// As [`GenericCoordinator::end_session`](super::GenericCoordinator::end_session).
-    fn end_session(config: Self::Config, handle: &str) -> impl Future<Output = Result<()>> + Send;
+    /// If the settings cannot be used.
+    fn revoker(config: Self::Config) -> impl Future<Output = Result<impl Revoke>> + Send;
 
     /// Returns the runtime for the backend's requests. Only a simulation needs another than the library's.
     ///

@@ -79,20 +79,18 @@ pub trait SessionService: Send + Sync + 'static {
     /// Returns the session's id as the service's own tools show it, for the log. It must not be a secret.
     fn id(session: &Self::Session) -> String;
 
-    /// Returns what another process needs, besides the URL, to end this session with
-    /// [`Backend::end_session`](super::Backend::end_session). It
+    /// Returns what another process needs, besides the URL, to end this session with a [`Revoker`](super::Revoker). It
     /// must never come to mean another session, and must grant no more than this process may do.
     fn handle(session: &Self::Session) -> String;
 }
 
-/// Returns the error for a [handle](SessionService::handle) that `backend` cannot parse. It may contain a secret, so it
+/// Returns the error for a [handle](SessionService::handle) that a backend cannot parse. It may contain a secret, so it
 /// is not quoted.
 #[must_use]
-pub fn malformed_handle(backend: &'static str) -> Error {
+pub fn malformed_handle() -> Error {
     Error::invalid_config(
-        "the session is not one of this backend: give the URL of the process that wrote the file",
+        "the session is not one of this backend: give the URL of the service that its process uses",
     )
-    .with_backend(backend)
 }
 
 /// The state of a coordinator's session.

@@ -199,6 +199,7 @@ impl<'a> Url<'a> {
         options.margin = self.take("margin")?;
         let file = self.take::<PathBuf>("session_file")?;
         options.file = file.map(|path| SessionFile::new(path, self.text)).transpose()?;
+        options.url.0 = self.text.to_owned();
         Ok(())
     }
 

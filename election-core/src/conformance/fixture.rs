@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
+use crate::backend::Revoker;
 use crate::candidate::ElectionName;
 use crate::elector::Coordinator;
 use crate::fencing::FencingToken;
@@ -45,9 +46,8 @@ pub trait Fixture: Send + Sync {
         None
     }
 
-    /// Calls the backend's `end_session` with the handle from a session file, as a supervisor would.
-    async fn end_session(&self, handle: &str) {
-        let _ = handle;
+    /// Returns what a supervisor would use to end a session.
+    async fn revoker(&self) -> Revoker {
         unreachable!("a fixture with session files implements this");
     }
 

@@ -35,6 +35,7 @@ impl Drop for Temporary {
 /// even if it is repeated.
 pub async fn ending_a_stored_session_elects_the_successor_at_once(fixture: &dyn Fixture) {
     let ([second], election) = setup(fixture).await;
+    let revoker = fixture.revoker().await;
     // First as the session was opened, then after a renewal, which may have changed its handle.
     for renew in [false, true] {
         let Some((file, first)) = Temporary::with_process(fixture).await else { return };
@@ -45,10 +46,14 @@ pub async fn ending_a_stored_session_elects_the_successor_at_once(fixture: &dyn 
         }
         first.crash();
         let stored = file.read().await;
-        fixture.end_session(&stored.session).await;
+        assert!(
+            revoker.exists(&stored.session).await.expect("an answer"),
+            "TIMING: the session is not found"
+        );
+        revoker.end(&stored.session).await.expect("confirmed");
         let successor = waiting.wins(fixture.prompt()).await;
         assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
-        fixture.end_session(&stored.session).await;
+        revoker.end(&stored.session).await.expect("confirmed");
         renewed(&successor).await;
         successor.resign().await.expect("confirmed");
     }
@@ -64,17 +69,21 @@ pub async fn ending_a_stored_session_removes_all_its_records(fixture: &dyn Fixtu
     let leading = lead(&*crashed, &second_election).await;
     renewed(&leading).await;
     crashed.crash();
-    fixture.end_session(&file.read().await.session).await;
+    fixture.revoker().await.end(&file.read().await.session).await.expect("confirmed");
     records(fixture, &second_election, 0, fixture.prompt()).await;
     records(fixture, &election, 1, fixture.prompt()).await;
     leader.check().expect("it leads");
 }
 
-/// Closing the coordinator removes the file, so that a supervisor has nothing to do.
+/// Closing the coordinator removes the file, so that a supervisor has nothing to do. A copy names a session that
+/// is not found.
 pub async fn close_removes_the_file(fixture: &dyn Fixture) {
     let Some((file, process)) = Temporary::with_process(fixture).await else { return };
     let _leader = lead(&*process, &fixture.election("e")).await;
-    file.read().await;
+    let stored = file.read().await;
     process.coordinator().close().await.expect("confirmed");
     eventually(HANG_TIMEOUT, "the removal of the file", || async { !file.0.exists() }).await;
+    let revoker = fixture.revoker().await;
+    let is_gone = || async { !revoker.exists(&stored.session).await.expect("an answer") };
+    eventually(HANG_TIMEOUT, "the end of the session", is_gone).await;
 }

@@ -10,7 +10,7 @@ use super::campaign::{Record, Session};
 use super::connection::Connection;
 use super::service::Service;
 use crate::backend::{
-    Backend, GenericCoordinator, LeaderFeed, SessionService, SessionState, Sessions, malformed_handle,
+    Backend, GenericCoordinator, LeaderFeed, Revoke, SessionService, SessionState, Sessions, malformed_handle,
 };
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
@@ -54,13 +54,16 @@ impl Service {
     pub fn connect_with_session_file(&self, file: SessionFile) -> Arc<MemoryCoordinator> {
         GenericCoordinator::start(Memory::of(self, Some(file)), self.clock())
     }
+}
 
-    /// Ends the session that a [session file](crate::session_file) names, unless it has already ended.
-    ///
-    /// # Errors
-    /// [`InvalidConfig`](Kind::InvalidConfig) if `handle` is not one of this backend.
-    pub fn end_session(&self, handle: &str) -> Result<()> {
-        let id = handle.parse().map_err(|_| malformed_handle(Memory::BACKEND))?;
+impl Revoke for Service {
+    async fn exists(&self, handle: &str) -> Result<bool> {
+        let id = handle.parse().map_err(|_| malformed_handle())?;
+        Ok(self.inner.with_state(|state| state.has_session(id)))
+    }
+
+    async fn end(&self, handle: &str) -> Result<()> {
+        let id = handle.parse().map_err(|_| malformed_handle())?;
         self.inner.with_state(|state| state.close(id));
         Ok(())
     }
@@ -178,8 +181,8 @@ impl Backend for Memory {
         self.connection.call(Operation::Transfer, |state, _| state.send(election, to, request)).await
     }
 
-    async fn end_session(service: Service, handle: &str) -> Result<()> {
-        service.end_session(handle)
+    async fn revoker(service: Service) -> Result<impl Revoke> {
+        Ok(service)
     }
 }
 

@@ -110,6 +110,10 @@ impl State {
         id
     }
 
+    pub(super) fn has_session(&self, id: SessionId) -> bool {
+        self.sessions.contains_key(&id)
+    }
+
     /// Extends a session. Returns `false` if it is gone.
     pub(super) fn renew(&mut self, now: Instant, id: SessionId) -> bool {
         let Some(session) = self.sessions.get_mut(&id) else { return false };

@@ -79,6 +79,12 @@ impl ProcessId {
         stat(pid)
     }
 
+    /// Whether `/proc` shows this process. `false` is no proof of its death, since it may be hidden.
+    #[must_use]
+    pub fn exists(self) -> bool {
+        stat(self.pid).is_ok_and(|(now, _)| now == self)
+    }
+
     pub(super) fn parse(text: &str) -> Option<Self> {
         let (pid, started) = text.split_once('@')?;
         Some(Self { pid: pid.parse().ok()?, started: started.parse().ok()? })

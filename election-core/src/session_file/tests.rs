@@ -26,17 +26,18 @@ async fn only_its_user_can_read_the_file_and_debug_shows_no_secret() {
 
 #[test]
 fn the_format_is_fixed_and_a_newer_one_is_refused() {
-    let text = "election session file, format 1\nurl etcd://h\ndirectory /\nsession 7%0A\nboot b\npid_namespace p\n\
+    let text = "election session file, format 2\nurl etcd://h\ndirectory /\nsession 7%0A\nwriter 4\nboot b\npid_namespace p\n\
                 process 9@300\nancestors 8@200 1@100\ncgroup_namespace c\ncgroup /app\n";
     assert_eq!(Contents::read_from(text.as_bytes()).unwrap().encode(), text);
-    let error = Contents::read_from(text.replace("format 1", "format 2").as_bytes()).unwrap_err();
-    assert!(error.to_string().contains("has format 2, and this version reads format 1: use"), "{error}");
+    let error = Contents::read_from(text.replace("format 2", "format 3").as_bytes()).unwrap_err();
+    assert!(error.to_string().contains("has format 3, and this version reads format 2: use"), "{error}");
 }
 
 #[test]
 fn a_truncated_file_is_rejected() {
     let owner = Owner::current().unwrap();
-    let text = Contents { url: URL.into(), directory: "/".into(), session: "7".into(), owner }.encode();
+    let text =
+        Contents { url: URL.into(), directory: "/".into(), session: "7".into(), writer: 4, owner }.encode();
     assert!(Contents::decode(&format!("{text}of a later version\n")).is_some());
     assert!((0..text.len()).all(|length| Contents::decode(&text[..length]).is_none()));
 }
@@ -66,6 +67,26 @@ async fn the_file_of_another_process_is_not_removed() {
     fs::write(file.path(), other.encode()).unwrap();
     file.remove(&patient()).await;
     assert!(file.path().exists());
+}
+
+#[tokio::test]
+async fn coordinators_that_share_a_path_keep_their_files_and_reuse_that_of_a_dead_process() {
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("session");
+    let [a, b, c] = [(); 3].map(|()| SessionFile::new(&path, "").unwrap());
+    let stored =
+        || paths(&path).flat_map(|path| Contents::read(&path)).map(|it| it.session).collect::<Vec<_>>();
+    a.store("a".into(), &patient()).await;
+    b.store("b".into(), &patient()).await;
+    assert_eq!(stored(), ["a", "b"]);
+    let mut dead = Contents::read(&path).unwrap();
+    a.remove(&patient()).await;
+    b.store("b again".into(), &patient()).await;
+    assert_eq!(stored(), ["b again"]);
+    dead.owner.process.started += 1;
+    fs::write(&path, dead.encode()).unwrap();
+    c.store("c".into(), &patient()).await;
+    assert_eq!(stored(), ["c", "b again"]);
 }
 
 /// The directory is missing at first, and then the disk hangs.

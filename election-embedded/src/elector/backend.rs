@@ -6,7 +6,7 @@ use std::future::pending;
 use std::sync::Arc;
 
 use election_core::backend::{
-    Backend, LeaderFeed, Mutex, SessionService, SessionState, Sessions, Shutdowns, malformed_handle,
+    Backend, LeaderFeed, Mutex, Revoke, SessionService, SessionState, Sessions, Shutdowns,
 };
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Error, FencingToken, Leader, Operation, Result,
@@ -23,7 +23,7 @@ use super::campaign::{Campaigns, Record};
 use super::checkpoint;
 use super::observe::LeaderWatch;
 use super::queue::{read_leaders, read_queue, watch_queue};
-use super::session::{self, Session, SessionClient};
+use super::session::{Session, SessionClient};
 use super::shutdown::GracefulShutdown;
 use crate::config::Group;
 use crate::error;
@@ -215,14 +215,12 @@ impl<C: GroupConfig> Backend for Embedded<C> {
         sent.map(drop).map_err(|failed| error::group(&failed, Operation::Transfer))
     }
 
-    /// Connects as a client, even if that process was a member. With TLS it needs a certificate of the same name.
-    async fn end_session(config: C, handle: &str) -> Result<()> {
+    /// Connects as a client, even if the dead process was a member. With TLS it needs a certificate of the same name.
+    async fn revoker(config: C) -> Result<impl Revoke> {
         config.validate()?;
         let group = Group { node: None, listen: None, ..config.group() };
         let security = group.security().await?;
-        let client = client(group, None, &security);
-        let (id, key) = session::parse_handle(handle).ok_or_else(|| malformed_handle(C::BACKEND))?;
-        client.end(id, key, client.timeout).await
+        Ok(client(group, None, &security))
     }
 
     fn runtime() -> Result<Handle> {

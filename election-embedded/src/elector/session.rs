@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::SessionState;
+use election_core::backend::{Revoke, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant, rounded};
-use election_core::{Loss, Operation, Result, Timing};
+use election_core::{Error, Kind, Loss, Operation, Result, Timing};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
 use super::candidacies::Candidacies;
 use crate::network::{ClusterClient, ClusterError, Item, Request, Response, SessionKey};
-use crate::state_machine::{Command, Outcome, SessionId};
+use crate::state_machine::{Command, Outcome, SessionEvent, SessionId};
 use crate::{error, metrics};
 
 /// Timeout for opening the session's watch. Short, because no grant is delivered until it is open.
@@ -220,11 +220,11 @@ impl SessionClient {
         if session.state.valid() != Err(Loss::Closed) {
             metrics::count(metrics::LOST);
         }
-        self.end(session.id, session.key, session.timing.ttl.max(Duration::from_millis(500))).await
+        self.close_by_id(session.id, session.key, session.timing.ttl.max(Duration::from_millis(500))).await
     }
 
     /// Ends a session of this process or of another.
-    pub(super) async fn end(&self, session: SessionId, key: SessionKey, timeout: Duration) -> Result<()> {
+    async fn close_by_id(&self, session: SessionId, key: SessionKey, timeout: Duration) -> Result<()> {
         let request = Request::Write { key, command: Command::CloseSession { session } };
         match self.group.call(request, timeout).await {
             Err(error) if !error.is_session_rejected() => Err(error::group(&error, Operation::Close)),
@@ -233,8 +233,29 @@ impl SessionClient {
     }
 }
 
+impl Revoke for SessionClient {
+    /// Another group may have a session with this id, but rejects the key.
+    async fn exists(&self, handle: &str) -> Result<bool> {
+        let (session, key) = parse_handle(handle).ok_or_else(malformed_handle)?;
+        let mut items = match self.group.stream(Request::WatchSession { session, key }, self.timeout).await {
+            Err(error) if error.is_session_rejected() => return Ok(false),
+            items => items.map_err(|error| error::group(&error, Operation::Close))?,
+        };
+        match tokio::time::timeout(self.timeout, items.next()).await {
+            Ok(Some(Item::Session(event))) => Ok(event != SessionEvent::Gone),
+            _ => Err(Error::new(Kind::Unavailable, Operation::Close)
+                .with_message("the group's leader has not answered")),
+        }
+    }
+
+    async fn end(&self, handle: &str) -> Result<()> {
+        let (session, key) = parse_handle(handle).ok_or_else(malformed_handle)?;
+        self.close_by_id(session, key, self.timeout).await
+    }
+}
+
 /// The inverse of [`Session::handle`].
-pub(super) fn parse_handle(handle: &str) -> Option<(SessionId, SessionKey)> {
+fn parse_handle(handle: &str) -> Option<(SessionId, SessionKey)> {
     let (id, key) = handle.split_once(' ')?;
     Some((id.parse().ok()?, SessionKey::from_bytes(u128::from_str_radix(key, 16).ok()?.to_be_bytes())))
 }

@@ -123,9 +123,9 @@ impl<S: Service> Fixture for ServerFixture<S> {
         Some(self.start_process(url).await)
     }
 
-    async fn end_session(&self, handle: &str) {
+    async fn revoker(&self) -> election::Revoker {
         let url = self.service.url(&self.service.endpoints().join(","), &self.root);
-        election::end_session(&url, handle).await.expect("the end of a session");
+        election::revoker(&url).await.expect("a revoker")
     }
 
     fn election(&self, name: &str) -> ElectionName {

@@ -123,8 +123,8 @@ impl Backend for Scripted {
         pending().await
     }
 
-    async fn end_session(_: Self, _: &str) -> Result<()> {
-        pending().await
+    async fn revoker(_: Self) -> Result<impl crate::backend::Revoke> {
+        pending::<Result<crate::memory::Service>>().await
     }
 }
 

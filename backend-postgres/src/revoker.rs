@@ -1,0 +1,58 @@
+//! Ends the session of a dead process, over one connection.
+
+use std::time::Duration;
+
+use election_core::backend::{Retry, Revoke, malformed_handle};
+use election_core::{Backoff, Operation, Result};
+use tokio::time::{Instant, sleep};
+
+use crate::database::Database;
+use crate::error::{NO_SCHEMA, has_code};
+use crate::row::Row;
+
+impl Revoke for Database {
+    /// The id is random, so no other database has it.
+    async fn exists(&self, handle: &str) -> Result<bool> {
+        let (id, _) = parse(handle)?;
+        let exists = has_row(self, id).await?;
+        if exists {
+            // No session has this id. The server compiles the functions at their first call on a connection.
+            call(self, "close_session(0, 0)").await?;
+        }
+        Ok(exists)
+    }
+
+    async fn end(&self, handle: &str) -> Result<()> {
+        let (id, epoch) = parse(handle)?;
+        let close = format!("close_session({id}, {epoch})");
+        call(self, &close).await?;
+        // A fenced transaction keeps the rows, and its statement can outlive the client. The next leader would end it
+        // too, but only at its next poll.
+        let poll = self.config.poll_interval().min(self.config.session.timeout);
+        let (until, mut backoff) = (Instant::now() + poll, Backoff::new(Duration::from_millis(1), poll / 4));
+        while Instant::now() < until && has_row(self, id).await? {
+            call(self, &format!("end_fences({id})")).await?;
+            sleep(backoff.next_delay()).await;
+            call(self, &close).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the session's id and epoch.
+fn parse(handle: &str) -> Result<(i64, i64)> {
+    let numbers = handle.split_once(' ').and_then(|(id, epoch)| id.parse().ok().zip(epoch.parse().ok()));
+    numbers.ok_or_else(malformed_handle)
+}
+
+async fn has_row(database: &Database, id: i64) -> Result<bool> {
+    match call(database, &format!("sessions WHERE id = {id}")).await {
+        Err(error) if has_code(&error, &NO_SCHEMA) => Ok(false),
+        rows => Ok(!rows?.is_empty()),
+    }
+}
+
+/// With retries, because the connection may have been reset while it was idle.
+async fn call(database: &Database, call: &str) -> Result<Vec<Row>> {
+    Retry::within(database.config.session.timeout).run(|| database.call(Operation::Close, call)).await
+}

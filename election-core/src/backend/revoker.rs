@@ -1,0 +1,107 @@
+//! [`Revoker`]: ends the sessions of dead processes.
+
+use std::fmt;
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+
+use super::Backend;
+use crate::error::{Operation, Result};
+use crate::runtime::run_on;
+
+/// A backend's requests about another process's session, which its [`handle`](super::SessionService::handle) names.
+///
+/// It keeps its connection between requests, and replaces one that has failed. Each request ends within a bounded time.
+pub trait Revoke: Send + Sync + 'static {
+    /// Returns whether the service has the session. It must not renew it. A takeover waits for [`end`](Self::end), so
+    /// prepare here whatever makes that faster.
+    ///
+    /// # Errors
+    /// As [`Revoker::exists`].
+    fn exists(&self, handle: &str) -> impl Future<Output = Result<bool>> + Send;
+
+    /// Removes the session's records. It must be harmless when repeated, and when the session has long gone.
+    ///
+    /// # Errors
+    /// As [`Revoker::end`].
+    fn end(&self, handle: &str) -> impl Future<Output = Result<()>> + Send;
+}
+
+/// A supervisor's connection, which ends the session of a dead process so that its successor need not wait for the TTL.
+///
+/// A `handle` is what a [session file](crate::session_file) holds. Clones share the connection.
+#[derive(Clone)]
+pub struct Revoker {
+    requests: Arc<dyn BoxedRevoke>,
+    runtime: Handle,
+    backend: &'static str,
+}
+
+impl Revoker {
+    pub(super) async fn new<B: Backend>(config: B::Config) -> Result<Self> {
+        let runtime = B::runtime()?;
+        let requests = run_on(&runtime, B::revoker(config)).await;
+        let requests = Arc::new(requests.map_err(|error| error.with_backend(B::BACKEND))?);
+        Ok(Self { requests, runtime, backend: B::BACKEND })
+    }
+
+    /// Returns whether this service has the session. If not, the session has ended, or is in another database or cluster.
+    /// On Kubernetes a session exists only while it has a candidate.
+    ///
+    /// Call it while the process lives: that opens the connection, for which a takeover would otherwise wait.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if `handle` is another backend's. Otherwise, if the service rejects
+    /// the credentials, or does not answer within the timeout.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it changes nothing.
+    pub async fn exists(&self, handle: &str) -> Result<bool> {
+        self.run(Operation::Connect, self.requests.clone().boxed_exists(handle.into())).await
+    }
+
+    /// Ends the session, unless it has already ended.
+    ///
+    /// **The session's process, and every process that it started, must be dead**, or there can be two leaders. And this
+    /// must be the service in which it [`exists`](Self::exists). This function checks neither; `elect revoke` checks both.
+    ///
+    /// # Errors
+    /// As [`exists`](Self::exists). The session then expires with its TTL.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the session ends now or with its TTL.
+    pub async fn end(&self, handle: &str) -> Result<()> {
+        self.run(Operation::Close, self.requests.clone().boxed_end(handle.into())).await
+    }
+
+    async fn run<T: Send + 'static>(&self, operation: Operation, request: Request<T>) -> Result<T> {
+        run_on(&self.runtime, request)
+            .await
+            .map_err(|error| error.with_backend(self.backend).during(operation))
+    }
+}
+
+impl fmt::Debug for Revoker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Revoker").field(&self.backend).finish()
+    }
+}
+
+type Request<T> = BoxFuture<'static, Result<T>>;
+
+/// [`Revoke`] as a trait object.
+trait BoxedRevoke: Send + Sync {
+    fn boxed_exists(self: Arc<Self>, handle: String) -> Request<bool>;
+    fn boxed_end(self: Arc<Self>, handle: String) -> Request<()>;
+}
+
+impl<R: Revoke> BoxedRevoke for R {
+    fn boxed_exists(self: Arc<Self>, handle: String) -> Request<bool> {
+        Box::pin(async move { self.exists(&handle).await })
+    }
+
+    fn boxed_end(self: Arc<Self>, handle: String) -> Request<()> {
+        Box::pin(async move { self.end(&handle).await })
+    }
+}
