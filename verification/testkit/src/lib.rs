@@ -53,6 +53,7 @@ pub mod log;
 pub mod minio;
 pub mod need;
 pub mod net;
+pub mod peers;
 pub mod ports;
 pub mod postgres;
 mod probed_servers;

@@ -3,12 +3,12 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    process::{Command, Output},
+    process::Command,
     sync::Arc,
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
 use clap::ValueEnum;
 use election::{paxos, raft};
@@ -23,12 +23,9 @@ use crate::{
     kubernetes::ClientGo,
     need,
     net::{Host, Net},
-    postgres,
+    peers, postgres,
     service::Service,
 };
-
-/// Where `cargo xtask faults` unpacks the other libraries.
-const PEERS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/peers");
 
 /// The folder with the candidates of other libraries.
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/comparison");
@@ -117,17 +114,14 @@ impl Library {
 
     /// Compiles its program, if it has one of its own.
     pub(super) fn build(self) -> Result<()> {
-        fs::create_dir_all(peers("bin"))?;
-        let output = match self {
-            Self::GoEtcd => go_build("etcd")?,
-            Self::HashicorpRaft => go_build("hashicorp")?,
-            Self::Curator => return interop::compile_latch(&java_class_path()?, peers("bin").as_ref()),
-            Self::ClientGo | Self::ClientGoRelease => return ClientGo::program().map(drop),
-            _ => return Ok(()),
-        };
-        let said = String::from_utf8_lossy(&output.stderr);
-        ensure!(output.status.success(), "the program for {} does not compile:\n{said}", self.name());
-        Ok(())
+        fs::create_dir_all(peers::path("bin"))?;
+        match self {
+            Self::GoEtcd => go_build("etcd"),
+            Self::HashicorpRaft => go_build("hashicorp"),
+            Self::Curator => interop::compile_latch(&java_class_path()?, peers::path("bin").as_ref()),
+            Self::ClientGo | Self::ClientGoRelease => ClientGo::program().map(drop),
+            _ => Ok(()),
+        }
     }
 
     /// Starts its servers and candidates, each on its own host.
@@ -175,11 +169,11 @@ impl Library {
 
     fn launch(self, i: usize, host: &Arc<Host>, own: Vec<String>, folder: &Path) -> Result<Launch> {
         let (program, mut args): (PathBuf, _) = match self {
-            Self::GoEtcd => (peers("bin/etcd").into(), vec![]),
-            Self::HashicorpRaft => (peers("bin/hashicorp").into(), vec![]),
+            Self::GoEtcd => (peers::path("bin/etcd").into(), vec![]),
+            Self::HashicorpRaft => (peers::path("bin/hashicorp").into(), vec![]),
             Self::Curator => (
                 "java".into(),
-                vec!["-cp".into(), format!("{}:{}", peers("bin"), java_class_path()?), "Latch".into()],
+                vec!["-cp".into(), format!("{}:{}", peers::path("bin"), java_class_path()?), "Latch".into()],
             ),
             Self::Kazoo => ("python3".into(), vec![format!("{SOURCES}/kazoo_candidate.py")]),
             Self::ClientGo => (ClientGo::program()?, vec!["-act".into()]),
@@ -191,7 +185,7 @@ impl Library {
         let java =
             "-Xmx128m -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dorg.slf4j.simpleLogger.defaultLogLevel=warn";
         // Without NO_PROXY, Go would use an HTTP proxy to reach servers in other namespaces.
-        let env = [("JDK_JAVA_OPTIONS", java), ("NO_PROXY", "*"), ("PYTHONPATH", &peers("python"))];
+        let env = [("JDK_JAVA_OPTIONS", java), ("NO_PROXY", "*"), ("PYTHONPATH", &peers::path("python"))];
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
         Ok(Launch {
             name: id(i),
@@ -217,16 +211,11 @@ impl Library {
 
     /// Its version, and that of its servers.
     pub(super) fn versions(self) -> Result<String> {
-        let package = |package: &str| {
-            let versions = fs::read_to_string(peers("versions")).context("start it by cargo xtask faults")?;
-            let line = versions.lines().find(|line| line.split(' ').next() == Some(package));
-            line.map(str::to_owned).with_context(|| format!("target/peers/versions has no {package}"))
-        };
         let library = match self {
-            Self::GoEtcd => package("golang-etcd-server-dev")?,
+            Self::GoEtcd => peers::package_version("golang-etcd-server-dev")?,
             Self::Curator => versioned(curator_jars().first().context("Curator is missing")?)?,
-            Self::HashicorpRaft => package("golang-github-hashicorp-raft-dev")?,
-            Self::Kazoo => package("kazoo")?,
+            Self::HashicorpRaft => peers::package_version("golang-github-hashicorp-raft-dev")?,
+            Self::Kazoo => peers::package_version("kazoo")?,
             Self::ClientGo | Self::ClientGoRelease => ClientGo::version()?,
             _ => concat!("this project ", env!("CARGO_PKG_VERSION")).into(),
         };
@@ -267,23 +256,15 @@ fn id(i: usize) -> String {
     format!("candidate-{i}")
 }
 
-fn peers(path: &str) -> String {
-    format!("{PEERS}/{path}")
-}
-
-/// Builds with the unpacked Go toolchain and packages, without downloading anything.
-fn go_build(name: &str) -> Result<Output> {
-    let mut go = Command::new(peers("usr/lib/go-1.24/bin/go"));
-    go.env("GOROOT", peers("usr/lib/go-1.24")).env("GOPATH", peers("usr/share/gocode"));
-    go.env("GOCACHE", peers("cache")).envs([("GO111MODULE", "off"), ("GOTOOLCHAIN", "local")]);
-    go.args(["build", "-o", &peers(&format!("bin/{name}")), &format!("{SOURCES}/{name}.go")]);
-    go.output().context("no Go to compile with: start it by cargo xtask faults")
+fn go_build(name: &str) -> Result<()> {
+    peers::go_build(format!("{SOURCES}/{name}.go").as_ref(), peers::path(&format!("bin/{name}")).as_ref())
 }
 
 /// The unpacked current Curator, or else the distribution's.
 fn curator_jars() -> Vec<PathBuf> {
     let jar = |part| {
-        let (name, today) = (format!("curator-{part}"), peers(&format!("usr/share/java/curator-{part}.jar")));
+        let (name, today) =
+            (format!("curator-{part}"), peers::path(&format!("usr/share/java/curator-{part}.jar")));
         Some(PathBuf::from(today)).filter(|jar| jar.is_file()).or_else(|| need::jar(&name))
     };
     ["recipes", "framework", "client"].into_iter().filter_map(jar).collect()
