@@ -80,7 +80,7 @@ pub struct Settings {
     pub programs: Programs,
     /// An existing folder for the histories, the sink and the logs of the workers.
     pub folder: PathBuf,
-    /// How many servers there are: three or five. Redis always has one.
+    /// How many servers there are: three or five. Redis and S3 always have one.
     pub servers: usize,
     /// How many candidates are clients, each on a host of its own.
     pub candidates: usize,
@@ -214,8 +214,8 @@ impl Cluster {
         // Create the sink before the workers race to do so.
         crate::worker::Sink::open(&settings.sink())?;
         let net = Net::of(settings.family)?;
-        let servers =
-            net.hosts("server", if settings.backend == Backend::Redis { 1 } else { settings.servers })?;
+        let is_single = matches!(settings.backend, Backend::Redis | Backend::S3);
+        let servers = net.hosts("server", if is_single { 1 } else { settings.servers })?;
         let name = if settings.backend.is_embedded() { format!("{ROOT}.chaos") } else { "chaos".to_owned() };
         let election = ElectionName::new(name)?;
         let (service, mut candidates) = start(&settings, &servers, &election).await?;
@@ -401,6 +401,11 @@ async fn start(
             let server = Redis::start(RedisOptions::new().persistent().on(hosts[0].clone())).await?;
             server.open(ROOT, ttl).await?;
             Box::new(RedisService::over(server, ttl))
+        }
+        #[cfg(feature = "s3")]
+        Backend::S3 => {
+            use crate::minio::{Minio, MinioService};
+            Box::new(MinioService::over(Minio::start_on(hosts[0].clone()).await?, ttl))
         }
         other => bail!("there is no cluster of {other}"),
     };

@@ -1,14 +1,15 @@
 //! `cargo xtask faults`: injects the same faults into this library and others, and counts how often two candidates led
 //! at the same time.
 //!
-//! Another library's candidate is a small program (in `comparison/`) that acts as leader by printing the time every 5
-//! ms, for as long as its library reports leadership. This library's candidates are the cluster's workers, and their
-//! successful checks count as actions. All read the time before they ask their library, so that a pause between the answer
-//! and the action, which no library can prevent, counts against none.
+//! Another library's candidate is a small program (in `comparison/`, or in `verification/peers` for Rust) that acts as
+//! leader by printing the time every 5 ms, for as long as its library reports leadership. This library's candidates
+//! are the cluster's workers, and their successful checks count as actions. All read the time before they ask their
+//! library, so that a pause between the answer and the action, which no library can prevent, counts against none.
 
 mod document;
 mod leader_activity;
 mod library;
+mod lock_service;
 mod table;
 
 use std::{
@@ -133,21 +134,34 @@ impl Row {
     fn why_not(&self, library: Library) -> Option<&'static str> {
         let (backend, is_hashicorp) = (library.backend(), library == Library::HashicorpRaft);
         Some(match self.fault {
+            "cut-leaders-server" | "pause-server-leader" | "failover"
+                if matches!(backend, Backend::Redis | Backend::S3) =>
+            {
+                "Redis and MinIO run as one server here"
+            }
             "failover" if backend != Backend::Postgres => "Only PostgreSQL has standbys",
+            "failover" if library == Library::AdvisoryLock => {
+                "The advisory lock's candidates have one address, and nothing here moves it to the new primary"
+            }
             "pause-server-leader" if backend == Backend::Postgres => {
                 "PostgreSQL does not replace its primary by itself"
             }
             "cut-leaders-server" | "pause-server-leader" | "rolling-restart"
                 if backend == Backend::Kubernetes =>
             {
-                "Kubernetes runs with one API server here, because client-go takes one address"
+                "Kubernetes runs with one API server here, because the other libraries take one address"
             }
             "cut-leaders-server" if backend.is_embedded() => "Embedded members are their own servers",
             "pause-server-leader" if is_hashicorp => "In hashicorp/raft the leading server is the leader",
             "delete-leader" | "end-session" | "end-waiter" if is_hashicorp => {
                 "hashicorp/raft has no records or sessions"
             }
-            "end-session" | "end-waiter" if library.is_client_go() => "client-go has no sessions",
+            "delete-leader" if library == Library::AdvisoryLock => {
+                "An administrator can take an advisory lock away only with its session"
+            }
+            "end-session" | "end-waiter" if library.stores_only_the_leader() => {
+                "The other libraries on Kubernetes and Redis have no sessions"
+            }
             "transfer" if !library.is_ours() => {
                 "Of the other libraries only hashicorp/raft has transfers, and they were not tried"
             }
@@ -254,7 +268,7 @@ async fn try_library(
         let missing = |tally: &&mut Tally| tally.done < args.trials && tally.missed <= args.trials;
         let next = tallies.iter_mut().filter(missing).min_by_key(|tally| tally.done + tally.missed);
         let Some(Tally { row, done, missed }) = next else { break };
-        let what = format!("{name:<14} {:<19}", row.fault);
+        let what = format!("{name:<20} {:<19}", row.fault);
         match try_fault(&cluster, library, row, *done + *missed).await {
             Ok((two_led, nobody_led)) => {
                 let two_led = two_led.map(|time| time.as_secs_f64());
@@ -321,14 +335,15 @@ async fn try_fault(
     row: &Row,
     number: usize,
 ) -> Result<(Option<Duration>, Duration)> {
+    // Some libraries do not recover from the previous fault by themselves.
+    cluster.candidates().iter().try_for_each(|worker| worker.with_node(Node::kill))?;
     if library.backend() == Backend::Kubernetes {
         // Without the Lease, the new processes need not wait for the long sessions of the old ones.
-        cluster.candidates().iter().try_for_each(|worker| worker.with_node(Node::kill))?;
         cluster.service().remove(ROOT, cluster.election()).await?;
     }
-    // Some libraries do not recover from the previous fault by themselves.
-    cluster.candidates().iter().try_for_each(|worker| worker.start(Clock::True))?;
+    // Before the start, because the first candidate may lead before the last one runs.
     let mut acts = LeaderActivity::of(cluster)?;
+    cluster.candidates().iter().try_for_each(|worker| worker.start(Clock::True))?;
     cluster.service().ready().await?;
     let begun = Instant::now();
     let leader = loop {
@@ -344,10 +359,12 @@ async fn try_fault(
             _ => sleep(POLL_EVERY).await,
         }
     };
-    // client-go's leader takes an emptied Lease again if it is the first to see it. That trial counts in its favour.
-    let may_retake = library.is_client_go() && row.fault == "delete-leader";
+    // Without a queue, the old leader may be the first to take its place again. That trial counts in its favour.
+    let may_retake = library.stores_only_the_leader() && row.fault == "delete-leader";
+    // A paused process keeps its advisory lock, because its kernel answers the server's keepalives.
+    let keeps_lock = library == Library::AdvisoryLock && row.fault == "pause-leader";
     let lenient = Row::new(row.fault, row.title).patience(10);
-    let row = if may_retake { &lenient } else { row };
+    let row = if may_retake || keeps_lock { &lenient } else { row };
     let kind = faults::find(row.fault)?;
     let mut rng = StdRng::seed_from_u64(number as u64);
     // Hit a random phase of the renewal interval.

@@ -1,6 +1,6 @@
 //! A real MinIO server with one bucket.
 
-use std::{fs, ops::Deref, time::Duration};
+use std::{fs, ops::Deref, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
@@ -44,7 +44,12 @@ impl Minio {
     /// # Errors
     /// When it is not installed, ends by itself or is not ready in time.
     pub async fn start() -> Result<Self> {
-        let (port, mut servers) = (Port::lease()?, ProbedServers::in_folder("minio-")?);
+        Self::start_on(Host::loopback()).await
+    }
+
+    /// The same on that host.
+    pub(crate) async fn start_on(host: Arc<Host>) -> Result<Self> {
+        let (port, mut servers) = (host.port(9000)?, ProbedServers::in_folder("minio-")?);
         let (folder, address) = (servers.folder().display().to_string(), port.address());
         let env =
             [("ROOT_USER", ACCESS_KEY), ("ROOT_PASSWORD", SECRET), ("BROWSER", "off"), ("UPDATE", "off")];
@@ -59,7 +64,7 @@ impl Minio {
             ],
             env: env.map(|(name, value)| (format!("MINIO_{name}"), value.to_owned())).into(),
             log: servers.folder().join("log"),
-            host: Host::loopback(),
+            host,
         };
         let request = "GET /minio/health/cluster HTTP/1.0\r\nHost: minio\r\n\r\n";
         servers.start(launch, address, Probe { address, request, ready: "200 OK" })?;

@@ -412,7 +412,7 @@ pub(crate) fn program(name: &str) -> Result<PathBuf> {
 }
 
 /// Runs a program of Postgres, and returns its output.
-async fn run(name: &str, args: &[&str]) -> Result<String> {
+pub(crate) async fn run(name: &str, args: &[&str]) -> Result<String> {
     let output =
         Command::new("env").args(command(&[], &program(name)?, args)).kill_on_drop(true).output().await?;
     ensure!(output.status.success(), "{name}: {}", String::from_utf8_lossy(&output.stderr));

@@ -130,12 +130,14 @@ mod tests {
         }
         let readme = with_tables(&fs::read_to_string(DOCUMENTS[1]).unwrap(), &table).unwrap();
         for row in [
-            "| PostgreSQL | 0 of 7 | none measured |",
+            "| PostgreSQL | 0 of 7 | sqlx's `PgAdvisoryLock`: 0 of 6 |",
             "| etcd | 0 of 7 |",
             "| ZooKeeper | 0 of 7 |",
             "| Raft | **6 of 6**, 0.5 s | hashicorp/raft: 0 of 5 |",
             "| Paxos | 0 of 6 |",
             "| Kubernetes | 0 of 4 |",
+            "| Redis | 0 of 5 | `SET NX PX`: 0 of 5 |",
+            "| S3 | 0 of 5 | none measured |",
             "Measured on a day at a commit.",
         ] {
             assert!(readme.contains(row), "no {row} in {readme}");

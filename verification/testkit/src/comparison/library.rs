@@ -15,7 +15,10 @@ use election::{paxos, raft};
 use election_core::ElectionName;
 use history::Stamp;
 
-use super::CANDIDATES;
+use super::{
+    CANDIDATES,
+    lock_service::{Lock, LockService},
+};
 use crate::{
     Backend, Launch, Node, Record, Tuning,
     cluster::{Cluster, Programs, ROOT, Settings, Worker, last_act},
@@ -23,7 +26,8 @@ use crate::{
     kubernetes::ClientGo,
     need,
     net::{Host, Net},
-    peers, postgres,
+    peers::{self, RustPeer},
+    postgres,
     service::Service,
 };
 
@@ -39,6 +43,8 @@ const SESSION: Duration = Duration::from_secs(4);
 /// A library that elects leaders, on the service that it uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Library {
+    /// `PgAdvisoryLock` of sqlx, on PostgreSQL
+    AdvisoryLock,
     /// This project on PostgreSQL
     OursPostgres,
     /// `concurrency.Election` of etcd's client in Go
@@ -61,8 +67,18 @@ pub(super) enum Library {
     ClientGo,
     /// The same with `ReleaseOnCancel`
     ClientGoRelease,
+    /// The crate kube-lease-manager
+    KubeLeaseManager,
+    /// The crate kube-leader-election
+    KubeLeaderElection,
     /// This project on Kubernetes
     OursKubernetes,
+    /// `SET NX PX` on Redis
+    SetNx,
+    /// This project on Redis
+    OursRedis,
+    /// This project on S3, with MinIO as the server
+    OursS3,
 }
 
 impl Library {
@@ -74,8 +90,19 @@ impl Library {
         self.name().starts_with("ours")
     }
 
-    pub(super) fn is_client_go(self) -> bool {
-        matches!(self, Self::ClientGo | Self::ClientGoRelease)
+    /// Whether all that it stores is who leads, in a Lease or a key: it has no sessions, and no queue.
+    pub(super) fn stores_only_the_leader(self) -> bool {
+        !self.is_ours() && matches!(self.backend(), Backend::Kubernetes | Backend::Redis)
+    }
+
+    fn rust_peer(self) -> Option<RustPeer> {
+        match self {
+            Self::AdvisoryLock => Some(RustPeer::AdvisoryLock),
+            Self::KubeLeaseManager => Some(RustPeer::KubeLeaseManager),
+            Self::KubeLeaderElection => Some(RustPeer::KubeLeaderElection),
+            Self::SetNx => Some(RustPeer::SetNx),
+            _ => None,
+        }
     }
 
     /// Its column heading: the backend, a colon and the library.
@@ -89,10 +116,16 @@ impl Library {
             Self::HashicorpRaft => "Raft: hashicorp/raft",
             Self::OursRaft => "Raft: ours",
             Self::OursPaxos => "Paxos: ours",
+            Self::AdvisoryLock => "PostgreSQL: sqlx's `PgAdvisoryLock`",
             Self::OursPostgres => "PostgreSQL: ours",
             Self::ClientGo => "Kubernetes: client-go",
             Self::ClientGoRelease => "Kubernetes: client-go with `ReleaseOnCancel`",
+            Self::KubeLeaseManager => "Kubernetes: kube-lease-manager",
+            Self::KubeLeaderElection => "Kubernetes: kube-leader-election",
             Self::OursKubernetes => "Kubernetes: ours",
+            Self::SetNx => "Redis: `SET NX PX`",
+            Self::OursRedis => "Redis: ours",
+            Self::OursS3 => "S3: ours",
         }
     }
 
@@ -102,14 +135,20 @@ impl Library {
             Self::Curator | Self::Kazoo | Self::OursZk => Backend::Zk,
             Self::HashicorpRaft | Self::OursRaft => Backend::Raft,
             Self::OursPaxos => Backend::Paxos,
-            Self::OursPostgres => Backend::Postgres,
-            Self::ClientGo | Self::ClientGoRelease | Self::OursKubernetes => Backend::Kubernetes,
+            Self::AdvisoryLock | Self::OursPostgres => Backend::Postgres,
+            Self::ClientGo
+            | Self::ClientGoRelease
+            | Self::KubeLeaseManager
+            | Self::KubeLeaderElection
+            | Self::OursKubernetes => Backend::Kubernetes,
+            Self::SetNx | Self::OursRedis => Backend::Redis,
+            Self::OursS3 => Backend::S3,
         }
     }
 
-    /// How many records the election has when all candidates take part. Those of client-go wait without one.
+    /// How many records the election has when all candidates take part.
     pub(super) fn records(self) -> usize {
-        if self.is_client_go() { 1 } else { CANDIDATES }
+        if self.stores_only_the_leader() { 1 } else { CANDIDATES }
     }
 
     /// Compiles its program, if it has one of its own.
@@ -120,6 +159,7 @@ impl Library {
             Self::HashicorpRaft => go_build("hashicorp"),
             Self::Curator => interop::compile_latch(&java_class_path()?, peers::path("bin").as_ref()),
             Self::ClientGo | Self::ClientGoRelease => ClientGo::program().map(drop),
+            _ if self.rust_peer().is_some() => RustPeer::program().map(drop),
             _ => Ok(()),
         }
     }
@@ -133,38 +173,49 @@ impl Library {
         let settings = match self.backend() {
             Backend::Raft => Settings { ttl: raft::Profile::Default.ttl(), ..settings },
             Backend::Paxos => Settings { ttl: paxos::Profile::Default.ttl(), ..settings },
-            // client-go takes one address, so all get one API server.
+            // The others take one address, so all get one API server.
             Backend::Kubernetes => Settings { ttl: ClientGo::DEFAULT_LEASE, servers: 1, ..settings },
             _ => Settings { ttl: SESSION, ..settings },
         };
         let settings = Settings { candidates: CANDIDATES, ..settings };
         match self {
-            Self::OursEtcd | Self::OursZk | Self::OursPostgres | Self::OursKubernetes => {
-                Cluster::start(settings).await
-            }
             Self::OursRaft | Self::OursPaxos => {
                 Cluster::start(Settings { candidates: 0, members: true, ..settings }).await
             }
             Self::HashicorpRaft => hashicorp(settings, folder),
-            Self::GoEtcd | Self::Curator | Self::Kazoo | Self::ClientGo | Self::ClientGoRelease => {
+            _ if self.is_ours() => Cluster::start(settings).await,
+            _ => {
                 let mut cluster = Cluster::start(Settings { candidates: 0, ..settings }).await?;
-                let (servers, election) =
-                    (cluster.service().endpoints().join(","), cluster.election().to_string());
+                cluster.service = match self {
+                    Self::AdvisoryLock => {
+                        Box::new(LockService { lock: Lock::Advisory, servers: cluster.service })
+                    }
+                    Self::SetNx => Box::new(LockService { lock: Lock::Key, servers: cluster.service }),
+                    _ => cluster.service,
+                };
                 for (i, host) in cluster.net.hosts("candidate", CANDIDATES)?.into_iter().enumerate() {
-                    let args = match cluster.service().kubeconfig()? {
-                        Some(kubeconfig) => vec![kubeconfig.display().to_string(), election.clone(), id(i)],
-                        None => {
-                            let (path, session) =
-                                (format!("/{ROOT}/{election}"), SESSION.as_millis().to_string());
-                            vec![servers.clone(), path, id(i), session]
-                        }
-                    };
+                    let args = self.arguments(i, &cluster)?;
                     let node = Arc::new(Node::start(self.launch(i, &host, args, folder)?)?);
                     cluster.candidates.push(Worker::fixed(id(i), host, node, &cluster.settings));
                 }
                 Ok(cluster)
             }
         }
+    }
+
+    /// What tells a candidate of another library where to campaign.
+    fn arguments(self, i: usize, cluster: &Cluster) -> Result<Vec<String>> {
+        let (service, election) = (cluster.service(), cluster.election().to_string());
+        let (servers, ttl) = (service.endpoints(), cluster.ttl().as_millis().to_string());
+        let kubeconfig = service.kubeconfig()?.map(|path| path.display().to_string());
+        Ok(match (self.rust_peer(), kubeconfig) {
+            (Some(_), kubeconfig) => {
+                let address = kubeconfig.unwrap_or_else(|| service.url(&servers[0], ROOT));
+                vec!["--ttl-ms".into(), ttl, address, election, id(i)]
+            }
+            (None, Some(kubeconfig)) => vec![kubeconfig, election, id(i)],
+            (None, None) => vec![servers.join(","), format!("/{ROOT}/{election}"), id(i), ttl],
+        })
     }
 
     fn launch(self, i: usize, host: &Arc<Host>, own: Vec<String>, folder: &Path) -> Result<Launch> {
@@ -178,7 +229,10 @@ impl Library {
             Self::Kazoo => ("python3".into(), vec![format!("{SOURCES}/kazoo_candidate.py")]),
             Self::ClientGo => (ClientGo::program()?, vec!["-act".into()]),
             Self::ClientGoRelease => (ClientGo::program()?, vec!["-act".into(), "-release".into()]),
-            _ => bail!("ours are workers of the cluster"),
+            _ => {
+                let peer = self.rust_peer().context("ours are workers of the cluster")?;
+                (RustPeer::program()?, vec![peer.name().into(), "--act".into()])
+            }
         };
         args.extend(own);
         // Keep JVM startup cheap, so that it does not starve the other libraries.
@@ -217,7 +271,10 @@ impl Library {
             Self::HashicorpRaft => peers::package_version("golang-github-hashicorp-raft-dev")?,
             Self::Kazoo => peers::package_version("kazoo")?,
             Self::ClientGo | Self::ClientGoRelease => ClientGo::version()?,
-            _ => concat!("this project ", env!("CARGO_PKG_VERSION")).into(),
+            _ => match self.rust_peer() {
+                Some(peer) => peer.version()?,
+                None => concat!("this project ", env!("CARGO_PKG_VERSION")).into(),
+            },
         };
         let servers = match self.backend() {
             Backend::Etcd => {
@@ -236,20 +293,22 @@ impl Library {
                     need::kubernetes(need::API_SERVER).context("no kube-apiserver: cargo xtask setup")?;
                 String::from_utf8(Command::new(server).arg("--version").output()?.stdout)?.trim().to_owned()
             }
-            Backend::Postgres => {
-                // `postgres (PostgreSQL) 15.8 (Debian 15.8-0+deb12u1)`
-                let output = Command::new(postgres::program("postgres")?).arg("--version").output()?.stdout;
-                format!(
-                    "PostgreSQL {}",
-                    String::from_utf8(output)?.split_whitespace().nth(2).unwrap_or_default()
-                )
-            }
-            Backend::Raft | Backend::Paxos | Backend::Redis | Backend::S3 | Backend::Memory => {
-                return Ok(library);
-            }
+            // `postgres (PostgreSQL) 15.8 (Debian 15.8-0+deb12u1)`
+            Backend::Postgres => format!("PostgreSQL {}", version_word(&postgres::program("postgres")?, 2)?),
+            // `redis-check-rdb 7.0.15`
+            Backend::Redis => format!("Redis {}", version_word(&need::redis().context("no Redis")?, 1)?),
+            // `minio version RELEASE.2025-01-20T14-49-07Z`
+            Backend::S3 => format!("MinIO {}", version_word(&need::minio().context("no MinIO")?, 2)?),
+            Backend::Raft | Backend::Paxos | Backend::Memory => return Ok(library),
         };
         Ok(format!("{library} on {servers}"))
     }
+}
+
+/// One word of what a program prints for `--version`.
+fn version_word(program: &Path, index: usize) -> Result<String> {
+    let output = String::from_utf8(Command::new(program).arg("--version").output()?.stdout)?;
+    Ok(output.split_whitespace().nth(index).unwrap_or_default().to_owned())
 }
 
 fn id(i: usize) -> String {
