@@ -58,7 +58,7 @@ pub(crate) enum Task {
     /// `cargo xtask soak --backend etcd --minutes 30`; `cargo xtask soak --help` lists the options.
     #[command(disable_help_flag = true)]
     Soak(RunnerArguments),
-    /// Measure the figures that the docs publish, and write them into docs/choosing.md and docs/report
+    /// Measure the figures that the docs publish, and write them into docs/measurements.md and docs/report
     ///
     /// All backends, beside other libraries. After the release build it takes an hour or more, and needs a
     /// quiet machine and committed sources. It first installs what is missing, and removes earlier results. Each figure is saved as soon as it is
@@ -182,7 +182,7 @@ pub(crate) struct BenchArguments {
 /// What to report.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ReportArguments {
-    /// Also write docs/report, and what is between the markers of docs/choosing.md and README.md. The results must be of
+    /// Also write docs/report, and what is between the markers of docs/measurements.md and README.md. The results must be of
     /// one commit, without changes, and of one machine
     #[arg(long)]
     pub(crate) update_docs: bool,

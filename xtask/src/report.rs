@@ -1,5 +1,5 @@
 //! `cargo xtask report`: what the benches measured. `report/page.html` is the page, `report/comparison.md.jinja` the tables in
-//! `docs/choosing.md`, and `report/summary.md.jinja` the README's figures. These templates ask
+//! `docs/measurements.md`, and `report/summary.md.jinja` the README's figures. These templates ask
 //! for charts, tables and single numbers by bench, case and measure.
 
 mod chart;
@@ -24,7 +24,7 @@ const PAGE: &str = "docs/report/index.html";
 const OVERVIEW: &str = "docs/report/overview.svg";
 
 /// The documents with the comparison and its summary, which stand between the two markers.
-const COMPARISON: &str = "docs/choosing.md";
+const COMPARISON: &str = "docs/measurements.md";
 const SUMMARY: &str = "README.md";
 const BEGIN: &str = "<!-- report:begin (written by cargo xtask report --update-docs; do not edit) -->\n";
 const END: &str = "<!-- report:end -->";
