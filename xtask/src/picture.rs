@@ -13,7 +13,8 @@ const PICTURE: &str = "docs/demo.svg";
 const DEMO: &str = "demo";
 
 /// A line with one of these words gets its colour.
-const COLOURS: [(&str, &str); 6] = [
+const COLOURS: [(&str, &str); 7] = [
+    ("tuned", "#8ab4f8"),
     ("killed", "#ff8a80"),
     ("paused", "#ff8a80"),
     ("told to stop", "#ff8a80"),

@@ -52,6 +52,10 @@ const FAULTS: [Fault; 9] = {
 /// Far longer than the slowest takeover, which takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// For Raft and Paxos. The times are from `docs/measurements.md`.
+const TUNED_TIMINGS: &str =
+    "This demo uses tuned timings. With the defaults, a takeover after a kill or pause takes 2 to 3 s.";
+
 const USAGE: &str = "\
 usage: billing [--no-fence] [URL | --backend NAME]
 
@@ -112,6 +116,9 @@ async fn run_worker(name: &str, url: &str, bank: &str) -> anyhow::Result<bool> {
 /// Returns `true` if every invoice was charged exactly once.
 async fn run(service: Service<'_>, fence: bool) -> anyhow::Result<bool> {
     let url = if let Service::At(url) = service { Some(url) } else { None };
+    if url.is_none() {
+        println!("{TUNED_TIMINGS}");
+    }
     let data = tempfile::tempdir()?;
     let (address, requests) = bank::listen().await?;
     let mut demo = Demo {
