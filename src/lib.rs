@@ -31,7 +31,7 @@
 //! - [`Coordinator::transfer`] moves the leadership to another candidate.
 //! - [`memory`] is a backend for your tests, and for a single instance.
 //!
-//! The repository has a guide with one task per page, in `docs/guide`.
+//! The [`guide`] has one task per page. Start with [a leader in your service](guide::service).
 //!
 //! # Features
 //! No feature is enabled by default.
@@ -62,6 +62,9 @@
 #[cfg(feature = "axum")]
 pub mod axum;
 pub mod fencing;
+// The guide's programs are no doc tests: they need servers, and the package `examples` tests them.
+#[cfg(all(doc, not(doctest)))]
+mod pages;
 mod scheme;
 
 /// Clocks: the one that all deadlines use, which keeps counting during suspend, and two for tests with [`memory`].
@@ -100,6 +103,8 @@ pub use election_store::redis;
 pub use election_store::s3;
 #[cfg(feature = "zk")]
 pub use election_zk as zk;
+#[cfg(all(doc, not(doctest)))]
+pub use pages::guide;
 
 /// Connects to the coordination service at `url`.
 ///

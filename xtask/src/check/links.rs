@@ -19,6 +19,9 @@ const WORDS_OF_A_SHORT_TEST: usize = 3;
 /// The page whose subject is tests. Its tables may name them.
 const PAGE_ABOUT_TESTS: &str = "docs/verification.md";
 
+/// The file that gives each page of the guide a module in rustdoc.
+const GUIDE_MODULES: &str = "src/pages.rs";
+
 pub(super) fn check() -> Result<()> {
     let files = run::source_files()?;
     let read = |ending: &str| -> Vec<(&str, String)> {
@@ -27,9 +30,11 @@ pub(super) fn check() -> Result<()> {
     };
     let sources = read(".rs");
     let names = Names::of(&sources);
+    let modules = fs::read_to_string(GUIDE_MODULES)?;
     let mut problems = Vec::new();
     for (file, text) in read(".md") {
         problems.extend(broken_links(file, &text));
+        problems.extend(missing_module(file, &modules));
         problems.extend(names.problems(file, &text));
     }
     // The comments of tests may speak of other tests.
@@ -37,6 +42,15 @@ pub(super) fn check() -> Result<()> {
         problems.extend(names.problems(file, &rustdoc(source)));
     }
     if problems.is_empty() { Ok(()) } else { bail!("\n{}", problems.join("\n")) }
+}
+
+/// A page of the guide needs a module that is named after its file, because links to the page lead there.
+fn missing_module(file: &str, modules: &str) -> Option<String> {
+    let page = file.strip_prefix("docs/guide/").filter(|page| *page != "README.md")?;
+    let module = page.trim_end_matches(".md").replace('-', "_");
+    let item = format!("    #[doc = page!({page:?})]\n    pub mod {module} {{}}");
+    let is_listed = modules.replace('\r', "").contains(&item);
+    (!is_listed).then(|| format!("{file}: add its module to {GUIDE_MODULES}:\n{item}"))
 }
 
 /// The names in the workspace's Rust files.
