@@ -4,6 +4,8 @@
 
 #[cfg(feature = "kubernetes")]
 mod applications;
+#[cfg(all(feature = "kubernetes", feature = "postgres", feature = "sqlx"))]
+mod coming_from;
 #[cfg(feature = "kubernetes")]
 mod controller;
 mod flag;

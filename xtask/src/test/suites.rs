@@ -292,7 +292,7 @@ const SUITES: &[Suite] = &[
         name: "examples",
         about: "the demo on every backend, the other examples and the guide",
         programs: &[("examples *", ALL)],
-        needs: &[ZOOKEEPER, POSTGRES, KUBERNETES, NAMESPACES],
+        needs: &[ZOOKEEPER, POSTGRES, KUBERNETES, REDIS, NAMESPACES],
         ..LONG
     },
     Suite {
@@ -302,6 +302,16 @@ const SUITES: &[Suite] = &[
         needs: &[POSTGRES, KUBERNETES, MARIADB],
         // Each test compiles.
         options: &["--include-ignored", "--test-threads=1"],
+        ..LONG
+    },
+    Suite {
+        name: "coming-from",
+        about: "the guide's ways to come from other Rust libraries, each beside an old release",
+        programs: &[("examples programs", &["coming_from::*"])],
+        needs: &[POSTGRES, KUBERNETES, REDIS],
+        options: &["--include-ignored"],
+        // The tests first compile those libraries.
+        patience: Duration::from_secs(30 * 60),
         ..LONG
     },
     Suite {

@@ -1,0 +1,60 @@
+//! A leader that also holds an advisory lock. See `docs/guide/from-advisory-lock.md`.
+
+use std::time::Duration;
+
+use anyhow::Context;
+use election::LeadershipHandle;
+use election::postgres::{Config, PostgresCoordinator};
+use sqlx::postgres::PgAdvisoryLock;
+use sqlx::{Connection, PgConnection, PgPool};
+use tokio::time::{sleep, timeout};
+
+#[tokio::main]
+pub(crate) async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let pool = PgPool::connect(&std::env::var("DATABASE_URL").context("set DATABASE_URL")?).await?;
+    let mut config = Config::default().with_client(pool.clone());
+    config.create = true; // creates the schema `election` if it is missing
+    let coordinator = PostgresCoordinator::connect(config).await?;
+    let worker = coordinator.spawn("report", move |leadership| hold_both(pool.clone(), leadership))?;
+    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+    Ok(worker.shutdown().await?)
+}
+
+/// Takes the old lock too, and works until either ends.
+async fn hold_both(pool: PgPool, leadership: LeadershipHandle) -> anyhow::Result<()> {
+    let key = PgAdvisoryLock::new("report").key().as_bigint(); // the key that you lock today
+    // It never returns to the pool, so dropping it releases the lock.
+    let mut connection = pool.acquire().await?.detach();
+    loop {
+        leadership.restart_watchdog(Duration::from_secs(30));
+        let lock = sqlx::query_scalar("SELECT pg_try_advisory_lock($1)").bind(key);
+        let is_locked: bool = lock.fetch_one(&mut connection).await?;
+        if is_locked {
+            break;
+        }
+        leadership.sleep(Duration::from_millis(100)).await?;
+    }
+    tokio::select! {
+        biased;
+        lost = watch(&mut connection) => lost.context("lost the advisory lock"),
+        done = report(leadership) => done,
+    }
+}
+
+/// Fails when the connection does.
+async fn watch(connection: &mut PgConnection) -> anyhow::Result<()> {
+    loop {
+        sleep(Duration::from_secs(1)).await;
+        timeout(Duration::from_secs(2), connection.ping()).await??;
+    }
+}
+
+/// The leader's work.
+async fn report(leadership: LeadershipHandle) -> anyhow::Result<()> {
+    loop {
+        leadership.restart_watchdog(Duration::from_secs(30));
+        println!("reporting with token {}", leadership.check()?);
+        leadership.sleep(Duration::from_millis(100)).await?; // fails when this process has to stop
+    }
+}

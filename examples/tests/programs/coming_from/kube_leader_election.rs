@@ -1,0 +1,31 @@
+//! A flag in the Lease of kube-leader-election. See `docs/guide/from-kube-leader-election.md`.
+
+use std::time::Duration;
+
+use election::WorkerStatus;
+use election::kubernetes::{Config, KubernetesCoordinator};
+
+#[tokio::main]
+pub(crate) async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let cluster = kube::Config::infer().await?;
+    let namespace = cluster.default_namespace.clone(); // must be that of your Lease
+    let open = move || kube::Client::try_from(cluster.clone());
+    let config = Config::default()
+        .with_client(&namespace, open, async |client, request| client.send(request.map(Into::into)).await);
+    let coordinator = KubernetesCoordinator::connect(config).await?;
+    let worker = coordinator.spawn_flag("report")?; // your `lease_name`
+    tokio::spawn(report(worker.status()));
+    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+    Ok(worker.shutdown().await?)
+}
+
+/// Runs in every process. `status` replaces the `AtomicBool` that your renewal loop has set.
+async fn report(status: WorkerStatus) {
+    loop {
+        if let Some(guard) = status.leadership() {
+            println!("reporting with token {}", guard.token()); // a shutdown waits for the guard
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}

@@ -1,0 +1,29 @@
+//! A task in the Lease of kube-lease-manager. See `docs/guide/from-kube-lease-manager.md`.
+
+use std::time::Duration;
+
+use election::LeadershipHandle;
+use election::kubernetes::{Config, KubernetesCoordinator};
+
+#[tokio::main]
+pub(crate) async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().with_writer(std::io::stderr).init();
+    let cluster = kube::Config::infer().await?;
+    let namespace = cluster.default_namespace.clone(); // must be that of your Lease
+    let open = move || kube::Client::try_from(cluster.clone());
+    let config = Config::default()
+        .with_client(&namespace, open, async |client, request| client.send(request.map(Into::into)).await);
+    let coordinator = KubernetesCoordinator::connect(config).await?;
+    let worker = coordinator.spawn("report", report)?; // the name of your Lease
+    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
+    Ok(worker.shutdown().await?)
+}
+
+/// The leader's work.
+async fn report(leadership: LeadershipHandle) -> anyhow::Result<()> {
+    loop {
+        leadership.restart_watchdog(Duration::from_secs(30));
+        println!("reporting with token {}", leadership.check()?);
+        leadership.sleep(Duration::from_millis(100)).await?; // fails when this process has to stop
+    }
+}
