@@ -1,17 +1,15 @@
 //! Other implementations that are measured in the same run: hashicorp/raft with BoltDB, and the election recipe of
-//! etcd's Go client. Their programs are in `bench/competitors`, and are built with the distribution's Go packages if
-//! those are installed.
+//! etcd's Go client. Their programs are in `bench/competitors`, and are built with the same Go libraries as the
+//! faults, if those are unpacked.
 
 use std::{
-    env,
     path::{Path, PathBuf},
-    process::Command,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
 use futures::future::select_all;
-use testkit::{WorkDir, ports::Port};
+use testkit::{WorkDir, peers, ports::Port};
 
 use crate::{
     clock,
@@ -20,57 +18,43 @@ use crate::{
     takeover::GOLDEN,
 };
 
-/// Where Debian and Ubuntu keep the sources of Go packages.
-const PACKAGES: &str = "/usr/share/gocode";
-
 /// A competitor's Go program.
 struct GoProgram {
     name: &'static str,
     source: &'static str,
-    /// The library's source directory, and the distribution package that provides it.
-    library: &'static str,
+    /// The Debian package of its library.
     package: &'static str,
 }
 
 const RAFT: GoProgram = GoProgram {
     name: "hashicorp/raft",
-    source: concat!(env!("CARGO_MANIFEST_DIR"), "/competitors/hashicorp"),
-    library: "src/github.com/hashicorp/raft-boltdb",
-    package: "golang-github-hashicorp-raft-boltdb-dev",
+    source: concat!(env!("CARGO_MANIFEST_DIR"), "/competitors/hashicorp/main.go"),
+    package: "golang-github-hashicorp-raft-dev",
 };
 
 const ETCD: GoProgram = GoProgram {
     name: "etcd's client in Go",
-    source: concat!(env!("CARGO_MANIFEST_DIR"), "/competitors/etcd"),
-    library: "src/go.etcd.io/etcd/clientv3/concurrency",
+    source: concat!(env!("CARGO_MANIFEST_DIR"), "/competitors/etcd/main.go"),
     package: "golang-etcd-server-dev",
 };
 
-/// The distribution packages that the competitors are built from.
+/// The unpacked packages that the competitors are built from.
 pub(crate) const DEBIAN_PACKAGES: [&str; 4] =
-    ["golang-go", "golang-github-hashicorp-raft-dev", RAFT.package, ETCD.package];
+    ["golang-1.24-go", "golang-github-hashicorp-raft-boltdb-dev", RAFT.package, ETCD.package];
 
 impl GoProgram {
     /// Whether it can be built on this machine. If not, prints what to install.
     fn is_available(&self) -> bool {
-        let library = Path::new(PACKAGES).join(self.library).is_dir();
-        let here = library && Command::new("go").arg("version").output().is_ok();
+        let here = peers::package_version(self.package).is_ok();
         if !here {
-            let Self { name, package, .. } = self;
-            eprintln!("skipped: no {name} (apt-get install golang-go {package})");
+            eprintln!("skipped: no {} (cargo xtask setup installs it)", self.name);
         }
         here
     }
 
     fn build(&self, folder: &Path) -> Result<PathBuf> {
         let program = folder.join("peer");
-        let mut go = Command::new("go");
-        // GOPATH mode finds the distribution's packages and downloads nothing.
-        go.envs([("GO111MODULE", "off"), ("GOPATH", PACKAGES)]);
-        // The cache stays, because each figure builds the program again.
-        go.env("GOCACHE", env::current_exe()?.with_file_name("go-cache"));
-        let output = go.args(["build", "-o"]).arg(&program).arg(".").current_dir(self.source).output()?;
-        ensure!(output.status.success(), "{}: {}", self.source, String::from_utf8_lossy(&output.stderr));
+        peers::go_build(Path::new(self.source), &program)?;
         Ok(program)
     }
 }

@@ -37,7 +37,7 @@ pub(crate) fn chaos(arguments: &RunnerArguments) -> Result<ExitCode> {
 }
 
 pub(crate) fn faults(arguments: &RunnerArguments) -> Result<ExitCode> {
-    let needs = [&needs::everything(), needs::PEERS].concat();
+    let needs = needs::everything();
     build(&needed(arguments, &needs)?, &["--package", "testkit", "--bins"])?;
     run_built("debug/testkit-faults", arguments)
 }

@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use serde::Serialize;
+use testkit::peers;
 
 use super::{
     idle::{Idle, IdleCost},
@@ -353,7 +354,7 @@ impl Context {
             let name = info.lines().find(|line| line.starts_with("model name"))?.split_once(':')?.1;
             Some(name.trim().to_owned())
         };
-        let packages = competitor::DEBIAN_PACKAGES.into_iter().filter_map(package_version);
+        let packages = competitor::DEBIAN_PACKAGES.into_iter().flat_map(peers::package_version);
         #[cfg(feature = "kubernetes")]
         let packages = packages.chain(testkit::kubernetes::ClientGo::version().ok());
         Self {
@@ -391,11 +392,6 @@ fn busy(cores: usize) -> Option<f64> {
 fn output(program: &str, args: &[&str]) -> Option<String> {
     let output = Command::new(program).args(args).output().ok().filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())
-}
-
-/// `<package> <version>`; `None` if it is not installed.
-fn package_version(package: &str) -> Option<String> {
-    output("dpkg-query", &["-W", "-f", "${Package} ${Version}", package])
 }
 
 #[cfg(test)]

@@ -169,20 +169,6 @@ pub(crate) const CLIENT_GO: &[Need] = &[Need::download("client-go", kubernetes::
     kubernetes::get_client_go().map(|()| Vec::new())
 })];
 
-/// The benches compare embedded Raft with it.
-pub(crate) const HASHICORP: &[Need] = &[
-    Need::program("go", &["golang-go"]),
-    Need::package("hashicorp/raft", &["golang-github-hashicorp-raft-boltdb-dev"], || {
-        Path::new("/usr/share/gocode/src/github.com/hashicorp/raft-boltdb").is_dir()
-    }),
-];
-
-/// `cargo xtask bench` compares the start of a process with it.
-pub(crate) const GO_ETCD: &[Need] =
-    &[Need::package("etcd's client in Go", &["golang-etcd-server-dev"], || {
-        Path::new("/usr/share/gocode/src/go.etcd.io/etcd").is_dir()
-    })];
-
 /// What `cargo xtask fuzz` needs. libFuzzer is written in C++.
 pub(crate) const FUZZ: &[Need] = &[
     COMPILER,
@@ -203,7 +189,7 @@ pub(crate) const WINE: &[Need] = &[
     Need::program("pg_virtualenv", &["postgresql"]),
 ];
 
-/// What `cargo xtask faults` needs besides [`everything`].
+/// What the faults and the benches compare with.
 pub(crate) const PEERS: &[Need] = &[
     Need::package("pip", &["python3-pip"], peers::has_pip),
     Need::download("other libraries for leader election", peers::are_here, || {
@@ -218,7 +204,7 @@ pub(crate) fn chaos() -> Vec<Need> {
 
 /// What all the tests need, but for [`CHROMIUM`], which is large.
 pub(crate) fn everything() -> Vec<Need> {
-    let others = [ETCDCTL, CURATOR, CLIENT_GO, HASHICORP, GO_ETCD, VALKEY, MINIO, MARIADB].concat();
+    let others = [ETCDCTL, CURATOR, CLIENT_GO, PEERS, VALKEY, MINIO, MARIADB].concat();
     [&chaos(), KUBERNETES, PREVIOUS_KUBERNETES, OPENSSL, SYSTEMD, AROUND_ELECT, &others].concat()
 }
 

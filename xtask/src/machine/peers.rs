@@ -1,4 +1,4 @@
-//! The libraries that `cargo xtask faults` compares with ours, as Debian's stable release and PyPI have them: unpacked, not
+//! The libraries that the faults and the benches compare with ours, as Debian's stable release and PyPI have them: unpacked, not
 //! installed, because the machine may have older ones.
 
 use std::{

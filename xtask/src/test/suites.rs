@@ -346,7 +346,7 @@ const SUITES: &[Suite] = &[
         name: "benches",
         about: "each bench once, and the bounds on memory and threads",
         programs: &[("bench upgrades", &[]), ("bench *", ALL)],
-        needs: &[MINIO, NAMESPACES, CLIENT_GO, HASHICORP, GO_ETCD],
+        needs: &[MINIO, NAMESPACES, CLIENT_GO, PEERS],
         ..LONG
     },
     Suite {
