@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bench::competitor::HashicorpRaft;
 use bench::environment::{Setting, settings};
+use bench::peers::{self, Until};
 use bench::suite::{Figure, Goal, Suite, run};
 use bench::supervised::{Supervised, Supervisor};
 use bench::takeover::{Candidates, Fault};
@@ -33,6 +34,13 @@ fn supervised(suite: &mut Suite) {
             (figure.samples, figure.is_slow, figure.has_cost) = (100, true, false);
             if setting.polls() {
                 (figure.samples, figure.goal) = (10, None);
+            }
+            // Of the other libraries, only an advisory lock does not wait for a TTL after a crash.
+            if setting.backend == Backend::Postgres {
+                peers::compare(suite, &figure, &environment, Fault::Crash, Until::Heard);
+                if supervisor == Supervisor::Revoke {
+                    figure.goal = Some(Goal::AtMostOfCompetitor(3.0));
+                }
             }
             suite.measure_each(
                 &figure,
@@ -63,8 +71,7 @@ fn failover(suite: &mut Suite) {
                 (figure.samples, figure.goal) = (15, Some(Goal::AtLeastOfCompetitor(1.0)));
                 compare_with_hashicorp(suite, setting);
             }
-            #[cfg(feature = "kubernetes")]
-            bench::client_go::compare(suite, &environment, fault, setting.tuning.map(|_| setting.ttl()));
+            peers::compare(suite, &figure, &environment, fault, Until::Led);
             suite.measure_each(
                 &figure,
                 async || Candidates::start(environment.get().await?, fault).await,

@@ -1,4 +1,6 @@
 //! The time from a leader's `resign` call until a waiting candidate on another session leads.
+//!
+//! The handovers of other libraries are between processes, so they are compared with the clean exit in `failover`.
 
 use std::time::Duration;
 
@@ -26,11 +28,6 @@ fn handover(suite: &mut Suite) {
             (figure.samples, figure.time) = (20, Duration::from_secs(6));
             figure.is_slow = setting.polls();
             let queued_for = Duration::from_millis(millis);
-            // client-go polls, so for it the two cases are the same.
-            #[cfg(feature = "kubernetes")]
-            if millis == 30 {
-                bench::client_go::compare(suite, &environment, bench::takeover::Fault::Exit, None);
-            }
             suite.compare_with_raw_pushes(&mut figure, &environment, queued_for);
             suite.measure_each(
                 &figure,

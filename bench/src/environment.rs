@@ -307,6 +307,18 @@ impl Environment {
         }
     }
 
+    /// What a [`RustPeer`](testkit::peers::RustPeer) connects to: a URL, or the path of a kubeconfig.
+    pub(crate) fn peer_address(&self) -> Result<String> {
+        match &self.servers {
+            Running::Postgres(postgres) => Ok(postgres.url()),
+            #[cfg(feature = "kubernetes")]
+            Running::Kubernetes(kubernetes) => Ok(kubernetes.kubeconfig().display().to_string()),
+            #[cfg(feature = "redis")]
+            Running::Redis(_) => Ok(format!("redis://{}", self.leader)),
+            _ => bail!("no other Rust library is measured on {}", self.setting),
+        }
+    }
+
     /// The baseline on the same servers.
     ///
     /// # Errors

@@ -9,8 +9,6 @@
 #![forbid(unsafe_code)]
 
 pub mod baseline;
-#[cfg(feature = "kubernetes")]
-pub mod client_go;
 pub mod clock;
 pub mod competitor;
 pub mod driver;
@@ -19,6 +17,7 @@ pub mod environment;
 pub mod footprint;
 pub mod fsync_counter;
 pub mod handover;
+pub mod peers;
 pub mod soak;
 pub mod suite;
 pub mod supervised;

@@ -222,6 +222,11 @@ impl Suite {
         self.pace
     }
 
+    /// Whether the command line selects a slow figure.
+    pub(crate) fn selects(&self, figure: &Figure) -> bool {
+        filter_selects(&format!("{}/{}/{}", self.name, figure.subject, figure.case))
+    }
+
     /// Sets the servers for the following figures. With `long_ttl`, the sessions of a smoke run outlast the stalls of a busy
     /// machine: see [`Environment::with_long_ttl`]. A run that measures always has the setting's TTL.
     #[must_use]
@@ -451,7 +456,9 @@ impl Suite {
         or_panic(&what, record.write(&self.home));
         for (i, name) in names.iter().enumerate() {
             if let Some(name) = name {
-                or_panic(&what, record.of_competitor(name, &samples.of_other(i)).write(&self.home));
+                let theirs = record.of_competitor(name, &samples.of_other(i));
+                println!("{}: {theirs}", theirs.name());
+                or_panic(&what, theirs.write(&self.home));
             }
         }
     }

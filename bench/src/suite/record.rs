@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 use serde::Serialize;
-use testkit::peers;
+use testkit::peers::{self, RustPeer};
 
 use super::{
     idle::{Idle, IdleCost},
@@ -20,6 +20,7 @@ use super::{
 use crate::{
     clock, competitor,
     environment::{Counters, Servers},
+    peers::RUST_PEERS,
 };
 
 /// The definition of one measurement.
@@ -70,6 +71,8 @@ pub enum Goal {
     AtLeastOfCompetitor(f64),
     /// A time of at most this multiple of the baseline's.
     AtMostOfRaw(f64),
+    /// A time of at most this multiple of the competitor's.
+    AtMostOfCompetitor(f64),
     /// A limit on the median time.
     Within(Duration),
     /// A limit on the time of every sample.
@@ -100,7 +103,7 @@ pub(super) struct Record<'a> {
     /// The baseline's time per iteration, and the ratio of ours to it.
     raw_ns: Option<f64>,
     times_raw: Option<f64>,
-    /// The competitor, and the ratio of our time to its time.
+    /// The first competitor, and the ratio of our time to its time.
     competitor: Option<&'a str>,
     times_competitor: Option<f64>,
     goal: Option<Verdict>,
@@ -252,6 +255,10 @@ impl<'a> Record<'a> {
             Goal::AtMostOfRaw(times) => {
                 ratio(format!("≤ {times} × raw"), self.times_raw, &|it| it <= times)
             }
+            Goal::AtMostOfCompetitor(times) => {
+                let aim = format!("≤ {times} × {}", self.competitor.unwrap_or("another"));
+                ratio(aim, self.times_competitor, &|it| it <= times)
+            }
             Goal::Wakeups(limit) => {
                 ratio(format!("≤ {limit} wake-ups a second"), self.idle.map(|idle| idle.wakeups), &|it| {
                     it <= limit
@@ -355,6 +362,7 @@ impl Context {
             Some(name.trim().to_owned())
         };
         let packages = competitor::DEBIAN_PACKAGES.into_iter().flat_map(peers::package_version);
+        let packages = packages.chain(RUST_PEERS.into_iter().flat_map(RustPeer::version));
         #[cfg(feature = "kubernetes")]
         let packages = packages.chain(testkit::kubernetes::ClientGo::version().ok());
         Self {
@@ -422,6 +430,8 @@ mod tests {
         assert_eq!(verdict(Goal::AtMostOfRaw(2.0), &raw).1, Some(true));
         assert_eq!(verdict(Goal::AtLeastOfCompetitor(0.4), &other).1, Some(true));
         assert_eq!(verdict(Goal::AtLeastOfCompetitor(0.4), &raw).1, None);
+        assert_eq!(verdict(Goal::AtMostOfCompetitor(3.0), &other), ("≤ 3 × other".into(), Some(true)));
+        assert_eq!(verdict(Goal::AtMostOfCompetitor(1.5), &other).1, Some(false));
         let within = Duration::from_millis(90);
         assert_eq!(verdict(Goal::Within(within), &[]), ("≤ 90.0\u{a0}ms".into(), Some(true)));
         assert_eq!(verdict(Goal::EachWithin(within), &[]), ("each ≤ 90.0\u{a0}ms".into(), Some(false)));

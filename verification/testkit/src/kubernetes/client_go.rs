@@ -90,6 +90,12 @@ impl ClientGo {
         self.process.ended(READY_WITHIN).await
     }
 
+    /// Its process, whose output `client_go.go` describes.
+    #[must_use]
+    pub fn into_process(self) -> LineProcess {
+        self.process
+    }
+
     /// The version of Debian's package.
     ///
     /// # Errors

@@ -1,0 +1,179 @@
+//! The takeovers of other libraries, on the servers that this library is measured on, and with its TTL.
+
+use std::{process::Command, rc::Rc, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use rustix::process::Signal;
+#[cfg(feature = "kubernetes")]
+use testkit::{
+    Backend,
+    kubernetes::ClientGo,
+    need::{self, Tool},
+};
+use testkit::{READY_WITHIN, peers::RustPeer, process::LineProcess};
+
+use crate::{
+    clock,
+    environment::Environment,
+    suite::{Figure, LazyEnvironment, Suite},
+    takeover::{Fault, GOLDEN},
+};
+
+pub(crate) const RUST_PEERS: [RustPeer; 4] =
+    [RustPeer::KubeLeaseManager, RustPeer::KubeLeaderElection, RustPeer::AdvisoryLock, RustPeer::SetNx];
+
+/// How long a connected candidate gets to make its first request.
+const SETTLE: Duration = Duration::from_millis(100);
+
+/// When a takeover ends. It must be the same for both sides of a comparison.
+#[derive(Clone, Copy, Debug)]
+pub enum Until {
+    /// At the time that the new leader reports, as in [`crate::takeover`].
+    Led,
+    /// When this process has read that report, as in [`crate::supervised`].
+    Heard,
+}
+
+/// Compares `figure`, which is the next one and is slow, with the time from `fault` until each library on its backend has
+/// another leader. A cut link is not compared, nor is a TTL with a fraction of a second, which a Lease cannot have.
+pub fn compare(
+    suite: &mut Suite,
+    figure: &Figure,
+    environment: &Rc<LazyEnvironment>,
+    fault: Fault,
+    until: Until,
+) {
+    let setting = environment.setting();
+    let signal = match fault {
+        Fault::Crash => Signal::KILL,
+        Fault::Pause => Signal::STOP,
+        Fault::Exit => Signal::INT,
+        Fault::CrashAside | Fault::Cut => return,
+    };
+    if setting.ttl().subsec_nanos() != 0 || !suite.selects(figure) {
+        return;
+    }
+    let mut peers = Vec::new();
+    #[cfg(feature = "kubernetes")]
+    if setting.backend == Backend::Kubernetes && need::has(Tool::ClientGo) {
+        peers.push(("client-go", Peer::ClientGo));
+    }
+    for peer in RUST_PEERS.into_iter().filter(|peer| peer.backend() == setting.backend) {
+        // Unlike a dead machine, a paused process keeps its advisory lock: its kernel answers the keepalives.
+        if peer == RustPeer::AdvisoryLock && fault == Fault::Pause {
+            continue;
+        }
+        // The build can take longer than a sample may. If it fails, so does the first sample.
+        let _ = RustPeer::program();
+        peers.push((peer.name(), Peer::Rust(peer)));
+    }
+    for (name, peer) in peers {
+        let environment = environment.clone();
+        suite.compare_with(
+            Some(setting.to_string().replace(setting.backend.name(), name)),
+            async move || Ok(Rivals::new(peer)),
+            async move |rivals: &mut Rivals, _| {
+                rivals.takeover(environment.get().await?, signal, until).await
+            },
+        );
+    }
+}
+
+#[derive(Clone, Copy)]
+enum Peer {
+    #[cfg(feature = "kubernetes")]
+    ClientGo,
+    Rust(RustPeer),
+}
+
+impl Peer {
+    async fn join(self, environment: &Environment, election: &str) -> Result<LineProcess> {
+        let ttl = environment.ttl();
+        match self {
+            #[cfg(feature = "kubernetes")]
+            Self::ClientGo => {
+                Ok(ClientGo::join(environment.kubernetes()?, election, "bench", ttl).await?.into_process())
+            }
+            Self::Rust(peer) => {
+                let mut command = Command::new(RustPeer::program()?);
+                command.args([peer.name(), "--ttl-ms"]).arg(ttl.as_millis().to_string());
+                command.arg(environment.peer_address()?).args([election, "bench"]).env("NO_PROXY", "*");
+                LineProcess::start(&command)
+            }
+        }
+    }
+
+    /// The time from a candidate's start to the fault. `phase`, from 0 to 1, spreads the faults over its polls and the
+    /// leader's renewals.
+    fn delay(self, ttl: Duration, phase: f64) -> Duration {
+        match self {
+            // With the jitter, the mean time between polls is 1.6 retry periods.
+            #[cfg(feature = "kubernetes")]
+            Self::ClientGo => ClientGo::retry_period(ttl).mul_f64(1.6 * phase),
+            // It polls when the Lease would expire. Its first interval is up to a third of the TTL longer than the others.
+            Self::Rust(RustPeer::KubeLeaseManager) => (ttl / 3).mul_f64(1.0 + 2.0 * phase),
+            Self::Rust(RustPeer::KubeLeaderElection | RustPeer::SetNx) => (ttl / 3).mul_f64(phase),
+            Self::Rust(RustPeer::AdvisoryLock) => Duration::ZERO,
+        }
+    }
+}
+
+/// A leader, which a new candidate takes over from each time.
+struct Rivals {
+    peer: Peer,
+    election: String,
+    /// `None` before the first takeover.
+    leader: Option<LineProcess>,
+    takeovers: u32,
+}
+
+impl Rivals {
+    fn new(peer: Peer) -> Self {
+        Self { peer, election: format!("peer-{}", clock::now_ns()), leader: None, takeovers: 0 }
+    }
+
+    async fn takeover(
+        &mut self,
+        environment: &Environment,
+        signal: Signal,
+        until: Until,
+    ) -> Result<Duration> {
+        let mut leader = match self.leader.take() {
+            Some(leader) => leader,
+            None => {
+                let mut first = self.peer.join(environment, &self.election).await?;
+                leads(&mut first).await?;
+                first
+            }
+        };
+        let mut next = self.peer.join(environment, &self.election).await?;
+        let line = next.read(READY_WITHIN).await?;
+        ensure!(
+            line == "waits" || line.starts_with("sees "),
+            "a candidate that should wait printed {line:?}"
+        );
+        self.takeovers += 1;
+        let phase = (f64::from(self.takeovers) * GOLDEN).fract();
+        tokio::time::sleep(SETTLE + self.peer.delay(environment.ttl(), phase)).await;
+        let failed = clock::now_ns();
+        leader.signal(signal)?;
+        let led = leads(&mut next).await?;
+        let heard = clock::since(failed);
+        let took =
+            led.checked_sub(failed).context("TIMING: the other library's leader changed before the fault")?;
+        if signal == Signal::INT {
+            // After a failed release, the time would be that of an expiry.
+            leader.ended(READY_WITHIN).await?;
+        }
+        self.leader = Some(next);
+        Ok(match until {
+            Until::Led => Duration::from_nanos(took),
+            Until::Heard => heard,
+        })
+    }
+}
+
+/// Waits until it leads, and returns the time that it reports.
+async fn leads(candidate: &mut LineProcess) -> Result<u64> {
+    candidate.find(READY_WITHIN, |line| Ok(line.parse().ok())).await
+}
