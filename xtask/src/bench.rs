@@ -18,8 +18,9 @@ fn published(bench: &str, backend: &str) -> Option<String> {
     let pattern = match (bench, backend) {
         ("checkpoint" | "idle" | "start" | "transfer", _) => "-3",
         ("cycle", _) => "-3/(1|64)( in a client)?$",
-        ("failover", "raft" | "paxos") => "(-short|-fast)?-3/pause|-3/crash($| beside| under elect run)",
-        ("failover", _) => "(-fast)?-3/pause|-3/crash under elect run",
+        ("failover", "raft" | "paxos") => "(-short|-fast)?-3/pause|-3/crash",
+        ("failover", "postgres" | "kubernetes" | "redis") => "(-fast)?-3/pause|-3/(crash|clean exit)",
+        ("failover", _) => "(-fast)?-3/pause|-3/crash",
         ("handover", _) => "-3/queued 30 ms ago",
         ("shards", _) => "-3/(join|move|crash),",
         _ => return None,

@@ -147,7 +147,7 @@ fn render(figures: Vec<Figure>) -> Result<[String; 3]> {
     let figures = Arc::clone(&all);
     env.add_function("cell", move |backend: &str, bench: &str, case: &str, what: &str, options: Kwargs| {
         let tuning = options.get::<Option<&str>>("tuning")?.unwrap_or_default();
-        cell(&figures, backend, (bench, case), what, tuning)
+        cell(&figures, backend, (bench, case), what, tuning, options.get::<Option<&str>>("beside")?)
     });
     let context = context! { servers => usual_servers(&all), goals => goals(&all) };
     let render = |name| env.get_template(name)?.render(&context);
@@ -192,18 +192,27 @@ fn headline(figures: &[Figure], bench: &str, case: &str, measure: &str) -> Resul
 }
 
 /// One cell of the comparison. `what` is a measure or one of the words below; after `their `, it is the competitor's.
+/// `beside` chooses among the competitors of a takeover.
 fn cell(
     figures: &[Figure],
     backend: &str,
     (bench, case): (&str, &str),
     what: &str,
     tuning: &str,
+    beside: Option<&str>,
 ) -> Result<String, minijinja::Error> {
     let selected = select(figures, bench, case, Measure::Time);
     let ours =
         selected.iter().find(|it| it.backend() == backend && it.tuning() == tuning && is_usual(figures, it));
-    let competitor = ours.and_then(|ours| ours.competitor.as_deref());
-    let theirs = selected.iter().find(|it| Some(it.subject.as_str()) == competitor);
+    let competitor = ours.and_then(|ours| match beside {
+        Some(library) => Some(ours.subject.replace(backend, library)),
+        None => ours.competitor.clone(),
+    });
+    let theirs = selected.iter().find(|it| Some(&it.subject) == competitor.as_ref());
+    let times = ours.and_then(|ours| match beside {
+        Some(_) => Some(ours.median / theirs?.median),
+        None => ours.times_competitor,
+    });
     let (figure, what) = what.strip_prefix("their ").map_or((ours, what), |what| (theirs, what));
     let Some(figure) = figure else { return Ok(NOT_MEASURED.to_owned()) };
     let text = match what {
@@ -213,8 +222,8 @@ fn cell(
         "operations" => Some(figure.operations.to_string()),
         "range" => Some(figure.spread()),
         "baseline" => Some(figure.times_raw.map_or_else(|| "–".to_owned(), |times| figure.ratio(times))),
-        "competitor" => figure.times_competitor.map(|times| figure.ratio(times)),
-        "verdict" => theirs.and_then(|theirs| figure.verdict(theirs)),
+        "competitor" => times.map(|times| figure.ratio(times)),
+        "verdict" => theirs.zip(times).map(|(theirs, times)| figure.verdict(theirs, times)),
         "p99" if figure.value(Measure::P99).is_none() => Some("too few".to_owned()),
         _ => {
             let measure: Measure = what.parse()?;

@@ -42,7 +42,6 @@ pub(super) fn draw(title: &str, measure: Measure, figures: &[&Figure], widest: &
 pub(super) fn longest_bar(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     match values[..] {
-        // Both client-go and S3 poll.
         [.., _, third, second, _] if third > 0.0 && second > third * 50.0 => third * 1.4,
         [.., second, first] if second > 0.0 && first > second * 50.0 => second * 1.4,
         [.., first] => first,

@@ -210,14 +210,13 @@ impl Figure {
         format!("{} – {}", show(Measure::Time, self.fastest), show(Measure::Time, self.slowest))
     }
 
-    /// How it compares with its competitor.
-    pub(super) fn verdict(&self, theirs: &Self) -> Option<String> {
-        let times = self.times_competitor?;
+    /// How it compares with a competitor. `times` is its time divided by theirs.
+    pub(super) fn verdict(&self, theirs: &Self, times: f64) -> String {
         let word = if times < 1.0 { "faster" } else { "**slower**" };
         let overlap = self.fastest <= theirs.slowest && theirs.fastest <= self.slowest;
         // Two series of the same library have differed by a tenth.
         let word = if overlap && (0.85..=1.15).contains(&times) { "about as fast" } else { word };
-        Some(format!("{word}{}", if overlap { " (the samples overlap)" } else { "" }))
+        format!("{word}{}", if overlap { " (the samples overlap)" } else { "" })
     }
 
     pub(super) fn is_embedded(&self) -> bool {
@@ -295,6 +294,8 @@ fn plain_name(subject: &str) -> String {
         Some(("asking", backend)) => format!("bare campaigns on {}", plain_name(backend)),
         Some(("handover" | "handovers", backend)) => format!("handovers on {}", plain_name(backend)),
         Some(("other", backend)) => format!("another build on {}", plain_name(backend)),
+        Some(("advisory", "lock")) => "advisory lock".to_owned(),
+        Some(("set", "nx")) => "SET NX".to_owned(),
         Some(("go", "etcd")) => "Go election on etcd".to_owned(),
         Some(("hashicorp", "raft")) => "hashicorp/raft".to_owned(),
         Some(("hashicorp", "paxos")) => "hashicorp/raft (2nd series)".to_owned(),
@@ -374,6 +375,7 @@ pub(super) fn short(value: f64) -> String {
         v if v == 0.0 || v >= 99.95 => format!("{v:.0}"),
         v if v >= 9.995 => format!("{v:.1}"),
         v if v >= 0.0995 => format!("{v:.2}"),
+        v if v < 0.000_95 => format!("{v:.4}"),
         v => format!("{v:.3}"),
     }
 }

@@ -141,28 +141,29 @@ fn single_servers_of_redis_and_s3_stand_beside_groups_of_three() {
 #[test]
 fn a_loss_to_another_library_is_named() {
     let folder = TempDir::new().unwrap();
-    for (subject, theirs) in [("raft-3", 1e6), ("paxos-3", 2.5e6), ("kubernetes-3", 2.2e6)] {
-        let other = format!("hashicorp-{subject}");
-        write(
-            &folder,
-            "failover",
-            subject,
-            "pause",
-            json!({ "competitor": other, "times_competitor": 2e6 / theirs }),
-        );
-        write(
-            &folder,
-            "failover",
-            &other,
-            "pause",
-            json!({ "median": theirs, "fastest": theirs, "slowest": theirs }),
-        );
+    for (subject, other, theirs) in [
+        ("postgres-3", "advisory-lock-3", 1e6),
+        ("kubernetes-3", "kube-lease-manager-3", 2.5e6),
+        ("kubernetes-3", "kube-leader-election-3", 2.2e6),
+        ("redis-1", "set-nx-1", 4e6),
+    ] {
+        let ours = json!({ "competitor": other, "times_competitor": 2e6 / theirs });
+        write(&folder, "failover", subject, "crash", ours);
+        let theirs = json!({ "median": theirs, "fastest": theirs, "slowest": theirs });
+        write(&folder, "failover", other, "crash", theirs);
     }
     let [_, comparison, summary] = render(read(folder.path()).unwrap()).unwrap();
-    assert!(comparison.contains("| 10 | 2.00 | **slower** |"), "{comparison}");
-    assert!(summary.contains("| 2.00 ms | 1.00 ms | 10 | **slower** |"), "{summary}");
-    assert!(summary.contains("| 2.50 ms | 10 | faster (the samples overlap) |"), "{summary}");
-    assert!(summary.contains("| 2.20 ms | 10 | about as fast (the samples overlap) |"), "{summary}");
+    for shown in [
+        "| 10 | 2.00 | **slower** |",
+        "| 10 | 0.80 | faster (the samples overlap) |",
+        "| 10 | 0.91 | about as fast (the samples overlap) |",
+        "| 10 | 0.50 | faster |",
+    ] {
+        assert!(comparison.contains(shown), "{comparison} lacks {shown}");
+    }
+    let row =
+        "| 2.00 ms / 1.00 ms: **we lose** | 2.00 ms / 2.50 ms | 2.00 ms / 2.20 ms | 2.00 ms / 4.00 ms |";
+    assert!(summary.contains(row), "{summary}");
 }
 
 #[test]
