@@ -20,8 +20,18 @@ pub mod guide {
     pub mod at_most_three {}
     #[doc = page!("changing-backends.md")]
     pub mod changing_backends {}
+    #[doc = page!("crashes.md")]
+    pub mod crashes {}
     #[doc = page!("crontab.md")]
     pub mod crontab {}
+    #[doc = page!("from-advisory-lock.md")]
+    pub mod from_advisory_lock {}
+    #[doc = page!("from-kube-leader-election.md")]
+    pub mod from_kube_leader_election {}
+    #[doc = page!("from-kube-lease-manager.md")]
+    pub mod from_kube_lease_manager {}
+    #[doc = page!("from-set-nx.md")]
+    pub mod from_set_nx {}
     #[doc = page!("kubernetes.md")]
     pub mod kubernetes {}
     #[doc = page!("migration-lock.md")]

@@ -152,8 +152,8 @@ fn the_pages_list_the_dependencies_of_their_programs() -> Result<()> {
     let (ours, facade, locked) = (read("examples/Cargo.toml")?, read("Cargo.toml")?, read("Cargo.lock")?);
     let (_, dependencies) = ours.split_once("[dependencies]").context("no dependencies")?;
     let crates: Vec<&str> = dependencies.lines().filter_map(|line| line.split([' ', '.']).next()).collect();
-    // The first has no program. That of the second is on an older client, and is built as a project of its own.
-    let others = ["crontab.md", "postgres-client.md"];
+    // The first two have no program. That of the third is on an older client, and is built as a project of its own.
+    let others = ["crashes.md", "crontab.md", "postgres-client.md"];
     for (name, page) in pages()?.into_iter().filter(|(name, _)| !others.contains(&&**name)) {
         let (manifest, code) = (blocks(&page, "toml")[0].1, blocks(&page, "rust")[0].1);
         let tokens = code.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
