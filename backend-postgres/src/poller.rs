@@ -101,7 +101,12 @@ impl Poller<'_> {
         let names: Vec<_> = queues.iter().map(|election| format!("\"{election}\"")).collect();
         let (elections, tokens, names) = (elections.join(","), tokens.join(","), names.join(","));
         let arguments = format!("'{{{elections}}}', '{{{tokens}}}', {neighbours}, '{{{names}}}'");
-        let rows = session.call_saving_timers(Operation::Observe, "poll", &arguments).await?;
+        let rows = if all {
+            session.call_saving_timers(Operation::Observe, "poll", &arguments).await?
+        } else {
+            // A handover may be waiting for this one.
+            session.call(Operation::Observe, "poll", &arguments).await?
+        };
         // Not when the request was sent: it may show a renewal that was sent after that.
         let received = Instant::now();
         session.polled.store(received.as_nanos(), Ordering::Relaxed);

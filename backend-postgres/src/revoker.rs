@@ -6,6 +6,7 @@ use election_core::backend::{Retry, Revoke, malformed_handle};
 use election_core::{Backoff, Operation, Result};
 use tokio::time::{Instant, sleep};
 
+use crate::config::millis;
 use crate::database::Database;
 use crate::error::{NO_SCHEMA, has_code};
 use crate::row::Row;
@@ -16,8 +17,7 @@ impl Revoke for Database {
         let (id, _) = parse(handle)?;
         let exists = has_row(self, id).await?;
         if exists {
-            // No session has this id. The server compiles the functions at their first call on a connection.
-            call(self, "close_session(0, 0)").await?;
+            rehearse(self).await?;
         }
         Ok(exists)
     }
@@ -50,6 +50,24 @@ async fn has_row(database: &Database, id: i64) -> Result<bool> {
         Err(error) if has_code(&error, &NO_SCHEMA) => Ok(false),
         rows => Ok(!rows?.is_empty()),
     }
+}
+
+/// Closes a made-up session with one candidate, and rolls that back. This shows that the role may. And the server compiles
+/// and plans each statement at its first use on a connection, for which a takeover would otherwise wait.
+async fn rehearse(database: &Database) -> Result<()> {
+    let (schema, wait_ms) = (&database.schema, millis(database.config.session.timeout / 2));
+    // Real ids are positive, and the pid keeps two rehearsals from waiting for each other.
+    let id = "-pg_backend_pid()";
+    let sql = format!(
+        "DO $$ BEGIN \
+            COMMIT; SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = {wait_ms}; \
+            INSERT INTO {schema}.sessions (id, epoch, ttl_ms) VALUES ({id}, 0, 0); \
+            INSERT INTO {schema}.candidates (session, serial, election, token, id, value) VALUES ({id}, 0, '', 0, '', ''); \
+            PERFORM {schema}.close_session({id}, 0); \
+            ROLLBACK; \
+        END $$"
+    );
+    database.run(Operation::Close, &sql).await.map(drop)
 }
 
 /// With retries, because the connection may have been reset while it was idle.

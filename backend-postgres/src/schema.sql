@@ -441,7 +441,9 @@ BEGIN
     blocked_by := (SELECT string_agg(f.election || ': ' || f.blocked_by, '; ') FROM @schema@.end_fences(_target) f);
 END $$;
 
-CREATE OR REPLACE FUNCTION @schema@.close_session(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION @schema@.close_session(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql
+-- So that one rehearsal prepares a supervisor's connection.
+SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     PERFORM @schema@.prepare(_epoch);
     UPDATE @schema@.sessions s SET ended = true WHERE s.id = _session AND NOT s.ended;
@@ -567,7 +569,9 @@ END $$;
 -- ttl_ms is what is left of a session's TTL, as far as is known.
 CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int)
 RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
-               session bigint, renewals bigint, ttl_ms bigint, ended boolean, id text) LANGUAGE plpgsql AS $$
+               session bigint, renewals bigint, ttl_ms bigint, ended boolean, id text) LANGUAGE plpgsql
+-- Otherwise the query is planned at each call, which takes longer than to run it. Every handover waits for that.
+SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
     RETURN QUERY
