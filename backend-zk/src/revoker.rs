@@ -108,7 +108,10 @@ async fn delete_in(client: &zk::Client, election: String, session: i64) -> Resul
 /// A record's name is never used again, so its owner cannot change between the two requests.
 async fn delete_if_owned(client: &zk::Client, path: String, session: i64) -> Result<(), zk::Error> {
     if or_nothing(client.check_stat(&path).await)?.is_some_and(|stat| stat.ephemeral_owner == session) {
-        or_nothing(client.delete(&path, None).await)?;
+        match client.delete(&path, None).await {
+            Err(zk::Error::NoNode) => {}
+            deleted => deleted?,
+        }
     }
     Ok(())
 }

@@ -28,6 +28,9 @@ use crate::{
     },
 };
 
+/// How long the end of a session may still take after a signal, which may be the one that has killed the service.
+const AFTER_SIGNAL: Duration = Duration::from_secs(1);
+
 /// Ends the session of a service that has died, so that the next one leads at once
 ///
 /// Put it before a service that uses the library: elect revoke -- billing
@@ -71,14 +74,23 @@ impl Revoke {
             folder.path().join("session")
         };
         let mut children = Children::adopt()?;
+        let (files, bystanders) = (files(path.clone(), global)?, children.bystanders());
         children.start(Exec::command(&self.command, global).env(session_file::VARIABLE, &path))?;
-        let (files, bystanders) = (files(path, global), children.bystanders());
         let code = tokio::select! {
             biased;
             code = supervise(&mut children, signals) => code,
             never = files.watch(Proof::NoChildren(&bystanders)) => match never {},
         };
-        files.end_and_log(Proof::NoChildren(&children.bystanders()), self.linger.unwrap_or_default()).await;
+        let (bystanders, linger) = (children.bystanders(), self.linger.unwrap_or_default());
+        let interrupted = async {
+            signals.stop_requested().await;
+            tokio::time::sleep(AFTER_SIGNAL).await;
+        };
+        tokio::select! {
+            biased;
+            () = files.end_and_log(Proof::NoChildren(&bystanders), linger) => {}
+            () = interrupted => tracing::warn!("the session is left to expire: a signal has ended the wait"),
+        }
         Ok(code)
     }
 
@@ -92,7 +104,7 @@ impl Revoke {
             // A closed output must not turn a refusal into success.
             let _ = output::print(&line);
         };
-        let files = files(path::absolute(file)?, global);
+        let files = files(path::absolute(file)?, global)?;
         let outcomes = files.end(Proof::EmptyCgroup, self.linger.unwrap_or_default()).await;
         if outcomes.is_empty() {
             // After a clean exit in a unit this is as it should be. Elsewhere, the `--` may have been forgotten.
@@ -116,7 +128,7 @@ impl Revoke {
     }
 }
 
-fn files(path: PathBuf, global: &Global) -> SessionFiles {
+fn files(path: PathBuf, global: &Global) -> Result<SessionFiles> {
     SessionFiles::new(path, global.url().ok().map(|given| url::without(given, "session_file")))
 }
 

@@ -146,15 +146,20 @@ impl SessionFile {
         })
     }
 
-    /// Two coordinators may find the same. The one whose file is replaced then takes another, at its next renewal.
-    fn find_free(&self, own: &Owner) -> io::Result<PathBuf> {
+    /// Puts `written` in the place of the first file that no living process has.
+    fn claim(&self, written: &Path, own: &Owner) -> io::Result<()> {
         for path in paths(&self.path) {
+            // Unlike a rename, this fails if another coordinator was faster.
+            if fs::hard_link(written, &path).is_ok() {
+                return fs::remove_file(written);
+            }
             if is_special(&path) {
                 return Err(io::Error::other(NOT_A_FILE));
             }
             let is_alive = |other: Owner| other.shares_pids_with(own) && other.process.exists();
             if !Contents::read(&path).is_ok_and(|found| is_alive(found.owner)) {
-                return Ok(path);
+                // If two do this at once, the first takes another file at its next renewal.
+                return fs::rename(written, path);
             }
         }
         Err(io::Error::other(format!(
@@ -193,13 +198,12 @@ impl SessionFile {
         let url = self.url.clone();
         let directory = self.directory.clone();
         let contents = Contents { url, directory, session, writer: self.writer, owner: Owner::current()? };
-        let path = match self.find_own(&contents.owner) {
-            Some((_, found)) if found == contents => return Ok(()),
-            Some((path, _)) => path,
-            None => self.find_free(&contents.owner)?,
-        };
+        let last = self.find_own(&contents.owner);
+        if last.as_ref().is_some_and(|(_, found)| *found == contents) {
+            return Ok(());
+        }
         // A name of its own, or two processes could mix their contents.
-        let temporary = with_suffix(&path, &format!(".{:016x}", random()));
+        let temporary = with_suffix(&self.path, &format!(".{:016x}", random()));
         let mut options = OpenOptions::new();
         // `Owner::current` fails on every system but Linux, so no file is written without its mode.
         #[cfg(unix)]
@@ -207,7 +211,10 @@ impl SessionFile {
         let mut file = options.write(true).create_new(true).open(&temporary)?;
         let written = file.write_all(contents.encode().as_bytes());
         written
-            .and_then(|()| fs::rename(&temporary, &path))
+            .and_then(|()| match last {
+                Some((path, _)) => fs::rename(&temporary, path),
+                None => self.claim(&temporary, &contents.owner),
+            })
             .inspect_err(|_| drop(fs::remove_file(&temporary)))
     }
 }

@@ -41,6 +41,10 @@ pub struct SessionOptions {
 #[derive(Clone, Default)]
 pub(crate) struct SourceUrl(pub(crate) String);
 
+impl SourceUrl {
+    pub(crate) const MEMORY: &str = "memory://";
+}
+
 impl PartialEq for SourceUrl {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -76,7 +80,9 @@ impl SessionOptions {
     #[doc(hidden)]
     #[must_use]
     pub fn session_file(&self) -> Option<SessionFile> {
-        self.file.clone().or_else(|| SessionFile::from_environment(&self.url.0))
+        // No other process can reach that service.
+        let url = Some(&self.url.0).filter(|url| *url != SourceUrl::MEMORY);
+        self.file.clone().or_else(|| SessionFile::from_environment(url?))
     }
 
     /// Applies the drift and the margin to the timing that a backend has chosen for the granted TTL, usually

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context, Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use election::Revoker;
 use election_core::session_file::{self, Contents, Owner, ProcessId};
 use futures::future::join_all;
@@ -27,8 +27,12 @@ use super::cgroup;
 /// How long a service may take to open its first session, before that is logged.
 const APPEARS_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long a session may be missing, before that is logged. On Kubernetes it exists only from its first campaign on.
+/// How long a session may be missing or unreachable, before that is logged.
 const FOUND_WITHIN: Duration = Duration::from_secs(2);
+
+/// The same on Kubernetes, which has no trace of a session without candidates. The library ends such a session, and removes
+/// its file, after two thirds of the TTL.
+const FOUND_ON_KUBERNETES_WITHIN: Duration = Duration::from_secs(12);
 
 /// How often a connection is used, so that no firewall drops it as idle.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
@@ -90,24 +94,31 @@ pub(crate) struct SessionFiles {
     path: PathBuf,
     /// For a file whose own URL is missing, or does not lead to its session.
     url: Option<String>,
+    /// This process. It is read beforehand, so that a takeover does not wait for that.
+    own: Owner,
     /// By URL.
     revokers: RefCell<HashMap<String, Revoker>>,
-    /// For each writer of a file, the URL at which a session of it was found.
+    /// For each writer of a file, the URL at which its session was found at the last check.
     verified: RefCell<HashMap<u64, String>>,
 }
 
 /// What [`SessionFiles::watch`] knows of one writer.
 struct Watched {
-    since: Instant,
     next_check: Instant,
-    /// What was logged last.
-    is_ready: Option<bool>,
+    failing_since: Option<Instant>,
+    has_warned: bool,
 }
 
 impl SessionFiles {
     /// `path` must be absolute.
-    pub(crate) fn new(path: PathBuf, url: Option<String>) -> Self {
-        Self { path, url, revokers: RefCell::default(), verified: RefCell::default() }
+    pub(crate) fn new(path: PathBuf, url: Option<String>) -> Result<Self> {
+        Ok(Self {
+            path,
+            url,
+            own: Owner::current()?,
+            revokers: RefCell::default(),
+            verified: RefCell::default(),
+        })
     }
 
     /// Runs beside the service. Keeps a connection ready for each session that `proof` will cover, and logs why a crash
@@ -116,27 +127,31 @@ impl SessionFiles {
         let began = Instant::now();
         let mut warn_at = Some(began + APPEARS_WITHIN);
         let mut watched = HashMap::<u64, Watched>::new();
+        // The living processes that have had a session, and whether the log says that it was found.
+        let mut processes = HashMap::<ProcessId, bool>::new();
         loop {
             let (mut covered, mut refusal) = (Vec::new(), None);
             for file in self.read() {
-                match file.and_then(|file| file.check(proof).map(|()| file)) {
+                match file.and_then(|file| file.check(proof, &self.own).map(|()| file)) {
                     Ok(file) => covered.push(file.contents),
                     Err(why) => refusal = Some(why),
                 }
             }
             let has_file = |writer: &u64| covered.iter().any(|contents| contents.writer == *writer);
+            processes.retain(|process, _| {
+                process.exists() || covered.iter().any(|it| it.owner.process == *process)
+            });
             watched.retain(|writer, _| has_file(writer));
             self.verified.borrow_mut().retain(|writer, _| has_file(writer));
             for contents in &covered {
-                warn_at = None;
-                let now = Instant::now();
-                let new = Watched { since: now, next_check: now, is_ready: None };
+                let new = Watched { next_check: began, failing_since: None, has_warned: false };
                 let watched = watched.entry(contents.writer).or_insert(new);
-                if now >= watched.next_check {
-                    self.prepare(contents, watched).await;
+                let is_logged = processes.entry(contents.owner.process).or_default();
+                if Instant::now() >= watched.next_check {
+                    self.check_and_log(contents, watched, is_logged).await;
                 }
             }
-            if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
+            if warn_at.take_if(|at| Instant::now() >= *at).is_some() && processes.is_empty() {
                 tracing::warn!(
                     event = "no_session",
                     file = ?self.path,
@@ -151,29 +166,48 @@ impl SessionFiles {
         }
     }
 
-    async fn prepare(&self, contents: &Contents, watched: &mut Watched) {
-        let ready = match self.verified_url(contents) {
-            // This session may have ended. The next one will be in the same place.
-            Some(url) => self.exists_at(&url, contents).await.map(drop),
-            None => self
-                .find(contents)
-                .await
-                .and_then(|url| url.map(drop).ok_or_else(|| self.not_found(contents))),
-        };
-        let age = watched.since.elapsed();
-        watched.next_check =
-            Instant::now() + if ready.is_ok() { KEEP_ALIVE } else { KEEP_ALIVE.min(age / 2) };
-        if (ready.is_err() && age < FOUND_WITHIN)
-            || watched.is_ready.replace(ready.is_ok()) == Some(ready.is_ok())
-        {
-            return;
-        }
-        let pid = contents.owner.process.pid;
-        match ready {
-            Ok(()) => {
-                tracing::info!(event = "ready", pid, "found the session, and will end it after a crash")
+    async fn check_and_log(&self, contents: &Contents, watched: &mut Watched, is_logged: &mut bool) {
+        let (began, Owner { process, ancestors, .. }) = (Instant::now(), &contents.owner);
+        let Err(why) = self.check(contents).await else {
+            if !*is_logged || watched.has_warned {
+                let when = if ancestors.first() == Some(&self.own.process) {
+                    "after a crash"
+                } else {
+                    "when COMMAND ends. If COMMAND outlives this process, put `elect revoke --` directly before its program"
+                };
+                tracing::info!(
+                    event = "ready",
+                    pid = process.pid,
+                    "found the session, and will end it {when}"
+                );
             }
-            Err(why) => tracing::warn!(event = "not_ready", pid, "a crash would cost the TTL: {why:#}"),
+            *is_logged = true;
+            *watched = Watched { next_check: began + KEEP_ALIVE, failing_since: None, has_warned: false };
+            return;
+        };
+        let failed_for = watched.failing_since.get_or_insert(began).elapsed();
+        watched.next_check = Instant::now() + KEEP_ALIVE.min(failed_for / 2);
+        let is_kubernetes = self.urls(contents).any(|url| url.starts_with("kubernetes://"));
+        let limit = if is_kubernetes { FOUND_ON_KUBERNETES_WITHIN } else { FOUND_WITHIN };
+        if failed_for >= limit && !watched.has_warned {
+            watched.has_warned = true;
+            tracing::warn!(event = "not_ready", pid = process.pid, "a crash would cost the TTL: {why:#}");
+        }
+    }
+
+    /// Fails unless the session is found now.
+    async fn check(&self, contents: &Contents) -> Result<()> {
+        if let Some(url) = self.verified_url(contents)
+            && !matches!(self.exists_at(&url, contents).await, Ok(true))
+        {
+            self.verified.borrow_mut().remove(&contents.writer);
+        }
+        match self.find(contents).await? {
+            Some(_) => Ok(()),
+            None if contents.owner.process.exists() => Err(self.not_found(contents)),
+            None => bail!(
+                "the process has ended, but COMMAND has not: put `elect revoke --` directly before its program"
+            ),
         }
     }
 
@@ -183,7 +217,7 @@ impl SessionFiles {
     }
 
     async fn end_one(&self, file: Stored, proof: Proof<'_>, linger: Duration) -> Result<Outcome> {
-        if let Err(why) = file.check(proof) {
+        if let Err(why) = file.check(proof, &self.own) {
             return Ok(Outcome::Refused(why));
         }
         if !linger.is_zero() {
@@ -227,6 +261,11 @@ impl SessionFiles {
         })
     }
 
+    fn urls<'a>(&'a self, contents: &'a Contents) -> impl Iterator<Item = &'a String> {
+        let given = self.url.iter().filter(|url| **url != contents.url);
+        [&contents.url].into_iter().chain(given).filter(|url| !url.is_empty())
+    }
+
     fn verified_url(&self, contents: &Contents) -> Option<String> {
         self.verified.borrow().get(&contents.writer).cloned()
     }
@@ -237,9 +276,8 @@ impl SessionFiles {
         if let Some(url) = self.verified_url(contents) {
             return Ok(Some(url));
         }
-        let given = self.url.iter().filter(|url| **url != contents.url);
         let mut missing = Ok(None);
-        for url in [&contents.url].into_iter().chain(given).filter(|url| !url.is_empty()) {
+        for url in self.urls(contents) {
             match self.exists_at(url, contents).await {
                 Ok(true) => {
                     self.verified.borrow_mut().insert(contents.writer, url.clone());
@@ -307,12 +345,12 @@ impl Stored {
         }))
     }
 
-    fn check(&self, proof: Proof<'_>) -> Result<()> {
+    fn check(&self, proof: Proof<'_>, own: &Owner) -> Result<()> {
         // Its writer chooses the session, the process to prove dead, and the key files that we would use.
         ensure!(
             self.metadata.uid() == geteuid().as_raw() && self.metadata.mode() & 0o022 == 0,
             "another user can write the file: run as the service's user"
         );
-        proof.check(&self.contents.owner, &Owner::current()?)
+        proof.check(&self.contents.owner, own)
     }
 }

@@ -280,7 +280,7 @@ impl Watchdog {
                 deadline_file::remove(file);
             }
             if live_commands.remove() {
-                let files = SessionFiles::new(self.session_file, None);
+                let files = SessionFiles::new(self.session_file, None)?;
                 files.end_and_log(Proof::WatchdogOf(parent), self.linger).await;
                 let _ = fs::remove_dir_all(&self.folder);
             }

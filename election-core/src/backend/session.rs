@@ -305,6 +305,9 @@ impl<S: SessionService> SessionTask<S> {
             // Closing the session lets the next candidate lead, so wait for the margin first: an action that was
             // checked just before the deadline may still be in progress.
             self.close(session, state.timing().margin);
+            if let (Ended::Unused, Some(file)) = (ended, &self.file) {
+                file.remove(state.timing()).await;
+            }
         }
         self.phase.send_replace(Phase::Closed(None));
         self.service.closing();

@@ -19,7 +19,7 @@ use crate::elector::CandidateStatus;
 use crate::error::{Error, Kind, Operation, Result};
 use crate::leader::Leader;
 use crate::session_file::SessionFile;
-use crate::session_options::SessionOptions;
+use crate::session_options::{SessionOptions, SourceUrl};
 
 /// A simulated client process of a [`Service`], with its own connection and session.
 ///
@@ -99,7 +99,11 @@ impl Memory {
         let timing = service.timing();
         Self {
             connection: Arc::new(Connection::new(service.inner.clone(), timing.attempt_timeout)),
-            options: SessionOptions { file, ..SessionOptions::new(timing.ttl, timing.attempt_timeout) },
+            options: SessionOptions {
+                file,
+                url: SourceUrl(SourceUrl::MEMORY.into()),
+                ..SessionOptions::new(timing.ttl, timing.attempt_timeout)
+            },
             tickets: AtomicU64::new(0),
         }
     }

@@ -62,7 +62,7 @@ impl Owner {
 }
 
 /// A pid and a start time. Unlike a pid alone, it is not reused within a boot.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ProcessId {
     /// The pid.
     pub pid: u32,

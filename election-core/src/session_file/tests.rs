@@ -89,6 +89,14 @@ async fn coordinators_that_share_a_path_keep_their_files_and_reuse_that_of_a_dea
     assert_eq!(stored(), ["c", "b again"]);
 }
 
+#[tokio::test]
+async fn coordinators_that_start_together_get_a_file_each() {
+    let (folder, timing) = (tempfile::tempdir().unwrap(), patient());
+    let files = [(); 20].map(|()| SessionFile::new(folder.path().join("session"), "").unwrap());
+    futures::future::join_all(files.iter().map(|file| file.store("7".into(), &timing))).await;
+    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), files.len());
+}
+
 /// The directory is missing at first, and then the disk hangs.
 #[tokio::test]
 async fn a_file_that_cannot_be_written_costs_no_leadership_and_is_written_later() {
