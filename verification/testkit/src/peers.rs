@@ -77,6 +77,12 @@ impl RustPeer {
         static IS_BUILT: AtomicBool = AtomicBool::new(false);
         if !IS_BUILT.load(Ordering::Relaxed) {
             let mut cargo = Command::new(env!("CARGO"));
+            // They differ from caller to caller, and ring would be built again for each.
+            for (name, _) in std::env::vars_os() {
+                if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|it| name.to_string_lossy().starts_with(it)) {
+                    cargo.env_remove(name);
+                }
+            }
             cargo
                 .args(["build", "--release", "--locked", "--target-dir", &path("rust")])
                 .current_dir(PROJECT);
