@@ -1,12 +1,14 @@
 //! `elect revoke`: ends the session of a dead service, so that its successor need not wait for the TTL.
 
 use std::{
+    env,
     ffi::OsString,
+    os::unix::fs::MetadataExt,
     path::{self, Path, PathBuf},
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use election_core::{
     backend::url,
@@ -48,6 +50,9 @@ pub(crate) struct Revoke {
     linger: Option<Duration>,
     /// Where the service keeps its session. COMMAND finds it in ELECT_SESSION_FILE [default: a temporary file]
     file: Option<PathBuf>,
+    /// The arguments of a service whose `--` was forgotten.
+    #[arg(hide = true)]
+    stray: Vec<OsString>,
     /// The service. When it ends, all that it started is killed, its session is ended, and its exit code is passed on
     #[arg(last = true, required_unless_present = "file")]
     command: Vec<OsString>,
@@ -55,6 +60,11 @@ pub(crate) struct Revoke {
 
 impl Revoke {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
+        let lacks_dashes = self.command.is_empty() && self.file.as_deref().is_some_and(is_program);
+        ensure!(
+            self.stray.is_empty() && !lacks_dashes,
+            "only a session file may come before `--`: to start a service, write `elect revoke -- COMMAND`"
+        );
         match &self.file {
             Some(file) if self.command.is_empty() => self.after_unit(file, global).await,
             _ => {
@@ -81,6 +91,11 @@ impl Revoke {
             code = supervise(&mut children, signals) => code,
             never = files.watch(Proof::NoChildren(&bystanders)) => match never {},
         };
+        let was_stopped =
+            [Signal::INT, Signal::TERM].map(|signal| 128 + signal.as_raw()).contains(&code.into());
+        if code > 128 && !was_stopped {
+            files.warn_if_none_has_appeared();
+        }
         let (bystanders, linger) = (children.bystanders(), self.linger.unwrap_or_default());
         let interrupted = async {
             signals.stop_requested().await;
@@ -107,10 +122,7 @@ impl Revoke {
         let files = files(path::absolute(file)?, global)?;
         let outcomes = files.end(Proof::EmptyCgroup, self.linger.unwrap_or_default()).await;
         if outcomes.is_empty() {
-            // After a clean exit in a unit this is as it should be. Elsewhere, the `--` may have been forgotten.
-            let in_unit = std::env::var_os("SERVICE_RESULT").is_some();
-            let hint = if in_unit { "" } else { ". To start a service, write `elect revoke -- COMMAND`" };
-            print("no_file", format!("no session: {file:?} does not exist{hint}"));
+            print("no_file", format!("no session: {file:?} does not exist"));
         }
         let mut code = Ok(exit::SUCCESS);
         for outcome in outcomes {
@@ -126,6 +138,14 @@ impl Revoke {
         }
         code
     }
+}
+
+fn is_program(name: &Path) -> bool {
+    let folders = env::var_os("PATH").unwrap_or_default();
+    // The first that exists counts: a session file may have the name of its service.
+    let mut paths =
+        [name.into()].into_iter().chain(env::split_paths(&folders).map(|folder| folder.join(name)));
+    paths.find_map(|path| path.metadata().ok()).is_some_and(|file| file.is_file() && file.mode() & 0o111 != 0)
 }
 
 fn files(path: PathBuf, global: &Global) -> Result<SessionFiles> {

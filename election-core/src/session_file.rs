@@ -188,7 +188,12 @@ impl SessionFile {
             if let Err(error) = work(&file)
                 && log_due("the session file cannot be written")
             {
-                tracing::warn!(path = ?file.path, %error, "cannot write the session file: a crash costs the TTL");
+                tracing::warn!(
+                    path = ?file.path,
+                    %error,
+                    "cannot write the session file, so a crash costs the TTL: check its directory, and that this process \
+                     has its supervisor's user"
+                );
             }
         })
     }

@@ -1,7 +1,7 @@
 //! Ends the sessions in session files, given a [`Proof`] that their owners are dead.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     collections::HashMap,
     convert::Infallible,
     env,
@@ -100,6 +100,8 @@ pub(crate) struct SessionFiles {
     revokers: RefCell<HashMap<String, Revoker>>,
     /// For each writer of a file, the URL at which its session was found at the last check.
     verified: RefCell<HashMap<u64, String>>,
+    /// Whether no session has appeared yet, and the log has not said so.
+    is_waiting: Cell<bool>,
 }
 
 /// What [`SessionFiles::watch`] knows of one writer.
@@ -118,6 +120,7 @@ impl SessionFiles {
             own: Owner::current()?,
             revokers: RefCell::default(),
             verified: RefCell::default(),
+            is_waiting: true.into(),
         })
     }
 
@@ -144,6 +147,7 @@ impl SessionFiles {
             watched.retain(|writer, _| has_file(writer));
             self.verified.borrow_mut().retain(|writer, _| has_file(writer));
             for contents in &covered {
+                self.is_waiting.set(false);
                 let new = Watched { next_check: began, failing_since: None, has_warned: false };
                 let watched = watched.entry(contents.writer).or_insert(new);
                 let is_logged = processes.entry(contents.owner.process).or_default();
@@ -152,18 +156,30 @@ impl SessionFiles {
                 }
             }
             if warn_at.take_if(|at| Instant::now() >= *at).is_some() && processes.is_empty() {
-                tracing::warn!(
-                    event = "no_session",
-                    file = ?self.path,
-                    ignored = refusal.map(|why| format!("{why:#}")),
-                    "no session has appeared in {APPEARS_WITHIN:?}. Until one does, a crash costs the TTL: check that \
-                     COMMAND connects with the crate `election`, runs as this user, gets the variable {}, and has no other \
-                     session_file in its URL. For any other program, use `elect run`",
-                    session_file::VARIABLE
-                );
+                self.warn_of_no_session(refusal);
             }
             sleep((began.elapsed() / 4).clamp(Duration::from_millis(10), Duration::from_secs(1))).await;
         }
+    }
+
+    /// For a service that has crashed before [`watch`](Self::watch) would have warned.
+    pub(crate) fn warn_if_none_has_appeared(&self) {
+        if self.is_waiting.get() && self.read().next().is_none() {
+            self.warn_of_no_session(None);
+        }
+    }
+
+    fn warn_of_no_session(&self, refusal: Option<anyhow::Error>) {
+        self.is_waiting.set(false);
+        tracing::warn!(
+            event = "no_session",
+            file = ?self.path,
+            ignored = refusal.map(|why| format!("{why:#}")),
+            "no session has appeared, and without one a crash costs the TTL: check that COMMAND connects with the crate \
+             `election`, runs as this user, gets the variable {}, and has no other session_file in its URL. For any other \
+             program, use `elect run`",
+            session_file::VARIABLE
+        );
     }
 
     async fn check_and_log(&self, contents: &Contents, watched: &mut Watched, is_logged: &mut bool) {
@@ -185,7 +201,8 @@ impl SessionFiles {
             *watched = Watched { next_check: began + KEEP_ALIVE, failing_since: None, has_warned: false };
             return;
         };
-        let failed_for = watched.failing_since.get_or_insert(began).elapsed();
+        // From the end of the first failure, which may have raced with a clean exit.
+        let failed_for = watched.failing_since.get_or_insert_with(Instant::now).elapsed();
         watched.next_check = Instant::now() + KEEP_ALIVE.min(failed_for / 2);
         let is_kubernetes = self.urls(contents).any(|url| url.starts_with("kubernetes://"));
         let limit = if is_kubernetes { FOUND_ON_KUBERNETES_WITHIN } else { FOUND_WITHIN };

@@ -323,6 +323,15 @@ async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
 async fn it_warns_if_no_session_appears_and_refuses_a_file_that_cannot_be_written() -> Result<()> {
     let refused = finish(&elect(&["revoke", "/no/such/folder/session", "--", "true"])).await?;
     assert_says(&refused, 125, "its directory does not exist");
+    for without_dashes in [&["sleep"][..], &[ELECT], &["billing", "8081"]] {
+        assert_says(
+            &finish(elect(&["revoke"]).args(without_dashes)).await?,
+            125,
+            "`elect revoke -- COMMAND`",
+        );
+    }
+    let crashed = finish(&elect(&["revoke", "--", "sh", "-c", "kill -9 $$"])).await?;
+    assert_says(&crashed, 137, "no session has appeared");
     let revoke = Running::start(&elect(&["revoke", "--", "sleep", "120"]))?;
     revoke.logs("no session has appeared").await?;
     revoke.signal(Signal::TERM)?;
