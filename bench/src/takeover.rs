@@ -86,6 +86,13 @@ impl Candidate {
         self.driver.send(&format!("campaign {}", self.id))
     }
 
+    async fn resign(&mut self) -> Result<()> {
+        self.driver.send("resign")?;
+        // An error means that it had already lost the leadership, which is just as good.
+        self.driver.event("resigned").await.ok();
+        Ok(())
+    }
+
     /// Injects the fault. Returns the process if it must still be ended after the takeover.
     async fn fail(mut self, environment: &Environment, fault: Fault) -> Result<Option<Self>> {
         match fault {
@@ -94,6 +101,8 @@ impl Candidate {
             Fault::Cut if self.links.is_empty() => self.partition = Some(environment.isolate(self.id)?),
             Fault::Cut => self.links.iter().for_each(Proxy::sever),
             Fault::Exit => {
+                // As a worker does. A session that is closed under its leader waits for the margin.
+                self.resign().await?;
                 self.driver.quit().await?;
                 return Ok(None);
             }
@@ -160,9 +169,7 @@ impl Candidates {
                 self.candidates.push_front(leader);
                 break;
             }
-            leader.driver.send("resign")?;
-            // An error means that it had already lost the leadership, which is just as good.
-            leader.driver.event("resigned").await.ok();
+            leader.resign().await?;
             self.next_leads().await?;
             leader.driver.send(&format!("campaign {}", leader.id))?;
             self.candidates.push_back(leader);
