@@ -60,9 +60,8 @@ pub(crate) struct Revoke {
 
 impl Revoke {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        let lacks_dashes = self.command.is_empty() && self.file.as_deref().is_some_and(is_program);
         ensure!(
-            self.stray.is_empty() && !lacks_dashes,
+            self.stray.is_empty() && !self.file.as_deref().is_some_and(is_program),
             "only a session file may come before `--`: to start a service, write `elect revoke -- COMMAND`"
         );
         match &self.file {

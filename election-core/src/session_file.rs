@@ -44,7 +44,7 @@ const MAX_BYTES: u64 = 64 * 1024;
 const NOT_A_FILE: &str = "it exists and is not a regular file: give another path";
 
 /// Returns the files of the coordinators that share `path`: `path`, then `path+2` to `path+32`. Each takes the first that no
-/// living process has.
+/// living process has. A file with other contents is skipped.
 pub fn paths(path: &Path) -> impl Iterator<Item = PathBuf> {
     let others = (2..=MAX_FILES).map(|number| with_suffix(path, &format!("+{number}")));
     [path.to_owned()].into_iter().chain(others)
@@ -157,7 +157,12 @@ impl SessionFile {
                 return Err(io::Error::other(NOT_A_FILE));
             }
             let is_alive = |other: Owner| other.shares_pids_with(own) && other.process.exists();
-            if !Contents::read(&path).is_ok_and(|found| is_alive(found.owner)) {
+            let is_free = match Contents::read(&path) {
+                Ok(found) => !is_alive(found.owner),
+                // A wrong path must not cost a file. It is no error, since a power loss can leave garbage.
+                Err(_) => !fs::metadata(&path).is_ok_and(|found| found.len() > 0),
+            };
+            if is_free {
                 // If two do this at once, the first takes another file at its next renewal.
                 return fs::rename(written, path);
             }

@@ -323,9 +323,9 @@ async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
 async fn it_warns_if_no_session_appears_and_refuses_a_file_that_cannot_be_written() -> Result<()> {
     let refused = finish(&elect(&["revoke", "/no/such/folder/session", "--", "true"])).await?;
     assert_says(&refused, 125, "its directory does not exist");
-    for without_dashes in [&["sleep"][..], &[ELECT], &["billing", "8081"]] {
+    for arguments in [&["sleep"][..], &[ELECT], &["billing", "8081"], &["nice", "--", "true"]] {
         assert_says(
-            &finish(elect(&["revoke"]).args(without_dashes)).await?,
+            &finish(elect(&["revoke"]).args(arguments)).await?,
             125,
             "`elect revoke -- COMMAND`",
         );

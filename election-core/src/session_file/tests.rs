@@ -90,6 +90,19 @@ async fn coordinators_that_share_a_path_keep_their_files_and_reuse_that_of_a_dea
 }
 
 #[tokio::test]
+async fn a_file_with_other_contents_is_kept() {
+    let folder = tempfile::tempdir().unwrap();
+    let file = SessionFile::new(folder.path().join("config"), URL).unwrap();
+    let empty = folder.path().join("config+2");
+    fs::write(file.path(), "precious").unwrap();
+    fs::write(&empty, "").unwrap();
+    file.store("7".into(), &patient()).await;
+    assert_eq!(Contents::read(&empty).unwrap().session, "7");
+    file.remove(&patient()).await;
+    assert_eq!(fs::read_to_string(file.path()).unwrap(), "precious");
+}
+
+#[tokio::test]
 async fn coordinators_that_start_together_get_a_file_each() {
     let (folder, timing) = (tempfile::tempdir().unwrap(), patient());
     let files = [(); 20].map(|()| SessionFile::new(folder.path().join("session"), "").unwrap());
