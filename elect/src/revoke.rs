@@ -48,7 +48,7 @@ pub(crate) struct Revoke {
     /// Waits this long after the death, for requests that the service had already sent, such as 200ms
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
-    /// Where the service keeps its session. COMMAND finds it in ELECT_SESSION_FILE [default: a temporary file]
+    /// Where the service keeps its session. COMMAND finds it in ELECT_SESSION_FILE [default: that variable, or a temporary file]
     file: Option<PathBuf>,
     /// The arguments of a service whose `--` was forgotten.
     #[arg(hide = true)]
@@ -75,8 +75,9 @@ impl Revoke {
     }
 
     async fn around_command(&self, signals: &mut Signals, global: &Global) -> Result<u8> {
+        let inherited = env::var_os(session_file::VARIABLE).filter(|it| !it.is_empty()).map(PathBuf::from);
         let folder;
-        let path = if let Some(file) = &self.file {
+        let path = if let Some(file) = self.file.clone().or(inherited) {
             SessionFile::new(file, "")?.path().to_owned()
         } else {
             folder = Folder::create()?;

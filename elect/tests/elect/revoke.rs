@@ -16,12 +16,13 @@ use testkit::{
     need::{self, Tool},
     ports::Port,
     service::slowed,
+    until,
 };
 
 use crate::{
     machine::Cgroup,
     supervised::{child_of, claiming, death_of, ensure_dead, lines, send, service},
-    support::{ELECT, Ended, Running, Site, elect, finish, on_backends},
+    support::{ELECT, Ended, PATIENCE, Running, Site, elect, finish, on_backends},
 };
 
 /// Starts the rest of its arguments, after an orphan in another session whose pid it writes to `orphan`.
@@ -319,16 +320,41 @@ async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
     Ok(())
 }
 
+/// As in a unit that also has `ExecStopPost=`.
+#[tokio::test]
+async fn it_keeps_an_inherited_session_file() -> Result<()> {
+    let mut revoke = elect(&["revoke", "--", "printenv", "ELECT_SESSION_FILE"]);
+    assert_says(&finish(revoke.env("ELECT_SESSION_FILE", "/inherited")).await?, 0, "/inherited");
+    Ok(())
+}
+
+#[tokio::test]
+async fn it_warns_if_the_session_gets_out_of_reach_and_a_signal_ends_its_wait() -> Result<()> {
+    let site = Site::any().await?;
+    let (link, url) = site.proxied().await?;
+    let (url, wrapper) = (format!("{url}&ttl=5m&timeout=2s"), [ELECT, "revoke", "--linger", "5m", "--"]);
+    let revoke = service(&site, &url, &site.election("e"), "a", &wrapper)?;
+    let pid = claiming(&site, 0).await?.pids[0];
+    revoke.logs("found the session").await?;
+    link.cut().await?;
+    revoke.logs("a crash would cost the TTL").await?;
+    send(pid, Signal::KILL)?;
+    // A signal that comes before it has noticed the crash is passed on to the service.
+    until("a signal to end the wait", PATIENCE, || async {
+        let _ = revoke.signal(Signal::TERM);
+        Ok(revoke.stderr().find("a signal has ended the wait"))
+    })
+    .await?;
+    assert_eq!(revoke.ended().await?.code, Some(137));
+    Ok(())
+}
+
 #[tokio::test]
 async fn it_warns_if_no_session_appears_and_refuses_a_file_that_cannot_be_written() -> Result<()> {
     let refused = finish(&elect(&["revoke", "/no/such/folder/session", "--", "true"])).await?;
     assert_says(&refused, 125, "its directory does not exist");
     for arguments in [&["sleep"][..], &[ELECT], &["billing", "8081"], &["nice", "--", "true"]] {
-        assert_says(
-            &finish(elect(&["revoke"]).args(arguments)).await?,
-            125,
-            "`elect revoke -- COMMAND`",
-        );
+        assert_says(&finish(elect(&["revoke"]).args(arguments)).await?, 125, "`elect revoke -- COMMAND`");
     }
     let crashed = finish(&elect(&["revoke", "--", "sh", "-c", "kill -9 $$"])).await?;
     assert_says(&crashed, 137, "no session has appeared");
