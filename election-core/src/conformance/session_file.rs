@@ -35,10 +35,10 @@ impl Drop for Temporary {
 /// even if it is repeated.
 pub async fn ending_a_stored_session_elects_the_successor_at_once(fixture: &dyn Fixture) {
     let ([second], election) = setup(fixture).await;
-    let revoker = fixture.revoker().await;
     // First as the session was opened, then after a renewal, which may have changed its handle.
     for renew in [false, true] {
         let Some((file, first)) = Temporary::with_process(fixture).await else { return };
+        let revoker = fixture.revoker().await;
         let leader = lead(&*first, &election).await;
         let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
         if renew {
