@@ -67,7 +67,10 @@ async fn rehearse(database: &Database) -> Result<()> {
             ROLLBACK; \
         END $$"
     );
-    database.run(Operation::Close, &sql).await.map(drop)
+    Retry::within(database.config.session.timeout)
+        .run(|| database.run(Operation::Close, &sql))
+        .await
+        .map(drop)
 }
 
 /// With retries, because the connection may have been reset while it was idle.

@@ -71,7 +71,14 @@ impl Revoke for Revoker {
     /// A session's id contains the millisecond at which its server began to serve, which tells ensembles apart.
     async fn exists(&self, handle: &str) -> Result<bool> {
         let heartbeat = &znode_name::heartbeat(&self.factory.config.root, parse(handle)?);
-        self.run(|client| async move { Ok(client.check_stat(heartbeat).await?.is_some()) }).await
+        // A read fails with other credentials than the session's, with which `end` would delete nothing.
+        self.run(|client| async move {
+            match client.get_data(heartbeat).await {
+                Err(zk::Error::NoNode) => Ok(false),
+                read => read.map(|_| true),
+            }
+        })
+        .await
     }
 
     async fn end(&self, handle: &str) -> Result<()> {
