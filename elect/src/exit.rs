@@ -23,7 +23,7 @@ pub(crate) const NOT_FOUND: u8 = 127;
 pub(crate) const HELP: &str = "\
 Exit codes:
   0    success
-  1    the answer is no (status: no leader, or a job in trouble; check: not leading; revoke: no proof of death;
+  1    the answer is no (status: no leader, or a job in trouble; check: not leading;
        cron --once: the tick has failed elsewhere, or was skipped; others: refused)
   75   the coordination service cannot be reached, a wait has timed out, or COMMAND was stopped: try again
   76   run has given up, because another candidate leads (--wait)

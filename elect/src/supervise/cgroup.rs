@@ -31,7 +31,7 @@ pub(super) fn check_empty(owner: &Owner, own: &Owner) -> Result<()> {
     let mount = mount.context("no cgroup2 file system is mounted at /sys/fs/cgroup")?;
     check_subtree(&mount.join(unit), &mount.join(own)).with_context(|| {
         format!(
-            "the cgroup /{} is not empty (outside of systemd, use `elect revoke FILE -- COMMAND`)",
+            "the cgroup /{} is not empty (outside of systemd, use `elect revoke -- COMMAND`)",
             unit.display()
         )
     })

@@ -327,13 +327,14 @@ impl SessionFiles {
     }
 
     fn not_found(&self, contents: &Contents) -> anyhow::Error {
-        let why = match (&self.url, contents.url.is_empty()) {
-            (None, true) => "the service has connected without a URL, as through a client of its own",
-            (None, false) => "the session is not found at the service's URL",
-            (Some(_), _) => "the session is not found at ELECT_URL",
+        const UNLESS: &str = "unless it has ended or has no candidate, ";
+        let (why, unless) = match (&self.url, contents.url.is_empty()) {
+            (None, true) => ("the service has connected without a URL, as through a client of its own", ""),
+            (None, false) => ("the session is not found at the service's URL", UNLESS),
+            (Some(_), _) => ("the session is not found at ELECT_URL", UNLESS),
         };
         anyhow!(
-            "{why}: set ELECT_URL to the service's database or cluster, as in postgres://app@db/app or kubernetes://, \
+            "{why}: {unless}set ELECT_URL to the service's database or cluster, as in postgres://app@db/app or kubernetes://, \
              with the same schema, namespace or root"
         )
     }

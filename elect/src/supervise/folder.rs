@@ -1,4 +1,4 @@
-//! [`Folder`]: the temporary folder of `elect run`, which is restored if it is cleaned away.
+//! [`Folder`]: the temporary folder of a supervisor, which is restored if it is cleaned away.
 
 use std::{
     env,
