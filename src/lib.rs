@@ -166,6 +166,3 @@ struct Documents;
 #[cfg(all(doctest, feature = "schedule"))]
 #[doc = include_str!("../docs/once.md")]
 struct Once;
-
-#[cfg(test)]
-mod tests;

@@ -172,7 +172,6 @@ const GATE: Suite = Suite {
         ("election *", ALL),
         ("election-core *", ALL),
         ("bench lib", &[]),
-        ("models lib", &[]),
         ("* lib", ALL),
         ("sim runner", &["seeds_*"]),
         ("xtask *", ALL),
@@ -201,13 +200,7 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "seeds",
         about: "all unit tests, with many more cases, and fresh ones for the properties",
-        programs: &[
-            ("bench lib", &[]),
-            ("models lib", &[]),
-            ("* lib", ALL),
-            ("election-core *", ALL),
-            ("sim *", ALL),
-        ],
+        programs: &[("bench lib", &[]), ("* lib", ALL), ("election-core *", ALL), ("sim *", ALL)],
         ..LONG
     },
     Suite {

@@ -1,4 +1,6 @@
-use super::*;
+//! The schemes of `connect`. As unit tests, they would compile every backend a second time.
+
+use election::{Candidate, Kind, Result, connect};
 
 #[tokio::test]
 async fn an_unknown_scheme_is_rejected_with_the_known_ones() {

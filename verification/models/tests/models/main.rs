@@ -19,37 +19,20 @@
 //! Each model also has *naive variants*: algorithms that are in common use, or tempting. The real algorithm must hold
 //! in every reachable state. Each variant must fail, which shows that the model can detect the defect; `cargo test -p
 //! models -- --nocapture` prints the shortest counterexamples.
-#![forbid(unsafe_code)]
 
-#[cfg(test)]
 mod check;
-#[cfg(test)]
 mod deadline;
-#[cfg(test)]
 mod etcd_queue;
-#[cfg(test)]
 mod etcd_renewal;
-#[cfg(test)]
 mod kubernetes_queue;
-#[cfg(test)]
 mod kubernetes_renewal;
-#[cfg(test)]
 mod paxos;
-#[cfg(test)]
 mod postgres_failover;
-#[cfg(test)]
 mod postgres_queue;
-#[cfg(test)]
 mod postgres_renewal;
-#[cfg(test)]
 mod raft_renewal;
-#[cfg(test)]
 mod store_generation;
-#[cfg(test)]
 mod store_queue;
-#[cfg(test)]
 mod store_renewal;
-#[cfg(test)]
 mod zk_queue;
-#[cfg(test)]
 mod zk_renewal;
