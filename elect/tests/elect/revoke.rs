@@ -332,7 +332,8 @@ async fn it_keeps_an_inherited_session_file() -> Result<()> {
 async fn it_warns_if_the_session_gets_out_of_reach_and_a_signal_ends_its_wait() -> Result<()> {
     let site = Site::any().await?;
     let (link, url) = site.proxied().await?;
-    let (url, wrapper) = (format!("{url}&ttl=5m&timeout=2s"), [ELECT, "revoke", "--linger", "5m", "--"]);
+    let (url, wrapper) =
+        (format!("{url}&ttl=5m&timeout=2s"), [ELECT, "revoke", "--linger", "5m", "a.session", "--"]);
     let revoke = service(&site, &url, &site.election("e"), "a", &wrapper)?;
     let pid = claiming(&site, 0).await?.pids[0];
     revoke.logs("found the session").await?;
