@@ -168,7 +168,7 @@ impl SessionFile {
             }
         }
         Err(io::Error::other(format!(
-            "{MAX_FILES} coordinators use this path: let elections share a coordinator"
+            "all {MAX_FILES} files of this path are taken: let elections share a coordinator, or give another path"
         )))
     }
 

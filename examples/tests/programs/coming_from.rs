@@ -1,6 +1,6 @@
 //! The guide's pages for coming from another library: the program of each, beside an old release that uses that library.
 //!
-//! The programs are modules of this test program, so the gate does not link them, and they share the workspace's build.
+//! The programs are modules of this test program, so they are not linked one by one, and they share the workspace's build.
 //! The old releases are in `verification/peers`. `cargo xtask test coming-from` runs all of these tests.
 
 mod advisory_lock;
@@ -13,7 +13,7 @@ use std::env;
 use std::fs::{self, File};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use rustix::process::Signal;
 use tempfile::NamedTempFile;
 use testkit::kubernetes::Kubernetes;
@@ -41,7 +41,8 @@ fn new_release() -> Result<()> {
         Ok("kube-leader-election") => kube_leader_election::main(),
         Ok("advisory-lock") => advisory_lock::main(),
         Ok("set-nx") => set_nx::main(),
-        _ => Ok(()),
+        Ok(other) => bail!("no page is about {other}"),
+        Err(_) => Ok(()),
     }
 }
 

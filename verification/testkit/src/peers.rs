@@ -77,7 +77,7 @@ impl RustPeer {
         static IS_BUILT: AtomicBool = AtomicBool::new(false);
         if !IS_BUILT.load(Ordering::Relaxed) {
             let mut cargo = Command::new(env!("CARGO"));
-            // They differ from caller to caller, and ring would be built again for each.
+            // Cargo's package variables differ from caller to caller, and ring would be built again for each.
             for (name, _) in std::env::vars_os() {
                 if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|it| name.to_string_lossy().starts_with(it)) {
                     cargo.env_remove(name);
@@ -105,7 +105,7 @@ pub fn go_build(source: &Path, program: &Path) -> Result<()> {
     go.env("GOROOT", path("usr/lib/go-1.24")).env("GOPATH", path("usr/share/gocode"));
     go.env("GOCACHE", path("cache")).envs([("GO111MODULE", "off"), ("GOTOOLCHAIN", "local")]);
     go.args(["build", "-o"]).args([program, source]);
-    let output = go.output().context("no Go to compile with: start it by cargo xtask")?;
+    let output = go.output().context("no Go to compile with: cargo xtask setup")?;
     let said = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "{} does not compile:\n{said}", source.display());
     Ok(())
@@ -116,7 +116,7 @@ pub fn go_build(source: &Path, program: &Path) -> Result<()> {
 /// # Errors
 /// When it is not unpacked.
 pub fn package_version(package: &str) -> Result<String> {
-    let versions = fs::read_to_string(path("versions")).context("start it by cargo xtask")?;
+    let versions = fs::read_to_string(path("versions")).context("no other libraries: cargo xtask setup")?;
     let line = versions.lines().find(|line| line.split(' ').next() == Some(package));
     line.map(str::to_owned).with_context(|| format!("target/peers/versions has no {package}"))
 }

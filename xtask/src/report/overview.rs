@@ -11,7 +11,7 @@ use super::figure::{BACKENDS, Figure, Measure, show};
 /// Title, what the number is, bench, case and measure.
 const PANELS: [(&str, &str, &str, &str, Measure); 4] = [
     ("Takeover", "after a machine dies", "failover", "pause", Measure::Time),
-    ("Takeover under elect", "after a process crashes", "failover", "crash under elect run", Measure::Time),
+    ("With elect revoke", "after a process crashes", "failover", "crash under elect revoke", Measure::Time),
     ("Handover", "after a resignation", "handover", "queued 30 ms ago", Measure::Time),
     ("Throughput", "elections won and resigned", "cycle", "64", Measure::Rate),
 ];
