@@ -9,7 +9,8 @@ use super::fixture::{Fixture, Needs};
 use super::stalls::Stalls;
 
 /// A law as a function pointer.
-pub type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+// Not `Send`: the compiler would prove that anew for each law on each fixture.
+pub type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + 'a>>;
 
 /// Generates a `#[test]` for every law, in one module per topic.
 ///
@@ -199,10 +200,11 @@ macro_rules! conformance_tests {
             // The fixture's name is resolved where the macro is called.
             use super::*;
 
+            const RUN: fn($crate::conformance::Needs, $crate::conformance::Law) = $run;
+
             $(#[test]
             fn $law() {
-                let run: fn($crate::conformance::Needs, $crate::conformance::Law) = $run;
-                run(
+                RUN(
                     $crate::conformance::Needs::$needs,
                     |fixture| ::std::boxed::Box::pin($crate::conformance::$topic::$law(fixture)),
                 );
