@@ -65,14 +65,14 @@ pub mod fencing;
 // The guide's programs are no doc tests: they need servers, and the package `examples` tests them.
 #[cfg(all(doc, not(doctest)))]
 mod pages;
+// The unit tests do not connect, but rustc compiles every `async fn`, and with `connect` every backend.
+#[cfg(not(test))]
 mod scheme;
 
 /// Clocks: the one that all deadlines use, which keeps counting during suspend, and two for tests with [`memory`].
 pub mod clock {
     pub use election_core::clock::{BootClock, Clock, Instant, ManualClock, TokioClock};
 }
-
-use std::sync::Arc;
 
 pub use election_core::backend::{GenericCoordinator, Revoker};
 #[cfg(feature = "schedule")]
@@ -138,7 +138,8 @@ pub use pages::guide;
 ///
 /// # Cancel safety
 /// Cancel safe: a session that was being opened expires with its TTL.
-pub async fn connect(url: &str) -> Result<Arc<dyn Coordinator>> {
+#[cfg(not(test))]
+pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
     (scheme::backend_of(url)?.connect)(url).await
 }
 
@@ -150,6 +151,7 @@ pub async fn connect(url: &str) -> Result<Arc<dyn Coordinator>> {
 ///
 /// # Cancel safety
 /// Cancel safe: it changes nothing.
+#[cfg(not(test))]
 pub async fn revoker(url: &str) -> Result<Revoker> {
     (scheme::backend_of(url)?.revoker)(url).await
 }

@@ -222,7 +222,8 @@ fn build(provided: &Provided, mutants: &[Mutant]) -> Result<Vec<Binary>> {
         // Building this integration test of `sim` makes cargo build the simulator's binary too.
         Detector::Simulation(_) => Target::new("sim", "runner"),
     });
-    let cargo = binaries::only_build(test::cargo_test(cargo_in_copy(provided)?), &Vec::from_iter(targets));
+    let targets = Vec::from_iter(targets);
+    let cargo = binaries::only_build(test::cargo_test(cargo_in_copy(provided)?, &targets), &targets);
     binaries::announced(cargo.output()?.lines())
 }
 

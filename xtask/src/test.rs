@@ -77,11 +77,12 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) -> Result<()> {
 }
 
 /// Makes `cargo test` of this cargo. Whatever is tested, the packages, features and profile are the same, so that no
-/// dependency is compiled twice.
-pub(crate) fn cargo_test(cargo: Run) -> Run {
+/// dependency is compiled twice. Only `bench` is left out unless it is among `targets`, because `--lib` would build it.
+pub(crate) fn cargo_test(cargo: Run, targets: &[Target]) -> Run {
     // A faster first build. A panic still names its line.
     let cargo = by_default(by_default(cargo, "CARGO_INCREMENTAL", "0"), "CARGO_PROFILE_DEV_DEBUG", "false");
-    cargo.args(["test", "--workspace", "--all-features"])
+    let exclude = targets.iter().all(|target| target.package != "bench").then_some("--exclude=bench");
+    cargo.args(["test", "--workspace", "--all-features"]).args(exclude)
 }
 
 struct Runner<'a> {
@@ -102,7 +103,7 @@ struct Program {
 impl Runner<'_> {
     /// Returns the programs that have a selected test.
     fn build(&self, targets: &[Target]) -> Result<Vec<Program>> {
-        let cargo = binaries::only_build(cargo_test(self.provided.to(Run::cargo())), targets);
+        let cargo = binaries::only_build(cargo_test(self.provided.to(Run::cargo()), targets), targets);
         let built = self.console.run("build", cargo, Duration::MAX)?;
         if !built.is_success() {
             self.console.show(&built.remarks());
@@ -155,8 +156,9 @@ impl Runner<'_> {
     }
 
     fn run_docs(&self) -> Result<Counts> {
-        let cargo =
-            cargo_test(self.provided.to(Run::cargo())).args(["--doc", "--"]).args(&self.arguments.filter);
+        let cargo = cargo_test(self.provided.to(Run::cargo()), &[])
+            .args(["--doc", "--"])
+            .args(&self.arguments.filter);
         let tally = self.console.run("examples in the docs", cargo, self.suite.patience)?;
         if !tally.is_success() {
             self.console.show(&tally.remarks());
