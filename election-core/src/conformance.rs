@@ -38,6 +38,7 @@
 //! }
 //!
 //! conformance_tests!(my_fixture); // a `#[test]` per law: campaign::a_sole_candidate_is_elected, …
+//! # fn main() {}
 //! ```
 
 pub mod campaign;
