@@ -4,7 +4,8 @@ use tokio::time::Instant;
 
 use super::fixture::Fixture;
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, lead, lead_retrying, records, setup, within,
+    Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, eventually, lead, lead_retrying, records, setup,
+    within,
 };
 use super::observe::Observer;
 use crate::{ElectorExt, LeaderEvent, Loss, Operation};
@@ -28,7 +29,14 @@ pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
     elsewhere.sees_vacancy().await;
     let token = leader.token();
     drop(leader);
-    let next = lead_retrying(&*process, &election).await;
+    let mut next = lead_retrying(&*process, &election).await;
+    // It may have won in the last moment of the session from before the outage, too briefly for an observer that polls.
+    let until = next.valid_until();
+    eventually(HANG_TIMEOUT, "a renewal", || async { until.is_err() || next.valid_until() != until }).await;
+    if next.check() == Err(Loss::Unproven) {
+        drop(next);
+        next = lead_retrying(&*process, &election).await;
+    }
     assert!(next.token() > token, "SAFETY BROKEN: tokens out of order");
     observer.sees(next.token()).await;
     late.sees(next.token()).await;
