@@ -18,6 +18,8 @@ macro_rules! page {
 pub mod guide {
     #[doc = page!("at-most-three.md")]
     pub mod at_most_three {}
+    #[doc = page!("backends.md")]
+    pub mod backends {}
     #[doc = page!("changing-backends.md")]
     pub mod changing_backends {}
     #[doc = page!("crashes.md")]

@@ -1,5 +1,6 @@
 //! The pages of `docs/guide`: they show the files of this package, their commands work, and they show what is printed.
 
+mod backends;
 #[cfg(all(feature = "postgres", feature = "etcd"))]
 mod changing_backends;
 #[cfg(feature = "postgres")]
@@ -142,6 +143,16 @@ fn the_pages_show_the_files_that_are_tested() -> Result<()> {
             let is_shown = read(path)?.split_once("\n\n").is_some_and(|(_comment, rest)| rest == code);
             ensure!(is_shown, "{name} differs from {path}: copy the file, without its first comment");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_readme_has_a_command_for_every_example() -> Result<()> {
+    let readme = read("examples/README.md")?.replace(['`', '\n'], " ");
+    for entry in fs::read_dir(Path::new(ROOT).join("examples/src/bin"))? {
+        let name = entry?.file_name().to_string_lossy().replace(".rs", "");
+        ensure!(readme.contains(&format!("--bin {name} ")), "examples/README.md lacks `{name}`");
     }
     Ok(())
 }
