@@ -31,6 +31,7 @@ pub mod chaos;
 pub mod cluster;
 #[cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres", feature = "kubernetes"))]
 pub mod comparison;
+#[cfg(feature = "fixtures")]
 pub mod config_strategies;
 #[cfg(any(
     feature = "etcd",
@@ -77,6 +78,7 @@ pub mod service;
 pub mod store;
 pub mod tls;
 mod work_dir;
+#[cfg(feature = "fixtures")]
 pub mod worker;
 pub mod zk;
 
