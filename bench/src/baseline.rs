@@ -1,16 +1,16 @@
 //! The baselines ("raw limits" in the report): the same servers, disk and loopback without an election library.
 
 mod disk;
-#[cfg(feature = "etcd")]
-mod etcd;
+#[cfg(all(feature = "etcd", feature = "matrix"))]
+pub(crate) mod etcd;
 #[cfg(feature = "kubernetes")]
-mod kubernetes;
+pub(crate) mod kubernetes;
 #[cfg(feature = "postgres")]
-mod postgres;
+pub(crate) mod postgres;
 #[cfg(feature = "redis")]
-mod redis;
+pub(crate) mod redis;
 #[cfg(feature = "zk")]
-mod zk;
+pub(crate) mod zk;
 
 use std::{
     io::{Read, Write},
@@ -24,10 +24,6 @@ use async_trait::async_trait;
 
 use crate::clock;
 pub use disk::RawDisk;
-#[cfg(feature = "kubernetes")]
-pub(crate) use kubernetes::RawKubernetes;
-#[cfg(feature = "redis")]
-pub(crate) use redis::RawRedis;
 
 /// A typical checkpoint.
 pub const CURSOR: &str = "invoice=0000004711";
@@ -54,39 +50,6 @@ pub trait Raw: Send {
     /// a handover or a notification. Each run follows a pause of `rest`, because idle servers and clients wake more
     /// slowly.
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration>;
-}
-
-/// The etcd baseline, through `etcd-client`.
-///
-/// # Errors
-/// When etcd does not answer, or the feature `etcd` is off.
-pub async fn etcd(server: &str) -> Result<Box<dyn Raw>> {
-    #[cfg(feature = "etcd")]
-    return Ok(Box::new(etcd::RawEtcd::connect(server).await?));
-    #[cfg(not(feature = "etcd"))]
-    anyhow::bail!("the feature \"etcd\" is off: no baseline for {server}")
-}
-
-/// The ZooKeeper baseline, through `zookeeper-client`.
-///
-/// # Errors
-/// When ZooKeeper does not answer, or the feature `zk` is off.
-pub async fn zk(server: &str) -> Result<Box<dyn Raw>> {
-    #[cfg(feature = "zk")]
-    return Ok(Box::new(zk::RawZk::connect(server).await?));
-    #[cfg(not(feature = "zk"))]
-    anyhow::bail!("the feature \"zk\" is off: no baseline for {server}")
-}
-
-/// The PostgreSQL baseline, through `tokio-postgres`.
-///
-/// # Errors
-/// When the server does not answer, or the feature `postgres` is off.
-pub async fn postgres(url: &str) -> Result<Box<dyn Raw>> {
-    #[cfg(feature = "postgres")]
-    return Ok(Box::new(postgres::RawPostgres::connect(url).await?));
-    #[cfg(not(feature = "postgres"))]
-    anyhow::bail!("the feature \"postgres\" is off: no baseline for {url}")
 }
 
 /// A TCP echo over loopback: the minimum cost of any request.

@@ -20,7 +20,8 @@ pub fn since(start: u64) -> Duration {
 }
 
 /// The wall clock in seconds since 1970. Used only to date results.
-pub(crate) fn unix_seconds() -> u64 {
+#[must_use]
+pub fn unix_seconds() -> u64 {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
     u64::try_from(now.tv_sec).unwrap_or_default()
 }

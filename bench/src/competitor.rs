@@ -15,7 +15,7 @@ use crate::{
     clock,
     driver_process::Driver,
     environment::{Environment, Setting},
-    takeover::GOLDEN,
+    failover::GOLDEN,
 };
 
 /// A competitor's Go program.
@@ -123,8 +123,7 @@ impl HashicorpRaft {
         format!("hashicorp-{setting}")
     }
 
-    /// Builds the program, starts the members and waits until the first leads. In a diskless setting they use the
-    /// library's in-memory store.
+    /// Builds the program, starts the members and waits until the first leads.
     ///
     /// # Errors
     /// If the build or the start fails; the message has the output of the compiler or the member.
@@ -166,7 +165,6 @@ impl HashicorpRaft {
         let addresses: Vec<String> = addresses.collect();
         let start = |i: usize| {
             let data = folder.path().join(i.to_string()).display().to_string();
-            let data = if setting.diskless { "memory".to_owned() } else { data };
             Driver::start(&program, &[vec![mode.to_owned(), i.to_string(), data], addresses.clone()].concat())
         };
         let members: Vec<Driver> = (0..members).map(start).collect::<Result<_>>()?;
@@ -203,10 +201,8 @@ mod tests {
         );
         if HashicorpRaft::is_available() {
             let setting = Setting::new(testkit::Backend::Raft, 3);
-            for setting in [Some(setting), setting.diskless()].into_iter().flatten() {
-                let mut group = HashicorpRaft::start(setting).await.unwrap();
-                assert!(group.rounds(2, 3).await.unwrap() > Duration::ZERO);
-            }
+            let mut group = HashicorpRaft::start(setting).await.unwrap();
+            assert!(group.rounds(2, 3).await.unwrap() > Duration::ZERO);
         }
     }
 }

@@ -3,11 +3,14 @@
 #[cfg(feature = "kubernetes")]
 mod api_servers;
 mod counters;
+mod external;
+mod latency;
 mod raft_group;
 mod setting;
 
 use std::{
     path::{Path, PathBuf},
+    process::Command,
     sync::{
         Arc,
         atomic::{AtomicU32, Ordering},
@@ -23,10 +26,10 @@ use testkit::redis::{Redis, RedisOptions};
 use testkit::{
     Backend, READY_WITHIN,
     etcd::Etcd,
+    need,
     net::NetworkFault,
     postgres::{Postgres, PostgresOptions},
     process::children,
-    proxy::Proxy,
     until,
     zk::Zk,
 };
@@ -35,11 +38,13 @@ use testkit::{minio::Minio, store::Cells};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::{
-    baseline::{self, Create, Raw},
+    baseline::{Create, Raw},
     driver_process::Driver,
-    takeover::GOLDEN,
+    failover::GOLDEN,
 };
 pub use counters::Counters;
+use external::External;
+use latency::Latency;
 use raft_group::Group;
 pub use setting::{Setting, is_available, settings};
 
@@ -50,10 +55,11 @@ pub const CONCURRENCY: usize = 256;
 pub struct Environment {
     setting: Setting,
     driver: PathBuf,
-    ttl: Duration,
     /// The address of the servers' leader or primary. All clients, including the baseline's, connect to it: a follower
     /// forwards writes, so a random choice of server would add noise.
     leader: String,
+    endpoints: Vec<String>,
+    warmed_up: OnceCell<()>,
     /// The accumulated cost of reading the counters.
     readings: Mutex<Counters>,
     /// The calls of [`shift_poll_phase`](Self::shift_poll_phase).
@@ -61,9 +67,11 @@ pub struct Environment {
     // Fields drop in order: the coordinator before the servers.
     local: OnceCell<Arc<dyn Coordinator>>,
     servers: Running,
+    _latency: Latency,
 }
 
 enum Running {
+    External(External),
     Memory(memory::Service),
     Etcd(Etcd),
     Zk(Zk),
@@ -84,71 +92,111 @@ impl Environment {
     /// # Errors
     /// When they cannot be started.
     pub async fn start(setting: Setting, driver: &Path) -> Result<Self> {
-        let servers = match setting.backend {
-            Backend::Memory => Running::Memory(memory::Service::default()),
+        let (mut latency, tuning) = (Latency::new(setting.delayed), setting.server_tuning());
+        // The index of the servers' leader, the addresses for clients, and the servers.
+        let (leader, endpoints, servers) = match setting.backend {
+            Backend::Memory => (0, Vec::new(), Running::Memory(memory::Service::default())),
             Backend::Etcd => {
-                Running::Etcd(Etcd::start(setting.server_tuning().etcd().nodes(setting.servers)).await?)
+                let etcd = Etcd::start(latency.etcd(tuning.etcd(), setting.servers).await?).await?;
+                (etcd.leader().await?, latency.advertise(etcd.endpoints()).await?, Running::Etcd(etcd))
             }
-            Backend::Zk => Running::Zk(Zk::start(setting.server_tuning().zk().nodes(setting.servers)).await?),
+            Backend::Zk => {
+                // The current release comes from Debian's archive. Elsewhere, use the distribution's release.
+                let options =
+                    if need::current_zookeeper().is_some() { tuning.zk() } else { tuning.zk().oldest() };
+                let zk = Zk::start(latency.zk(options, setting.servers).await?).await?;
+                (zk.leader().await?, latency.advertise(zk.endpoints()).await?, Running::Zk(zk))
+            }
+            Backend::Raft | Backend::Paxos => {
+                let group = Group::new(setting, &mut latency).await?;
+                if setting.dedicated {
+                    for i in 0..setting.servers {
+                        group.start_member(driver, i).await?;
+                    }
+                    group.leader().await?;
+                }
+                (0, group.endpoints.clone(), Running::Raft(group))
+            }
             Backend::Postgres => {
                 let options = PostgresOptions::default().nodes(setting.servers);
                 let options = options.setting("fsync = on").setting("max_connections = 500");
-                Running::Postgres(counters::start_postgres(options).await?)
+                let postgres = counters::start_postgres(options).await?;
+                (postgres.primary(), postgres.endpoints(), Running::Postgres(postgres))
             }
             #[cfg(feature = "kubernetes")]
             Backend::Kubernetes => {
-                Running::Kubernetes(Box::new(api_servers::ApiServers::start(setting).await?))
+                let api = api_servers::ApiServers::start(setting).await?;
+                (api.leader, api.servers.endpoints(), Running::Kubernetes(Box::new(api)))
             }
-            #[cfg(not(feature = "kubernetes"))]
-            Backend::Kubernetes => bail!("the feature \"kubernetes\" is off"),
             #[cfg(feature = "redis")]
             Backend::Redis => {
                 let (redis, config) =
                     (Redis::start(RedisOptions::new()).await?, election::redis::Config::default());
                 redis.open(&config.root, config.max_ttl).await?;
-                Running::Redis(redis)
+                (0, redis.endpoints(), Running::Redis(redis))
             }
-            #[cfg(not(feature = "redis"))]
-            Backend::Redis => bail!("the feature \"redis\" is off"),
             #[cfg(feature = "s3")]
-            Backend::S3 => Running::S3(Minio::start().await?),
-            #[cfg(not(feature = "s3"))]
-            Backend::S3 => bail!("the feature \"s3\" is off"),
-            Backend::Raft | Backend::Paxos => Running::Raft(Group::new(setting)?),
+            Backend::S3 => Minio::start().await.map(|minio| (0, minio.endpoints(), Running::S3(minio)))?,
+            #[cfg(not(all(feature = "kubernetes", feature = "redis", feature = "s3")))]
+            backend => bail!("the feature `{backend}` is disabled"),
         };
-        let leader = match &servers {
-            Running::Etcd(etcd) => etcd.endpoints().swap_remove(etcd.leader().await?),
-            Running::Zk(zk) => zk.endpoints().swap_remove(zk.leader().await?),
-            Running::Postgres(postgres) => postgres.endpoints().swap_remove(postgres.primary()),
-            #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(kubernetes) => kubernetes.leader.clone(),
-            #[cfg(feature = "redis")]
-            Running::Redis(redis) => redis.authority(),
-            #[cfg(feature = "s3")]
-            Running::S3(minio) => minio.authority(),
-            Running::Memory(_) | Running::Raft(_) => String::new(),
-        };
-        Ok(Self {
+        let leader = endpoints.get(leader).cloned().unwrap_or_default();
+        Ok(Self { leader, endpoints, _latency: latency, ..Self::new(setting, driver, servers) })
+    }
+
+    /// Connects to a cluster that the user runs. [Close](Self::close) the environment afterwards.
+    ///
+    /// # Errors
+    /// If the URL is invalid or unsuitable, or no election can be won through it.
+    pub async fn external(url: &str, driver: &Path) -> Result<Self> {
+        let cluster = External::connect(url).await.context("cannot measure the cluster at the given URL")?;
+        let fixed_ttl = Some(cluster.lock.timing().ttl);
+        let setting = Setting { dedicated: true, fixed_ttl, ..Setting::new(cluster.backend, 0) };
+        Ok(Self::new(setting, driver, Running::External(cluster)))
+    }
+
+    fn new(setting: Setting, driver: &Path, servers: Running) -> Self {
+        Self {
             setting,
             driver: driver.to_owned(),
-            ttl: setting.ttl(),
-            leader,
+            leader: String::new(),
+            endpoints: Vec::new(),
+            warmed_up: OnceCell::new(),
             readings: Mutex::new(Counters::default().or_zero()),
             shifts: AtomicU32::new(0),
             local: OnceCell::new(),
             servers,
-        })
+            _latency: Latency::new(false),
+        }
     }
 
-    /// Warms up ZooKeeper's JIT compiler. The other servers need no warm-up.
-    pub(crate) async fn warm_up(&self) -> Result<()> {
-        if self.setting.backend == Backend::Zk {
+    /// Stops local servers, or cleans up in an external cluster.
+    ///
+    /// # Errors
+    /// If the external cluster does not respond.
+    pub async fn close(self) -> Result<()> {
+        if let Running::External(cluster) = self.servers { cluster.close().await } else { Ok(()) }
+    }
+
+    /// Prepares the servers for a sample. The first call warms up ZooKeeper's JIT compiler. If this process
+    /// embeds a member that is no longer the Raft leader, the leadership is moved back to it.
+    ///
+    /// # Errors
+    /// If the servers do not respond.
+    pub async fn prepare_sample(&self) -> Result<()> {
+        let warm_up = || async {
             let mut raw = self.raw().await?;
             raw.rounds(Create::Plain, 64, 100).await?;
             raw.rounds(Create::Asking, 64, 100).await?;
-            raw.pushes(1500, Duration::ZERO).await?;
+            raw.pushes(if self.setting.delayed { 100 } else { 1500 }, Duration::ZERO).await.map(drop)
+        };
+        match &self.servers {
+            Running::Zk(_) if crate::is_measuring() => self.warmed_up.get_or_try_init(warm_up).await.copied(),
+            Running::Raft(group) if self.setting.is_embedded() && self.local.initialized() => {
+                group.lead_from_here(&self.driver).await
+            }
+            _ => Ok(()),
         }
-        Ok(())
     }
 
     /// The setting that the servers run with.
@@ -166,21 +214,7 @@ impl Environment {
     /// The session's TTL: see [`Setting::ttl`].
     #[must_use]
     pub fn ttl(&self) -> Duration {
-        self.ttl
-    }
-
-    /// Uses a TTL long enough for a busy machine, for tests that do not wait for session expiry.
-    #[must_use]
-    pub fn with_long_ttl(self) -> Self {
-        // Five seconds are the longest that Paxos allows.
-        let seconds = if self.setting.backend == Backend::Paxos { 5 } else { 10 };
-        self.with_ttl(Duration::from_secs(seconds))
-    }
-
-    /// Uses that TTL.
-    #[must_use]
-    pub fn with_ttl(self, ttl: Duration) -> Self {
-        Self { ttl, ..self }
+        self.setting.ttl()
     }
 
     /// If candidates [poll](Setting::polls), waits for another part of the poll interval each time. Otherwise every sample
@@ -188,48 +222,57 @@ impl Environment {
     pub async fn shift_poll_phase(&self) {
         if self.setting.polls() {
             let phase = (f64::from(self.shifts.fetch_add(1, Ordering::Relaxed)) * GOLDEN).fract();
-            tokio::time::sleep((self.ttl / 10).mul_f64(phase)).await;
+            tokio::time::sleep((self.ttl() / 10).mul_f64(phase)).await;
         }
     }
 
-    /// The coordinator of this process: for Raft, an embedded member.
+    /// The coordinator of this process: a member if the setting is embedded, otherwise a client.
     ///
     /// # Errors
     /// When it cannot connect.
     pub async fn local(&self) -> Result<Arc<dyn Coordinator>> {
         let connect = || async {
             match &self.servers {
-                Running::Raft(group) => {
-                    group.embed(&self.driver, self.ttl, |i| self.candidate(i, "members")).await
-                }
+                Running::Raft(group) if self.setting.is_embedded() => group.embed(&self.driver).await,
+                Running::External(cluster) => Ok(cluster.coordinator.clone()),
                 _ => self.remote().await,
             }
         };
         self.local.get_or_try_init(connect).await.cloned()
     }
 
-    /// Moves Raft leadership back to this process if it was lost. Call it between samples.
+    /// Waits until the servers have elected their own leader, and returns its index, from 0.
     ///
     /// # Errors
-    /// When the group has no leader.
-    pub async fn reclaim_raft_leadership(&self) -> Result<()> {
+    /// If no leader is elected, or the backend is not a local etcd, ZooKeeper, Raft or Paxos.
+    pub async fn consensus_leader(&self) -> Result<usize> {
         match &self.servers {
-            Running::Raft(group) if self.local.initialized() => {
-                group.lead_from_here(&self.driver, self.ttl, |i| self.candidate(i, "members")).await
-            }
-            _ => Ok(()),
+            Running::Etcd(etcd) => etcd.leader().await,
+            Running::Zk(zk) => zk.leader().await,
+            Running::Raft(group) => group.leader().await,
+            _ => bail!("{} has no consensus leader", self.setting),
         }
     }
 
-    /// The index of an embedded group's Raft leader, from 0; `None` on other backends.
-    ///
-    /// # Errors
-    /// When the group has no leader.
-    pub async fn raft_leader(&self) -> Result<Option<usize>> {
-        match &self.servers {
-            Running::Raft(group) => group.leader(self.ttl).await.map(Some),
-            _ => Ok(None),
-        }
+    /// Kills server `i` (SIGKILL), awaits `outage`, and restarts the server.
+    pub(crate) async fn without_server<T>(
+        &self,
+        i: usize,
+        outage: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let servers: &testkit::ProbedServers = match &self.servers {
+            Running::Etcd(etcd) => etcd,
+            Running::Zk(zk) => zk,
+            Running::Raft(group) => {
+                group.take_member(i).await?.kill()?;
+                let output = outage.await;
+                return group.start_member(&self.driver, i).await.and(output);
+            }
+            _ => bail!("cannot kill a server of {}", self.setting),
+        };
+        servers.kill(i)?;
+        let output = outage.await;
+        servers.restart(i).await.and(output)
     }
 
     /// One more coordinator, with a connection and a session of its own, as another process would have.
@@ -237,29 +280,9 @@ impl Environment {
     /// # Errors
     /// When it cannot connect.
     pub async fn remote(&self) -> Result<Arc<dyn Coordinator>> {
-        self.connect(&self.leader).await
-    }
-
-    /// A coordinator behind a link that can be cut. Embedded Raft and the in-memory backend have no such link.
-    ///
-    /// # Errors
-    /// When it cannot connect.
-    pub async fn link(&self) -> Result<Link> {
-        match &self.servers {
-            Running::Memory(_) | Running::Raft(_) => {
-                Ok(Link { coordinator: self.local().await?, proxy: None })
-            }
-            _ => {
-                let proxy = Proxy::to(&self.leader).await?;
-                Ok(Link { coordinator: self.connect(&proxy.endpoint()).await?, proxy: Some(proxy) })
-            }
-        }
-    }
-
-    async fn connect(&self, server: &str) -> Result<Arc<dyn Coordinator>> {
         match &self.servers {
             Running::Memory(service) => Ok(service.connect()),
-            _ => Ok(election::connect(&self.url_at(server)?).await?),
+            _ => Ok(election::connect(&self.url()?).await?),
         }
     }
 
@@ -268,13 +291,10 @@ impl Environment {
     /// # Errors
     /// On memory, which has none.
     pub fn url(&self) -> Result<String> {
-        self.url_at(&self.leader)
-    }
-
-    fn url_at(&self, server: &str) -> Result<String> {
-        let ttl = self.ttl().as_millis();
+        let (server, ttl) = (&self.leader, self.ttl().as_millis());
         let url = match &self.servers {
             Running::Memory(_) => bail!("memory has no URL"),
+            Running::External(cluster) => cluster.url.clone(),
             Running::Etcd(_) => format!("etcd://{server}?ttl={ttl}ms"),
             Running::Zk(_) => format!("zk://{server}?ttl={ttl}ms"),
             Running::Postgres(_) => format!("postgres://postgres@{server}/postgres?ttl={ttl}ms&create=yes"),
@@ -283,8 +303,8 @@ impl Environment {
             #[cfg(feature = "redis")]
             Running::Redis(_) => format!("redis://{server}?ttl={ttl}ms"),
             #[cfg(feature = "s3")]
-            Running::S3(minio) => minio.url(server, "bench", self.ttl),
-            Running::Raft(group) => group.url(self.ttl),
+            Running::S3(minio) => minio.url(server, "bench", self.ttl()),
+            Running::Raft(group) => group.url(),
         };
         Ok(url)
     }
@@ -293,13 +313,13 @@ impl Environment {
     #[must_use]
     pub fn member_url(&self, i: usize) -> Option<String> {
         match &self.servers {
-            Running::Raft(group) => Some(group.member_url(i, self.ttl)),
+            Running::Raft(group) => Some(group.member_url(i)),
             _ => None,
         }
     }
 
     /// The namespace on the API servers, for a competitor.
-    #[cfg(feature = "kubernetes")]
+    #[cfg(all(feature = "kubernetes", feature = "matrix"))]
     pub(crate) fn kubernetes(&self) -> Result<&testkit::kubernetes::Access> {
         match &self.servers {
             Running::Kubernetes(kubernetes) => Ok(&kubernetes.access),
@@ -308,6 +328,7 @@ impl Environment {
     }
 
     /// What a [`RustPeer`](testkit::peers::RustPeer) connects to: a URL, or the path of a kubeconfig.
+    #[cfg(feature = "matrix")]
     pub(crate) fn peer_address(&self) -> Result<String> {
         match &self.servers {
             Running::Postgres(postgres) => Ok(postgres.url()),
@@ -325,19 +346,22 @@ impl Environment {
     /// When it cannot connect; always on memory and S3, which have none.
     pub async fn raw(&self) -> Result<Box<dyn Raw>> {
         match &self.servers {
-            Running::Memory(_) => bail!("memory has no baseline"),
-            Running::Etcd(_) => baseline::etcd(&self.leader).await,
-            Running::Zk(_) => baseline::zk(&self.leader).await,
-            Running::Postgres(postgres) => baseline::postgres(&postgres.url()).await,
+            #[cfg(all(feature = "etcd", feature = "matrix"))]
+            Running::Etcd(_) => Ok(Box::new(crate::baseline::etcd::RawEtcd::connect(&self.leader).await?)),
+            #[cfg(feature = "zk")]
+            Running::Zk(_) => Ok(Box::new(crate::baseline::zk::RawZk::connect(&self.leader).await?)),
+            #[cfg(feature = "postgres")]
+            Running::Postgres(postgres) => {
+                Ok(Box::new(crate::baseline::postgres::RawPostgres::connect(&postgres.url()).await?))
+            }
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => {
-                Ok(Box::new(baseline::RawKubernetes::new(kubernetes.access.client()?)))
+                Ok(Box::new(crate::baseline::kubernetes::RawKubernetes::new(kubernetes.access.client()?)))
             }
             #[cfg(feature = "redis")]
-            Running::Redis(_) => Ok(Box::new(baseline::RawRedis::connect(&self.leader).await?)),
-            #[cfg(feature = "s3")]
-            Running::S3(_) => bail!("S3 has no baseline"),
+            Running::Redis(_) => Ok(Box::new(crate::baseline::redis::RawRedis::connect(&self.leader).await?)),
             Running::Raft(group) => Ok(Box::new(group.raw()?)),
+            _ => bail!("{} has no baseline", self.setting),
         }
     }
 
@@ -347,7 +371,7 @@ impl Environment {
     /// If a server does not respond.
     pub async fn counters(&self) -> Result<Counters> {
         let pids: Vec<u32> = match &self.servers {
-            Running::Memory(_) => Vec::new(),
+            Running::Memory(_) | Running::External(_) => Vec::new(),
             Running::Etcd(etcd) => (0..etcd.nodes()).filter_map(|i| etcd.node(i).id()).collect(),
             Running::Zk(zk) => (0..zk.nodes()).filter_map(|i| zk.node(i).id()).collect(),
             Running::Postgres(postgres) => {
@@ -375,13 +399,11 @@ impl Environment {
             Running::Kubernetes(kubernetes) => kubernetes.counters().await?,
             #[cfg(feature = "redis")]
             Running::Redis(redis) => (Some(counters::requests_of_redis(redis).await?), None),
-            #[cfg(feature = "s3")]
-            Running::S3(_) => (None, None),
             Running::Postgres(postgres) => (Some(counters::requests_of_postgres(postgres).await?), None),
             Running::Raft(group) if self.local.initialized() => {
-                (Some(group.progress(self.ttl).await?.1 as f64), Some(group.flushes().await? as f64))
+                (Some(group.progress().await?.1 as f64), Some(group.flushes().await? as f64))
             }
-            Running::Memory(_) | Running::Raft(_) => (None, None),
+            _ => (None, None),
         };
         let now = Counters { requests: counted.0, fsyncs: counted.1, ..begun } - *readings;
         let spent = Counters::of_processes(&pids) - begun;
@@ -394,12 +416,19 @@ impl Environment {
     /// # Errors
     /// If a server does not report its version.
     pub async fn describe(&self) -> Result<Servers> {
-        let software = match &self.servers {
-            Running::Memory(_) => "memory of the process".to_owned(),
+        let tuning = self.setting.server_tuning();
+        let (software, flags) = match &self.servers {
+            Running::Memory(_) => ("memory of the process".to_owned(), String::new()),
+            Running::External(cluster) => {
+                (format!("{} with a TTL of {:?}", cluster.backend, self.ttl()), String::new())
+            }
             Running::Etcd(etcd) => {
                 let metrics = etcd.metrics(0).await?;
                 let version = version(&metrics, "server_version=\"", '"');
-                format!("etcd {}", version.context("etcd's metrics have no version")?)
+                (
+                    format!("etcd {}", version.context("etcd's metrics have no version")?),
+                    tuning.etcd().describe(),
+                )
             }
             Running::Zk(zk) => {
                 // A server reports no version until it has joined its ensemble.
@@ -407,78 +436,69 @@ impl Environment {
                     let answer = zk.four_letter_word(0, "srvr").await?;
                     Ok(version(&answer, "version: ", '-').map(str::to_owned))
                 };
-                format!("ZooKeeper {}", until("ZooKeeper's version", READY_WITHIN, told).await?)
+                (
+                    format!("ZooKeeper {}", until("ZooKeeper's version", READY_WITHIN, told).await?),
+                    tuning.zk().describe(),
+                )
             }
             Running::Postgres(postgres) => {
-                format!("PostgreSQL {}", postgres.sql(0, "SELECT split_part(version(), ' ', 2)").await?)
+                let version = postgres.sql(0, "SELECT split_part(version(), ' ', 2)").await?;
+                let flags = "SELECT string_agg(name || '=' || current_setting(name), ' ' ORDER BY name) \
+                    FROM pg_settings \
+                    WHERE name IN ('fsync', 'max_connections', 'shared_buffers', 'synchronous_standby_names')";
+                (format!("PostgreSQL {version}"), postgres.sql(postgres.primary(), flags).await?)
             }
             #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(kubernetes) => format!("Kubernetes {}", kubernetes.servers.version(0).await?),
+            Running::Kubernetes(api) => {
+                (format!("Kubernetes {}", api.servers.version(0).await?), api.flags.clone())
+            }
             #[cfg(feature = "redis")]
-            Running::Redis(redis) => format!("Redis {}", redis.info("redis_version").await?),
+            Running::Redis(redis) => {
+                (format!("Redis {}", redis.info("redis_version").await?), "no persistence".into())
+            }
             #[cfg(feature = "s3")]
             Running::S3(minio) => {
                 // Its startup banner has the version.
                 let log = std::fs::read_to_string(minio.folder().join("log"))?;
-                format!("MinIO {}", version(&log, "Version: ", ' ').unwrap_or("of an unknown version"))
+                let version = version(&log, "Version: ", ' ').unwrap_or("of an unknown version");
+                (format!("MinIO {version}"), "one drive, no TLS".into())
             }
-            Running::Raft(_) => {
+            Running::Raft(group) => {
                 let engine = if self.setting.backend == Backend::Paxos { "Paxos" } else { "Raft" };
-                format!("embedded {engine} {}", env!("CARGO_PKG_VERSION"))
+                (
+                    format!("embedded {engine} {}", env!("CARGO_PKG_VERSION")),
+                    group.describe()? + ", mutual TLS",
+                )
             }
         };
-        let flags = self.flags().await?;
-        Ok(Servers { software, count: self.setting.servers, flags, ttl_ms: self.ttl.as_millis().try_into()? })
-    }
-
-    /// The servers' settings that bear on the figures.
-    async fn flags(&self) -> Result<String> {
-        Ok(match &self.servers {
-            Running::Memory(_) => String::new(),
-            Running::Etcd(_) => self.setting.server_tuning().etcd().describe(),
-            Running::Zk(_) => self.setting.server_tuning().zk().describe(),
-            Running::Postgres(postgres) => {
-                let query = "SELECT string_agg(name || '=' || current_setting(name), ' ' ORDER BY name) \
-                    FROM pg_settings \
-                    WHERE name IN ('fsync', 'max_connections', 'shared_buffers', 'synchronous_standby_names')";
-                postgres.sql(postgres.primary(), query).await?
-            }
-            #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(kubernetes) => kubernetes.flags.clone(),
-            #[cfg(feature = "redis")]
-            Running::Redis(_) => "no persistence".to_owned(),
-            #[cfg(feature = "s3")]
-            Running::S3(_) => "one drive, no TLS".to_owned(),
-            Running::Raft(group) => {
-                let disk = if self.setting.diskless { ", data in memory (tmpfs)" } else { "" };
-                format!("{}, mutual TLS{disk}", group.describe(self.ttl)?)
-            }
+        Ok(Servers {
+            software,
+            count: self.setting.servers,
+            flags,
+            ttl_ms: self.ttl().as_millis().try_into()?,
         })
     }
 
     /// The servers' client addresses, or the addresses of an embedded group's members.
     #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
-        match &self.servers {
-            Running::Memory(_) => Vec::new(),
-            Running::Etcd(etcd) => etcd.endpoints(),
-            Running::Zk(zk) => zk.endpoints(),
-            Running::Postgres(postgres) => postgres.endpoints(),
-            #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(kubernetes) => kubernetes.servers.endpoints(),
-            #[cfg(feature = "redis")]
-            Running::Redis(redis) => redis.endpoints(),
-            #[cfg(feature = "s3")]
-            Running::S3(minio) => minio.endpoints(),
-            Running::Raft(group) => group.endpoints(),
-        }
+        self.endpoints.clone()
     }
 
-    /// Starts a `driver` as the `i`-th candidate; in an embedded group, in the network namespace of member `i`, if any.
-    pub(crate) fn start_candidate(&self, i: usize, args: &[String]) -> Result<Driver> {
+    /// Starts a `driver` as the `i`-th candidate of `election`. A client of local servers connects to
+    /// `endpoints`. In an embedded setting, the candidate is member `i`.
+    pub(crate) fn start_candidate(&self, i: usize, election: &str, endpoints: &[String]) -> Result<Driver> {
+        let args = self.driver_args("candidate", i, election, endpoints);
         match &self.servers {
-            Running::Raft(group) => group.start(&self.driver, i, args),
-            _ => Driver::start(&self.driver, args),
+            Running::Raft(group) if self.setting.is_embedded() => group.start(&self.driver, i, &args),
+            Running::Raft(_) | Running::External(_) => {
+                let mut command = Command::new(&self.driver);
+                command.args([self.setting.backend.name(), "candidate", "--election", election]);
+                // The URL may contain a password, and other users can read a process's arguments.
+                command.env("DRIVER_URL", self.url()?);
+                Driver::run(command)
+            }
+            _ => Driver::start(&self.driver, &args),
         }
     }
 
@@ -503,7 +523,7 @@ impl Environment {
     /// embedded group ignores `endpoints`.
     #[must_use]
     pub fn driver_args(&self, verb: &str, i: usize, election: &str, endpoints: &[String]) -> Vec<String> {
-        let (ttl, id) = (self.ttl.as_millis().to_string(), i.to_string());
+        let (ttl, id) = (self.ttl().as_millis().to_string(), i.to_string());
         let args = [self.setting.backend.name(), verb, "--election", election, "--id", &id];
         let mut args: Vec<String> = args.map(str::to_owned).into();
         // Without a URL, a `driver` gives a member a tuned profile.
@@ -537,33 +557,6 @@ pub struct Servers {
     pub flags: String,
     /// The sessions' TTL.
     pub ttl_ms: u64,
-}
-
-/// A coordinator, and its link to the service.
-pub struct Link {
-    /// The coordinator.
-    pub coordinator: Arc<dyn Coordinator>,
-    proxy: Option<Proxy>,
-}
-
-impl Link {
-    /// Cuts the link: nothing gets through any more.
-    pub fn sever(&self) {
-        if let Some(proxy) = &self.proxy {
-            proxy.sever();
-        }
-    }
-
-    /// Restores the link.
-    ///
-    /// # Errors
-    /// As [`Proxy::heal`].
-    pub async fn heal(&self) -> Result<()> {
-        match &self.proxy {
-            Some(proxy) => proxy.heal().await,
-            None => Ok(()),
-        }
-    }
 }
 
 /// The text between `before` and `after`.

@@ -3,20 +3,19 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use election::{Candidate, Elector, FencingToken, Leadership};
-use tokio::task::JoinHandle;
+use election::{Candidate, Coordinator, Elector, FencingToken, Leadership};
+use tokio::task::JoinSet;
 
-use crate::clock;
-
-type Campaign = JoinHandle<election::Result<(Leadership, u64)>>;
+use crate::{PREFIX, clock, environment::Environment};
 
 /// A leader and a waiting candidate.
 pub struct Pair {
     electors: [Arc<dyn Elector>; 2],
     /// `None` only after a failure.
     leader: Option<Leadership>,
-    follower: Campaign,
-    /// When the follower began to campaign.
+    /// The waiting campaigns. Each returns its leadership and the time of its win.
+    followers: JoinSet<election::Result<(Leadership, u64)>>,
+    /// When the last follower began to campaign.
     queued: u64,
 }
 
@@ -31,16 +30,46 @@ pub struct Handover {
     pub token: FencingToken,
 }
 
+impl Handover {
+    /// Returns the time without a leader.
+    #[must_use]
+    pub fn latency(&self) -> Duration {
+        Duration::from_nanos(self.led.saturating_sub(self.resigned))
+    }
+}
+
 impl Pair {
-    /// Makes the first elector lead and the second wait.
+    /// Starts a pair on the environment's local session and on a new session, whose coordinator is also returned.
+    ///
+    /// # Errors
+    /// If connecting or a campaign fails.
+    pub async fn connect(environment: &Environment) -> Result<(Self, Arc<dyn Coordinator>)> {
+        let (local, remote) = (environment.local().await?, environment.remote().await?);
+        let election = format!("{PREFIX}.handover");
+        Ok((Self::start([local.elector(&election)?, remote.elector(&election)?]).await?, remote))
+    }
+
+    /// Waits until the follower is in the queue, however slow the network is, and then times one handover.
+    ///
+    /// # Errors
+    /// If a request fails.
+    pub async fn settle_and_hand_over(&mut self, environment: &Environment) -> Result<Duration> {
+        wait_for_queue(&*environment.local().await?, self.electors[0].election().as_str(), 2).await?;
+        // After its record appears, the follower needs another round trip or two to watch the leader.
+        let queued_for = (clock::since(self.queued) * 3).max(Duration::from_millis(30));
+        environment.shift_poll_phase().await;
+        Ok(self.hand_over(queued_for).await?.latency())
+    }
+
+    /// Makes the second elector lead and the first wait.
     ///
     /// # Errors
     /// When a campaign fails.
     pub async fn start(electors: [Arc<dyn Elector>; 2]) -> Result<Self> {
-        let (leader, _) = campaign(&electors[0]).await??;
-        let queued = clock::now_ns();
-        let follower = campaign(&electors[1]);
-        Ok(Self { electors, leader: Some(leader), follower, queued })
+        let leader = Some(electors[1].campaign(Candidate::new("bench")?).await?);
+        let mut pair = Self { electors, leader, followers: JoinSet::new(), queued: 0 };
+        pair.queue_again();
+        Ok(pair)
     }
 
     /// Waits until the follower has queued for `queued_for`, then hands over. The old leader queues again.
@@ -65,25 +94,27 @@ impl Pair {
             let resigned = clock::now_ns();
             leader.resign().await.map(|()| resigned)
         });
-        let (leader, led) = (&mut self.follower).await??;
+        let (leader, led) = self.followers.join_next().await.context("no candidate is waiting")???;
         let token = leader.token();
         self.leader = Some(leader);
         Ok(Handover { resigned: resigning.await??, led, token })
     }
 
-    /// Lets the old leader campaign.
+    /// Adds a candidate to the queue, alternating between the two sessions.
     pub fn queue_again(&mut self) {
         self.electors.swap(0, 1);
         self.queued = clock::now_ns();
-        self.follower = campaign(&self.electors[1]);
+        let elector = self.electors[1].clone();
+        self.followers
+            .spawn(async move { Ok((elector.campaign(Candidate::new("bench")?).await?, clock::now_ns())) });
     }
 }
 
-/// Spawns a campaign, which also returns the time of its win.
-fn campaign(elector: &Arc<dyn Elector>) -> Campaign {
-    let elector = elector.clone();
-    tokio::spawn(async move {
-        let leadership = elector.campaign(Candidate::new("bench")?).await?;
-        Ok((leadership, clock::now_ns()))
-    })
+/// Waits until an election has `count` candidates, including its leader.
+///
+/// # Errors
+/// If a request fails, or a minute passes.
+pub async fn wait_for_queue(coordinator: &dyn Coordinator, election: &str, count: usize) -> Result<()> {
+    let queued = || async { Ok((coordinator.candidates(election).await?.len() == count).then_some(())) };
+    testkit::until(format!("{count} candidates in {election}"), testkit::READY_WITHIN, queued).await
 }

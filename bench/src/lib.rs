@@ -1,24 +1,46 @@
-//! Benchmarks of every backend, and the `driver` program, which lets other programs measure the backends.
+//! Support code for the benchmarks, and the `driver` binary, which lets other programs measure the backends.
 //!
-//! `cargo xtask bench` measures the figures that the docs publish, and `cargo bench -p bench --all-features` measures
-//! everything; `cargo test -p bench --all-features` runs each bench once. `BENCH_QUICK=1` takes fewer samples, on single
-//! servers; `BENCH_SERVERS=3` measures groups of three only (Redis and S3 always have one server);
-//! `BENCH_RESUME=1` skips the figures that have a result.
-//! A filter right after `--` selects *figures* (single measurements) by name, e.g. `cycle/etcd`. `cargo xtask report` turns
-//! the results into a page.
+//! `bench/README.md` explains the commands and the method.
 #![forbid(unsafe_code)]
 
 pub mod baseline;
 pub mod clock;
+pub mod comparison;
+#[cfg(feature = "matrix")]
 pub mod competitor;
 pub mod driver;
 pub mod driver_process;
 pub mod environment;
+pub mod failover;
+#[cfg(feature = "matrix")]
 pub mod footprint;
 pub mod fsync_counter;
 pub mod handover;
+#[cfg(feature = "matrix")]
 pub mod peers;
+#[cfg(feature = "matrix")]
 pub mod soak;
+#[cfg(feature = "matrix")]
 pub mod suite;
+#[cfg(feature = "matrix")]
 pub mod supervised;
-pub mod takeover;
+pub mod throughput;
+
+/// The reserved prefix of everything that the benchmarks create in a user's cluster.
+const PREFIX: &str = "election-bench";
+
+/// ZooKeeper's TLS client brings a second provider for rustls, so the process has to choose a default.
+fn install_tls_provider() {
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
+
+/// Whether criterion measures, as opposed to running each benchmark once as a test. Only `cargo bench` passes
+/// `--bench`.
+fn is_measuring() -> bool {
+    std::env::args().any(|arg| arg == "--bench") && std::env::args().all(|arg| arg != "--test")
+}
+
+/// Runs a setup or a sample with a timeout, so that a benchmark cannot hang.
+async fn bounded<T>(step: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    testkit::within("a step of the benchmark", std::time::Duration::from_secs(300), step).await?
+}

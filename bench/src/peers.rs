@@ -1,4 +1,4 @@
-//! The takeovers of other libraries, on the servers that this library is measured on, and with its TTL.
+//! The failovers of other libraries, on the servers that this library is measured on, and with its TTL.
 
 use std::{process::Command, rc::Rc, time::Duration};
 
@@ -15,8 +15,8 @@ use testkit::{READY_WITHIN, peers::RustPeer, process::LineProcess};
 use crate::{
     clock,
     environment::Environment,
-    suite::{Figure, LazyEnvironment, Suite},
-    takeover::{Fault, GOLDEN},
+    failover::{Fault, GOLDEN},
+    suite::{LazyEnvironment, Suite},
 };
 
 pub(crate) const RUST_PEERS: [RustPeer; 4] =
@@ -25,32 +25,26 @@ pub(crate) const RUST_PEERS: [RustPeer; 4] =
 /// How long a connected candidate gets to make its first request.
 const SETTLE: Duration = Duration::from_millis(100);
 
-/// When a takeover ends. It must be the same for both sides of a comparison.
+/// When a failover ends. It must be the same for both sides of a comparison.
 #[derive(Clone, Copy, Debug)]
 pub enum Until {
-    /// At the time that the new leader reports, as in [`crate::takeover`].
+    /// At the time that the new leader reports, as in [`crate::failover`].
     Led,
     /// When this process has read that report, as in [`crate::supervised`].
     Heard,
 }
 
-/// Compares `figure`, which is the next one and is slow, with the time from `fault` until each library on its backend has
+/// Compares the next figure, which must be slow, with the time from `fault` until each library on its backend has
 /// another leader. A cut link is not compared, nor is a TTL with a fraction of a second, which a Lease cannot have.
-pub fn compare(
-    suite: &mut Suite,
-    figure: &Figure,
-    environment: &Rc<LazyEnvironment>,
-    fault: Fault,
-    until: Until,
-) {
+pub fn compare(suite: &mut Suite, environment: &Rc<LazyEnvironment>, fault: Fault, until: Until) {
     let setting = environment.setting();
     let signal = match fault {
         Fault::Crash => Signal::KILL,
         Fault::Pause => Signal::STOP,
         Fault::Exit => Signal::INT,
-        Fault::CrashAside | Fault::Cut => return,
+        Fault::CrashWithConsensusLeader | Fault::Cut => return,
     };
-    if setting.ttl().subsec_nanos() != 0 || !suite.selects(figure) {
+    if setting.ttl().subsec_nanos() != 0 {
         return;
     }
     let mut peers = Vec::new();
@@ -63,17 +57,15 @@ pub fn compare(
         if peer == RustPeer::AdvisoryLock && fault == Fault::Pause {
             continue;
         }
-        // The build can take longer than a sample may. If it fails, so does the first sample.
-        let _ = RustPeer::program();
         peers.push((peer.name(), Peer::Rust(peer)));
     }
     for (name, peer) in peers {
         let environment = environment.clone();
         suite.compare_with(
             Some(setting.to_string().replace(setting.backend.name(), name)),
-            async move || Ok(Rivals::new(peer)),
+            async move || Rivals::new(peer),
             async move |rivals: &mut Rivals, _| {
-                rivals.takeover(environment.get().await?, signal, until).await
+                rivals.failover(environment.get().await?, signal, until).await
             },
         );
     }
@@ -122,17 +114,19 @@ impl Peer {
 struct Rivals {
     peer: Peer,
     election: String,
-    /// `None` before the first takeover.
+    /// `None` before the first failover.
     leader: Option<LineProcess>,
-    takeovers: u32,
+    failovers: u32,
 }
 
 impl Rivals {
-    fn new(peer: Peer) -> Self {
-        Self { peer, election: format!("peer-{}", clock::now_ns()), leader: None, takeovers: 0 }
+    fn new(peer: Peer) -> Result<Self> {
+        // Build the Rust candidates now, because the build can exceed the timeout of a sample.
+        RustPeer::program()?;
+        Ok(Self { peer, election: format!("peer-{}", clock::now_ns()), leader: None, failovers: 0 })
     }
 
-    async fn takeover(
+    async fn failover(
         &mut self,
         environment: &Environment,
         signal: Signal,
@@ -152,8 +146,8 @@ impl Rivals {
             line == "waits" || line.starts_with("sees "),
             "a candidate that should wait printed {line:?}"
         );
-        self.takeovers += 1;
-        let phase = (f64::from(self.takeovers) * GOLDEN).fract();
+        self.failovers += 1;
+        let phase = (f64::from(self.failovers) * GOLDEN).fract();
         tokio::time::sleep(SETTLE + self.peer.delay(environment.ttl(), phase)).await;
         let failed = clock::now_ns();
         leader.signal(signal)?;

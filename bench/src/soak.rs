@@ -63,7 +63,7 @@ impl Args {
 /// # Errors
 /// When something leaks, a limit is exceeded, or the service fails.
 pub async fn run(args: &Args, driver: &Path) -> Result<()> {
-    let environment = Environment::start(args.setting()?, driver).await?.with_long_ttl();
+    let environment = Environment::start(args.setting()?.with_long_ttl(), driver).await?;
     let Args { elections, waiters, observers, .. } = *args;
     let load = Load { elections, waiters, observers, concurrency: CONCURRENCY };
     let duration = Duration::from_secs_f64(args.minutes * 60.0);

@@ -1,4 +1,4 @@
-//! [`Supervised`]: two candidates under `elect`, whose leader is killed, to time a takeover that does not wait for the TTL.
+//! [`Supervised`]: two candidates under `elect`, whose leader is killed, to time a failover that does not wait for the TTL.
 
 use std::{fmt, path::PathBuf, process::Command, sync::Arc, time::Duration};
 
@@ -7,7 +7,7 @@ use election::Coordinator;
 use rustix::process::{Pid, Signal, kill_process};
 use testkit::{READY_WITHIN, WorkDir, process::LineProcess, until};
 
-use crate::{clock, environment::Environment};
+use crate::{clock, environment::Environment, handover::wait_for_queue};
 
 const ELECTION: &str = "supervised";
 
@@ -65,14 +65,13 @@ impl Supervised {
         Ok(this)
     }
 
-    /// One takeover: from SIGKILL until this process hears that the next candidate leads.
+    /// One failover: from SIGKILL until this process hears that the next candidate leads.
     ///
     /// # Errors
     /// If no candidate takes over, or one does before the kill.
-    pub async fn takeover(&mut self, environment: &Environment) -> Result<Duration> {
+    pub async fn failover(&mut self, environment: &Environment) -> Result<Duration> {
         let mut next = self.candidate(environment).await?;
-        let queued = || async { Ok((self.local.candidates(ELECTION).await?.len() == 2).then_some(())) };
-        until("a second candidate", READY_WITHIN, queued).await?;
+        wait_for_queue(&*self.local, ELECTION, 2).await?;
         tokio::time::sleep(SETTLE).await;
         environment.shift_poll_phase().await;
         let leader = self.leader.take().context("no leader")?;

@@ -1,7 +1,8 @@
-//! Tests of the bench environment: every fault leads to a takeover, and an embedded group's work is counted.
+//! Tests of the bench environment: every fault leads to a failover, and an embedded group's work is counted.
 
 use bench::environment::{Counters, Environment, Setting, is_available};
-use bench::takeover::{Candidates, Fault};
+use bench::failover::{Candidates, Fault};
+use bench::throughput::campaign_and_resign;
 use election::Candidate;
 use testkit::Backend;
 
@@ -9,13 +10,13 @@ async fn start(setting: Setting) -> Environment {
     Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap()
 }
 
-/// A takeover that waits for a session to expire takes at least half the TTL, and a clean exit takes less. A stall of
+/// A failover that waits for a session to expire takes at least half the TTL, and a clean exit takes less. A stall of
 /// the machine can blur that, so there are three attempts.
-async fn ends_in_a_takeover(environment: &Environment, fault: Fault) {
+async fn ends_in_a_failover(environment: &Environment, fault: Fault) {
     let mut candidates = Candidates::start(environment, fault).await.unwrap();
     let mut times = Vec::new();
     while times.len() < 3 {
-        let time = candidates.takeover(environment).await.unwrap();
+        let time = candidates.failover(environment).await.unwrap();
         if (time > environment.ttl() / 2) == (fault != Fault::Exit) {
             return;
         }
@@ -26,13 +27,13 @@ async fn ends_in_a_takeover(environment: &Environment, fault: Fault) {
 
 /// Runs on etcd, whose minimum TTL is the shortest that a busy machine can keep alive.
 #[tokio::test]
-async fn every_fault_ends_in_a_takeover() {
+async fn every_fault_ends_in_a_failover() {
     if !is_available(Backend::Etcd) {
         return;
     }
-    let environment = start(Setting::new(Backend::Etcd, 1)).await;
+    let environment = start(Setting::new(Backend::Etcd, 3)).await;
     for fault in Fault::ALL {
-        ends_in_a_takeover(&environment, fault).await;
+        ends_in_a_failover(&environment, fault).await;
     }
 }
 
@@ -40,19 +41,30 @@ async fn every_fault_ends_in_a_takeover() {
 async fn a_member_that_is_cut_off_is_taken_over() {
     let setting = Setting::new(Backend::Raft, 3);
     if let Some(apart) = setting.apart().filter(|_| is_available(Backend::Raft)) {
-        ends_in_a_takeover(&start(apart).await, Fault::Cut).await;
+        ends_in_a_failover(&start(apart).await, Fault::Cut).await;
+    }
+}
+
+/// A campaign and a resignation each cross a client link and a link between servers, which makes four round
+/// trips of at least 8 ms.
+#[tokio::test]
+async fn client_links_and_server_links_are_delayed() {
+    for backend in [Backend::Etcd, Backend::Zk, Backend::Raft].into_iter().filter(|it| is_available(*it)) {
+        let setting = Setting { dedicated: true, delayed: true, tuning: None, ..Setting::new(backend, 3) };
+        let environment = start(setting).await;
+        for _ in 0..30 {
+            let time = campaign_and_resign(&*environment.local().await.unwrap(), 1, 1).await.unwrap();
+            assert!(time.as_millis() >= 32, "{backend}: {time:?}");
+        }
     }
 }
 
 /// What ten campaigns and resignations cost.
 async fn cost_of_ten_cycles(setting: Setting) -> Counters {
-    let environment = start(setting).await.with_long_ttl();
-    let elector = environment.local().await.unwrap().elector("counted").unwrap();
+    let environment = start(setting.with_long_ttl()).await;
+    let coordinator = environment.local().await.unwrap();
     let before = environment.counters().await.unwrap();
-    for _ in 0..10 {
-        let leadership = elector.campaign(Candidate::new("one").unwrap()).await.unwrap();
-        leadership.resign().await.unwrap();
-    }
+    campaign_and_resign(&*coordinator, 1, 10).await.unwrap();
     environment.counters().await.unwrap() - before
 }
 
@@ -72,7 +84,7 @@ async fn a_campaign_on_redis_takes_two_requests() {
     if !is_available(Backend::Redis) {
         return;
     }
-    let environment = start(Setting::new(Backend::Redis, 1)).await.with_long_ttl();
+    let environment = start(Setting::new(Backend::Redis, 1).with_long_ttl()).await;
     let coordinator = environment.local().await.unwrap();
     let (before, mut held) = (environment.counters().await.unwrap(), Vec::new());
     for i in 0..100 {

@@ -23,9 +23,8 @@ fn check(backend: Backend) {
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     Runtime::new().unwrap().block_on(async {
-        let environment =
-            Environment::start(Setting::new(backend, 1), env!("CARGO_BIN_EXE_driver").as_ref()).await;
-        let environment = environment.unwrap().with_long_ttl();
+        let setting = Setting::new(backend, 1).with_long_ttl();
+        let environment = Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap();
         let load = Load { elections: 400, waiters: 40, observers: 40, concurrency: CONCURRENCY };
         let sessions = Sessions::new(&environment, load).await.unwrap();
         let mut rounds = Rounds::default();
@@ -77,9 +76,8 @@ fn etcd_frees_the_memory_of_resigned_elections() {
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     Runtime::new().unwrap().block_on(async {
-        let environment =
-            Environment::start(Setting::new(Backend::Etcd, 1), env!("CARGO_BIN_EXE_driver").as_ref()).await;
-        let environment = environment.unwrap().with_long_ttl();
+        let setting = Setting::new(Backend::Etcd, 1).with_long_ttl();
+        let environment = Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap();
         let coordinator = environment.local().await.unwrap();
         hold(&*coordinator, 500).await;
         let before = Footprint::now().unwrap().heap;

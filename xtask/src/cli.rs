@@ -58,13 +58,19 @@ pub(crate) enum Task {
     /// `cargo xtask soak --backend etcd --minutes 30`; `cargo xtask soak --help` lists the options.
     #[command(disable_help_flag = true)]
     Soak(RunnerArguments),
-    /// Measure the figures that the docs publish, and write them into docs/measurements.md and docs/report
+    /// Compare the failover latency, handover latency and throughput of etcd, ZooKeeper and Raft
     ///
-    /// All backends, beside other libraries. After the release build it takes an hour or more, and needs a
-    /// quiet machine and committed sources. It first installs what is missing, and removes earlier results. Each figure is saved as soon as it is
-    /// measured, and one that fails is tried again at the end.
+    /// Installs what is missing, starts three local servers for each backend, and runs the criterion benchmarks. After
+    /// the build, this takes less than 10 minutes. It ends with a table and the path of a page with plots.
+    /// bench/README.md explains the method.
+    Compare(CompareArguments),
+    /// Measure the published part of the large matrix, and write docs/measurements.md and docs/report
+    ///
+    /// Measures all backends beside baselines and other libraries. This takes about two hours after the build, and needs
+    /// an idle machine and committed sources. It first installs what is missing, and removes earlier results. Each figure
+    /// is saved as soon as it is measured, and a failed figure is retried once.
     Bench(BenchArguments),
-    /// Make a page of what `cargo bench -p bench` has measured: target/report/index.html
+    /// Make a page of the results of the large matrix: target/report/index.html
     Report(ReportArguments),
     /// Simulate a Raft or Paxos group, seed by seed, on simulated networks, disks and clocks, and check every law
     ///
@@ -167,10 +173,33 @@ pub(crate) struct MutantsArguments {
     pub(crate) list: bool,
 }
 
+/// What to compare.
+#[derive(Debug, Args)]
+pub(crate) struct CompareArguments {
+    /// The backends to compare, separated by commas
+    #[arg(long, value_delimiter = ',', default_value = "etcd,zk,raft", value_parser = crate::report::backends())]
+    pub(crate) backends: Vec<String>,
+    /// Also measure the default TTLs, a crash of the servers' own leader, and a 10 ms round trip (about 30 minutes in total)
+    #[arg(long)]
+    pub(crate) full: bool,
+    /// Measure your own cluster instead of local servers, as in etcd://h1:2379,h2:2379
+    ///
+    /// Uses only elections named `election-bench.*`, and kills only its own candidates. The peak load is 64 concurrent
+    /// candidates for about 7 seconds. If the URL contains a password, prefer the environment variable.
+    #[arg(long, env = "BENCH_URL", hide_env_values = true, conflicts_with_all = ["backends", "full"])]
+    pub(crate) url: Option<String>,
+    /// Write the table into README.md, and with --full also into bench/README.md
+    #[arg(long, conflicts_with_all = ["backends", "url", "criterion"])]
+    pub(crate) update_docs: bool,
+    /// A filter and options for criterion, as in `-- handover --save-baseline before`
+    #[arg(last = true)]
+    pub(crate) criterion: Vec<String>,
+}
+
 /// How to measure.
 #[derive(Debug, Args)]
 pub(crate) struct BenchArguments {
-    /// Keep the results in target/criterion, and measure only the figures that they lack
+    /// Keep the results in target/criterion-matrix, and measure only the figures that they lack
     #[arg(long)]
     pub(crate) resume: bool,
     /// Try the command with a few samples of these backends, as in raft,etcd. It writes target/criterion-trial and
@@ -182,11 +211,11 @@ pub(crate) struct BenchArguments {
 /// What to report.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ReportArguments {
-    /// Also write docs/report, and what is between the markers of docs/measurements.md and README.md. The results must be of
+    /// Also write docs/report, and what is between the markers of docs/measurements.md. The results must be of
     /// one commit, without changes, and of one machine
     #[arg(long)]
     pub(crate) update_docs: bool,
-    /// The folder that criterion has filled; target/criterion, if not given
+    /// The folder that criterion has filled; target/criterion-matrix, if not given
     #[arg(long, value_name = "FOLDER")]
     pub(crate) criterion: Option<std::path::PathBuf>,
     /// Where to write the report; target/report, if not given

@@ -6,6 +6,7 @@ mod binaries;
 mod check;
 mod cli;
 mod clock;
+mod compare;
 mod fuzz;
 mod machine;
 mod metadata;
@@ -52,6 +53,7 @@ fn perform(task: Task) -> Result<ExitCode> {
         Task::Chaos(arguments) => return Ok(runner::code(runner::chaos(&arguments))),
         Task::Faults(arguments) => return Ok(runner::code(runner::faults(&arguments))),
         Task::Soak(arguments) => return Ok(runner::code(runner::soak(&arguments))),
+        Task::Compare(arguments) => compare::run(&arguments)?,
         Task::Bench(arguments) => bench::all(&mut steps, &arguments)?,
         Task::Report(arguments) => steps.run("report", || report::all(&arguments)),
         Task::Sim(arguments) => return Ok(runner::code(runner::sim(&arguments))),

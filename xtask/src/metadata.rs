@@ -15,7 +15,6 @@ pub(crate) struct Package {
     pub(crate) features: Vec<String>,
     /// What `cargo test` runs, besides the examples in the docs.
     pub(crate) tests: Vec<Target>,
-    pub(crate) benches: Vec<String>,
 }
 
 /// All packages of the workspace.
@@ -46,6 +45,5 @@ fn package(package: &Value) -> Option<Package> {
         dependencies: names(&package["dependencies"], |dependency| dependency["kind"] != "dev")?,
         features: package["features"].as_object()?.keys().cloned().collect(),
         tests: tests.map(|target| Target::parse(name, target)).collect::<Option<_>>()?,
-        benches: names(&package["targets"], |target| target["kind"][0] == "bench")?,
     })
 }

@@ -1,10 +1,9 @@
-//! `cargo xtask report`: what the benches measured. `report/page.html` is the page, `report/comparison.md.jinja` the tables in
-//! `docs/measurements.md`, and `report/summary.md.jinja` the README's figures. These templates ask
+//! `cargo xtask report`: the results of the large matrix. `report/page.html` is the page, `report/comparison.md.jinja` the tables in
+//! `docs/measurements.md`. These templates ask
 //! for charts, tables and single numbers by bench, case and measure.
 
 mod chart;
-mod figure;
-mod overview;
+pub(crate) mod figure;
 mod run;
 #[cfg(test)]
 mod tests;
@@ -20,30 +19,21 @@ use figure::{BACKENDS, Figure, Measure, read, short, show};
 /// Where `--update-docs` writes the page.
 const PAGE: &str = "docs/report/index.html";
 
-/// Where it writes the README's chart.
-const OVERVIEW: &str = "docs/report/overview.svg";
+pub(crate) const STYLE: &str = include_str!("report/style.css");
 
-/// The documents with the comparison and its summary, which stand between the two markers.
+/// The document with the tables, which are between the two markers.
 const COMPARISON: &str = "docs/measurements.md";
-const SUMMARY: &str = "README.md";
-const BEGIN: &str = "<!-- report:begin (written by cargo xtask report --update-docs; do not edit) -->\n";
+const BEGIN: &str = "<!-- report:begin (generated with --update-docs; do not edit) -->\n";
 const END: &str = "<!-- report:end -->";
 
 const NOT_MEASURED: &str = "not measured";
 
 pub(crate) fn all(arguments: &ReportArguments) -> Result<()> {
-    let results = arguments.criterion.clone().unwrap_or_else(|| target_dir().join("criterion"));
-    let measured = read(&results)?;
-    let overview = overview(&measured)? + "\n";
-    let [page, comparison, summary] = render(measured)?;
+    let results = arguments.criterion.clone().unwrap_or_else(|| target_dir().join("criterion-matrix"));
+    let [page, comparison] = render(read(&results)?)?;
     let output = arguments.output.clone().unwrap_or_else(|| target_dir().join("report"));
     fs::create_dir_all(&output)?;
-    for (name, text) in [
-        ("index.html", &page),
-        ("overview.svg", &overview),
-        ("comparison.md", &comparison),
-        ("summary.md", &summary),
-    ] {
+    for (name, text) in [("index.html", &page), ("comparison.md", &comparison)] {
         let path = output.join(name);
         fs::write(&path, text).with_context(|| format!("writing {}", path.display()))?;
         println!("{}", path.display());
@@ -51,12 +41,14 @@ pub(crate) fn all(arguments: &ReportArguments) -> Result<()> {
     if arguments.update_docs {
         ensure_publishable(&results)?;
         fs::write(PAGE, page)?;
-        fs::write(OVERVIEW, overview)?;
-        for (path, text) in [(COMPARISON, comparison), (SUMMARY, summary)] {
-            fs::write(path, with_comparison(&fs::read_to_string(path)?, &text).context(path)?)?;
-        }
+        update(COMPARISON, &comparison)?;
     }
     Ok(())
+}
+
+/// Replaces the generated part of a document.
+pub(crate) fn update(path: &'static str, text: &str) -> Result<()> {
+    Ok(fs::write(path, with_comparison(&fs::read_to_string(path)?, text).context(path)?)?)
 }
 
 /// The backends, as the figures name them.
@@ -88,16 +80,15 @@ fn gaps_in(page: &str, comparison: &str) -> Vec<String> {
     rows.chain(charts).map(str::to_owned).collect()
 }
 
-/// Checks that the documents have their markers, and the comparison a table between them.
+/// Checks that the documents have their markers, and a table between them.
 pub(crate) fn check() -> Result<()> {
-    let text = fs::read_to_string(COMPARISON)?;
-    let table = text.split_once(BEGIN).and_then(|(_, rest)| rest.split_once(END));
-    ensure!(
-        table.is_some_and(|(table, _)| table.contains("| --- |")),
-        "{COMPARISON} has no table between its markers: run cargo xtask report --update-docs"
-    );
-    with_comparison(&text, "").context(COMPARISON)?;
-    with_comparison(&fs::read_to_string(SUMMARY)?, "").context(SUMMARY).map(drop)
+    for path in [COMPARISON, "README.md", "bench/README.md"] {
+        let text = fs::read_to_string(path)?;
+        let emptied = with_comparison(&text, "").context(path)?;
+        let has_table = text.matches("| --- ").count() > emptied.matches("| --- ").count();
+        ensure!(has_table, "{path} has no table between its markers: see bench/README.md");
+    }
+    Ok(())
 }
 
 fn with_comparison(document: &str, comparison: &str) -> Result<String> {
@@ -108,21 +99,15 @@ fn with_comparison(document: &str, comparison: &str) -> Result<String> {
     Ok(format!("{before}{BEGIN}\n{}\n\n{END}{after}", comparison.trim()))
 }
 
-fn overview(figures: &[Figure]) -> Result<String> {
-    let usual: Vec<_> = figures.iter().filter(|it| is_usual(figures, it) && !it.is_tuned()).collect();
-    overview::draw(&usual, usual_servers(figures))
-}
-
-/// The page, and the comparison and its summary in Markdown.
-fn render(figures: Vec<Figure>) -> Result<[String; 3]> {
+/// The page, and the comparison in Markdown.
+fn render(figures: Vec<Figure>) -> Result<[String; 2]> {
     let run = run::describe(&figures);
     let all = Arc::new(figures);
     let mut env = Environment::new();
     env.set_undefined_behavior(minijinja::UndefinedBehavior::Strict);
     env.add_template("page.html", include_str!("report/page.html"))?;
     env.add_template("comparison.md", include_str!("report/comparison.md.jinja"))?;
-    env.add_template("summary.md", include_str!("report/summary.md.jinja"))?;
-    env.add_global("style", Value::from_safe_string(include_str!("report/style.css").to_owned()));
+    env.add_global("style", Value::from_safe_string(STYLE.to_owned()));
     env.add_global("run", Value::from_serialize(run));
     let figures = Arc::clone(&all);
     env.add_function("chart", move |title: &str, bench: &str, case: &str, measure: &str, options: Kwargs| {
@@ -149,10 +134,9 @@ fn render(figures: Vec<Figure>) -> Result<[String; 3]> {
         let tuning = options.get::<Option<&str>>("tuning")?.unwrap_or_default();
         cell(&figures, backend, (bench, case), what, tuning, options.get::<Option<&str>>("beside")?)
     });
-    let context = context! { servers => usual_servers(&all), goals => goals(&all) };
+    let context = context! { servers => usual_servers(&all) };
     let render = |name| env.get_template(name)?.render(&context);
-    let rendered =
-        render("page.html").and_then(|page| Ok([page, render("comparison.md")?, render("summary.md")?]));
+    let rendered = render("page.html").and_then(|page| Ok([page, render("comparison.md")?]));
     rendered.context("a template of the report")
 }
 
@@ -248,7 +232,6 @@ fn table(figures: &[Figure], kind: &str, bench: &str) -> Vec<Vec<String>> {
                 format!("{} × {}", figure.samples, short(figure.iterations / figure.samples as f64)),
                 figure.raw_ns.map(time).unwrap_or_default(),
                 figure.compared(),
-                figure.goal.as_ref().map(figure::Goal::to_string).unwrap_or_default(),
             ],
             "costs" => {
                 figure.cost.as_ref()?;
@@ -265,22 +248,4 @@ fn table(figures: &[Figure], kind: &str, bench: &str) -> Vec<Vec<String>> {
         Some([vec![figure.title(), figure.case.clone()], cells].concat())
     };
     figures.iter().filter(|figure| figure.bench == bench).filter_map(row).collect()
-}
-
-/// How many goals were reached, and the figures that missed theirs.
-fn goals(figures: &[Figure]) -> Value {
-    let goals = figures.iter().filter_map(|figure| Some((figure, figure.goal.as_ref()?)));
-    let judged: Vec<_> = goals.filter(|(_, goal)| goal.reached.is_some()).collect();
-    let missed = judged.iter().filter(|(_, goal)| goal.reached == Some(false));
-    let missed = missed.map(|(figure, goal)| {
-        vec![
-            figure.bench.clone(),
-            figure.title(),
-            figure.case.clone(),
-            goal.aim.clone(),
-            goal.measured.clone(),
-        ]
-    });
-    let missed: Vec<_> = missed.collect();
-    context! { all => judged.len(), reached => judged.len() - missed.len(), missed }
 }

@@ -1,7 +1,7 @@
 // A member of a github.com/hashicorp/raft cluster with BoltDB, for comparison with this library. It does the same work
 // with a minimal state machine: a map from election name to holder.
 //
-//	peer MODE ID FOLDER ADDRESS...     ID counts from 0; FOLDER "memory" keeps the log in memory
+//	peer MODE ID FOLDER ADDRESS...     ID counts from 0
 //
 // In the MODE "rounds", member 0 leads, and prints {"ev":"ready"} when it can take work. On the input line `rounds C N`, C
 // goroutines each acquire and release their own election N times; it then prints {"ev":"result","elapsed_ns":NS}.
@@ -95,12 +95,10 @@ func run(args []string) error {
 	if err := raft.BootstrapCluster(config, store, store, snapshots, transport, raft.Configuration{Servers: servers}); err != nil {
 		return err
 	}
-	logs := raft.LogStore(store)
-	if folder != "memory" {
-		// The usual setup. Without the cache, the leader reads every entry back from disk for every follower.
-		if logs, err = raft.NewLogCache(512, store); err != nil {
-			return err
-		}
+	// The usual setup. Without the cache, the leader reads every entry back from disk for every follower.
+	logs, err := raft.NewLogCache(512, store)
+	if err != nil {
+		return err
 	}
 	node, err := raft.NewRaft(config, &Holders{held: map[string]string{}}, logs, store, snapshots, transport)
 	if err != nil {
@@ -149,16 +147,7 @@ func run(args []string) error {
 	return lines.Err()
 }
 
-// Store is implemented by both the BoltDB and the in-memory store.
-type Store interface {
-	raft.LogStore
-	raft.StableStore
-}
-
-func open(folder string) (Store, error) {
-	if folder == "memory" {
-		return raft.NewInmemStore(), nil
-	}
+func open(folder string) (*raftboltdb.BoltStore, error) {
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return nil, err
 	}

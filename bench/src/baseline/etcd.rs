@@ -8,18 +8,17 @@ use etcd_client::{
     Client, Compare, CompareOp, EventType, GetOptions, PutOptions, SortOrder, SortTarget, Txn, TxnOp,
     WatchOptions, WatchStream,
 };
-use futures::future::try_join_all;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
 use super::{CURSOR, Create, Raw};
-use crate::clock;
+use crate::{clock, throughput::time_tasks};
 
 /// Longer than any benchmark: the lease only makes the records like those of candidates.
 const LEASE_SECONDS: i64 = 24 * 60 * 60;
 
 /// A client that writes, one that watches, and a lease for the records.
-pub(super) struct RawEtcd {
+pub(crate) struct RawEtcd {
     writer: Client,
     lease: i64,
     /// Watch events with their arrival times, received on a separate task like a waiting campaign.
@@ -29,7 +28,7 @@ pub(super) struct RawEtcd {
 }
 
 impl RawEtcd {
-    pub(super) async fn connect(server: &str) -> Result<Self> {
+    pub(crate) async fn connect(server: &str) -> Result<Self> {
         let writer = Client::connect([server], None).await?;
         let lease = writer.lease_client().grant(LEASE_SECONDS, None).await?.id();
         let watching = Client::connect([server], None).await?;
@@ -54,22 +53,18 @@ impl RawEtcd {
 #[async_trait]
 impl Raw for RawEtcd {
     async fn rounds(&mut self, create: Create, candidates: usize, iters: u64) -> Result<Duration> {
-        let start = clock::now_ns();
         let tasks = (0..candidates).map(|i| {
             let (client, lease) = (self.writer.clone(), self.lease);
-            tokio::spawn(async move {
+            async move {
                 let key = format!("raw/pair/{i}/");
                 for _ in 0..iters {
                     self::create(&client, &key, lease, create).await?;
                     client.kv_client().delete(&*key, None).await?;
                 }
-                anyhow::Ok(())
-            })
+                Ok(())
+            }
         });
-        for done in try_join_all(tasks).await? {
-            done?;
-        }
-        Ok(clock::since(start))
+        time_tasks(tasks).await
     }
 
     async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {

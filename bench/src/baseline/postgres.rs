@@ -5,12 +5,11 @@ use std::{future::poll_fn, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
-use futures::future::try_join_all;
 use tokio::{sync::mpsc, time::sleep};
 use tokio_postgres::{AsyncMessage, Client, NoTls, Statement};
 
 use super::{CURSOR, Create, Raw};
-use crate::clock;
+use crate::{clock, throughput::time_tasks};
 
 const TABLE: &str = "SET client_min_messages = warning;
     CREATE TABLE IF NOT EXISTS raw (session bigint, serial bigint, election text COLLATE \"C\", token bigserial,
@@ -24,7 +23,7 @@ const IS_FIRST: &str =
 const DELETE: &str = "DELETE FROM raw WHERE session = 1 AND serial = $1";
 
 /// A client that writes and one that listens.
-pub(super) struct RawPostgres {
+pub(crate) struct RawPostgres {
     writer: Arc<Client>,
     plain: Statement,
     asking: Statement,
@@ -36,7 +35,7 @@ pub(super) struct RawPostgres {
 }
 
 impl RawPostgres {
-    pub(super) async fn connect(url: &str) -> Result<Self> {
+    pub(crate) async fn connect(url: &str) -> Result<Self> {
         let (writer, connection) = tokio_postgres::connect(url, NoTls).await?;
         tokio::spawn(connection);
         writer.batch_execute(TABLE).await?;
@@ -69,21 +68,17 @@ impl RawPostgres {
 impl Raw for RawPostgres {
     async fn rounds(&mut self, create: Create, candidates: usize, iters: u64) -> Result<Duration> {
         let insert = if create == Create::Plain { &self.plain } else { &self.asking };
-        let start = clock::now_ns();
         let tasks = (0..i64::try_from(candidates)?).map(|serial| {
             let (client, insert, delete) = (self.writer.clone(), insert.clone(), self.delete.clone());
-            tokio::spawn(async move {
+            async move {
                 for _ in 0..iters {
                     client.execute(&insert, &[&serial]).await?;
                     client.execute(&delete, &[&serial]).await?;
                 }
-                anyhow::Ok(())
-            })
+                Ok(())
+            }
         });
-        for done in try_join_all(tasks).await? {
-            done?;
-        }
-        Ok(clock::since(start))
+        time_tasks(tasks).await
     }
 
     async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {

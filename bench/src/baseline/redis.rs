@@ -5,7 +5,6 @@ use std::{sync::LazyLock, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
-use futures::future::try_join_all;
 use redis::{
     AsyncConnectionConfig, Client, IntoConnectionInfo, PushInfo, PushKind, Script,
     aio::MultiplexedConnection, cmd, io::tcp::TcpSettings,
@@ -13,7 +12,7 @@ use redis::{
 use tokio::{sync::mpsc, time::sleep};
 
 use super::{CURSOR, Create, Raw};
-use crate::clock;
+use crate::{clock, throughput::time_tasks};
 
 /// The channel is named after the key. An absent key has the empty value.
 static SWAP: LazyLock<Script> = LazyLock::new(|| {
@@ -63,21 +62,17 @@ async fn swap(writer: &mut MultiplexedConnection, key: &str, expected: &str, val
 impl Raw for RawRedis {
     /// A swap shows that there was no other record, so both kinds of `Create` are the same.
     async fn rounds(&mut self, _create: Create, candidates: usize, iters: u64) -> Result<Duration> {
-        let start = clock::now_ns();
         let tasks = (0..candidates).map(|i| {
             let (mut writer, key) = (self.writer.clone(), format!("raw-{i}"));
-            tokio::spawn(async move {
+            async move {
                 for _ in 0..iters {
                     swap(&mut writer, &key, "", "bench").await?;
                     swap(&mut writer, &key, "bench", "").await?;
                 }
-                anyhow::Ok(())
-            })
+                Ok(())
+            }
         });
-        for done in try_join_all(tasks).await? {
-            done?;
-        }
-        Ok(clock::since(start))
+        time_tasks(tasks).await
     }
 
     async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {

@@ -4,21 +4,20 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use async_trait::async_trait;
-use futures::future::try_join_all;
 use tokio::time::sleep;
 use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, MultiWriteResult};
 
 use super::{CURSOR, Create, Raw};
-use crate::clock;
+use crate::{clock, throughput::time_tasks};
 
 /// A client that writes and one that watches.
-pub(super) struct RawZk {
+pub(crate) struct RawZk {
     writer: Client,
     watcher: Client,
 }
 
 impl RawZk {
-    pub(super) async fn connect(server: &str) -> Result<Self> {
+    pub(crate) async fn connect(server: &str) -> Result<Self> {
         let raw = Self { writer: Client::connect(server).await?, watcher: Client::connect(server).await? };
         raw.writer.mkdir("/raw", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
         raw.watcher.sync("/raw").await?;
@@ -29,10 +28,9 @@ impl RawZk {
 #[async_trait]
 impl Raw for RawZk {
     async fn rounds(&mut self, create: Create, candidates: usize, iters: u64) -> Result<Duration> {
-        let start = clock::now_ns();
         let tasks = (0..candidates).map(|_| {
             let client = self.writer.clone();
-            tokio::spawn(async move {
+            async move {
                 for _ in 0..iters {
                     let path = match create {
                         Create::Plain => plain(&client).await?,
@@ -40,13 +38,10 @@ impl Raw for RawZk {
                     };
                     client.delete(&path, None).await?;
                 }
-                anyhow::Ok(())
-            })
+                Ok(())
+            }
         });
-        for done in try_join_all(tasks).await? {
-            done?;
-        }
-        Ok(clock::since(start))
+        time_tasks(tasks).await
     }
 
     async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {

@@ -20,7 +20,8 @@ pub struct Args {
     #[arg(long, value_delimiter = ',')]
     pub endpoints: Vec<String>,
     /// The URL to connect to, instead of one made of the other arguments.
-    #[arg(long, conflicts_with_all = ["endpoints", "ttl_ms", "data_dir", "tls_dir"])]
+    #[arg(long, env = "DRIVER_URL", hide_env_values = true)]
+    #[arg(conflicts_with_all = ["endpoints", "ttl_ms", "data_dir", "tls_dir"])]
     pub url: Option<String>,
     /// The election; `cycle` and `idle` append `-0`, `-1`, …. For `shards`, the group.
     #[arg(long)]

@@ -25,6 +25,7 @@ pub(super) async fn connect(args: &Args) -> Result<Arc<dyn Coordinator>> {
         return Ok(election::memory::Service::default().connect());
     }
     let url = args.url.clone().map_or_else(|| url(args), Ok)?;
+    crate::install_tls_provider();
     let start = clock::now_ns();
     let mut backoff = Backoff::default();
     loop {

@@ -12,8 +12,8 @@ pub(super) struct ApiServers {
     pub(super) servers: Kubernetes,
     /// The administrator's, at the API server beside the etcd member that leads.
     pub(super) access: Access,
-    /// The address of that server.
-    pub(super) leader: String,
+    /// The index of that server.
+    pub(super) leader: usize,
     /// Their settings, for the report.
     pub(super) flags: String,
     kubeconfig: PathBuf,
@@ -24,8 +24,8 @@ impl ApiServers {
         let etcd = testkit::etcd::EtcdOptions::new().nodes(setting.servers);
         let flags = format!("RBAC, TLS, GOGC=300, an etcd member each with {}", etcd.describe());
         let servers = Kubernetes::start(KubernetesOptions::new().nodes(setting.servers).etcd(etcd)).await?;
-        let leader = servers.endpoints().swap_remove(servers.etcd().leader().await?);
-        let access = servers.namespace().await?.at(&leader);
+        let leader = servers.etcd().leader().await?;
+        let access = servers.namespace().await?.at(&servers.endpoints()[leader]);
         Ok(Self { kubeconfig: access.kubeconfig()?, servers, access, leader, flags })
     }
 

@@ -1,10 +1,11 @@
 //! [`Group`]: the Raft or Paxos group of a bench. Either the first member is embedded in this process and the others are
 //! `driver` processes, or all are `driver` processes, optionally on separate "hosts" (network namespaces).
 
-use std::{path::Path, process::Command, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, process::Command, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use election::Coordinator;
+use futures::future::BoxFuture;
 use testkit::{
     Backend, READY_WITHIN, Tuning, WorkDir,
     net::{Host, Net, NetworkFault, Packets, Rule},
@@ -14,17 +15,20 @@ use testkit::{
 };
 use tokio::sync::Mutex;
 
-use super::Setting;
+use super::{Setting, latency::Latency};
 use crate::{baseline::RawDisk, driver_process::Driver, fsync_counter};
 
 /// The addresses and folders of a group, and the members that run in processes of their own.
 pub(super) struct Group {
     // Fields drop in order: the processes must end before their directories are removed.
-    members: Mutex<Vec<Driver>>,
+    members: Mutex<BTreeMap<usize, Driver>>,
     backend: Backend,
+    ttl: Duration,
     tuning: Option<Tuning>,
     hosts: Vec<Arc<Host>>,
     ports: Vec<Port>,
+    /// The advertised addresses: the ports, or proxies in front of them.
+    pub(super) endpoints: Vec<String>,
     folder: WorkDir,
     certificates: RaftCertificates,
     /// The network of the hosts, if the members are on separate hosts.
@@ -33,88 +37,91 @@ pub(super) struct Group {
 
 impl Group {
     /// Reserves the addresses without starting any member.
-    pub(super) fn new(setting: Setting) -> Result<Self> {
+    pub(super) async fn new(setting: Setting, latency: &mut Latency) -> Result<Self> {
         let net = setting.apart.then(Net::new).transpose()?;
         let hosts = match &net {
             Some(net) => net.hosts("member", setting.servers)?,
             None => vec![Host::loopback(); setting.servers],
         };
-        let ports = hosts.iter().map(|host| host.port(7001)).collect::<Result<_>>()?;
-        let folder = if setting.diskless { WorkDir::in_memory } else { WorkDir::new };
+        let ports: Vec<Port> = hosts.iter().map(|host| host.port(7001)).collect::<Result<_>>()?;
+        let endpoints =
+            latency.advertise(ports.iter().map(|port| port.address().to_string()).collect()).await?;
         Ok(Self {
             members: Mutex::default(),
             backend: setting.backend,
+            ttl: setting.ttl(),
             tuning: setting.tuning,
             hosts,
             ports,
-            folder: folder("bench-raft-")?,
+            endpoints,
+            folder: WorkDir::new("bench-raft-")?,
             certificates: RaftCertificates::new(setting.servers)?,
             net,
         })
     }
 
-    /// Starts the group with its first member in this process, and makes that the Raft leader. `args` gives the
-    /// `driver` arguments of the other members.
-    pub(super) async fn embed(
-        &self,
-        driver: &Path,
-        ttl: Duration,
-        args: impl Fn(usize) -> Vec<String>,
-    ) -> Result<Arc<dyn Coordinator>> {
+    /// Starts member `i` as a process that does not campaign.
+    pub(super) async fn start_member(&self, driver: &Path, i: usize) -> Result<()> {
+        let args = [self.backend.name(), "candidate", "--election", "members", "--url", &self.member_url(i)];
+        self.members.lock().await.insert(i, Driver::start(driver, &args.map(str::to_owned))?);
+        Ok(())
+    }
+
+    /// Takes the process of member `i`. Dropping it kills the member.
+    pub(super) async fn take_member(&self, i: usize) -> Result<Driver> {
+        self.members.lock().await.remove(&i).context("the member is not running")
+    }
+
+    /// Starts the group with its first member in this process, and makes that member the Raft leader.
+    pub(super) async fn embed(&self, driver: &Path) -> Result<Arc<dyn Coordinator>> {
         fsync_counter::install();
-        let others = (1..self.ports.len()).map(|i| Driver::start(driver, &args(i)));
-        *self.members.lock().await = others.collect::<Result<_>>()?;
-        let own = election::connect(&self.member_url(0, ttl)).await?;
-        self.lead_from_here(driver, ttl, args).await?;
+        for i in 1..self.ports.len() {
+            self.start_member(driver, i).await?;
+        }
+        let own = election::connect(&self.member_url(0)).await?;
+        self.lead_from_here(driver).await?;
         Ok(own)
     }
 
     /// Makes the member in this process the Raft leader, so that proposals are not forwarded. That keeps the comparison
     /// fair: hashicorp/raft accepts proposals only on its leader.
-    pub(super) async fn lead_from_here(
-        &self,
-        driver: &Path,
-        ttl: Duration,
-        args: impl Fn(usize) -> Vec<String>,
-    ) -> Result<()> {
-        loop {
-            // The first member is in this process.
-            let Some(other) = self.leader(ttl).await?.checked_sub(1) else { return Ok(()) };
+    pub(super) async fn lead_from_here(&self, driver: &Path) -> Result<()> {
+        while let other @ 1.. = self.leader().await? {
             // A leader that shuts down transfers leadership to one of the other members.
-            let mut members = self.members.lock().await;
-            members.remove(other).end().await?;
-            members.insert(other, Driver::start(driver, &args(other + 1))?);
+            self.take_member(other).await?.end().await?;
+            self.start_member(driver, other).await?;
         }
+        Ok(())
     }
 
     /// Waits for a Raft leader and returns its index, from 0.
-    pub(super) async fn leader(&self, ttl: Duration) -> Result<usize> {
-        let leader = || async { Ok(self.progress(ttl).await?.0) };
+    pub(super) async fn leader(&self) -> Result<usize> {
+        let leader = || async { Ok(self.progress().await?.0) };
         let id = until("a Raft leader", READY_WITHIN, leader).await?;
         // Member ids count from 1.
         Ok(usize::try_from(id)? - 1)
     }
 
     /// The URL of a client of the group.
-    pub(super) fn url(&self, ttl: Duration) -> String {
-        format!("{}&{}", self.base(ttl), self.certificates.query("client"))
+    pub(super) fn url(&self) -> String {
+        format!("{}&{}", self.base(), self.certificates.query("client"))
     }
 
     /// The URL of member `i`, counted from 0.
-    pub(super) fn member_url(&self, i: usize, ttl: Duration) -> String {
-        format!("{}&{}", self.base(ttl), self.member_query(i))
+    pub(super) fn member_url(&self, i: usize) -> String {
+        format!("{}&{}", self.base(), self.member_query(i))
     }
 
     /// The URL without a certificate.
-    fn base(&self, ttl: Duration) -> String {
+    fn base(&self) -> String {
         let scheme = if self.backend == Backend::Paxos { "paxos+tls" } else { "rafts" };
         // Tests run on busy machines.
         let timeout = if self.tuning.is_some() { "&timeout=30s" } else { "" };
         format!(
             "{scheme}://{}?{}&ttl={}ms{timeout}",
-            self.endpoints().join(","),
+            self.endpoints.join(","),
             self.timing(),
-            ttl.as_millis()
+            self.ttl.as_millis()
         )
     }
 
@@ -128,15 +135,15 @@ impl Group {
     }
 
     /// The group's timing, as the backend reads it from the URL.
-    pub(super) fn describe(&self, ttl: Duration) -> Result<String> {
-        let url = self.url(ttl);
+    pub(super) fn describe(&self) -> Result<String> {
+        let url = self.url();
         #[cfg(feature = "paxos")]
         if self.backend == Backend::Paxos {
             return Ok(format!("heartbeat={:?}", url.parse::<election::paxos::Config>()?.heartbeat));
         }
         #[cfg(feature = "raft")]
         {
-            let raft = url.parse::<election_raft::Config>()?.raft;
+            let raft = url.parse::<election::raft::Config>()?.raft;
             let (heartbeat, min, max) = (raft.heartbeat, raft.election_min, raft.election_max);
             Ok(format!("{} (heartbeat {heartbeat:?}, election timeout {min:?} to {max:?})", self.timing()))
         }
@@ -148,12 +155,8 @@ impl Group {
     fn member_query(&self, i: usize) -> String {
         let data =
             if self.backend == Backend::Raft { format!("&data={}", self.data(i)) } else { String::new() };
-        let node = i + 1;
-        format!("node={node}{data}&{}", self.certificates.query(&format!("node-{node}")))
-    }
-
-    pub(super) fn endpoints(&self) -> Vec<String> {
-        self.ports.iter().map(|port| port.address().to_string()).collect()
+        let (node, listen) = (i + 1, self.ports[i].address());
+        format!("node={node}&listen={listen}{data}&{}", self.certificates.query(&format!("node-{node}")))
     }
 
     /// Starts a `driver` on the host of member `i`.
@@ -171,43 +174,42 @@ impl Group {
 
     /// The members that run in processes of their own.
     pub(super) async fn pids(&self) -> Vec<u32> {
-        self.members.lock().await.iter().map(|member| member.id()).collect()
+        self.members.lock().await.values().map(|member| member.id()).collect()
     }
 
     /// How often all members have flushed their logs to disk.
     pub(super) async fn flushes(&self) -> Result<u64> {
         let mut flushes = fsync_counter::total();
-        for member in self.members.lock().await.iter_mut() {
+        for member in self.members.lock().await.values_mut() {
             member.send("flushes")?;
             flushes += member.event("flushes").await?["count"].as_u64().context("no count")?;
         }
         Ok(flushes)
     }
 
-    /// The Raft leader's id, and the total number of committed entries.
-    pub(super) async fn progress(&self, ttl: Duration) -> Result<(Option<u64>, u64)> {
-        #[cfg(feature = "paxos")]
-        if self.backend == Backend::Paxos {
-            let config = self.url(ttl).parse::<election::paxos::Config>()?;
-            let status = config.admin().await?.status().await;
-            // Callers stop the leader next. That would cost the majority while a restarted member has no seat yet.
-            let all_seated = status.members.iter().all(|member| status.is_ready(member.id));
-            return Ok((status.leader.filter(|_| all_seated), status.committed));
-        }
-        #[cfg(feature = "raft")]
-        {
-            let config = self.url(ttl).parse::<election_raft::Config>()?;
-            let status = config.admin().await?.status().await;
-            Ok((status.leader, status.committed))
-        }
-        #[cfg(not(feature = "raft"))]
-        anyhow::bail!("the feature \"raft\" is off: {} has no group", self.url(ttl))
+    /// The Raft leader's id, and the total number of committed entries. Boxed, so that the admin clients are
+    /// compiled once instead of in every benchmark.
+    pub(super) fn progress(&self) -> BoxFuture<'_, Result<(Option<u64>, u64)>> {
+        Box::pin(async {
+            let status: election_embedded::GroupStatus = match self.backend {
+                #[cfg(feature = "paxos")]
+                Backend::Paxos => {
+                    self.url().parse::<election::paxos::Config>()?.admin().await?.status().await
+                }
+                #[cfg(feature = "raft")]
+                Backend::Raft => self.url().parse::<election::raft::Config>()?.admin().await?.status().await,
+                backend => Err(anyhow::anyhow!("the feature `{backend}` is disabled"))?,
+            };
+            // Callers stop a member next. That would cost the majority while a restarted member is still rejoining.
+            let all_ready = status.members.iter().all(|member| status.is_ready(member.id));
+            Ok((status.leader.filter(|_| all_ready), status.committed))
+        })
     }
 
     /// The group's `driver` arguments of member `i`.
     pub(super) fn member_args(&self, i: usize) -> Vec<String> {
         let tls = self.certificates.folder().display().to_string();
-        let mut args = vec!["--endpoints".into(), self.endpoints().join(","), "--tls-dir".into(), tls];
+        let mut args = vec!["--endpoints".into(), self.endpoints.join(","), "--tls-dir".into(), tls];
         match self.backend {
             Backend::Paxos => args.push("--member".into()),
             _ => args.extend(["--data-dir".into(), self.data(i)]),

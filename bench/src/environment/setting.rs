@@ -2,8 +2,9 @@
 
 use std::{fmt, time::Duration};
 
+use clap::ValueEnum;
 use testkit::{
-    Backend, Tuning, WorkDir,
+    Backend, Tuning,
     need::{self, Tool},
 };
 
@@ -17,23 +18,36 @@ pub struct Setting {
     /// The servers' timeouts. Sessions use the shortest TTL that these allow. With `None`, the servers and this
     /// library have their default settings.
     pub tuning: Option<Tuning>,
-    /// Whether the data directories are in memory (tmpfs).
-    pub diskless: bool,
     /// Whether each server has a network namespace of its own (a "host"), so that it can be partitioned.
     pub apart: bool,
+    /// Whether the members of a Raft or Paxos group are dedicated servers, so that all candidates are clients.
+    pub dedicated: bool,
+    /// Whether every link has a round trip of 10 ms. Supported on etcd, ZooKeeper and Raft.
+    pub delayed: bool,
+    /// A TTL that overrides the default and the tuning.
+    pub fixed_ttl: Option<Duration>,
 }
 
 impl Setting {
     /// A setting for tests: default servers, and a short TTL.
     #[must_use]
     pub fn new(backend: Backend, servers: usize) -> Self {
-        Self { backend, servers, tuning: Some(Tuning::Usual), diskless: false, apart: false }
+        Self {
+            backend,
+            servers,
+            tuning: Some(Tuning::Usual),
+
+            apart: false,
+            dedicated: false,
+            delayed: false,
+            fixed_ttl: None,
+        }
     }
 
     /// Whether the servers are embedded in the candidates' processes.
     #[must_use]
     pub fn is_embedded(self) -> bool {
-        self.backend.is_embedded()
+        self.backend.is_embedded() && !self.dedicated
     }
 
     /// Whether there is a raw limit to compare with: servers or a disk that can be measured without this library.
@@ -54,17 +68,17 @@ impl Setting {
         Self { tuning: Some(tuning), ..self }
     }
 
+    /// Uses a TTL long enough for a busy machine, for tests that do not wait for session expiry.
+    #[must_use]
+    pub fn with_long_ttl(self) -> Self {
+        // Five seconds are the longest that Paxos allows.
+        let seconds = if self.backend == Backend::Paxos { 5 } else { 10 };
+        Self { fixed_ttl: Some(Duration::from_secs(seconds)), ..self }
+    }
+
     /// The tuning of etcd's and ZooKeeper's servers.
     pub(super) fn server_tuning(self) -> Tuning {
         self.tuning.unwrap_or(Tuning::Usual)
-    }
-
-    /// The same on tmpfs, which shows the cost of the disk. `None` unless the backend is Raft and tmpfs is
-    /// available.
-    #[must_use]
-    pub fn diskless(self) -> Option<Self> {
-        let possible = self.backend == Backend::Raft && WorkDir::has_memory();
-        possible.then_some(Self { diskless: true, ..self })
     }
 
     /// The same with each member on its own host, so that a firewall can cut the links between members. `None` unless
@@ -75,10 +89,10 @@ impl Setting {
         possible.then_some(Self { apart: true, ..self })
     }
 
-    /// The backend's default TTL, or that of the tuning.
+    /// The fixed TTL if there is one, otherwise the tuning's TTL or the backend's default.
     #[must_use]
     pub fn ttl(self) -> Duration {
-        match (self.backend, self.tuning) {
+        self.fixed_ttl.unwrap_or_else(|| match (self.backend, self.tuning) {
             #[cfg(feature = "etcd")]
             (Backend::Etcd, None) => election::etcd::Config::default().session.ttl,
             #[cfg(feature = "zk")]
@@ -97,7 +111,7 @@ impl Setting {
             (Backend::S3, None) => election::s3::Config::default().session.ttl,
             (backend, Some(tuning)) => backend.ttl(tuning),
             (backend, None) => backend.ttl(Tuning::Usual),
-        }
+        })
     }
 
     /// Whether that many elections or waiting candidates are measured. On Kubernetes each held election costs a write per
@@ -105,16 +119,6 @@ impl Setting {
     #[must_use]
     pub fn is_measured_with(self, count: usize) -> bool {
         !matches!(self.backend, Backend::Kubernetes | Backend::S3) || count <= 100
-    }
-
-    /// The goal for a handover, as a multiple of the baseline. On Kubernetes and Redis it takes two writes and an event.
-    #[must_use]
-    pub fn handover_goal(self) -> f64 {
-        match self.backend {
-            Backend::Kubernetes => 3.5,
-            Backend::Redis => 3.0,
-            _ => 1.5,
-        }
     }
 }
 
@@ -144,25 +148,13 @@ pub fn is_available(backend: Backend) -> bool {
         Backend::Raft => cfg!(feature = "raft"),
         Backend::Paxos => cfg!(feature = "paxos"),
     };
-    is_built && backend.is_installed()
+    is_built && if backend == Backend::Zk { need::has(Tool::OldestZooKeeper) } else { backend.is_installed() }
 }
 
 /// Every backend that can run here, with default settings, on each of these numbers of servers.
 #[must_use]
 pub fn settings(servers: &[usize]) -> Vec<Setting> {
-    let backends = [
-        Backend::Memory,
-        Backend::Etcd,
-        Backend::Zk,
-        Backend::Raft,
-        Backend::Paxos,
-        Backend::Postgres,
-        Backend::Kubernetes,
-        Backend::Redis,
-        Backend::S3,
-    ]
-    .into_iter()
-    .filter(|it| is_available(*it));
+    let backends = Backend::value_variants().iter().copied().filter(|it| is_available(*it));
     let on = |backend| {
         // The in-memory backend has no servers, and Redis and S3 have one, so each gets one setting.
         let counts =

@@ -10,7 +10,7 @@ use super::samples::{Sample, Samples};
 /// The measurement of one idle process. An iteration is a second, and its time is the processor time in it.
 #[derive(Clone, Debug, Default)]
 pub struct Idle {
-    samples: Vec<Sample>,
+    pub(super) samples: Samples,
     wakeups: u64,
     resident: u64,
 }
@@ -27,7 +27,7 @@ pub(super) struct IdleCost {
 impl Idle {
     /// Adds a sample of that many seconds, and the resident memory at its end.
     pub fn add(&mut self, seconds: u64, spent: Spent, resident: u64) {
-        self.samples.push(Sample { iters: seconds, time: spent.processor, ..Sample::default() });
+        self.samples.0.push(Sample { iters: seconds, time: spent.processor, ..Sample::default() });
         self.wakeups += spent.wakeups;
         self.resident = resident;
     }
@@ -35,20 +35,11 @@ impl Idle {
     /// The processor time of all samples.
     #[must_use]
     pub fn processor(&self) -> Duration {
-        self.samples.iter().map(|sample| sample.time).sum()
-    }
-
-    /// Its samples, each with the one that `other` has of the same seconds.
-    pub(super) fn samples(&self, other: Option<&Self>) -> Samples {
-        let mut samples = self.samples.clone();
-        for (own, other) in samples.iter_mut().zip(other.into_iter().flat_map(|other| &other.samples)) {
-            own.others.push(other.time);
-        }
-        Samples(samples)
+        self.samples.0.iter().map(|sample| sample.time).sum()
     }
 
     pub(super) fn cost(&self) -> IdleCost {
-        let seconds: u64 = self.samples.iter().map(|sample| sample.iters).sum();
+        let seconds: u64 = self.samples.0.iter().map(|sample| sample.iters).sum();
         IdleCost { wakeups: self.wakeups as f64 / seconds as f64, resident: self.resident }
     }
 }

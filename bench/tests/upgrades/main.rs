@@ -33,8 +33,9 @@ async fn start(backend: Backend, servers: usize) -> Result<Option<(Environment, 
         return Ok(None);
     }
     let Some(earlier) = earlier_build::driver() else { return Ok(None) };
-    let environment = Environment::start(Setting::new(backend, servers), PRESENT.as_ref()).await?;
-    Ok(Some((environment.with_ttl(TTL), [earlier, PRESENT.as_ref()])))
+    let setting = Setting { fixed_ttl: Some(TTL), ..Setting::new(backend, servers) };
+    let environment = Environment::start(setting, PRESENT.as_ref()).await?;
+    Ok(Some((environment, [earlier, PRESENT.as_ref()])))
 }
 
 /// The arguments of a candidate. An embedded group gets the default timings, because the benches' fail on a busy machine.
@@ -222,7 +223,7 @@ async fn upgrade_a_group_of(backend: Backend) -> Result<()> {
         members.insert(i, member(present, i)?);
         members[i].event("ready").await?;
         // On Paxos this waits until the member votes again.
-        environment.raft_leader().await?;
+        environment.consensus_leader().await?;
         leader.resign_to(&mut next, &mut last).await?;
         std::mem::swap(&mut leader, &mut next);
     }

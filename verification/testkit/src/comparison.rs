@@ -49,10 +49,7 @@ Exit codes:
   0  every trial was made
   1  some could not be made: the table has fewer, or none of them";
 
-const DOCUMENTS: [&str; 2] = [
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/faults.md"),
-    concat!(env!("CARGO_MANIFEST_DIR"), "/../../README.md"),
-];
+const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/faults.md");
 
 const CANDIDATES: usize = 3;
 
@@ -96,7 +93,7 @@ pub struct Args {
     /// Resume from this results file, running only the missing trials
     #[arg(long, value_name = "FILE")]
     results: Option<PathBuf>,
-    /// Write the tables of docs/faults.md and README.md, between their markers. The results must have every cell of them
+    /// Write the tables of docs/faults.md, between their markers. The results must have every cell of them
     #[arg(long)]
     update_docs: bool,
 }
@@ -230,9 +227,7 @@ pub async fn run(args: &Args) -> Result<()> {
         results.display()
     );
     if args.update_docs {
-        for path in DOCUMENTS {
-            fs::write(path, document::with_tables(&fs::read_to_string(path)?, &table)?)?;
-        }
+        fs::write(DOCUMENT, document::with_tables(&fs::read_to_string(DOCUMENT)?, &table)?)?;
     }
     Ok(())
 }

@@ -299,7 +299,8 @@ fn cached(name: &str) -> Option<PathBuf> {
 ///
 /// They must come first on the class path, because the manifest of `zookeeper.jar` also names the distribution's
 /// `zookeeper-jute.jar`.
-pub(crate) fn current_zookeeper() -> Option<[PathBuf; 2]> {
+#[must_use]
+pub fn current_zookeeper() -> Option<[PathBuf; 2]> {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/zookeeper");
     let jars = ["zookeeper-jute.jar", "zookeeper.jar"].map(|jar| folder.join(jar));
     jars.iter().all(|jar| jar.is_file()).then_some(jars)

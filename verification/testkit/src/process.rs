@@ -57,7 +57,8 @@ impl Process {
     /// When it cannot be started.
     pub fn start_directly(mut command: Command, prepare: impl FnOnce(&mut Command)) -> Result<Self> {
         prepare(&mut command);
-        let what = format!("cannot start {command:?}");
+        // The arguments and the environment may contain a password.
+        let what = format!("cannot start {}", command.get_program().display());
         Ok(Self { child: Mutex::new(spawn(command).context(what)?) })
     }
 

@@ -14,9 +14,6 @@ use std::{
 use anyhow::{Context, Result, anyhow};
 use tempfile::TempDir;
 
-/// Where Linux has a file system in memory.
-const MEMORY: &str = "/dev/shm";
-
 /// The directory for folders saved by [`WorkDir::keep`]. It is never cleaned up.
 const KEPT: &str = "kept";
 
@@ -32,28 +29,9 @@ impl WorkDir {
     /// # Errors
     /// When the temporary folder of the system cannot be written to.
     pub fn new(prefix: &str) -> Result<Self> {
-        Self::within(home()?, prefix)
-    }
-
-    /// The same in memory, where a flush to disk costs nothing.
-    ///
-    /// # Errors
-    /// When there is no file system in memory: see [`has_memory`](Self::has_memory).
-    pub fn in_memory(prefix: &str) -> Result<Self> {
-        static HOME: OnceLock<Result<Home, String>> = OnceLock::new();
-        Self::within(home_in(&HOME, Path::new(MEMORY))?, prefix)
-    }
-
-    /// Whether the system has a file system in memory.
-    #[must_use]
-    pub fn has_memory() -> bool {
-        Path::new(MEMORY).is_dir()
-    }
-
-    fn within(home: &Path, prefix: &str) -> Result<Self> {
         let mut builder = tempfile::Builder::new();
         builder.prefix(prefix).disable_cleanup(env::var_os("TESTKIT_KEEP").is_some());
-        let folder = builder.tempdir_in(home).context("cannot create a temporary folder")?;
+        let folder = builder.tempdir_in(home()?).context("cannot create a temporary folder")?;
         Ok(Self { folder })
     }
 
@@ -86,8 +64,11 @@ struct Home {
 
 fn home() -> Result<&'static Path> {
     static HOME: OnceLock<Result<Home, String>> = OnceLock::new();
-    let chosen = env::var_os("TESTKIT_DIR").map(PathBuf::from);
-    home_in(&HOME, &chosen.unwrap_or_else(|| on_disk(env::temp_dir())))
+    let place = || env::var_os("TESTKIT_DIR").map_or_else(|| on_disk(env::temp_dir()), PathBuf::from);
+    match HOME.get_or_init(|| make_home(&place()).map_err(|error| format!("{error:#}"))) {
+        Ok(home) => Ok(&home.folder),
+        Err(message) => Err(anyhow!("{message}")),
+    }
 }
 
 /// Prefers `/var/tmp` if `usual` is in memory, so that a server's fsync has a realistic cost.
@@ -96,13 +77,6 @@ fn on_disk(usual: PathBuf) -> PathBuf {
     const IN_MEMORY: i64 = 0x0102_1994;
     let in_memory = rustix::fs::statfs(&usual).is_ok_and(|system| system.f_type == IN_MEMORY);
     if in_memory { "/var/tmp".into() } else { usual }
-}
-
-fn home_in(home: &'static OnceLock<Result<Home, String>>, place: &Path) -> Result<&'static Path> {
-    match home.get_or_init(|| make_home(place).map_err(|error| format!("{error:#}"))) {
-        Ok(home) => Ok(&home.folder),
-        Err(message) => Err(anyhow!("{message}")),
-    }
 }
 
 fn make_home(place: &Path) -> Result<Home> {
@@ -139,7 +113,7 @@ mod tests {
 
     #[test]
     fn a_disk_is_taken_where_the_usual_place_is_in_memory() {
-        assert_eq!(on_disk(MEMORY.into()), Path::new("/var/tmp"));
+        assert_eq!(on_disk("/dev/shm".into()), Path::new("/var/tmp"));
         assert_eq!(on_disk("/var/tmp".into()), Path::new("/var/tmp"));
     }
 

@@ -37,11 +37,9 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("fuzz", &["election", "election-embedded"]),
     ("models", &[]),
     ("sim", &["election-core", "election-embedded", "election-paxos", "election-raft", "history"]),
-    (
-        "bench",
-        &["elect", "election", "election-core", "election-etcd", "election-zk", "election-raft", "testkit"],
-    ),
+    ("bench", &["elect", "election", "election-core", "election-embedded", "testkit"]),
     ("examples", &["election", "election-core"]),
+    ("bench-hint", &[]),
     ("xtask", &[]),
 ];
 
@@ -149,13 +147,7 @@ mod tests {
 
     fn package(name: &str, dependencies: &[&str]) -> Package {
         let dependencies = dependencies.iter().map(|&name| name.to_owned()).collect();
-        Package {
-            name: name.to_owned(),
-            dependencies,
-            features: Vec::new(),
-            tests: Vec::new(),
-            benches: Vec::new(),
-        }
+        Package { name: name.to_owned(), dependencies, features: Vec::new(), tests: Vec::new() }
     }
 
     #[test]

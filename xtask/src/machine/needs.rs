@@ -197,6 +197,20 @@ pub(crate) const PEERS: &[Need] = &[
     }),
 ];
 
+/// What `cargo xtask compare` needs to build the benchmarks, and to start the servers of `backends`.
+pub(crate) fn comparison(builds_etcd: bool, backends: &[&str]) -> Vec<Need> {
+    let servers = backends.iter().flat_map(|backend| match *backend {
+        // Java and the distribution's ZooKeeper are sufficient.
+        "zk" => &ZOOKEEPER[..2],
+        "postgres" => POSTGRES,
+        "kubernetes" => KUBERNETES,
+        "redis" => REDIS,
+        "s3" => MINIO,
+        _ => &[],
+    });
+    servers.copied().chain([COMPILER]).chain(builds_etcd.then_some(PROTOC)).collect()
+}
+
 /// What faults on any backend need, but for [`KUBERNETES`].
 pub(crate) fn chaos() -> Vec<Need> {
     [BUILD, OLDEST_ETCD, ZOOKEEPER, POSTGRES, PGBOUNCER, REDIS, NAMESPACES, FAKETIME].concat()

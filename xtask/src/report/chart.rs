@@ -1,4 +1,4 @@
-//! One chart: a bar for each figure, with the range of its samples, its baseline and its goal.
+//! One chart: a bar for each figure, with the range of its samples and its baseline.
 
 use std::error::Error;
 
@@ -39,7 +39,7 @@ pub(super) fn draw(title: &str, measure: Measure, figures: &[&Figure], widest: &
 }
 
 /// The value of a bar of full length. One or two values far above all others are off the scale.
-pub(super) fn longest_bar(mut values: Vec<f64>) -> f64 {
+fn longest_bar(mut values: Vec<f64>) -> f64 {
     values.sort_by(f64::total_cmp);
     match values[..] {
         [.., _, third, second, _] if third > 0.0 && second > third * 50.0 => third * 1.4,
@@ -108,15 +108,6 @@ fn bars<'a>(
         let range = figure.range(measure).map(|(low, high)| line([(low, middle()), (high, middle())], 1));
         let raw = raw(figure, measure).map(|raw| line([(raw, top()), (raw, bottom())], 3));
         chart.draw_series(range.into_iter().chain(raw))?;
-        let goal = figure
-            .goal
-            .as_ref()
-            .and_then(|goal| goal.at)
-            .filter(|goal| measure == Measure::Time && *goal < end);
-        if let Some(goal) = goal {
-            let ends = [(goal, top()), (goal, bottom())];
-            chart.draw_series(DashedLineSeries::new(ends, 4, 3, TEXT.stroke_width(2)))?;
-        }
         let (x, y) = chart.backend_coord(&(end, middle()));
         if value > end {
             let style = font(13).pos(Pos::new(HPos::Right, VPos::Center));

@@ -1,6 +1,6 @@
 //! [`Figure`]: one thing that was measured, as `bench/src/suite/record.rs` writes it to `figure.json`.
 
-use std::{fmt, fs, path::Path, str::FromStr};
+use std::{fs, path::Path, str::FromStr};
 
 use anyhow::{Context, Result, ensure};
 use serde::Deserialize;
@@ -42,7 +42,6 @@ pub(super) struct Figure {
     /// Another implementation that was sampled in the same way, and this figure's time divided by its time.
     pub(super) competitor: Option<String>,
     pub(super) times_competitor: Option<f64>,
-    pub(super) goal: Option<Goal>,
     pub(super) quick: bool,
     pub(super) cost: Option<Cost>,
     pub(super) idle: Option<Idle>,
@@ -50,16 +49,6 @@ pub(super) struct Figure {
     /// Seconds since 1970.
     pub(super) ended: u64,
     pub(super) context: Machine,
-}
-
-#[derive(Debug, Clone, Deserialize)]
-pub(super) struct Goal {
-    pub(super) aim: String,
-    pub(super) measured: String,
-    /// A time that must not be exceeded, in nanoseconds.
-    pub(super) at: Option<f64>,
-    /// `None` if what it is compared with was not measured.
-    pub(super) reached: Option<bool>,
 }
 
 /// Totals of all operations.
@@ -123,7 +112,7 @@ pub(super) struct Machine {
 /// A quantity derived from a figure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum Measure {
+pub(crate) enum Measure {
     Time,
     P99,
     Rate,
@@ -199,7 +188,7 @@ impl Figure {
 
     /// The TTL, if the figure depends on it.
     pub(super) fn ttl(&self) -> Option<String> {
-        let expires = ["crash", "crash beside the Raft leader", "pause", "cut link"]
+        let expires = ["crash", "crash with the consensus leader", "pause", "cut link"]
             .iter()
             .any(|case| self.is_case(case));
         self.servers.as_ref().filter(|_| expires).map(Servers::ttl)
@@ -267,17 +256,6 @@ impl Figure {
             .map(|(times, id)| format!("{} × {}", self.ratio(times), plain_name(id)));
         both.collect::<Vec<_>>().join(", ")
     }
-
-    /// Replaces the benches' ids in the goal with the report's names.
-    fn with_plain_goal(mut self) -> Self {
-        if let Some(goal) = &mut self.goal {
-            goal.aim = goal.aim.replace(" raw", " baseline");
-            if let Some(id) = self.competitor.as_deref() {
-                goal.aim = goal.aim.replace(id, &plain_name(id));
-            }
-        }
-        self
-    }
 }
 
 /// `zk` for `zk-fast-3`.
@@ -288,12 +266,11 @@ fn without_setting(subject: &str) -> &str {
 }
 
 /// What a reader calls a subject: `bare campaigns on ZooKeeper` for `asking-zk-3`.
-fn plain_name(subject: &str) -> String {
+pub(crate) fn plain_name(subject: &str) -> String {
     let id = without_setting(subject);
     match id.split_once('-') {
         Some(("asking", backend)) => format!("bare campaigns on {}", plain_name(backend)),
         Some(("handover" | "handovers", backend)) => format!("handovers on {}", plain_name(backend)),
-        Some(("other", backend)) => format!("another build on {}", plain_name(backend)),
         Some(("advisory", "lock")) => "advisory lock".to_owned(),
         Some(("set", "nx")) => "SET NX".to_owned(),
         Some(("go", "etcd")) => "Go election on etcd".to_owned(),
@@ -303,24 +280,13 @@ fn plain_name(subject: &str) -> String {
     }
 }
 
-impl fmt::Display for Goal {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = match self.reached {
-            Some(true) => "reached",
-            Some(false) => "missed",
-            None => "what it is compared with was not measured",
-        };
-        write!(f, "{}: {verdict}", self.aim)
-    }
-}
-
 /// Every figure below criterion's folder: etcd, ZooKeeper, Raft, then what they are compared with.
 pub(super) fn read(folder: &Path) -> Result<Vec<Figure>> {
     let mut figures = Vec::new();
     find(folder, &mut figures)?;
     ensure!(
         !figures.is_empty(),
-        "{} has no figure: run cargo bench -p bench, or cargo xtask bench",
+        "{} has no figure: run cargo bench -p bench --features matrix, or cargo xtask bench",
         folder.display()
     );
     let order = |figure: &Figure| {
@@ -344,7 +310,7 @@ fn find(folder: &Path, figures: &mut Vec<Figure>) -> Result<()> {
         if path.is_dir() {
             find(&path, figures)?;
         } else if path.ends_with("figure.json") {
-            let figure = serde_json::from_slice(&fs::read(&path)?).map(Figure::with_plain_goal);
+            let figure = serde_json::from_slice(&fs::read(&path)?);
             let damaged = || format!("{} is damaged or of another version: measure again", path.display());
             figures.push(figure.with_context(damaged)?);
         }
@@ -353,7 +319,7 @@ fn find(folder: &Path, figures: &mut Vec<Figure>) -> Result<()> {
 }
 
 /// A number with its unit.
-pub(super) fn show(measure: Measure, value: f64) -> String {
+pub(crate) fn show(measure: Measure, value: f64) -> String {
     match measure {
         Measure::Time | Measure::P99 | Measure::Processor | Measure::HeldProcessor => {
             let units = [(1e9, "s"), (1e6, "ms"), (1e3, "µs"), (1.0, "ns")];

@@ -1,7 +1,7 @@
 //! The machine, time and commit of a bench run.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     time::{Duration, UNIX_EPOCH},
 };
 
@@ -39,7 +39,6 @@ pub(super) fn describe(figures: &[Figure]) -> Run {
     let busy = contexts().filter_map(|at| Some((at.busy?, at.cores))).max_by(|a, b| a.0.total_cmp(&b.0));
     let (busy, cores) = busy.unwrap_or_default();
     let quick = figures.iter().filter(|figure| figure.quick).count();
-    let change = change(figures);
     #[expect(clippy::cast_precision_loss, reason = "a number of processors")]
     let is_busy = busy > cores as f64 * 0.2;
     let flaws = [
@@ -50,17 +49,9 @@ pub(super) fn describe(figures: &[Figure]) -> Run {
             "The sources differed from the commit (marked +).".into(),
         ),
         (machines.len() > 1, "The figures are of several machines: do not compare them.".into()),
-        (quick > 0, format!("{quick} of {} figures were measured with BENCH_QUICK.", figures.len())),
+        (quick > 0, format!("{quick} of {} figures were measured with --quick.", figures.len())),
     ];
-    let warnings = [
-        (is_busy, format!("Other programs used {busy:.1} of {cores} processors when a bench began.")),
-        (
-            change > 1.5,
-            format!(
-                "The machine's speed changed by a factor of {change:.1} during the run: compare ratios, not times."
-            ),
-        ),
-    ];
+    let warning = format!("Other programs used {busy:.1} of {cores} processors when a bench began.");
     Run {
         count: figures.len(),
         when: format!("{} to {}", date(first), date(last)),
@@ -70,7 +61,7 @@ pub(super) fn describe(figures: &[Figure]) -> Run {
         busy: format!("{busy:.1}"),
         servers: figures.iter().filter_map(row).collect(),
         flaws: flaws.into_iter().filter_map(|(holds, text)| holds.then_some(text)).collect(),
-        warnings: warnings.into_iter().filter_map(|(holds, text)| holds.then_some(text)).collect(),
+        warnings: Vec::from_iter(is_busy.then_some(warning)),
     }
 }
 
@@ -84,18 +75,6 @@ fn row(figure: &Figure) -> Option<[String; 5]> {
         servers.ttl(),
         servers.flags.clone(),
     ])
-}
-
-/// How much the machine's speed varied during the run: slowest time over fastest for identical work. That work is the
-/// raw limit of the bench `observe`, which is one deletion and its notification in every case.
-fn change(figures: &[Figure]) -> f64 {
-    let mut extremes: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
-    for figure in figures.iter().filter(|figure| figure.bench == "observe") {
-        let Some(raw) = figure.raw_ns else { continue };
-        let (fastest, slowest) = extremes.entry(&figure.subject).or_insert((raw, raw));
-        (*fastest, *slowest) = (fastest.min(raw), slowest.max(raw));
-    }
-    extremes.values().map(|(fastest, slowest)| slowest / fastest).fold(1.0, f64::max)
 }
 
 /// `2026-11-24 20:15 UTC`.

@@ -29,14 +29,7 @@ fn write(folder: &TempDir, bench: &str, subject: &str, case: &str, special: Valu
 #[test]
 fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
     let folder = TempDir::new().unwrap();
-    let goal = json!({ "aim": "≤ 1.5 × raw", "measured": "2.00", "reached": false });
-    write(
-        &folder,
-        "handover",
-        "zk-3",
-        "queued 30 ms ago",
-        json!({ "goal": goal, "raw_ns": 1e6, "times_raw": 2.0 }),
-    );
+    write(&folder, "handover", "zk-3", "queued 30 ms ago", json!({ "raw_ns": 1e6, "times_raw": 2.0 }));
     write(&folder, "failover", "raft-fast-3", "pause", json!({ "servers": servers(100), "median": 1.5e8 }));
     write(&folder, "failover", "paxos-fast-3", "pause", json!({ "servers": servers(100), "median": 1.1e8 }));
     let held = json!({ "seconds": 10, "own_cpu_s": 0.1, "bytes_each": 1536, "tasks": 1, "threads": 0 });
@@ -51,17 +44,16 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         json!({ "competitor": "hashicorp-raft-3", "times_competitor": 0.5 }),
     );
     write(&folder, "cycle", "asking-zk-3", "1", json!({}));
-    let goal = json!({ "aim": "≥ 0.5 × the rate of handovers-etcd-3", "measured": "1.00", "reached": true });
     write(
         &folder,
         "shards",
         "etcd-3",
         "join, 70 on 7",
-        json!({ "goal": goal, "competitor": "handovers-etcd-3" }),
+        json!({ "competitor": "handovers-etcd-3", "times_competitor": 1.0 }),
     );
     let idle = json!({ "idle": { "wakeups": 4.25, "resident": 7 << 20 } });
     write(&folder, "idle", "etcd-3", "leads under elect run", idle);
-    let [page, comparison, _] = render(read(folder.path()).unwrap()).unwrap();
+    let [page, comparison] = render(read(folder.path()).unwrap()).unwrap();
     for shown in [
         "etcd 4.25",
         "7.00 MiB",
@@ -72,8 +64,7 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         "1.90 ms – 3.00 ms",
         "10 × 10.0",
         "150 ms",
-        "≤ 1.5 × baseline: missed",
-        "1 of 2 goals",
+        "2.00 × baseline",
         "1.50 KiB",
         "Processor time per second, 100 held",
         "Not measured: Saves",
@@ -83,7 +74,7 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         "etcd 3.4.23",
         "2.00 × hashicorp&#x2f;raft",
         "bare campaigns on ZooKeeper, 3 servers",
-        "the rate of handovers on etcd: reached",
+        "1.00 × handovers on etcd",
     ] {
         assert!(page.contains(shown), "the page lacks {shown}");
     }
@@ -109,31 +100,15 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
 }
 
 #[test]
-fn the_chart_of_the_readme_has_bars_in_proportion_and_no_tuned_servers() {
-    let folder = TempDir::new().unwrap();
-    write(&folder, "failover", "etcd-3", "pause", json!({ "median": 2e9 }));
-    write(&folder, "failover", "zk-3", "pause", json!({ "servers": servers(4000), "median": 5e9 }));
-    write(&folder, "failover", "raft-fast-3", "pause", json!({ "servers": servers(100), "median": 1e8 }));
-    let svg = super::overview(&read(folder.path()).unwrap()).unwrap();
-    assert!(svg.contains(">2.00 s <") && svg.contains("(TTL 4 s)") && !svg.contains("100 ms"), "{svg}");
-    let svg = roxmltree::Document::parse(&svg).unwrap();
-    let bars = svg.descendants().filter(|node| node.attribute("class") == Some("bar"));
-    assert_eq!(
-        bars.filter_map(|bar| bar.attribute("width")).take(3).collect::<Vec<_>>(),
-        ["40.0", "100.0", "1"]
-    );
-}
-
-#[test]
 fn single_servers_of_redis_and_s3_stand_beside_groups_of_three() {
     let folder = TempDir::new().unwrap();
     write(&folder, "handover", "kubernetes-3", "queued 30 ms ago", json!({}));
-    let [_, comparison, _] = render(read(folder.path()).unwrap()).unwrap();
+    let [_, comparison] = render(read(folder.path()).unwrap()).unwrap();
     assert!(comparison.contains("| 2.00 ms (10) | not measured"), "{comparison}");
     write(&folder, "handover", "redis-1", "queued 30 ms ago", json!({ "median": 1e6 }));
     write(&folder, "handover", "s3-1", "queued 30 ms ago", json!({ "median": 1e9 }));
     write(&folder, "transfer", "handover-s3-1", "to the last of 5", json!({}));
-    let [page, comparison, _] = render(read(folder.path()).unwrap()).unwrap();
+    let [page, comparison] = render(read(folder.path()).unwrap()).unwrap();
     assert!(comparison.contains("| 2.00 ms (10) | 1.00 ms (10) | 1.00 s (10) |"), "{comparison}");
     assert!(page.contains("handovers on S3, 1 server"));
 }
@@ -152,7 +127,7 @@ fn a_loss_to_another_library_is_named() {
         let theirs = json!({ "median": theirs, "fastest": theirs, "slowest": theirs });
         write(&folder, "failover", other, "crash", theirs);
     }
-    let [_, comparison, summary] = render(read(folder.path()).unwrap()).unwrap();
+    let [_, comparison] = render(read(folder.path()).unwrap()).unwrap();
     for shown in [
         "| 10 | 2.00 | **slower** |",
         "| 10 | 0.80 | faster (the samples overlap) |",
@@ -161,9 +136,6 @@ fn a_loss_to_another_library_is_named() {
     ] {
         assert!(comparison.contains(shown), "{comparison} lacks {shown}");
     }
-    let row =
-        "| 2.00 ms / 1.00 ms: **we lose** | 2.00 ms / 2.50 ms | 2.00 ms / 2.20 ms | 2.00 ms / 4.00 ms |";
-    assert!(summary.contains(row), "{summary}");
 }
 
 #[test]
@@ -186,7 +158,7 @@ fn only_full_measurements_of_one_unchanged_commit_are_published() {
         (json!({ "context": context(Some("abcdef")) }), "several commits"),
         (json!({ "context": context(Some("0123456789+")) }), "sources differed"),
         (json!({ "context": context(None) }), "commit is unknown"),
-        (json!({ "quick": true }), "BENCH_QUICK"),
+        (json!({ "quick": true }), "--quick"),
     ] {
         write(&folder, "cycle", "zk-3", "1", special);
         let refusal = super::ensure_publishable(folder.path()).unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! Writes the tables of `docs/faults.md` and `README.md`.
+//! Writes the tables of `docs/faults.md`.
 //!
 //! Each stands between `<!-- faults:begin KIND LIBRARY… -->` and `<!-- faults:end -->`. [`content`] has the kinds. A marker
 //! that names no library stands for all.
@@ -84,7 +84,7 @@ mod tests {
     use std::fs;
 
     use super::{
-        super::{DOCUMENTS, Trial},
+        super::{DOCUMENT, Trial},
         *,
     };
 
@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn the_document_has_both_tables_and_the_setup_of_every_library() {
-        let document = with_tables(&fs::read_to_string(DOCUMENTS[0]).unwrap(), &complete()).unwrap();
+        let document = with_tables(&fs::read_to_string(DOCUMENT).unwrap(), &complete()).unwrap();
         for library in Library::value_variants() {
             assert_eq!(document.matches(&format!("| {} |", library.title())).count(), 3, "{library:?}");
         }
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_has_a_count_for_each_backend() {
+    fn the_summary_has_a_count_for_each_backend() {
         let mut table = complete();
         for trial in table.0.iter_mut().filter(|trial| trial.library == "ours-raft") {
             trial.two_led = Some(0.5);
@@ -128,7 +128,7 @@ mod tests {
         for trial in table.0.iter_mut().filter(|trial| trial.fault == "delete-leader") {
             trial.origin = "later".to_owned();
         }
-        let readme = with_tables(&fs::read_to_string(DOCUMENTS[1]).unwrap(), &table).unwrap();
+        let summary = content("failures", &table).unwrap();
         for row in [
             "| PostgreSQL | 0 of 7 | sqlx's `PgAdvisoryLock`: 0 of 6 |",
             "| etcd | 0 of 7 |",
@@ -140,7 +140,7 @@ mod tests {
             "| S3 | 0 of 5 | none measured |",
             "Measured on a day at a commit.",
         ] {
-            assert!(readme.contains(row), "no {row} in {readme}");
+            assert!(summary.contains(row), "no {row} in {summary}");
         }
     }
 

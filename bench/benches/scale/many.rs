@@ -6,28 +6,20 @@ use anyhow::Result;
 use bench::clock;
 use bench::environment::{CONCURRENCY, Environment, settings};
 use bench::footprint::Footprint;
-use bench::suite::{Figure, Held, Pace, Suite, run};
+use bench::suite::{Figure, Held, Suite};
 use election::{Candidate, Coordinator, Elector, Leadership};
 use futures::{StreamExt, TryStreamExt, stream};
-use peak_alloc::PeakAlloc;
 
-#[global_allocator]
-static HEAP: PeakAlloc = bench::footprint::HEAP;
-
-fn main() {
-    run("many", env!("CARGO_BIN_EXE_driver"), many);
-}
-
-fn many(suite: &mut Suite) {
+pub(crate) fn many(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
         let environment = suite.environment(setting, true);
-        for elections in suite.cases_or_expensive(&[1, 100, 1000], &[10_000]) {
+        for &elections in suite.cases(&[1, 100, 1000, 10_000]) {
             if !setting.is_measured_with(elections) {
                 continue;
             }
-            let mut figure = Figure::new(setting, elections, None);
+            let mut figure = Figure::new(setting, elections);
             figure.elements = elections as u64;
-            let (held, is_smoke) = (suite.held(), suite.pace() == Pace::Smoke);
+            let (held, is_smoke) = (suite.held(), suite.is_smoke());
             suite.measure(
                 &figure,
                 async || {
@@ -79,21 +71,10 @@ impl Elections {
         let held = self.win().await?;
         // Let the background work of the campaigns finish.
         tokio::time::sleep(environment.ttl() / 3).await;
-        let after = Footprint::now()?;
-        let (start, counters) = (clock::now_ns(), environment.counters().await?);
-        tokio::time::sleep(environment.ttl()).await;
-        let seconds = clock::since(start).as_secs_f64();
-        let spent = environment.counters().await? - counters;
-        let elections = held.len();
+        let cost = Held::measure(environment, before, held.len()).await?;
         held.iter().try_for_each(|leadership| leadership.check().map(drop))?;
         resign_all(held).await?;
-        Ok(Held {
-            seconds,
-            spent,
-            bytes_each: (after.heap - before.heap) as f64 / elections as f64,
-            tasks: after.tasks - before.tasks,
-            threads: after.threads - before.threads,
-        })
+        Ok(cost)
     }
 }
 

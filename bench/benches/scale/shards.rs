@@ -3,49 +3,31 @@
 //! It has 1,000 shards and 10 members; on Kubernetes and S3, 64 and 4. `BENCH_SHARDS=10000,50` measures another size instead.
 //! Each member has a session of its own. All are in this process, and so share the library's thread, except one that crashes.
 
-use std::{env, fmt, future::pending, io, process::Command, rc::Rc, sync::Arc, time::Duration};
+use std::{env, fmt, future::pending, process::Command, rc::Rc, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use bench::{
     clock,
     driver_process::{Driver, bind_to_parent},
     environment::{Environment, Setting, settings},
+    failover::GOLDEN,
     footprint::Footprint,
-    handover::{Handover, Pair},
-    suite::{Figure, Goal, Held, LazyEnvironment, Pace, Suite, run},
-    takeover::GOLDEN,
+    handover::{Handover, Pair, wait_for_queue},
+    suite::{Figure, Held, LazyEnvironment, Suite},
 };
 use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle, shards::ShardGroup};
 use futures::future::try_join_all;
-use peak_alloc::PeakAlloc;
 use testkit::{Backend, READY_WITHIN, Tuning, until};
 use tokio::{
-    runtime::Runtime,
     sync::{oneshot, watch},
     task::JoinSet,
     time::{sleep, timeout},
 };
-use tracing_subscriber::EnvFilter;
-
-#[global_allocator]
-static HEAP: PeakAlloc = bench::footprint::HEAP;
 
 /// The first argument of this program as the member that crashes. The URL and the group's name follow.
-const MEMBER: &str = "--member";
+pub(crate) const MEMBER: &str = "--member";
 
-fn main() -> Result<()> {
-    tracing_subscriber::fmt().with_env_filter(EnvFilter::from_default_env()).with_writer(io::stderr).init();
-    match &env::args().collect::<Vec<_>>()[..] {
-        [_, flag, url, name] if flag == MEMBER => Runtime::new()?.block_on(be_member(url, name)),
-        _ => {
-            let given = env::var("BENCH_SHARDS").ok().map(|given| Size::parse(&given)).transpose()?;
-            run("shards", env!("CARGO_BIN_EXE_driver"), |suite| shards(suite, given));
-            Ok(())
-        }
-    }
-}
-
-async fn be_member(url: &str, name: &str) -> Result<()> {
+pub(crate) async fn be_member(url: &str, name: &str) -> Result<()> {
     bind_to_parent();
     let group = election::connect(url).await?.find_shard_group(name).await?.context("there is no group")?;
     let group = group.with_settling_time(Duration::ZERO);
@@ -53,14 +35,14 @@ async fn be_member(url: &str, name: &str) -> Result<()> {
     Ok(group.lead_until(pending::<()>(), Candidate::new("victim")?, work).await?)
 }
 
-fn shards(suite: &mut Suite, given: Option<Size>) {
+pub(crate) fn shards(suite: &mut Suite, given: Option<Size>) {
     for setting in settings(&suite.servers()) {
-        let size = match (setting.backend, given, suite.pace()) {
+        let size = match (setting.backend, given, suite.is_smoke()) {
             (Backend::Memory, ..) => continue,
             (_, Some(given), _) => given,
             // The conformance laws and the chaos tests have groups on the others.
-            (Backend::Raft, _, Pace::Smoke) => Size { shards: 12, members: 3, label: "" },
-            (.., Pace::Smoke) => continue,
+            (Backend::Raft, _, true) => Size { shards: 12, members: 3, label: "" },
+            (.., true) => continue,
             (Backend::Kubernetes | Backend::S3, ..) => Size { shards: 64, members: 4, label: "" },
             _ => Size { shards: 1000, members: 10, label: "" },
         };
@@ -75,25 +57,22 @@ fn joins(suite: &mut Suite, setting: Setting, size: Size) {
         let gaps = handovers.iter().map(|handover| handover.led.saturating_sub(handover.resigned));
         gaps.sum::<u64>() / handovers.len() as u64
     });
-    let figure = size.figure(setting, "move", Some(Goal::AtLeastOfCompetitor(0.5)));
+    let figure = size.figure(setting, "move");
     let start = async || Group::start(environment.get().await?, "move", size).await;
     suite.measure_each(&figure, start, async |group| Ok(group.join_and_leave().await?.mean_gap));
 
     // Half the members with the same shares. If a member's costs depend only on its own shards, they are the same in both.
     let members = (size.members / 2).max(2);
     let small = Size { shards: members * size.moved(), members, label: " of a half" };
-    for size in suite.cases_or_expensive(&[size], &[small]) {
+    for &size in suite.cases(&[size, small]) {
         compare_with_handovers(suite, &environment, size, first_to_last);
-        let figure = size.figure(setting, "join", Some(Goal::Within(Duration::from_secs(2))));
-        let (held, pace) = (suite.held(), suite.pace());
+        let figure = size.figure(setting, "join");
+        let (held, is_smoke) = (suite.held(), suite.is_smoke());
         let start = async || {
             let environment = environment.get().await?;
             let group = Group::start(environment, "join", size).await?;
-            if pace != Pace::Smoke {
-                let ttl = environment.ttl();
-                held.set(Some(
-                    group.hold(environment, if pace == Pace::Full { ttl } else { ttl / 3 }).await?,
-                ));
+            if !is_smoke {
+                held.set(Some(Held::measure(environment, group.unjoined, size.shards as usize).await?));
             }
             Ok(group)
         };
@@ -103,24 +82,17 @@ fn joins(suite: &mut Suite, setting: Setting, size: Size) {
 
 fn crashes(suite: &mut Suite, setting: Setting, size: Size) {
     // A test may run on a busy machine, which would lose short sessions.
-    let setting = if suite.pace() == Pace::Smoke { setting.tuned(Tuning::Harsh) } else { setting };
+    let setting = if suite.is_smoke() { setting.tuned(Tuning::Harsh) } else { setting };
     let environment = suite.environment(setting, false);
-    let ttl = setting.ttl();
-    let limit = match setting.backend {
-        // A tick more.
-        Backend::Zk => ttl + Duration::from_secs(3),
-        Backend::Kubernetes => ttl * 2 + Duration::from_secs(2),
-        _ => ttl + Duration::from_secs(1),
-    };
     compare_with_handovers(suite, &environment, size, first_to_last);
-    let mut figure = size.figure(setting, "crash", Some(Goal::EachWithin(limit)));
-    (figure.samples, figure.is_slow) = (5, true);
+    let mut figure = size.figure(setting, "crash");
+    figure.is_slow = true;
     let start = async || Group::start(environment.get().await?, "crash", size).await;
     suite.measure_each(&figure, start, async |group| group.crash(environment.get().await?).await);
 }
 
 #[derive(Clone, Copy)]
-struct Size {
+pub(crate) struct Size {
     shards: u32,
     /// Including the one that joins or crashes.
     members: u32,
@@ -129,7 +101,7 @@ struct Size {
 }
 
 impl Size {
-    fn parse(given: &str) -> Result<Self> {
+    pub(crate) fn parse(given: &str) -> Result<Self> {
         let numbers = given.split_once(',').and_then(|(a, b)| a.parse().ok().zip(b.parse().ok()));
         let size = numbers.map(|(shards, members)| Self { shards, members, label: " at scale" });
         size.filter(|size| (2..=size.shards).contains(&size.members)).with_context(|| {
@@ -142,12 +114,9 @@ impl Size {
         self.shards / self.members
     }
 
-    fn figure(self, setting: Setting, event: &str, goal: Option<Goal>) -> Figure {
-        let mut figure = Figure::new(setting, format!("{event}{}, {self}", self.label), goal);
-        if setting.polls() {
-            (figure.samples, figure.is_slow, figure.goal) = (5, true, None);
-        }
-        Figure { elements: self.moved().into(), ..figure }
+    fn figure(self, setting: Setting, event: &str) -> Figure {
+        let figure = Figure::new(setting, format!("{event}{}, {self}", self.label));
+        Figure { elements: self.moved().into(), is_slow: setting.polls(), ..figure }
     }
 }
 
@@ -210,12 +179,9 @@ impl Pairs {
     }
 
     async fn queued(&self) -> Result<()> {
-        let queued = |name| {
-            until("a waiting candidate", READY_WITHIN, move || async move {
-                Ok((self.coordinator.candidates(name).await?.len() == 2).then_some(()))
-            })
-        };
-        try_join_all(self.names.iter().map(|name| queued(name.as_str()))).await.map(drop)
+        try_join_all(self.names.iter().map(|name| wait_for_queue(&*self.coordinator, name, 2)))
+            .await
+            .map(drop)
     }
 }
 
@@ -340,20 +306,6 @@ impl Group {
         let mut owners = self.owners.subscribe();
         let done = timeout(READY_WITHIN, owners.wait_for(|owners| is_done(&owners.shares))).await.map(drop);
         done.with_context(|| format!("TIMING: the members' shares are still {:?}", owners.borrow().shares))
-    }
-
-    async fn hold(&self, environment: &Environment, time: Duration) -> Result<Held> {
-        let (start, counters) = (clock::now_ns(), environment.counters().await?);
-        sleep(time).await;
-        let spent = environment.counters().await? - counters;
-        let (before, after) = (self.unjoined, Footprint::now()?);
-        Ok(Held {
-            seconds: clock::since(start).as_secs_f64(),
-            spent,
-            bytes_each: (after.heap - before.heap) as f64 / f64::from(self.size.shards),
-            tasks: after.tasks - before.tasks,
-            threads: after.threads - before.threads,
-        })
     }
 
     async fn join_and_leave(&self) -> Result<Join> {

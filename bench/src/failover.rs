@@ -1,4 +1,4 @@
-//! [`Candidates`]: candidate processes whose leader is made to fail, to time the takeover.
+//! [`Candidates`]: candidate processes whose leader is made to fail, to time the failover.
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::{select_all, try_join_all};
 use testkit::{net::NetworkFault, proxy::Proxy};
 
-use crate::{clock, driver_process::Driver, environment::Environment};
+use crate::{PREFIX, clock, driver_process::Driver, environment::Environment};
 
 /// How long a candidate gets to enter the queue: far more than a round trip.
 const SETTLE: Duration = Duration::from_millis(300);
@@ -14,16 +14,16 @@ const SETTLE: Duration = Duration::from_millis(300);
 /// The fractional part of the golden ratio. Its multiples modulo 1 spread evenly over 0..1, however few are taken.
 pub const GOLDEN: f64 = 0.618_033_988_75;
 
-/// The maximum number of attempts at one takeover.
+/// The maximum number of attempts at one failover.
 const ATTEMPTS: u32 = 10;
 
 /// What happens to the leader's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL: the kernel closes its connections.
+    /// SIGKILL: the kernel closes its connections. In an embedded group, the process is a follower.
     Crash,
-    /// SIGKILL in an embedded group whose Raft leader is another member, so no Raft election is needed.
-    CrashAside,
+    /// SIGKILL, together with the servers' own leader. In an embedded group, they are the same process.
+    CrashWithConsensusLeader,
     /// SIGSTOP: its connections stay open but silent, as when its machine dies.
     Pause,
     /// Its links drop every byte in both directions, through a proxy. A member of an embedded group is cut off by
@@ -35,14 +35,15 @@ pub enum Fault {
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 5] = [Self::Crash, Self::CrashAside, Self::Exit, Self::Pause, Self::Cut];
+    pub const ALL: [Self; 5] =
+        [Self::Crash, Self::CrashWithConsensusLeader, Self::Exit, Self::Pause, Self::Cut];
 }
 
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Crash => "crash",
-            Self::CrashAside => "crash beside the Raft leader",
+            Self::CrashWithConsensusLeader => "crash with the consensus leader",
             Self::Pause => "pause",
             Self::Cut => "cut link",
             Self::Exit => "clean exit",
@@ -70,15 +71,13 @@ struct Candidate {
 
 impl Candidate {
     async fn start(environment: &Environment, id: usize, fault: Fault) -> Result<Self> {
-        let mut links = Vec::new();
-        let mut args = environment.candidate(id, "takeover");
+        let (mut links, mut endpoints) = (Vec::new(), environment.endpoints());
         if fault == Fault::Cut && !environment.setting().is_embedded() {
-            let endpoints = environment.endpoints();
             links = try_join_all(endpoints.iter().map(|endpoint| Proxy::to(endpoint))).await?;
-            let endpoints: Vec<String> = links.iter().map(Proxy::endpoint).collect();
-            args = environment.driver_args("candidate", id, "takeover", &endpoints);
+            endpoints = links.iter().map(Proxy::endpoint).collect();
         }
-        Ok(Self { id, driver: environment.start_candidate(id, &args)?, links, partition: None })
+        let driver = environment.start_candidate(id, &format!("{PREFIX}.failover"), &endpoints)?;
+        Ok(Self { id, driver, links, partition: None })
     }
 
     async fn campaign(&mut self) -> Result<()> {
@@ -93,10 +92,10 @@ impl Candidate {
         Ok(())
     }
 
-    /// Injects the fault. Returns the process if it must still be ended after the takeover.
+    /// Injects the fault. Returns the process if it must still be ended after the failover.
     async fn fail(mut self, environment: &Environment, fault: Fault) -> Result<Option<Self>> {
         match fault {
-            Fault::Crash | Fault::CrashAside => drop(self.driver.kill()?),
+            Fault::Crash | Fault::CrashWithConsensusLeader => drop(self.driver.kill()?),
             Fault::Pause => self.driver.pause()?,
             Fault::Cut if self.links.is_empty() => self.partition = Some(environment.isolate(self.id)?),
             Fault::Cut => self.links.iter().for_each(Proxy::sever),
@@ -110,13 +109,13 @@ impl Candidate {
         Ok(Some(self))
     }
 
-    /// Kills the process and heals its partition. After a takeover, fails if the partition dropped no packet, because
+    /// Kills the process and heals its partition. After a failover, fails if the partition dropped no packet, because
     /// it then cannot have been the cause.
-    fn end(self, was_takeover: bool) -> Result<()> {
+    fn end(self, was_failover: bool) -> Result<()> {
         self.driver.kill()?;
         if let Some(partition) = self.partition {
             let dropped = partition.end()?;
-            ensure!(dropped > 0 || !was_takeover, "not exercised: the partition dropped no packet");
+            ensure!(dropped > 0 || !was_failover, "not exercised: the partition dropped no packet");
         }
         Ok(())
     }
@@ -143,14 +142,14 @@ impl Candidates {
         Ok(all)
     }
 
-    /// One takeover: from the fault to the moment another process leads.
+    /// One failover: from the fault to the moment another process leads.
     ///
     /// On an overloaded machine the leader may lose its session before the fault. Such an attempt is repeated and not
     /// counted.
     ///
     /// # Errors
     /// If no candidate takes over, or no leader lasts until the fault.
-    pub async fn takeover(&mut self, environment: &Environment) -> Result<Duration> {
+    pub async fn failover(&mut self, environment: &Environment) -> Result<Duration> {
         for _ in 0..ATTEMPTS {
             if let Some(time) = self.attempt(environment).await? {
                 return Ok(time);
@@ -160,12 +159,21 @@ impl Candidates {
         bail!("TIMING: no leader lasted until it failed, {ATTEMPTS} times: the machine is too busy")
     }
 
+    /// Makes the processes close their sessions and exit.
+    ///
+    /// # Errors
+    /// If a process fails.
+    pub async fn stop(self) -> Result<()> {
+        try_join_all(self.candidates.into_iter().map(|candidate| candidate.driver.quit())).await.map(drop)
+    }
+
     /// In an embedded group, makes leaders resign until the election's leader is also the Raft leader, or for
-    /// `CrashAside` until it is not.
+    /// `Crash` until it is not.
     async fn position_leader(&mut self, environment: &Environment) -> Result<()> {
-        while let Some(raft_leader) = environment.raft_leader().await? {
+        while environment.setting().is_embedded() {
+            let raft_leader = environment.consensus_leader().await?;
             let mut leader = self.candidates.pop_front().context("no process")?;
-            if (leader.id == raft_leader) != (self.fault == Fault::CrashAside) {
+            if (leader.id == raft_leader) != (self.fault == Fault::Crash) {
                 self.candidates.push_front(leader);
                 break;
             }
@@ -189,19 +197,26 @@ impl Candidates {
     /// `None` if the leader had lost its leadership before the fault.
     async fn attempt(&mut self, environment: &Environment) -> Result<Option<Duration>> {
         self.position_leader(environment).await?;
-        // The previous takeover happened on the servers' periodic expiry scan. With a fixed delay, every fault would
+        // The previous failover happened on the servers' periodic expiry scan. With a fixed delay, every fault would
         // hit the same phase of that period.
         self.faults += 1;
         let phase = (f64::from(self.faults) * GOLDEN).fract();
-        // A default TTL is so long that one of its three renewal intervals covers that period.
-        let setting = environment.setting();
-        let parts: u32 = if setting.tuning.is_none() && !setting.is_embedded() { 3 } else { 1 };
-        tokio::time::sleep(SETTLE + (environment.ttl() / parts).mul_f64(phase)).await;
+        // With a TTL of 4 s, ZooKeeper's scan (every 2 s) and the renewals (three per TTL) realign once per TTL.
+        // With a long TTL, one renewal interval covers the scan.
+        let ttl = environment.ttl();
+        let period = if ttl > Duration::from_secs(4) { ttl / 3 } else { ttl };
+        tokio::time::sleep(SETTLE + period.mul_f64(phase)).await;
+        let kills_server =
+            self.fault == Fault::CrashWithConsensusLeader && !environment.setting().is_embedded();
+        let server = if kills_server { Some(environment.consensus_leader().await?) } else { None };
         let mut leader = self.candidates.pop_front().context("no process")?;
         let lost = leader.driver.has_lost()?;
         let (id, failed) = (leader.id, clock::now_ns());
         let remains = leader.fail(environment, self.fault).await?;
-        let led = self.next_leads().await?;
+        let led = match server {
+            Some(server) => environment.without_server(server, self.next_leads()).await?,
+            None => self.next_leads().await?,
+        };
         // Discard the attempt if the leader had noticed a loss, or a successor was elected, before the fault.
         let took = led.checked_sub(failed).filter(|_| !lost);
         remains.map_or(Ok(()), |remains| remains.end(took.is_some()))?;

@@ -8,24 +8,20 @@ use bench::{
     clock,
     competitor::GoEtcd,
     driver_process::Driver,
-    environment::{Environment, Setting, is_available, settings},
-    suite::{Figure, Goal, LazyEnvironment, Suite, run},
+    environment::{Environment, is_available, settings},
+    suite::{Figure, LazyEnvironment, Suite},
 };
 use testkit::Backend;
 
-fn main() {
-    run("start", env!("CARGO_BIN_EXE_driver"), start);
-}
-
-fn start(suite: &mut Suite) {
+pub(crate) fn start(suite: &mut Suite) {
     let has_competitor = is_available(Backend::Etcd) && GoEtcd::is_available();
     for setting in settings(&suite.servers()) {
         if setting.backend == Backend::Memory {
             continue;
         }
-        let mut figure = Figure::new(setting, "process to leader", goal(setting));
+        let mut figure = Figure::new(setting, "process to leader");
         // On Paxos each takes seconds, and they hardly differ.
-        figure.samples = if setting.backend == Backend::Paxos { 3 } else { 20 };
+        figure.samples = if setting.backend == Backend::Paxos { 10 } else { 20 };
         figure.is_slow = setting.is_embedded();
         let environment = suite.environment(setting, false);
         if setting.backend == Backend::Etcd && has_competitor {
@@ -43,26 +39,12 @@ fn start(suite: &mut Suite) {
         let servers = async || environment.get().await.map(drop);
         suite.measure_each(&figure, servers, async |()| start_one(&environment).await);
         if setting.is_embedded() {
-            let figure = Figure { case: "restart of a majority".into(), goal: None, ..figure };
+            let figure = Figure { case: "restart of a majority".into(), ..figure };
             let group = async || Members::start(environment.get().await?).await;
             suite.measure_each(&figure, group, async |members| {
                 members.restart(environment.get().await?).await
             });
         }
-    }
-}
-
-/// A single Raft node within 50 ms; a new group within its profile's longest election timeout plus 100 ms. On etcd, no
-/// slower than the Go client.
-fn goal(setting: Setting) -> Option<Goal> {
-    match (setting.backend, setting.servers) {
-        (Backend::Etcd, _) => Some(Goal::AtLeastOfCompetitor(1.0)),
-        (Backend::Raft, 1) => Some(Goal::Within(Duration::from_millis(50))),
-        #[cfg(feature = "raft")]
-        (Backend::Raft, _) => Some(Goal::Within(
-            election::raft::Config::default().raft.election_max + Duration::from_millis(100),
-        )),
-        _ => None,
     }
 }
 
@@ -81,7 +63,7 @@ impl Members {
 
     /// Kills a majority, and times from its new start until one of them has won a new election.
     async fn restart(&mut self, environment: &Environment) -> Result<Duration> {
-        environment.raft_leader().await?;
+        environment.consensus_leader().await?;
         let majority = self.drivers.len() / 2 + 1;
         for driver in self.drivers.drain(..majority) {
             driver.kill()?;
@@ -102,7 +84,7 @@ async fn start_one(lazy: &LazyEnvironment) -> Result<Duration> {
     if !setting.is_embedded() {
         return start_in(lazy.get().await?, 1).await;
     }
-    start_in(&Environment::start(setting, lazy.driver()).await?, setting.servers).await
+    start_in(&Environment::start(setting, lazy.get().await?.driver()).await?, setting.servers).await
 }
 
 async fn start_in(environment: &Environment, processes: usize) -> Result<Duration> {

@@ -2,22 +2,18 @@
 //! and ZooKeeper are measured with each bench, on that bench's servers.
 
 use bench::baseline::{Loopback, RawDisk};
-use bench::suite::{Figure, Suite, run};
+use bench::suite::{Figure, Suite};
 use testkit::WorkDir;
 
-fn main() {
-    run("raw", env!("CARGO_BIN_EXE_driver"), raw);
-}
-
-fn raw(suite: &mut Suite) {
+pub(crate) fn raw(suite: &mut Suite) {
     for (members, case) in [(1, "append and fdatasync"), (3, "committed by two of three")] {
-        let figure = Figure::new("disk", case, None);
+        let figure = Figure::new("disk", case);
         let disk = async || {
             let folder = WorkDir::new("raw-")?;
             Ok((RawDisk::new(folder.path(), members)?, folder))
         };
         suite.measure(&figure, disk, async |(disk, _), iters| disk.commits(iters));
     }
-    let figure = Figure::new("loopback", "round trip", None);
+    let figure = Figure::new("loopback", "round trip");
     suite.measure(&figure, async || Loopback::new(), async |loopback, iters| loopback.round_trips(iters));
 }

@@ -4,15 +4,11 @@ use bench::{
     baseline::CURSOR,
     clock,
     environment::settings,
-    suite::{Figure, Goal, Suite, run},
+    suite::{Figure, Suite},
 };
 use election::Candidate;
 
-fn main() {
-    run("checkpoint", env!("CARGO_BIN_EXE_driver"), checkpoint);
-}
-
-fn checkpoint(suite: &mut Suite) {
+pub(crate) fn checkpoint(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
         let environment = suite.environment(setting, true);
         if setting.has_baseline() {
@@ -20,7 +16,7 @@ fn checkpoint(suite: &mut Suite) {
             let raw = async move || environment.get().await?.raw().await;
             suite.compare_with(None, raw, async |raw, iters| raw.conditional_writes(iters).await);
         }
-        let figure = Figure::new(setting, "save", setting.has_baseline().then_some(Goal::AtLeastOfRaw(0.8)));
+        let figure = Figure::new(setting, "save");
         let lead = async || {
             let elector = environment.get().await?.local().await?.elector("checkpoint")?;
             Ok(elector.campaign(Candidate::new("bench")?).await?)

@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use bench::clock;
 use bench::environment::{Environment, settings};
 use bench::handover::Pair;
-use bench::suite::{Figure, Goal, Suite, run};
+use bench::suite::{Figure, Suite};
 use election::{Coordinator, Elector, FencingToken, LeaderEvent};
 use futures::StreamExt;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -18,23 +18,19 @@ const QUEUED_FOR: Duration = Duration::from_millis(30);
 /// The timeout for observers. If a leader loses its session early, some observers never see it.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn main() {
-    run("observe", env!("CARGO_BIN_EXE_driver"), observe);
-}
-
-fn observe(suite: &mut Suite) {
+pub(crate) fn observe(suite: &mut Suite) {
     // With polling, this would only measure the poll interval.
     for setting in settings(&suite.servers()).into_iter().filter(|setting| !setting.polls()) {
         let environment = suite.environment(setting, true);
         for &observers in suite.cases(&[1, 100, 1000]) {
-            let mut figure = Figure::new(setting, observers, None);
+            let mut figure = Figure::new(setting, observers);
             figure.samples = 20;
-            suite.compare_with_raw_pushes(&mut figure, &environment, QUEUED_FOR);
+            suite.compare_with_raw_pushes(&environment, QUEUED_FOR);
             let start = async || Observers::start(environment.get().await?, observers).await;
             suite.measure_each(&figure, start, async |all| Ok(all.change().await?.since_resigned));
             if observers == 100 {
                 let case = "100 from the first to the last".to_owned();
-                let figure = Figure { case, goal: Some(Goal::Within(Duration::from_millis(2))), ..figure };
+                let figure = Figure { case, ..figure };
                 suite.measure_each(&figure, start, async |all| Ok(all.change().await?.since_first));
             }
         }

@@ -7,7 +7,7 @@ use bench::{
     clock,
     environment::{Environment, settings},
     handover::Pair,
-    suite::{Figure, Goal, Suite, run},
+    suite::{Figure, Suite},
 };
 use election::{Candidate, Coordinator, ElectorExt, LeadershipHandle};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
@@ -17,11 +17,7 @@ const CANDIDATES: usize = 5;
 /// The pause before each transfer or handover.
 const REST: Duration = Duration::from_millis(30);
 
-fn main() {
-    run("transfer", env!("CARGO_BIN_EXE_driver"), transfer);
-}
-
-fn transfer(suite: &mut Suite) {
+pub(crate) fn transfer(suite: &mut Suite) {
     for setting in settings(&suite.servers()) {
         let environment = suite.environment(setting, true);
         let shared = environment.clone();
@@ -35,19 +31,15 @@ fn transfer(suite: &mut Suite) {
         };
         let shared = environment.clone();
         suite.compare_with(Some(format!("handover-{setting}")), pair, async move |pair, iters| {
-            let mut sum = 0;
+            let mut sum = Duration::ZERO;
             for _ in 0..iters {
                 shared.get().await?.shift_poll_phase().await;
-                let handover = pair.hand_over(REST).await?;
-                sum += handover.led.saturating_sub(handover.resigned);
+                sum += pair.hand_over(REST).await?.latency();
             }
-            Ok(Duration::from_nanos(sum))
+            Ok(sum)
         });
-        let mut figure = Figure::new(setting, "to the last of 5", Goal::AtLeastOfCompetitor(0.5));
-        figure.samples = 20;
-        if setting.polls() {
-            (figure.samples, figure.is_slow, figure.goal) = (5, true, None);
-        }
+        let mut figure = Figure::new(setting, "to the last of 5");
+        (figure.samples, figure.is_slow) = if setting.polls() { (10, true) } else { (20, false) };
         let workers = async || Workers::start(environment.get().await?).await;
         suite.measure_each(&figure, workers, async |workers| workers.transfer().await);
     }

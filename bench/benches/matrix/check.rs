@@ -5,18 +5,14 @@ use std::{hint::black_box, sync::Arc, time::Duration};
 use anyhow::Result;
 use bench::clock;
 use bench::environment::{Environment, settings};
-use bench::suite::{Figure, Goal, Suite, run};
+use bench::suite::{Figure, Suite};
 use election::clock::Instant;
 use election::{Candidate, Coordinator, Leadership};
 
-fn main() {
-    run("check", env!("CARGO_BIN_EXE_driver"), check);
-}
-
-fn check(suite: &mut Suite) {
+pub(crate) fn check(suite: &mut Suite) {
     for setting in settings(&[1]) {
         let environment = suite.environment(setting, true);
-        let mut figure = Figure::new(setting, "check", Goal::Within(Duration::from_nanos(60)));
+        let mut figure = Figure::new(setting, "check");
         (figure.samples, figure.has_cost) = (50, false);
         let read_clock = || {
             black_box(Instant::now());

@@ -1,0 +1,131 @@
+//! [`External`]: a cluster that the user runs, and that the benchmarks share with real applications.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use anyhow::{Context, Result, ensure};
+use clap::ValueEnum;
+use election::{Candidate, Coordinator, Leadership};
+use election_core::backend::url::{encode, parameters};
+use testkit::Backend;
+
+use crate::PREFIX;
+
+/// A longer TTL would exceed the time for which the failover benchmark waits for a successor.
+const MAX_TTL: Duration = Duration::from_secs(30);
+
+/// A session in the user's cluster. Not `Debug`, because the URL may contain a password.
+pub(super) struct External {
+    pub(super) backend: Backend,
+    pub(super) url: String,
+    pub(super) coordinator: Arc<dyn Coordinator>,
+    /// Keeps a second benchmark run out of the same elections.
+    pub(super) lock: Leadership,
+}
+
+impl External {
+    /// Connects, and checks that this process can win an election.
+    pub(super) async fn connect(url: &str) -> Result<Self> {
+        let mut backends = Backend::value_variants().iter().copied().filter(|it| *it != Backend::Memory);
+        let backend = backends.find(|backend| url.starts_with(backend.name()));
+        let backend =
+            backend.context("the URL must begin with a backend's scheme, as in `etcd://host:2379`")?;
+        let (url, remains) = isolate(backend, url)?;
+        crate::install_tls_provider();
+        let (coordinator, election) = (election::connect(&url).await?, format!("{PREFIX}.lock"));
+        // `connect` tolerates an unreachable service, but a request reports the cause.
+        if !coordinator.candidates(&election).await?.is_empty() {
+            eprintln!("\nWaiting for an earlier benchmark run to finish, or for its session to expire");
+        }
+        // Printed first, so that an interrupted run shows it too. `cargo xtask compare` repeats it at the end.
+        eprintln!("\nRemains in the cluster: {remains}");
+        let lock = coordinator.elector(&election)?.campaign(Candidate::new("bench")?).await?;
+        let ttl = lock.timing().ttl;
+        if ttl > MAX_TTL {
+            coordinator.close().await?;
+            anyhow::bail!("the TTL is {ttl:?}, but the limit is {MAX_TTL:?}: set a shorter `ttl` in the URL");
+        }
+        Ok(Self { backend, url, coordinator, lock })
+    }
+
+    /// Removes the session and its records.
+    pub(super) async fn close(self) -> Result<()> {
+        self.lock.resign().await?;
+        self.coordinator.close().await?;
+        #[cfg(feature = "zk")]
+        if self.backend == Backend::Zk {
+            remove_znodes(self.url.parse()?).await.context("cannot remove the benchmark's znodes")?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns a URL with which the benchmarks cannot affect applications, and a description of what they leave.
+///
+/// Reserved election names are not always enough. The first client of a root or schema stores its own
+/// `max_ttl` (Redis, PostgreSQL) or ACL (ZooKeeper) for all later clients, and on Redis and S3 every client
+/// polls every election under its root. The benchmarks get a separate root in those cases.
+fn isolate(backend: Backend, url: &str) -> Result<(String, String)> {
+    // `election::connect` reports malformed parameters, and takes care not to quote a password.
+    let query: HashMap<_, _> = parameters(url.split_once('?').unwrap_or_default().1).flatten().collect();
+    for name in ["node", "label", "session_file"] {
+        ensure!(
+            !query.contains_key(name),
+            "`{name}` belongs to one process of your application: use a client's URL, without `{name}`"
+        );
+    }
+    // If a parameter is repeated, the last value applies.
+    let separator = if url.contains('?') { '&' } else { '?' };
+    let with = |name, value: &str| format!("{url}{separator}{name}={}", encode(value));
+    Ok(match backend {
+        Backend::Etcd => (url.into(), "no keys; etcd keeps old revisions until its next compaction".into()),
+        Backend::Zk => {
+            let parent = query.get("root").and_then(|root| root.rsplit_once('/')).unwrap_or_default().0;
+            let root = format!("{parent}/{PREFIX}");
+            let remains = format!(
+                "nothing, except after a run that failed, was interrupted, or used a login or TLS; then run `zkCli.sh -server HOST deleteall {root}`"
+            );
+            (with("root", &root), remains)
+        }
+        Backend::Postgres
+            if query.get("create").is_some_and(|create| create != "no" && create != "false") =>
+        {
+            (
+                with("schema", "election_bench"),
+                "a schema; remove it with `DROP SCHEMA election_bench CASCADE`".into(),
+            )
+        }
+        Backend::Redis => {
+            (with("root", PREFIX), format!("one key; remove it with `redis-cli -u URL DEL {PREFIX}`"))
+        }
+        #[cfg(feature = "s3")]
+        Backend::S3 => {
+            let config: election::s3::Config = url.parse()?;
+            let prefix = std::path::Path::new(&config.prefix).join(PREFIX).display().to_string();
+            let command = format!("aws s3 rm --recursive s3://{}/{prefix}/", config.bucket);
+            (with("prefix", &prefix), format!("one object per election; remove them with `{command}`"))
+        }
+        Backend::Kubernetes => {
+            let command = format!("kubectl get lease -o name | grep -F /{PREFIX}. | xargs kubectl delete");
+            (url.into(), format!("one Lease per election; in their namespace, remove them with `{command}`"))
+        }
+        _ => (url.into(), "nothing".into()),
+    })
+}
+
+/// Removes the benchmarks' root, if an anonymous plaintext client can. The backend itself never deletes an
+/// election's znode. ZooKeeper refuses to delete a znode with children, so another run's candidates are safe.
+#[cfg(feature = "zk")]
+async fn remove_znodes(config: election::zk::Config) -> Result<()> {
+    use zookeeper_client::{Client, Error};
+    if config.user.is_none() && config.tls.is_none() {
+        let (client, root) = (Client::connect(&config.servers.join(",")).await?, config.root);
+        let children = client.list_children(&root).await?;
+        for path in children.iter().map(|child| format!("{root}/{child}")).chain([root.clone()]) {
+            client
+                .delete(&path, None)
+                .await
+                .or_else(|error| (error == Error::NotEmpty).then_some(()).ok_or(error))?;
+        }
+    }
+    Ok(())
+}

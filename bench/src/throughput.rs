@@ -1,0 +1,42 @@
+//! The workload of the throughput benchmarks.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use election::{Candidate, Coordinator};
+use tokio::task::JoinSet;
+
+use crate::{PREFIX, clock};
+
+/// Returns the time until each of `candidates` concurrent candidates has won and resigned its own election
+/// `iters` times.
+///
+/// # Errors
+/// If a campaign or a resignation fails.
+pub async fn campaign_and_resign(
+    coordinator: &dyn Coordinator,
+    candidates: usize,
+    iters: u64,
+) -> Result<Duration> {
+    time_tasks((0..candidates).map(|i| {
+        let elector = coordinator.elector(&format!("{PREFIX}.throughput-{i}"));
+        async move {
+            let (elector, candidate) = (elector?, Candidate::new("bench")?);
+            for _ in 0..iters {
+                elector.resign(elector.campaign(candidate.clone()).await?).await?;
+            }
+            Ok(())
+        }
+    }))
+    .await
+}
+
+/// Spawns the tasks, and returns the time until all of them have finished.
+pub(crate) async fn time_tasks<F>(tasks: impl Iterator<Item = F>) -> Result<Duration>
+where
+    F: Future<Output = Result<()>> + Send + 'static,
+{
+    let start = clock::now_ns();
+    JoinSet::from_iter(tasks).join_all().await.into_iter().collect::<Result<()>>()?;
+    Ok(clock::since(start))
+}
