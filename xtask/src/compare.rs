@@ -114,7 +114,7 @@ fn features_of(url: &str) -> Result<Vec<&'static str>> {
 fn measure(criterion: Run, ids: &[&str], notes: &mut BTreeSet<String>) -> Result<()> {
     let (output, writer) = io::pipe()?;
     let mut child = criterion.into_command().stdout(writer.try_clone()?).stderr(writer).spawn()?;
-    let style = ProgressStyle::with_template("{spinner} {elapsed_precise} {bar:20} {wide_msg}")?;
+    let style = ProgressStyle::with_template("{spinner} {elapsed_precise} {bar:16} {wide_msg}")?;
     let bar = ProgressBar::new(ids.len() as u64).with_style(style);
     bar.enable_steady_tick(Duration::from_millis(200));
     for line in BufReader::new(output).lines() {
@@ -124,7 +124,8 @@ fn measure(criterion: Run, ids: &[&str], notes: &mut BTreeSet<String>) -> Result
                 bar.set_position(done as u64);
                 bar.suspend(|| println!("\n[{}/{}] {status}", done + 1, ids.len()));
             }
-            bar.set_message(status.to_owned());
+            let estimate = status.find("Collecting").or(status.find("Analyzing"));
+            bar.set_message(estimate.map_or("Starting and warming up", |at| &status[at..]).to_owned());
         } else if line.starts_with("Servers: ") || line.starts_with("Remains ") {
             if notes.insert(line.clone()) {
                 bar.suspend(|| println!("{line}"));

@@ -37,7 +37,7 @@ impl External {
             eprintln!("\nWaiting for an earlier benchmark run to finish, or for its session to expire");
         }
         // Printed first, so that an interrupted run shows it too. `cargo xtask compare` repeats it at the end.
-        eprintln!("\nRemains in the cluster: {remains}");
+        eprintln!("\nRemains after the run: {remains}");
         let lock = coordinator.elector(&election)?.campaign(Candidate::new("bench")?).await?;
         let ttl = lock.timing().ttl;
         if ttl > MAX_TTL {
@@ -82,7 +82,8 @@ fn isolate(backend: Backend, url: &str) -> Result<(String, String)> {
             let parent = query.get("root").and_then(|root| root.rsplit_once('/')).unwrap_or_default().0;
             let root = format!("{parent}/{PREFIX}");
             let remains = format!(
-                "nothing, except after a run that failed, was interrupted, or used a login or TLS; then run `zkCli.sh -server HOST deleteall {root}`"
+                "empty znodes if the run uses a login or TLS, or does not finish, and otherwise nothing; \
+                 in zkCli.sh, log in with `addauth digest USER:PASSWORD` if needed, and run `deleteall {root}`"
             );
             (with("root", &root), remains)
         }

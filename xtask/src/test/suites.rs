@@ -340,6 +340,8 @@ const SUITES: &[Suite] = &[
         about: "each bench once, and the bounds on memory and threads",
         programs: &[("bench upgrades", &[]), ("bench *", ALL)],
         needs: &[MINIO, NAMESPACES, CLIENT_GO, PEERS],
+        // The whole matrix counts as one test, and it first compiles the other libraries.
+        patience: Duration::from_secs(30 * 60),
         ..LONG
     },
     Suite {
