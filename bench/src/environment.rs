@@ -527,7 +527,9 @@ impl Environment {
         let args = [self.setting.backend.name(), verb, "--election", election, "--id", &id];
         let mut args: Vec<String> = args.map(str::to_owned).into();
         // Without a URL, a `driver` gives a member a tuned profile.
-        if let Some(url) = self.member_url(i).filter(|_| self.setting.tuning.is_none()) {
+        if self.setting.tuning.is_none()
+            && let Some(url) = self.member_url(i)
+        {
             args.extend(["--url".into(), url]);
             return args;
         }
