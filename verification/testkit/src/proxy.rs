@@ -186,6 +186,14 @@ impl Proxy {
         Ok(answer.await?)
     }
 
+    /// Forwards new connections to another server, as after a change of a DNS record. Open connections stay where they are.
+    ///
+    /// # Errors
+    /// When the proxy's thread has died.
+    pub async fn redirect(&self, upstream: &str) -> Result<()> {
+        self.command(Command::Redirect(upstream.to_owned())).await
+    }
+
     /// Ends all faults.
     ///
     /// # Errors
@@ -458,6 +466,8 @@ fn reset(stream: &TcpStream) {
 enum Command {
     /// Stop listening and end all connections.
     Cut(oneshot::Sender<()>),
+    /// Forward new connections to this server.
+    Redirect(String),
     /// Listen again, if not already listening.
     Listen(SocketAddr, oneshot::Sender<io::Result<()>>),
 }
@@ -477,7 +487,7 @@ async fn bind(address: SocketAddr) -> io::Result<TcpListener> {
 /// Runs until the proxy is dropped; its connections end with it.
 async fn serve(
     listener: TcpListener,
-    upstream: String,
+    mut upstream: String,
     link: watch::Sender<Link>,
     disturbed: Arc<AtomicU64>,
     mut commands: mpsc::Receiver<Command>,
@@ -489,6 +499,7 @@ async fn serve(
             biased;
             command = commands.recv() => match command {
                 None => return,
+                Some(Command::Redirect(server)) => upstream = server,
                 Some(Command::Cut(done)) => {
                     // Close the listener first, or a client that reconnects at once would be accepted and survive the
                     // cut.

@@ -208,6 +208,12 @@ impl RaftCluster {
         self.certificates.as_ref().map_or_else(|| "plaintext=yes".to_owned(), |files| files.query(who))
     }
 
+    /// The certificates of a [secure](RaftOptions::secure) group.
+    #[must_use]
+    pub fn certificates(&self) -> Option<&RaftCertificates> {
+        self.certificates.as_ref()
+    }
+
     /// The timing it was started with, for the URL of a client.
     #[must_use]
     pub fn profile(&self) -> &str {

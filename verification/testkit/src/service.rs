@@ -403,8 +403,11 @@ pub(crate) fn raft_takeover(ttl: Duration) -> Duration {
 }
 
 /// The administrator of the Raft or Paxos group that a URL names.
+///
+/// # Errors
+/// When the URL is invalid.
 #[cfg(feature = "raft")]
-pub(crate) async fn embedded_admin(url: &str) -> Result<Admin> {
+pub async fn embedded_admin(url: &str) -> Result<Admin> {
     Ok(if url.starts_with("paxos") {
         url.parse::<election::paxos::Config>()?.admin().await?
     } else {

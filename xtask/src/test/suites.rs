@@ -329,6 +329,15 @@ const SUITES: &[Suite] = &[
         ..LONG
     },
     Suite {
+        name: "maintenance",
+        about: "restarts, outages, rotations, moves, backups and resets of every service, with default settings",
+        programs: &[("testkit maintenance", ALL)],
+        needs: &[MINIO, ETCDCTL],
+        // Each test runs all events of one backend side by side.
+        options: &["--test-threads=2"],
+        ..LONG
+    },
+    Suite {
         name: "interop",
         about: "one election with etcdctl, Curator and client-go",
         programs: &[("testkit interop", ALL)],

@@ -1,0 +1,107 @@
+//! The events and the checks, and the cells that cannot pass. `docs/operations.md` shows them as a table.
+
+use testkit::Backend::{self, *};
+
+use self::{Check::*, Event::*};
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Event {
+    Nothing,
+    Restart,
+    /// For this many seconds.
+    Down(u64),
+    Rotation,
+    Move,
+    Backup,
+    Reset,
+    MemberDown,
+}
+
+pub(crate) const EVENTS: [(Event, &str); 9] = [
+    (Nothing, "nothing happens"),
+    (Restart, "the service restarts"),
+    (Down(6), "it is down for 6 s"),
+    (Down(30), "it is down for 30 s"),
+    (Rotation, "credentials rotate, and clients learn them 10 s late"),
+    (Move, "its address moves, and the old server keeps running"),
+    (Backup, "it is backed up"),
+    (Reset, "its data is reset"),
+    (MemberDown, "one member stays down"),
+];
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Check {
+    OneLeader,
+    WorkersSurvive,
+    Recovery,
+    TicksRunOnce,
+    CauseIsLogged,
+    QuietLog,
+    Growth,
+}
+
+/// Why some cells do not pass every check.
+pub(crate) struct Exception {
+    cells: &'static [(Backend, &'static [Event])],
+    /// The checks that may fail. The cells still run, and must pass the other checks.
+    pub(crate) checks: &'static [Check],
+    /// How many seconds are added to the time that is allowed for the recovery.
+    pub(crate) wait: u64,
+    /// The text of the cells. The notes below the table explain it.
+    label: &'static str,
+}
+
+const EXCEPTIONS: &[Exception] = &[
+    Exception {
+        cells: &[(Redis, &[Restart, Down(6), Down(30), Move, Backup, Reset])],
+        checks: &[],
+        wait: 15,
+        label: "waits 15 s",
+    },
+    Exception { cells: &[(Postgres, &[Move])], checks: &[], wait: 10, label: "waits 10 s" },
+    Exception {
+        cells: &[(Etcd, &[Move]), (Zk, &[Move]), (S3, &[Move])],
+        checks: &[OneLeader, TicksRunOnce, CauseIsLogged],
+        wait: 0,
+        label: "**two leaders**",
+    },
+];
+
+pub(crate) fn applies(backend: Backend, event: Event) -> bool {
+    !matches!((backend, event), (Raft | Paxos, Move) | (Paxos, Backup | Reset) | (Redis | S3, MemberDown))
+}
+
+pub(crate) fn exception(backend: Backend, event: Event) -> Option<&'static Exception> {
+    EXCEPTIONS.iter().find(|it| it.cells.iter().any(|(of, events)| *of == backend && events.contains(&event)))
+}
+
+/// A warning must contain one of these texts, if there are any.
+pub(crate) fn causes(backend: Backend, event: Event) -> &'static [&'static str] {
+    match (backend, event) {
+        (Redis, Restart | Backup | Reset) => &["may have lost data"],
+        (Raft | Paxos, MemberDown) => &["unreachable", "cannot reach"],
+        (_, Nothing | Restart | Backup | MemberDown) | (Kubernetes, Move) => &[],
+        (_, Down(_)) => &["Connection refused", "unreachable"],
+        (_, Rotation) => &["authentication failed", "certificate", "credentials", "login"],
+        (_, Move) => &["leads to another server"],
+        (_, Reset) => &["does not exist", "was deleted", "re-created", "SessionExpired"],
+    }
+}
+
+#[test]
+fn the_documented_table_is_the_tested_one() {
+    let mut table =
+        "| | etcd | ZooKeeper | Raft | Paxos | PostgreSQL | Kubernetes | Redis | S3 |\n".to_owned();
+    table += &format!("{}|\n", "| --- ".repeat(9));
+    for (event, title) in EVENTS {
+        let cells = [Etcd, Zk, Raft, Paxos, Postgres, Kubernetes, Redis, S3].map(|backend| {
+            exception(backend, event)
+                .map_or(if applies(backend, event) { "ok" } else { "n/a" }, |it| it.label)
+        });
+        table += &format!("| {title} | {} |\n", cells.join(" | "));
+    }
+    assert!(
+        include_str!("../../../../docs/operations.md").contains(&table),
+        "docs/operations.md must have:\n{table}"
+    );
+}
