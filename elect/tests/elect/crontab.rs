@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use election::schedule::Tick;
+use election_core::backend::url::without;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::{
@@ -742,5 +743,31 @@ async fn twenty_idle_lines_cost_at_most_twice_what_one_does(site: Site) -> Resul
         site.url().split(':').next().unwrap_or_default()
     );
     assert!(costs[0].iter().zip(costs[1]).all(|(one, twenty)| (1..=2 * one).contains(&twenty)), "{costs:?}");
+    Ok(())
+}
+
+/// With the schema's default `max_ttl` the outage ends all sessions. With the guide's, the run continues.
+#[tokio::test]
+async fn a_postgres_outage_repeats_neither_a_finished_nor_a_running_job() -> Result<()> {
+    for (limit, ttl, pause) in [("", "ttl=10s", "0"), ("&max_ttl=60s", "ttl=60s", "0.6")] {
+        let Some(site) = Site::on(testkit::Backend::Postgres).await? else { return Ok(()) };
+        let (link, url) = site.proxied().await?;
+        let url =
+            format!("{}{limit}&schema=outage_{}", without(&without(&url, "ttl"), "max_ttl"), limit.len());
+        let mails = format!("for n in $(seq 25); do echo $ELECT_TICK $n >> sent; sleep {pause}; done");
+        let text = job("mail", &format!("echo $ELECT_TICK >> ran; {UNTIL_GO}; {mails}"));
+        let hosts = ["a", "b", "c"].map(|host| start(&site, host, &["--url", &url], &text));
+        let hosts = hosts.into_iter().collect::<Result<Vec<_>>>()?;
+        for host in &hosts {
+            assert!(host.logs("survives an outage").await?.contains(ttl), "{}", host.stderr());
+        }
+        let tick = has(&site, "ran", 1, "").await?.remove(0);
+        link.cut().await?;
+        write(&site, "go", "")?;
+        sleep(Duration::from_secs(12)).await;
+        link.heal().await?;
+        assert_once_each(&has(&site, "ran", 2, "").await?);
+        assert_eq!(lines(&site, "sent").iter().filter(|line| line.contains(&tick)).count(), 25);
+    }
     Ok(())
 }

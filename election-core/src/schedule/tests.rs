@@ -4,6 +4,7 @@ mod chaos;
 mod expressions;
 mod laws;
 mod one_shot;
+mod outage;
 mod record;
 mod rerun;
 mod resident;

@@ -1,0 +1,62 @@
+//! Outages after which a process is elected that does not know the result of the last run.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_result_survives_an_outage_or_a_reset_if_its_process_returns_within_a_ttl() {
+    for (is_one_shot, resets, returns_at, ticks) in [
+        (false, false, 81, vec![60]),
+        (false, true, 81, vec![60]),
+        (true, false, 81, vec![60]),
+        (true, true, 81, vec![60]),
+        (false, false, 90, vec![60, 60]),
+    ] {
+        let world = World::new();
+        let empty = world.checkpoint().await;
+        let mut hosts = Vec::new();
+        for (second, id) in [(57, "a"), (58, "b"), (59, "c")] {
+            world.until(second).await;
+            let work = world.recorded(move |_| tokio::time::sleep_until(world.began + secs(61)).map(Ok));
+            let id = Candidate::new(id).unwrap();
+            hosts.push(world.spawn(world.job(MINUTELY), async move |job, told| match is_one_shot {
+                true => job.run_once(told, id, work).await.map(drop),
+                false => job.lead_until(told, id, work).await,
+            }));
+        }
+        world.until(60).await;
+        hosts.iter().for_each(|host| host.coordinator.sever());
+        world.until(80).await;
+        if resets {
+            world.service.roll_back_checkpoint(&ELECTION.parse().unwrap(), empty);
+        }
+        hosts[1..].iter().for_each(|host| host.coordinator.heal());
+        world.until(returns_at).await;
+        hosts[0].coordinator.heal();
+        world.until(110).await;
+        let found = (world.ticks(), world.state().await.last_success);
+        assert_eq!(found, (ticks, Some(at(60))), "one-shot: {is_one_shot}, reset: {resets}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restored_backup_repeats_no_tick_and_does_not_delay_a_later_failover() {
+    let world = World::new();
+    let first = world.start(world.job(MINUTELY).with_catch_up(5), take_20s);
+    world.until(61).await;
+    let backup = world.checkpoint().await;
+    let second = world.start(world.job(MINUTELY).with_catch_up(5), take_20s);
+    world.until(141).await;
+    world.service.stop();
+    world.until(147).await;
+    world.service.roll_back_checkpoint(&ELECTION.parse().unwrap(), backup);
+    world.service.start();
+    world.until(185).await;
+    let first_leads = first.coordinator.elector(ELECTION).unwrap().status().is_leader();
+    if first_leads {
+        first.crash()
+    } else {
+        second.crash()
+    }
+    world.until(189).await;
+    assert_eq!(world.ticks(), [60, 120, 180, 180]);
+}
