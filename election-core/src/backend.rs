@@ -44,6 +44,7 @@ mod grant;
 mod limiter;
 mod mailbox;
 mod observe;
+mod outage;
 mod record_name;
 mod responder;
 mod retry;

@@ -319,6 +319,9 @@ pub struct Profile {
     pub(crate) runtime: Handle,
     pub(crate) ttl: Duration,
     pub(crate) timeout: Duration,
+    /// When the last outage that this process has seen ended.
+    #[cfg(feature = "schedule")]
+    pub(crate) last_outage: Option<tokio::time::Instant>,
     /// Has more than one strong reference while a worker, a campaign or a leadership uses the coordinator.
     pub(crate) in_use: Weak<()>,
     #[cfg(feature = "conformance")]

@@ -165,6 +165,7 @@ impl<B: Backend> Campaign<B> {
                 }
             }
         };
+        shared.sessions.outage.joined();
         if let Some(permit) = permit {
             permit.answered();
         }

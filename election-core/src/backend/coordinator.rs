@@ -247,6 +247,8 @@ impl<B: Backend> Sealed for GenericCoordinator<B> {
             runtime: self.0.runtime.clone(),
             ttl: self.0.backend.options().ttl,
             timeout: self.0.backend.options().timeout,
+            #[cfg(feature = "schedule")]
+            last_outage: *self.0.sessions.outage.last_seen.lock(),
             in_use: Arc::downgrade(&self.0.in_use),
             #[cfg(feature = "conformance")]
             polls: B::POLLS,
@@ -305,6 +307,9 @@ impl<B: Backend> Elector for GenericElector<B> {
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let won = campaign_and_yield(&self.shared, &self.election, candidate).await;
+        if won.as_ref().is_err_and(Error::is_retryable) {
+            self.shared.sessions.outage.begin();
+        }
         won.map_err(|error| error.within(B::BACKEND, Operation::Campaign, self.election.as_str()))
     }
 

@@ -11,6 +11,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{self, Instant, sleep, timeout_at};
 
 use super::grant::Grants;
+use super::outage::Outage;
 use crate::backoff::Backoff;
 use crate::clock::rounded;
 use crate::deadline::{Loss, SessionState};
@@ -118,6 +119,7 @@ pub struct Sessions<S: SessionService> {
     timeout: Duration,
     task: AbortHandle,
     pub(super) grants: Arc<Grants>,
+    pub(super) outage: Arc<Outage>,
     process: Process,
 }
 
@@ -128,7 +130,9 @@ impl<S: SessionService> Sessions<S> {
         let (closing, closed) = watch::channel(false);
         let wanted = Arc::<Notify>::default();
         let grants = Arc::<Grants>::default();
+        let outage = Arc::<Outage>::default();
         let task = SessionTask {
+            outage: outage.clone(),
             grants: grants.clone(),
             service,
             file,
@@ -139,7 +143,7 @@ impl<S: SessionService> Sessions<S> {
             cleanup: SessionCleanup::default(),
         };
         let task = tokio::spawn(task.run()).abort_handle();
-        Self { phase: phases, wanted, closing, timeout, task, grants, process: Process::current() }
+        Self { phase: phases, wanted, closing, timeout, task, grants, outage, process: Process::current() }
     }
 
     /// Returns the current session, waiting for one if necessary.
@@ -263,6 +267,7 @@ struct SessionTask<S: SessionService> {
     closing: watch::Receiver<bool>,
     cleanup: SessionCleanup,
     grants: Arc<Grants>,
+    outage: Arc<Outage>,
 }
 
 impl<S: SessionService> SessionTask<S> {
@@ -286,6 +291,7 @@ impl<S: SessionService> SessionTask<S> {
                 break;
             }
             if let Ended::Lost = ended {
+                self.outage.begin();
                 let (took, ttl) = (rounded(*last_answer.lock()), state.timing().ttl);
                 let advice = (took > ttl / 8).then(|| {
                     format!(
@@ -421,7 +427,12 @@ impl<S: SessionService> SessionTask<S> {
             }
             may_end = S::ENDS_UNUSED;
             let begun = clock.now();
-            match self.service.renew(session).await {
+            let renewed = self.service.renew(session).await;
+            // An outage that this session survives may still end the leader's, which renews at other times.
+            if clock.now() > due + timing.attempt_timeout / 2 {
+                self.outage.seen_now();
+            }
+            match renewed {
                 Ok(()) => {
                     sent = begun;
                     *last_answer.lock() = clock.now().saturating_duration_since(begun);

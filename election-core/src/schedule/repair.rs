@@ -103,6 +103,7 @@ pub async fn rewind(
     let mend = |state: &mut State| {
         let (from, to) = (state.tick_in_future(clock.now())?, Tick::floor(clock.now()));
         state.rewind(to);
+        state.rewinds = Some(state.rewinds.unwrap_or(0).saturating_add(1));
         Some(Rewound { from, to })
     };
     let advice = "if it does not resign, its clock is ahead or this one is behind. Correct that clock";

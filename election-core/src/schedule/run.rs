@@ -98,6 +98,16 @@ impl Run {
         self.0.started
     }
 
+    /// The last state that this run's leadership saved, plus the run's success if a later leadership saved that.
+    pub(super) fn saved_state(&self) -> State {
+        let mut state = self.0.store.state();
+        let is_saved = self.is_settled() && self.ending() == Some(Ending::Finished);
+        if is_saved && state.unfinished() == Some(self.started()) {
+            state.conclude(self.started(), Ok(()));
+        }
+        state
+    }
+
     /// The reason to stop that a method of this run, or of its leadership, has given the work.
     pub(super) fn reported_stop(&self) -> Option<Loss> {
         let timeout = self.0.is_timeout_reported.load(SeqCst).then_some(TIMED_OUT);

@@ -1,6 +1,7 @@
 //! [`Runner`]: one process's part in a job, through all its leaderships and the waits between them.
 
 mod leading;
+mod recovery;
 mod waiting;
 
 use std::time::{Duration, SystemTime};
@@ -14,7 +15,7 @@ use super::job::Job;
 use super::outcome::{Gap, Outcome};
 use super::repair::Rerun;
 use super::run::{Ending, Run};
-use super::state::State;
+use super::state::{LastTick, State};
 use super::tick::Tick;
 use super::{refused, report};
 use crate::candidate::Candidate;
@@ -71,8 +72,10 @@ pub(super) struct Runner<'a> {
     began: Instant,
     /// This process's latest attempt. It is kept, because its leadership may end before its outcome is saved.
     latest: Mutex<Option<Run>>,
-    /// [`State::concluded`], as last seen, in case the service loses the record.
-    concluded: Mutex<Option<Tick>>,
+    /// The record as last seen, in case the service loses it.
+    seen: Mutex<Option<State>>,
+    /// The attempt that this process last postponed after an outage. It postpones each attempt only once.
+    postponed: Mutex<Option<LastTick>>,
     /// For a run by hand: whether the job was not retired when this process began to wait.
     has_seen_schedule: Mutex<bool>,
     activity: watch::Sender<Activity>,
@@ -101,7 +104,8 @@ impl<'a> Runner<'a> {
             work: Mutex::new(Box::new(move |run| work(run).map_err(Failure::new).boxed())),
             began: Instant::now(),
             latest: Mutex::default(),
-            concluded: Mutex::default(),
+            seen: Mutex::default(),
+            postponed: Mutex::default(),
             has_seen_schedule: Mutex::default(),
             activity: watch::Sender::new(Activity::Waiting),
             end: Mutex::default(),

@@ -76,6 +76,9 @@ pub struct State {
     /// The service may have lost the record of ticks up to this instant.
     pub(super) in_doubt: Tick,
     pub(super) change: Option<Change>,
+    /// How often an operator has [rewound](super::rewind) the job. This distinguishes a rewind from lost saves.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) rewinds: Option<u32>,
     /// The latest tick that was started, and its [local time](Schedule::local_time) on the host that first started it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) local_time: Option<(Tick, i64)>,
@@ -216,6 +219,7 @@ impl State {
             known_after: handled,
             in_doubt: Tick::EPOCH,
             change: None,
+            rewinds: None,
             local_time: None,
         }
     }
@@ -245,6 +249,11 @@ impl State {
     /// Every tick up to this instant has an outcome.
     pub(super) fn concluded(&self) -> Tick {
         self.unfinished().map_or(self.handled, |last| last.tick.minus(1))
+    }
+
+    /// Orders the states of one job from older to newer.
+    pub(super) fn progress(&self) -> (Option<u32>, Tick, Option<(Tick, u32)>, Tick) {
+        (self.rewinds, self.handled, self.last.map(|last| (last.tick, last.attempts)), self.concluded())
     }
 
     /// Whether nothing is left to do for `tick`.

@@ -109,7 +109,7 @@ impl Runner<'_> {
         let job = self.job;
         // A tick in the future may have been rewound.
         let is_past = |tick: &Tick| *tick <= job.now().plus(job.tolerance.as_secs());
-        let concluded = self.concluded.lock().filter(is_past);
+        let concluded = self.seen.lock().as_ref().map(State::concluded).filter(is_past);
         let seen = concluded.max(self.latest.lock().as_ref().map(Run::tick).filter(is_past));
         let mut state = loaded.unwrap_or_else(|| job.unscheduled());
         let was_scheduled = state.was_scheduled();
@@ -128,6 +128,7 @@ impl Runner<'_> {
             }
             state.switch_to(&job.schedule, after);
         }
+        self.restore_lost_results(&mut state);
         job.adopt(self.election, &mut state, origin);
         state.is_resident = self.goal == Goal::Every && !job.leaves_between_ticks;
         if let Some(seen) = seen.filter(|seen| !was_scheduled || state.handled < *seen) {
@@ -182,6 +183,9 @@ impl Runner<'_> {
             }
             run.mark_settled();
         }
+        if !has_failed && self.should_yield_for_result(store).await? {
+            return Ok(());
+        }
         let mut logged = None;
         loop {
             expect_progress(&store.leadership, Duration::ZERO);
@@ -189,7 +193,7 @@ impl Runner<'_> {
             if state.is_retired || state.tick_in_future(self.job.clock.now()).is_some() {
                 return Ok(());
             }
-            *self.concluded.lock() = Some(state.concluded());
+            *self.seen.lock() = Some(state.clone());
             self.report_progress(&state);
             let is_done = match self.goal {
                 Goal::One(tick) => state.is_done_with(tick),

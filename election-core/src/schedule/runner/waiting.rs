@@ -165,7 +165,7 @@ impl Runner<'_> {
             )));
         };
         if state.was_scheduled() {
-            *self.concluded.lock() = Some(state.concluded());
+            *self.seen.lock() = Some(state.clone());
         }
         let running = state.unfinished().map(|last| last.tick);
         Ok(match self.goal {

@@ -548,7 +548,9 @@ async fn a_constant_backoff_is_kept_and_the_error_is_logged() {
 #[tokio::test(start_paused = true)]
 async fn a_record_that_has_gone_back_counts_as_stale() {
     let world = World::new();
-    let host = world.start(world.job(MINUTELY).at_most_once(), succeed);
+    // The first tick fails, because the process would restore a success.
+    let work = async |run: Run| if run.tick() == at(60) { Err("no") } else { Ok(()) };
+    let host = world.start(world.job(MINUTELY).at_most_once(), work);
     world.until(1).await;
     let backup = world.checkpoint().await.value;
     world.until(61).await;
