@@ -29,6 +29,7 @@ use crate::error::invalid;
 /// | `schema=election` | [`schema`](Self::schema) | `election` |
 /// | `create=yes` | [`create`](Self::create) | `no` |
 /// | `max_ttl=10s` | [`max_ttl`](Self::max_ttl) | 10 s, or the TTL if that is longer |
+/// | `preferred_ttl=60s` | raises the TTL of each session to this value, as far as the stored `max_ttl` allows | none |
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
 /// | `listen=no` | [`listen`](Self::listen) | `yes`, except through a pooler |
 ///
@@ -119,6 +120,8 @@ pub struct Config {
     /// The longest TTL that the schema accepts from any process, and how long no leader is elected after a failover.
     /// It is stored when the schema is created: to change it later, see [the schema](crate#the-schema).
     pub max_ttl: Option<Duration>,
+    /// Unlike `ttl`, this affects neither the polls nor the `max_ttl` of a new schema.
+    pub(crate) preferred_ttl: Option<Duration>,
     /// The interval between polls. It adds to the time of a takeover, and without notifications also to a handover.
     pub poll: Option<Duration>,
     /// Whether to `LISTEN` for changes. `None` means yes, unless a pooler such as PgBouncer is detected: in transaction
@@ -146,6 +149,7 @@ impl Default for Config {
             schema: "election".into(),
             create: false,
             max_ttl: None,
+            preferred_ttl: None,
             poll: None,
             listen: None,
             #[cfg(feature = "url")]

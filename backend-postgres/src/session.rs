@@ -26,10 +26,11 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use election_core::backend::{Mutex, SessionService, SessionState, random};
 use election_core::clock::{BootClock, Instant};
-use election_core::{Error, Kind, Operation, Result};
+use election_core::{Error, Kind, Operation, Result, Timing};
 
 use crate::backend::Postgres;
 use crate::config::millis;
@@ -46,12 +47,25 @@ use crate::timers::Timers;
 const FORMAT: u32 = 5;
 
 impl Postgres {
+    /// The timing of the next session. `open_session` checks its TTL against the limit again, under a lock.
+    async fn next_timing(&self) -> Result<Timing> {
+        const MAX_TTL_COLUMN: usize = 7;
+        let config = &self.database.config;
+        let Some(preferred) = config.preferred_ttl else { return Ok(config.timing()) };
+        let rows = self.database.call(Operation::Connect, "cluster").await?;
+        // If the row is missing or has another format, `open_session` reports that.
+        let limit = rows.first().and_then(|row| row.get::<u64>(MAX_TTL_COLUMN).ok()).unwrap_or(0);
+        let ttl = preferred.min(Duration::from_millis(limit)).clamp(config.session.ttl, Timing::MAX_TTL);
+        Ok(config.session.adjust(Timing::for_ttl(ttl)))
+    }
+
     async fn try_open(&self) -> Result<Session> {
         let config = &self.database.config;
         let id = (random() >> 1).max(1).cast_signed();
         let known = *self.known.epoch.lock();
         let (known_epoch, system) = known.unwrap_or_default();
-        let ttl = millis(config.session.ttl);
+        let timing = self.next_timing().await?;
+        let ttl = millis(timing.ttl);
         let call = format!("open_session({FORMAT}, {id}, {known_epoch}, {ttl}, {system})");
         let sent = Instant::now();
         let row = Row::only(self.database.call(Operation::Connect, &call).await?)?;
@@ -71,7 +85,7 @@ impl Postgres {
             is_first: known.is_none(),
             timers: Mutex::new(Timers::new(config.session.drift, closed_for_ms)),
             known: self.known.clone(),
-            state: SessionState::new(Arc::new(BootClock), config.timing(), sent),
+            state: SessionState::new(Arc::new(BootClock), timing, sent),
             database: self.database.clone(),
             watches: Arc::default(),
             serials: 0.into(),
@@ -151,11 +165,10 @@ impl SessionService for Postgres {
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
-        let options = &self.database.config.session;
+        let patience = session.state.timing().ttl + self.database.config.session.timeout;
         let sent = Instant::now();
         // A process that can only renew neither removes its rows nor learns that it leads, and would block its queues.
-        if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + options.ttl + options.timeout
-        {
+        if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + patience {
             let why = "the session is not renewed while its polls fail: the log says why they do";
             return Err(Error::new(Kind::Unavailable, Operation::Renew)
                 .with_backend(BACKEND)

@@ -166,7 +166,7 @@ impl Job {
             systemd::warn_of_kill_mode().await;
         }
         let folder = Folder::create()?;
-        let mut session = Session::new(options, global, &folder, one_shot)?;
+        let mut session = Session::new(options, global, &folder, one_shot, true)?;
         session.is_verbose |= is_by_hand;
         // It does not linger: a crash meanwhile would repeat a tick that has finished.
         let mut supervisor = Supervisor::new(&session, &self.program, folder)?;

@@ -69,7 +69,7 @@ pub use crate::session_options::check_range;
 pub use crate::shutdown::{ShutdownNotice, Shutdowns};
 pub use crate::timer_slots::{about, at_most, one_thread};
 pub use candidacy::leader_record;
-pub use coordinator::GenericCoordinator;
+pub use coordinator::{GenericCoordinator, session_timing};
 #[cfg(feature = "tls")]
 pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};

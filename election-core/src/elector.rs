@@ -18,6 +18,7 @@ use crate::fencing::FencingToken;
 use crate::leader::Leader;
 use crate::leader_status::LeaderStatus;
 use crate::leadership::Leadership;
+use crate::timing::Timing;
 
 /// A process's handle to one election.
 ///
@@ -319,6 +320,7 @@ pub struct Profile {
     pub(crate) runtime: Handle,
     pub(crate) ttl: Duration,
     pub(crate) timeout: Duration,
+    pub(crate) timing: Option<Timing>,
     /// When the last outage that this process has seen ended.
     #[cfg(feature = "schedule")]
     pub(crate) last_outage: Option<tokio::time::Instant>,

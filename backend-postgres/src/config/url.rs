@@ -45,6 +45,7 @@ impl Config {
         url.read_session(&mut config.session)?;
         let schema: Option<String> = url.take("schema")?;
         url.read("create", &mut config.create)?;
+        config.preferred_ttl = url.take("preferred_ttl")?;
         config.listen = url.take("listen")?;
         config.read_connection(url)?;
         if let (Some(_), Some(other)) = (&schema, config.libpq.ignored.first()) {

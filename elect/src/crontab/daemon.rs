@@ -56,7 +56,7 @@ pub(super) async fn run(source: &Source, options: &SessionOptions, global: &Glob
     let lines = source.read()?;
     systemd::warn_of_kill_mode().await;
     let folder = Folder::create()?;
-    let session = Session::new(options, global, &folder, None)?;
+    let session = Session::new(options, global, &folder, None, true)?;
     ensure!(
         Children::are_listed(),
         "the kernel lacks CONFIG_PROC_CHILDREN, which tells the jobs' processes apart: use `elect cron` for each job"

@@ -11,7 +11,7 @@ use anyhow::{Result, ensure};
 use election::{Timing, clock::Instant};
 use election_core::backend::url;
 
-use super::watchdog::Stop;
+use super::{session::parameter, watchdog::Stop};
 
 /// The TTL is at least this many grace times. Otherwise the grace time would begin while a renewal is not yet overdue:
 /// on ZooKeeper, the deadline is at times less than a third of the TTL away.
@@ -19,6 +19,9 @@ const TTL_PER_GRACE: u32 = 5;
 
 /// The lowest default grace time after the end of COMMAND. Renewals go on then, so it need not fit into the TTL.
 const LOWEST_AFTER_END: Duration = Duration::from_millis(500);
+
+/// The default TTL of jobs. Repeating a run is usually worse than starting it a minute late.
+const JOB_TTL: Duration = Duration::from_secs(60);
 
 /// The lowest TTL that is chosen for a grace time. It is the backend's default.
 fn lowest_ttl(url: &str) -> Duration {
@@ -48,6 +51,32 @@ pub(super) fn ttl_parameter(grace: Option<Duration>, url: &str, ttl: Option<&str
     Ok(None)
 }
 
+/// Returns the parameters that let a job's run survive an outage, for a URL without a `ttl`. They never change `max_ttl`,
+/// which is the failover time of every election in the service.
+pub(super) fn job_parameters(grace: Option<Duration>, url: &str) -> Result<Vec<String>> {
+    let (scheme, default) = (url.split(':').next().unwrap_or_default(), lowest_ttl(url));
+    let (name, limit) = match scheme {
+        // The limit is stored in the database, which may be unreachable now.
+        "postgres" | "postgresql" => ("preferred_ttl", JOB_TTL),
+        "redis" | "rediss" => {
+            ("ttl", url::duration("max_ttl", parameter(url, "max_ttl").as_deref().unwrap_or("15s"))?)
+        }
+        "paxos" | "paxos+tls" => ("ttl", Duration::from_secs(5)),
+        // The servers' default limit. Asking for more would log a warning, which cron would mail.
+        "zk" | "zks" => ("ttl", Duration::from_secs(40)),
+        _ => ("ttl", JOB_TTL),
+    };
+    let ttl = JOB_TTL.min(limit);
+    if ttl <= default.max(grace.unwrap_or_default().saturating_mul(TTL_PER_GRACE)) {
+        return Ok(Vec::new());
+    }
+    // By default the margin and the polls grow with the TTL, which would slow down every handover.
+    let poll = matches!(scheme, "redis" | "rediss" | "s3").then_some(("poll", default / 10));
+    let wanted = [(name, ttl), ("margin", default / 100)].into_iter().chain(poll);
+    let missing = wanted.filter(|(name, _)| parameter(url, name).is_none());
+    Ok(missing.map(|(name, value)| format!("{name}={}ms", value.as_millis())).collect())
+}
+
 /// The grace time in a session whose timing is known.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Grace {
@@ -69,6 +98,21 @@ impl Grace {
         let grace = wanted.unwrap_or(timing.ttl / 10).min(longest);
         let after_end = if wanted.is_some() { grace } else { grace.max(LOWEST_AFTER_END) };
         Self { grace, after_end, for_killing: timing.ttl / 50 }
+    }
+
+    /// Logs the longest outage during which COMMAND gets no signal, if it begins just before a renewal.
+    pub(super) fn log_survivable_outage(self, timing: &Timing, url: &str) {
+        let (renewals, remedy) = match url.split(':').next().unwrap_or_default() {
+            "postgres" | "postgresql" => (1, "raise `max_ttl_ms` in the schema's table `cluster`, and `ttl`"),
+            "redis" | "rediss" => (1, "raise `max_ttl` in all clients of this root, and `ttl`"),
+            "paxos" | "paxos+tls" => (1, "raise `ttl` up to 5s, or use Raft"),
+            // A renewal is proven only by the next one.
+            "zk" | "zks" => (2, "raise the servers' `maxSessionTimeout`, and `ttl`"),
+            _ => (1, "raise `ttl` in the URL"),
+        };
+        let outage =
+            timing.validity().saturating_sub(timing.renew_every * renewals + self.grace + self.for_killing);
+        tracing::info!(event = "session", ttl = ?timing.ttl, "a run survives an outage of about {outage:.1?}: for longer outages, {remedy}");
     }
 
     pub(super) fn before(self, deadline: Instant) -> Stop {

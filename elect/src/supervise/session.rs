@@ -1,7 +1,7 @@
 //! [`Session`]: what all commands of one `elect` process share.
 
 use std::{
-    cell::OnceCell,
+    cell::{Cell, OnceCell},
     future::pending,
     path::{self, PathBuf},
     sync::Arc,
@@ -11,7 +11,7 @@ use std::{
 use anyhow::Result;
 use clap::Args;
 use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, clock::Instant};
-use election_core::backend::{ShutdownNotice, url};
+use election_core::backend::{ShutdownNotice, session_timing, url};
 use tokio::time::sleep;
 
 use super::{
@@ -42,16 +42,20 @@ pub(crate) struct SessionOptions {
     /// It ends before the leadership's deadline, and may be at most a fifth of the TTL. If the URL has no ttl, the TTL
     /// is raised to fit. With the 2s TTL of Raft and Paxos the default is 200ms, and --grace 1s makes the TTL 5s. After
     /// the end of COMMAND the default is at least 500ms. On Redis, more than 3s needs a higher max_ttl. For a transfer,
-    /// see --stop-timeout.
+    /// see --stop-timeout. `elect cron` and `elect crontab` default to a TTL of 60s, or to the limit of the backend.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
 }
 
 impl SessionOptions {
     /// Adds what the URL lacks: a TTL for the grace time, and a session file for the watchdog. Returns that file too.
-    fn complete_url(&self, given: &str, own_file: PathBuf) -> Result<(String, PathBuf)> {
+    fn complete_url(&self, given: &str, own_file: PathBuf, runs_jobs: bool) -> Result<(String, PathBuf)> {
         let ttl = grace::ttl_parameter(self.grace, given, parameter(given, "ttl").as_deref())?;
         let mut added = Vec::from_iter(ttl);
+        if runs_jobs && parameter(given, "ttl").is_none() {
+            // If this adds a second `ttl`, it is the longer one, and the last value counts.
+            added.extend(grace::job_parameters(self.grace, given)?);
+        }
         let file = match parameter(given, "session_file").filter(|file| !file.is_empty()) {
             Some(file) => path::absolute(file)?,
             None => {
@@ -77,6 +81,8 @@ pub(crate) struct Session<'a> {
     pub(super) file: PathBuf,
     pub(super) folder: PathBuf,
     url: String,
+    /// Whether the log has yet to say how long an outage a run survives.
+    should_log_timing: Cell<bool>,
     grace: Option<Duration>,
     connected: OnceCell<(Arc<dyn Coordinator>, ShutdownNotice)>,
 }
@@ -88,9 +94,10 @@ impl<'a> Session<'a> {
         global: &'a Global,
         folder: &Folder,
         one_shot: Option<&str>,
+        runs_jobs: bool,
     ) -> Result<Self> {
         let children = Children::adopt()?;
-        let (url, file) = options.complete_url(global.url()?, folder.path().join("session"))?;
+        let (url, file) = options.complete_url(global.url()?, folder.path().join("session"), runs_jobs)?;
         if let Some(option) = one_shot.filter(|_| parameter(&url, "node").is_some()) {
             tracing::warn!(
                 "with {option} a member leaves its group, and without a majority the leader's COMMAND is stopped: keep \
@@ -107,6 +114,7 @@ impl<'a> Session<'a> {
             file,
             folder: folder.path().to_owned(),
             url,
+            should_log_timing: Cell::new(runs_jobs && one_shot.is_none()),
             grace: options.grace,
             connected: OnceCell::new(),
         })
@@ -118,6 +126,11 @@ impl<'a> Session<'a> {
             return Ok(coordinator);
         }
         let coordinator = election::connect(&self.url).await?;
+        if let Some(timing) = session_timing(&*coordinator)
+            && self.should_log_timing.take()
+        {
+            Grace::new(self.grace, &timing).log_survivable_outage(&timing, &self.url);
+        }
         let notice = coordinator.elector(election.as_str())?.status().shutdown_notice();
         Ok(&self.connected.get_or_init(|| (coordinator, notice)).0)
     }
@@ -132,6 +145,10 @@ impl<'a> Session<'a> {
     /// Waits until enough of the leadership is left to start COMMAND. `None` if it ends or begins to stop first.
     pub(crate) async fn room_to_start(&self, leadership: &LeadershipHandle) -> Option<Grace> {
         let grace = Grace::new(self.grace, leadership.timing());
+        // The service was unreachable at startup.
+        if self.should_log_timing.take() {
+            grace.log_survivable_outage(leadership.timing(), &self.url);
+        }
         while Instant::now() >= grace.before(leadership.valid_until().ok()?).terminate_at() {
             sleep(leadership.timing().ttl / READS_PER_TTL).await;
         }
@@ -162,7 +179,7 @@ impl<'a> Session<'a> {
 }
 
 /// The value of a parameter of the URL. As in the backends, the last one counts.
-fn parameter(url: &str, name: &str) -> Option<String> {
+pub(super) fn parameter(url: &str, name: &str) -> Option<String> {
     let named = url::parameters(url.split_once('?')?.1).flatten().filter(|(found, _)| *found == name);
     named.last().map(|(_, value)| value)
 }

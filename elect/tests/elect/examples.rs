@@ -178,7 +178,7 @@ async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
     let site = Site::any().await?;
     let (election, output) = (site.election("nightly-report"), site.folder.path().join("output"));
     let table = include_str!("../../examples/nightly-report.cron")
-        .replace("postgres://reports:PASSWORD@db/reports", &site.url())
+        .replace("postgres://reports:PASSWORD@db/reports?create=yes&max_ttl=60s", &site.url())
         .replace("nightly-report --", &format!("{election} --"))
         .replace("/var/backups", &site.folder.path().to_string_lossy());
     let preload = format!("LD_PRELOAD={}", need::faketime().context("no libfaketime")?.display());

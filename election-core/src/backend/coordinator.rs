@@ -249,6 +249,7 @@ impl<B: Backend> Sealed for GenericCoordinator<B> {
             timeout: self.0.backend.options().timeout,
             #[cfg(feature = "schedule")]
             last_outage: *self.0.sessions.outage.last_seen.lock(),
+            timing: self.0.sessions.get().map(|session| *B::Session::as_ref(&session).timing()),
             in_use: Arc::downgrade(&self.0.in_use),
             #[cfg(feature = "conformance")]
             polls: B::POLLS,
@@ -256,6 +257,12 @@ impl<B: Backend> Sealed for GenericCoordinator<B> {
             max_waiting_value_bytes: B::MAX_WAITING_VALUE_BYTES,
         })
     }
+}
+
+/// Returns the timing that the service granted to the coordinator's session, or `None` while there is no session.
+#[must_use]
+pub fn session_timing(coordinator: &dyn Coordinator) -> Option<crate::Timing> {
+    coordinator.profile().ok()?.timing
 }
 
 struct GenericElector<B: Backend> {
