@@ -140,6 +140,21 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_ttl_of_jobs_stays_within_the_limit_of_the_backend() -> Result<()> {
+        let (redis, paxos) = (election::redis::Config::default().max_ttl, election::paxos::MAX_TTL);
+        for (url, grace, expected) in [
+            ("redis://h", 0, format!("ttl={}ms&margin=100ms&poll=1000ms", redis.as_millis())),
+            ("paxos://h", 0, format!("ttl={}ms&margin=20ms", paxos.as_millis())),
+            ("redis://h?max_ttl=5m&poll=2s&margin=1s", 0, "ttl=60000ms".into()),
+            ("postgres://h", 1, "preferred_ttl=60000ms&margin=50ms".into()),
+            ("etcd://h", 20, String::new()),
+        ] {
+            assert_eq!(job_parameters(Some(Duration::from_secs(grace)), url)?.join("&"), expected, "{url}");
+        }
+        Ok(())
+    }
+
+    #[test]
     fn a_short_grace_time_does_not_shorten_the_default_ttl() -> Result<()> {
         for (url, default) in [
             ("etcd://h", election::etcd::Config::default().session.ttl),
