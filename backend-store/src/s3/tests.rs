@@ -94,3 +94,16 @@ async fn an_expired_token_is_not_retried() {
         behind("400 Bad Request", "application/xml", "<Error><Code>ExpiredToken</Code></Error>").await;
     assert_eq!(store.get("k").await.unwrap_err().0.kind(), election_core::Kind::PermissionDenied);
 }
+
+#[tokio::test]
+async fn a_rejected_write_is_retried_only_if_the_cause_is_transient() {
+    for (status, body, is_transient) in [
+        ("400 Bad Request", "<Code>InvalidArgument</Code>", false),
+        ("501 Not Implemented", "", false),
+        ("400 Bad Request", "<Code>RequestTimeout</Code>", true),
+        ("503 Service Unavailable", "<Code>SlowDown</Code>", true),
+    ] {
+        let error = behind(status, "application/xml", body).await.swap("k", None, vec![1]).await.unwrap_err();
+        assert_eq!(error.0.is_retryable(), is_transient, "{error}");
+    }
+}

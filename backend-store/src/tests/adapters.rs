@@ -14,6 +14,8 @@ enum Flaw {
     /// It refuses a write while another is under way, as if that were all that a condition asks.
     OnlyLocks,
     IgnoresAbsence,
+    RejectsCreation,
+    RejectsUpdates,
     ComparesAndThenWrites,
     IgnoresCase,
     CutsValues,
@@ -55,6 +57,8 @@ impl Store for Flawed {
                 self.get(key).await.is_ok()
             }
             Flaw::IgnoresAbsence => expected.is_none(),
+            Flaw::RejectsCreation if expected.is_none() => return Ok(None),
+            Flaw::RejectsUpdates if expected.is_some() => return Ok(None),
             Flaw::ComparesAndThenWrites => self.get(key).await?.map(|cell| cell.version).as_ref() == expected,
             _ => false,
         };
@@ -119,6 +123,8 @@ async fn connect_refuses_a_store_that_cannot_elect() {
         (Flaw::ComparesAndThenWrites, "two writes from one version"),
         (Flaw::OnlyLocks, "expected an earlier version"),
         (Flaw::IgnoresAbsence, "expected no cell"),
+        (Flaw::RejectsCreation, "rejects conditional writes"),
+        (Flaw::RejectsUpdates, "rejects conditional writes"),
         (Flaw::ListsOtherVersions, "listing"),
         (Flaw::MayNotDelete, "no right to delete"),
         (Flaw::Panics, "panicked"),

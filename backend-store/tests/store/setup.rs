@@ -7,7 +7,8 @@ use testkit::ports::Port;
 use testkit::redis::{Redis, RedisOptions};
 use testkit::store::Cells;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{
     LONG_TTL, ROOT, lead_once, on_redis_and_valkey, refused, short_ttl, start_minio, start_redis,
@@ -83,4 +84,46 @@ async fn a_backup_is_not_taken_for_a_replica(options: RedisOptions) -> Result<()
     backup.read_u8().await?;
     assert_eq!(server.info("connected_slaves").await?, "1");
     lead_once(&url_of(&server, short_ttl())).await
+}
+
+/// Starts a proxy that replaces `from` with `to` in both directions, and returns the URL of the server behind it.
+async fn rewriting(server: &impl Cells, from: &'static str, to: &'static str) -> Result<String> {
+    let (proxy, upstream) = (TcpListener::bind("127.0.0.1:0").await?, server.authority());
+    let url = server.url(&proxy.local_addr()?.to_string(), ROOT, LONG_TTL);
+    let forward = move |mut reader: OwnedReadHalf, mut writer: OwnedWriteHalf| async move {
+        let mut buffer = vec![0; 65_536];
+        while let Ok(length @ 1..) = reader.read(&mut buffer).await {
+            let text = String::from_utf8_lossy(&buffer[..length]).replace(from, to);
+            let _ = writer.write_all(text.as_bytes()).await;
+        }
+    };
+    tokio::spawn(async move {
+        while let Ok((client, _)) = proxy.accept().await {
+            let Ok(server) = TcpStream::connect(&upstream).await else { break };
+            let (client, server) = (client.into_split(), server.into_split());
+            tokio::spawn(forward(client.0, server.1));
+            tokio::spawn(forward(server.0, client.1));
+        }
+    });
+    Ok(url)
+}
+
+on_redis_and_valkey!(a_rejected_script_is_retried_only_if_the_cause_is_transient);
+async fn a_rejected_script_is_retried_only_if_the_cause_is_transient(options: RedisOptions) -> Result<()> {
+    let server = Redis::start(options).await?;
+    // Redis forbids SAVE in scripts, as other servers forbid INFO. The padding preserves the script's length.
+    let url = rewriting(&server, "'INFO', 'server'", "'SAVE'          ").await?;
+    refused(&url, InvalidConfig, "not allowed from script").await?;
+    server.run("CONFIG SET min-replicas-to-write 1").await?;
+    let config: election_store::redis::Config = url_of(&server, LONG_TTL).parse()?;
+    assert!(election_store::check(config).await.unwrap_err().is_retryable());
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_store_that_rejects_its_own_etags_is_refused() -> Result<()> {
+    let Some(server) = start_minio().await? else { return Ok(()) };
+    // The request's `If-Match` is signed, so the proxy changes the ETag in the response instead.
+    let url = rewriting(&server, "ETag: \"", "ETag: \"x").await?;
+    refused(&url, InvalidConfig, "If-Match").await.map(drop)
 }
