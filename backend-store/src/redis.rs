@@ -55,6 +55,11 @@ const REPLICAS: &str = "the server has replicas, and if one is promoted while th
                         leaders. If your failover stops the old primary first, or there is none, add \
                         fenced_failover=yes to the URL. Sentinel does not stop it: use a server without replicas then";
 
+/// Lowercase fragments of the error replies that a retry can resolve, separated by commas. The reply's code is not
+/// enough: Redis 6 and compatible servers report many of these conditions as `ERR`.
+const TRANSIENT: &str = "loading,busy,oom,memory,misconf,noreplicas,masterdown,clusterdown,tryagain,try again,\
+                         generation,killed,limit,max number,throttl,timeout,timed out,upstream";
+
 struct Server {
     config: Config,
     address: Address,
@@ -131,7 +136,7 @@ impl Server {
     /// Refuses what is not supported, and selects the database.
     async fn accept(&self, connection: &mut MultiplexedConnection) -> Result<(), StoreError> {
         let info: InfoDict =
-            cmd("INFO").query_async(connection).await.map_err(|cause| self.explain(cause))?;
+            cmd("INFO").query_async(connection).await.map_err(|cause| self.explain_command(cause))?;
         let mode: Option<String> = info.get("redis_mode").or_else(|| info.get("server_mode"));
         if let Some(mode) = mode.filter(|mode| mode != "standalone") {
             return Err(StoreError::invalid(format!(
@@ -144,9 +149,24 @@ impl Server {
                 .arg(self.config.db)
                 .exec_async(connection)
                 .await
-                .map_err(|cause| self.explain(cause))?;
+                .map_err(|cause| self.explain_command(cause))?;
         }
         Ok(())
+    }
+
+    /// Explains the failure of a command after the handshake. Compatible servers word their restrictions in many ways,
+    /// so an error reply fails `connect` unless it is known to be transient.
+    fn explain_command(&self, cause: RedisError) -> StoreError {
+        let Some(code) = cause.code() else { return self.explain(cause) };
+        let reply = format!("{code} {}", cause.detail().unwrap_or_default()).to_lowercase();
+        let error = self.explain(cause);
+        if !error.0.is_retryable() || TRANSIENT.split(',').any(|word| reply.contains(word)) {
+            return error;
+        }
+        StoreError::invalid(format!(
+            "the server rejected a required command ({error}): use a server that allows Lua scripts and `INFO` inside \
+             them, such as Redis 6.2 or later, or Valkey"
+        ))
     }
 
     fn explain(&self, cause: RedisError) -> StoreError {
@@ -239,7 +259,7 @@ impl Redis {
             Err(cause) if cause.code() == Some("NOSCRIPT") => run("EVAL", SCRIPT).await,
             answer => answer,
         };
-        Ok(T::from_redis_value(answer.map_err(|cause| self.server.explain(cause))?)?)
+        Ok(T::from_redis_value(answer.map_err(|cause| self.server.explain_command(cause))?)?)
     }
 }
 
