@@ -110,10 +110,20 @@ fn is_absent(cause: &Error) -> bool {
     !text.contains("404 Not Found") || matches!(element(&text, "Code"), Some("NoSuchKey" | "BlobNotFound"))
 }
 
+/// Fragments of the error codes that have status 400 although a retry can succeed.
+const TRANSIENT: [&str; 8] =
+    ["Timeout", "Incomplete", "Digest", "SHA256", "Throttl", "Quota", "Token", "Busy"];
+
 fn explain(cause: Error) -> StoreError {
     let text = cause.to_string();
     // object_store hides the address of STS, and no other.
     let role = if text.contains("REDACTED") { "STS does not give the role AWS_ROLE_ARN: " } else { "" };
+    let is_rejected = [400, 405, 501].iter().any(|status| text.contains(&format!("status code: {status}")));
+    let rejected = |why: &str| {
+        StoreError::invalid(format!(
+            "the store rejected a request ({why}): check the endpoint, and that the store supports conditional writes"
+        ))
+    };
     let Some(code) = element(&text, "Code") else {
         // Without the request's duration, so that the log recognises a repetition, and without a gateway's page.
         let root = successors(Some::<&dyn StdError>(&cause), |&cause| cause.source())
@@ -139,6 +149,8 @@ fn explain(cause: Error) -> StoreError {
                 "no credentials: outside AWS, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY ({why})"
             )
             .into(),
+            // Other methods may be requests to the service that issues credentials.
+            _ if is_rejected && why.starts_with("PUT ") => rejected(&why),
             _ => why.into(),
         };
     };
@@ -164,6 +176,7 @@ fn explain(cause: Error) -> StoreError {
         | "InvalidToken"
         | "InvalidTokenId"
         | "AuthenticationFailed" => StoreError::denied(format!("{why}: check the credentials")),
+        _ if is_rejected && !TRANSIENT.iter().any(|word| code.contains(word)) => rejected(&why),
         _ => why.into(),
     }
 }

@@ -8,6 +8,7 @@ use election_core::clock::{Clock, Instant, unix_micros};
 use election_core::{Kind, Loss, Operation, Result};
 use futures::future::join_all;
 use tokio::sync::Notify;
+use tokio::time::sleep;
 
 use crate::cells::{SessionCell, SessionId, decode, encode};
 use crate::config::{Config, validate_max_ttl};
@@ -186,8 +187,15 @@ impl Session {
     async fn write(&self) -> Result<Version> {
         let key = self.id.key();
         let (mut expected, renewals) = self.confirmed.lock().clone();
+        let is_starting = !self.process.connection.has_worked.load(Ordering::SeqCst);
+        // Conflicts at startup after which the cell was unchanged. A lost race would have changed it.
+        let mut rejections = 0;
         // A conflict may be with an earlier attempt of ours. That proves nothing, since it is unknown when it was sent.
         for _ in 0..3 {
+            if rejections > 0 {
+                // S3 also reports a conflict while an earlier write is in progress, so let that write finish.
+                sleep(self.config().session.timeout.min(self.config().session.ttl) / 16).await;
+            }
             self.state.valid().map_err(|loss| loss.during(Operation::Renew))?;
             let sent = self.now();
             let value = encode(&SessionCell { renewals: renewals + 1, ended: false });
@@ -197,6 +205,9 @@ impl Session {
                 return Ok(version);
             }
             match self.read_session(&self.id).await? {
+                found if is_starting && found.as_ref().map(|(_, version)| version) == expected.as_ref() => {
+                    rejections += 1;
+                }
                 Some((found, _)) if !found.ended && found.renewals < renewals => {
                     tracing::error!(
                         "the store has lost a confirmed write, so there may have been two leaders"
@@ -206,6 +217,12 @@ impl Session {
                 Some((found, version)) if !found.ended => expected = Some(version),
                 _ => self.state.end(Loss::SessionExpired),
             }
+        }
+        if rejections == 3 {
+            let why = "the store rejects conditional writes although their condition holds (some versions of Ceph \
+                       reject every quoted ETag in `If-Match`): remove any cache or proxy, upgrade the store, or use \
+                       another store";
+            return Err(error(Kind::InvalidConfig, why));
         }
         Err(error(
             Kind::Unavailable,
