@@ -135,6 +135,26 @@ async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothin
     Ok(())
 }
 
+#[tokio::test]
+async fn the_log_names_the_fence_that_ends_an_idle_transaction() -> Result<()> {
+    testkit::log::record();
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let coordinator = connect(&postgres.endpoints(), "").await?;
+    let (idle, busy) = (lead(&coordinator, "idle-fence").await?, lead(&coordinator, "busy-fence").await?);
+    let _statement = slow_statement(&postgres, &postgres.url(), RecordFence::new(&busy)?.sql()).await?;
+    let warning = ["idle-fence", "fenced transaction", &format!("{:?}", ttl()), "raise `ttl`"];
+    // Repeated, because a slow machine can miss one transaction.
+    let warned = || async {
+        let connection = client(&postgres.url()).await?;
+        connection.batch_execute(&format!("BEGIN; {}", RecordFence::new(&idle)?.sql())).await?;
+        sleep(ttl()).await;
+        Ok(testkit::log::lines(&warning).pop())
+    };
+    until("the warning", HANG, warned).await?;
+    ensure!(testkit::log::lines(&["busy-fence", "fenced transaction"]).is_empty());
+    Ok(())
+}
+
 /// Begins a fenced transaction whose statement outlasts the test, and returns the server's error for it.
 pub(crate) async fn slow_statement(
     postgres: &Postgres,
