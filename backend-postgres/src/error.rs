@@ -264,6 +264,7 @@ fn classify(code: &str) -> (Kind, &'static str) {
         ),
         // A cancelled statement, a deadlock or a serialization failure.
         ("57014", _) | (_, "40") => (Kind::Timeout, "retry"),
+        ("25P03", _) => (Kind::Unavailable, "a fence limits idle time to `ttl`: pause outside transactions"),
         ("53300", _) => (Kind::Unavailable, "raise the limit on connections: each process needs two"),
         (_, "53" | "54") => (Kind::Unavailable, "free that resource on the server, or raise its limit"),
         // Connections, a read-only server, a standby, a shutdown, I/O.

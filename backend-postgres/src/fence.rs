@@ -1,11 +1,13 @@
 //! [`RecordFence`]: makes a transaction and the election of the next leader exclude each other.
 
-use election_core::backend::{leader_record, next_save};
+use election_core::backend::{leader_record, log_due, next_save};
 use election_core::{BoxError, LeadershipHandle, Operation, Result};
 
 use crate::backend::Postgres;
+use crate::config::millis;
 use crate::error::from_client;
 use crate::row::bytea;
+use crate::session_row::Session;
 
 /// Ties a transaction to a leadership: it commits before the next leader is elected, or not at all.
 ///
@@ -31,6 +33,8 @@ use crate::row::bytea;
 /// - An open transaction delays the next leader, so it is ended: when the leader's session has expired, half a TTL after
 ///   a resignation, or when it has been idle for a TTL. That closes its connection. To let its statements run for as
 ///   long as they take, see [`uninterrupted`](Self::uninterrupted).
+/// - The log warns about a transaction that has been idle for half a TTL. To find such transactions, a session that has
+///   created a fence sends three more requests per TTL. Seeing those of another role requires `GRANT pg_read_all_stats`.
 /// - A role may end its own transactions. If the elections use another role than the data, they need
 ///   `GRANT pg_signal_backend`, and only a superuser ends a superuser's. A prepared transaction (two-phase commit) is
 ///   never ended. The waiting candidates' logs and `elect status` name a transaction that is left.
@@ -52,7 +56,9 @@ impl RecordFence {
     /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended; a request to stop does not count.
     /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if it was not won on PostgreSQL.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
-        let schema = leader_record::<Postgres>(leadership)?.session.database.schema.clone();
+        let record = leader_record::<Postgres>(leadership)?;
+        record.session.fence_created.notify_one();
+        let schema = record.session.database.schema.clone();
         let sql = fence_sql(&schema, leadership, "");
         Ok(Self { leadership: leadership.clone(), schema, sql })
     }
@@ -136,6 +142,36 @@ impl RecordFence {
     async fn execute(&self, transaction: impl Transaction, sql: &str, operation: Operation) -> Result<()> {
         let executed = transaction.execute(sql).await;
         executed.map_err(|error| from_client(error, operation).with_election(self.leadership.election()))
+    }
+}
+
+/// Warns about fenced transactions that approach the fence's idle limit.
+///
+/// At the limit, the server closes the application's connection. This library never sees that error, and some clients
+/// report only "connection closed". So the transaction must be found while it is still open: checks that are a third of a
+/// TTL apart see it during the second half of the limit.
+pub(crate) async fn warn_about_idle_transactions(session: &Session) {
+    session.fence_created.notified().await;
+    let ttl = session.database.config.session.ttl;
+    loop {
+        tokio::time::sleep(ttl / 3).await;
+        let rows = match session.call(Operation::Fence, "idle_fences", &millis(ttl / 2).to_string()).await {
+            Ok(rows) => rows,
+            Err(error) if error.is_retryable() => continue,
+            Err(error) => {
+                tracing::warn!(%error, "cannot check for idle transactions that hold a fence");
+                return;
+            }
+        };
+        for election in rows.iter().filter_map(|row| row.get::<String>(0).ok()) {
+            if log_due(&format!("idle fence of {election}")) {
+                tracing::warn!(
+                    %election,
+                    "a fenced transaction is idle: after {ttl:?} (the TTL) without a statement, the fence rolls it back \
+                     and closes its connection. Move slow work out of the transaction, or raise `ttl`"
+                );
+            }
+        }
     }
 }
 

@@ -338,6 +338,22 @@ LANGUAGE sql AS $$
     GROUP BY l.pid
 $$;
 
+-- The session's elections whose fence is held by a transaction that has been idle for longer than _idle_ms.
+CREATE OR REPLACE FUNCTION @schema@.idle_fences(_session bigint, _epoch bigint, _idle_ms bigint) RETURNS SETOF text
+LANGUAGE plpgsql AS $$
+DECLARE
+    _pids int[] := ARRAY(SELECT a.pid FROM pg_stat_activity a WHERE a.datname = current_database()
+                         AND a.state = 'idle in transaction' AND a.state_change < now() - _idle_ms * interval '1 ms');
+BEGIN
+    -- Reading pg_locks is expensive on a busy server, so it is read at most once, and usually not at all.
+    IF _pids = '{}' THEN RETURN; END IF;
+    PERFORM @schema@.enter(_session, _epoch);
+    RETURN QUERY SELECT c.election FROM @schema@.candidates c
+    WHERE c.session = _session AND @schema@.fence_key(c.election, c.token) | 1 = ANY (ARRAY(
+        SELECT l.classid::bigint << 32 | l.objid::bigint | 1 FROM pg_locks l
+        WHERE l.locktype = 'advisory' AND l.objsubid = 1 AND l.pid = ANY (_pids)));
+END $$;
+
 -- The transactions of other programs that hold locks on these tables, and so may hold up the elections. A prepared one
 -- has no pid. Requests and fences are told apart by this: they have read `cluster`, and are brief or hold a fence's key.
 CREATE OR REPLACE FUNCTION @schema@.foreign_lockers() RETURNS TABLE (pid int) LANGUAGE sql AS $$

@@ -38,6 +38,7 @@ use crate::database::Database;
 use crate::error::{
     BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, message_with_code, with_sqlstate,
 };
+use crate::fence::warn_about_idle_transactions;
 use crate::poller;
 use crate::row::Row;
 use crate::session_row::Session;
@@ -88,6 +89,7 @@ impl Postgres {
             state: SessionState::new(Arc::new(BootClock), timing, sent),
             database: self.database.clone(),
             watches: Arc::default(),
+            fence_created: tokio::sync::Notify::new(),
             serials: 0.into(),
             polled: Instant::now().as_nanos().into(),
         })
@@ -184,7 +186,7 @@ impl SessionService for Postgres {
     }
 
     async fn watch(&self, session: &Arc<Session>) {
-        poller::run(session).await;
+        tokio::join!(poller::run(session), warn_about_idle_transactions(session));
     }
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use election_core::backend::{Mutex, SessionState};
 use election_core::{Error, Kind, Loss, Operation, Result};
+use tokio::sync::Notify;
 
 use crate::backend::Known;
 use crate::database::Database;
@@ -24,6 +25,8 @@ pub struct Session {
     pub(crate) state: Arc<SessionState>,
     pub(crate) database: Arc<Database>,
     pub(crate) watches: Arc<Watches>,
+    /// Starts the checks for idle fenced transactions.
+    pub(crate) fence_created: Notify,
     pub(crate) serials: AtomicU64,
     /// When the last poll was answered, in nanoseconds on the session's clock.
     pub(crate) polled: AtomicU64,
