@@ -270,6 +270,30 @@ async fn an_unreachable_leader_yields_503_with_retry_after() {
 }
 
 #[tokio::test]
+async fn an_unusable_leader_address_is_logged() {
+    let log = tempfile::NamedTempFile::new().unwrap();
+    tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap()).init();
+    for (host, why) in [
+        ("0.0.0.0", "wildcard"),
+        ("[::]", "wildcard"),
+        ("https://127.0.0.1", "cannot connect"),
+        ("127.0.0.1", "this process's address"),
+        ("localhost", "is not the leader"),
+    ] {
+        let listener = loopback().await;
+        let value = format!("{host}:{}", listener.local_addr().unwrap().port());
+        let (process, _leadership) = behind(value.clone(), listener, NotLeader::Forward).await;
+        let is_warning = |line: &str| line.contains(&value) && line.contains(why);
+        let logged = async {
+            while !std::fs::read_to_string(log.path()).unwrap().lines().any(is_warning) {
+                whoami_at(&process, "").await;
+            }
+        };
+        timeout(TIMEOUT, logged).await.expect(host);
+    }
+}
+
+#[tokio::test]
 async fn a_request_to_a_leader_that_hangs_ends_when_another_one_leads() {
     let hangs = loopback().await;
     let address = hangs.local_addr().unwrap().to_string();
