@@ -33,6 +33,7 @@ mod body;
 mod forward;
 
 use std::fmt;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -153,9 +154,17 @@ impl LeaderLayer {
             *request.uri_mut() = uri;
         }
         // This process's record can be first although its leadership has ended or not yet begun.
-        let route = self.route.borrow().clone();
-        let route =
-            route.filter(|route| !self.status.is_self(&route.leader) && !route.points_to_host_of(&request));
+        let mut route = self.route.borrow().clone();
+        let own =
+            route.take_if(|route| self.status.is_self(&route.leader) || route.points_to_host_of(&request));
+        if let Some(own) = own.filter(|_| !matches!(self.not_leader, NotLeader::Pass | NotLeader::Refuse)) {
+            // Without a value only the token is compared, so a leader that is stepping down does not warn.
+            let mut leader = own.leader.clone();
+            leader.value.clear();
+            if !self.status.is_self(&leader) {
+                own.warn("responding with 503, because the leader announces this process's address");
+            }
+        }
         match (self.not_leader, route) {
             (NotLeader::Pass, _) => next.run(request).await,
             (NotLeader::Redirect, Some(route)) => {
@@ -234,13 +243,30 @@ struct Route {
 }
 
 impl Route {
-    /// Returns `None` if the leader's value is not an address.
+    /// Returns `None` if the leader's value is not an address. A wildcard address only causes a warning, because it
+    /// can work between the processes of one host.
     fn to(leader: &Leader) -> Option<Self> {
         let value = str::from_utf8(&leader.value).ok()?.trim_end_matches('/');
         let url = if value.contains("://") { value.to_owned() } else { format!("http://{value}") };
         let uri: Uri = url.parse().ok()?;
-        uri.authority()?;
-        Some(Self { leader: leader.clone(), url })
+        let (host, route) = (uri.host()?.trim_matches(['[', ']']), Self { leader: leader.clone(), url });
+        let is_any_host = host.is_empty() || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
+        if is_any_host || uri.port_u16() == Some(0) {
+            route.warn("the leader announces a wildcard address, which other hosts cannot connect to");
+        }
+        Some(route)
+    }
+
+    /// Logs a problem with the address, at most once a minute.
+    fn warn(&self, problem: &str) {
+        if log_due(&format!("{problem} {}", self.url)) {
+            tracing::warn!(
+                leader = self.leader.id,
+                address = self.url,
+                "{problem}. Check that each process passes its own reachable HTTP address, such as `10.0.0.7:8080`, to \
+                 `Candidate::with_value`"
+            );
+        }
     }
 
     /// Whether the request was already sent to the leader's address, which is then one of this process.

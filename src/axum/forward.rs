@@ -78,10 +78,12 @@ impl Forwarder {
             }
         };
         if response.extensions().get().is_some_and(ProxyError::is_connect) {
+            route.warn("cannot connect to the leader over plain HTTP: it is down, or its address is wrong");
             return refuse(Some(route));
         }
         // The process at that address does not lead either, and may be this one.
         if response.status() == StatusCode::LOOP_DETECTED {
+            route.warn("responding with 503, because the process at the leader's address is not the leader");
             return refuse(None);
         }
         response.map(|body| Abortable::wrap(body, None, replaced))
