@@ -60,6 +60,7 @@ async fn each_missing_verb_is_named() -> Result<()> {
         refusal(&admin.service_account("none", &[]).await?, &format!("{LONG}&label=yes&pod=a")).await?;
     assert_error(&error, Kind::PermissionDenied, "[leases], verbs: [list, watch, create, update, delete]");
     assert_error(&error, Kind::PermissionDenied, "[pods], verbs: [list, patch]");
+    assert!(!error.to_string().contains("resourceNames"), "{error}");
     Ok(())
 }
 
