@@ -37,7 +37,7 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
         }
         403 => (
             Kind::PermissionDenied,
-            "forbidden: grant this verb in a Role, without resourceNames, and bind it to this user",
+            "forbidden: bind this user to a Role that grants this verb on the whole resource",
         ),
         404 => (Kind::InvalidConfig, "not found: check that the namespace exists"),
         400 | 413 | 422 => (Kind::InvalidConfig, "the API server or an admission policy rejected the object"),

@@ -92,14 +92,32 @@ async fn review(
             verbs.push(verb);
         }
     }
-    let rule = format!(
+    let mut rule = format!(
         "{{apiGroups: [{group:?}], resources: [{resource}], verbs: [{}]}} in namespace {namespace}",
         verbs.join(", ")
     );
     if !verbs.is_empty() {
         api.check_ready().await.map_err(|error| error.with_source(format!("it denies {rule}")))?;
+        if is_restricted_by_name(api, resource, namespace, &verbs).await {
+            rule += " (an existing rule covers only named objects: remove resourceNames from it)";
+        }
     }
     Ok(Missing { verbs, rule })
+}
+
+/// Whether a rule with `resourceNames` grants one of `verbs`. Returns `false` if the API server does not list the rules.
+async fn is_restricted_by_name(api: &Api, resource: &str, namespace: &str, verbs: &[&str]) -> bool {
+    let body = json!({ "spec": { "namespace": namespace } });
+    let request = with_json(Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &body);
+    let Ok(Some(review)) = api.send_unless::<Value>(&[403, 404], "list the rules", request).await else {
+        return false;
+    };
+    let has = |list: &Value, name: &str| list.as_array().into_iter().flatten().any(|v| v == name || v == "*");
+    review["status"]["resourceRules"].as_array().into_iter().flatten().any(|rule| {
+        rule["resourceNames"][0].is_string()
+            && has(&rule["resources"], resource)
+            && verbs.iter().any(|&verb| has(&rule["verbs"], verb))
+    })
 }
 
 fn refuse(missing: &[Missing]) -> Result<()> {
@@ -108,11 +126,5 @@ fn refuse(missing: &[Missing]) -> Result<()> {
         return Ok(());
     }
     let rules = rules.join(" and ");
-    Err(error(
-        Kind::PermissionDenied,
-        format!(
-            "rights are missing: bind this user to a Role with {rules}. A rule with resourceNames does not count, because \
-         the Leases of sessions have random names: remove resourceNames from it"
-        ),
-    ))
+    Err(error(Kind::PermissionDenied, format!("rights are missing: bind this user to a Role with {rules}")))
 }
