@@ -20,7 +20,7 @@ use crate::revoker::Revoker;
 use crate::servers::Servers;
 use crate::session::Session;
 use crate::watch::Watches;
-use crate::{checkpoint, listing, mailbox};
+use crate::{checkpoint, compaction, listing, mailbox};
 
 /// The coordinator on etcd: `EtcdCoordinator::connect(config)`.
 pub type EtcdCoordinator = GenericCoordinator<Etcd>;
@@ -106,6 +106,10 @@ impl Backend for Etcd {
         // Held until the response, so that a renewal does not revoke it.
         let lease = session.lease();
         mailbox::send(self, lease.0, to, request).await
+    }
+
+    async fn service_warning(&self, election: &ElectionName) -> Result<Option<String>> {
+        compaction::check(self, election).await
     }
 
     async fn revoker(config: Config) -> Result<impl Revoke> {

@@ -59,6 +59,7 @@
 mod backend;
 mod campaign;
 mod checkpoint;
+mod compaction;
 mod config;
 mod connector;
 mod coordinator;

@@ -37,8 +37,8 @@ use crate::config::Config;
 use crate::error::{self, BACKEND};
 use crate::mailbox::{self, MailboxName};
 use crate::record::{self, Record, Version};
-use crate::requests;
 use crate::servers::{self, Servers, Timeouts};
+use crate::{compaction, requests};
 
 /// The timeout of one attempt to open a session. It is short enough that most of the TTL is left afterwards, and that
 /// three attempts on different servers fit in the configured timeout.
@@ -103,14 +103,15 @@ impl SessionService for Etcd {
         renewed
     }
 
-    /// Delivers requests to yield. Ends the session if its cluster is replaced, or if the servers turn out to be several
-    /// clusters.
+    /// Delivers requests to yield, and monitors compaction. Ends the session if its cluster is replaced, or if the
+    /// servers turn out to be several clusters.
     async fn watch(&self, session: &Arc<Session>) {
         // This future is dropped when the session ends. Clear the flag then: if no session follows, no renewal would
         // clear it, and other requests would keep yielding.
         let _clear = ClearOnDrop(&self.servers.renewal_is_late);
         let error = tokio::select! {
             error = self.servers.cluster.lost(session.cluster, Operation::Renew) => error,
+            never = compaction::monitor(self, session) => match never {},
             never = deliver_requests(self, session) => match never {},
         };
         tracing::error!(%error, "etcd: the session ends");

@@ -6,7 +6,8 @@ use std::time::Duration;
 use anyhow::Result;
 use election_core::{Candidate, Coordinator, ElectorExt};
 use election_etcd::EtcdCoordinator;
-use testkit::etcd::Etcd;
+use futures::future::try_join_all;
+use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::log;
 use testkit::need::{self, Tool};
 
@@ -54,6 +55,39 @@ async fn a_foreign_key_is_logged() -> Result<()> {
         EtcdCoordinator::connect(format!("etcd://{}?ttl=60s", etcd.authority()).parse()?).await?;
     let _leadership = coordinator.elector("configured")?.campaign(Candidate::new("w-1")?).await?;
     log::line(&["WARN", "/election/configured/config", "not a candidate key"]).await?;
+    Ok(())
+}
+
+/// One candidate writes a revision every 2 s, so 7,200 revisions look like four hours of history.
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<()> {
+    if !need::has(Tool::Etcd) {
+        return Ok(());
+    }
+    log::record();
+    let etcd = Etcd::start(EtcdOptions::new().flag("--quota-backend-bytes=33554432")).await?;
+    etcd.admin().await?.add_user("app", "secret", "/election/billing/").await?;
+    etcd.admin().await?.enable_auth("secret").await?;
+    let admin = etcd.admin_as("root", "secret").await?;
+    let url = format!("etcd://app:secret@{}?ttl=6s", etcd.authority());
+    // Each batch adds 0.2% of the quota. Its keys are new, so a compaction frees nothing.
+    for (stage, batches, warns) in
+        [("young", 40, false), ("never", 120, true), ("once", 160, true), ("recently", 0, false)]
+    {
+        for batch in 0..batches {
+            let keys: Vec<_> = (0..100).map(|key| format!("{stage}/{batch}/{key}")).collect();
+            try_join_all(keys.iter().map(|key| admin.put(key, &[0; 500]))).await?;
+        }
+        let coordinator = EtcdCoordinator::connect(url.parse()?).await?;
+        let leadership = coordinator.elector("billing")?.campaign(Candidate::new("w-1")?).await?;
+        let warning = coordinator.service_warning("billing").await?;
+        assert_eq!(warning.is_some(), warns, "{stage}: {warning:?}");
+        if warns {
+            log::line(&["WARN", "its quota of 32 MiB in about", "--auto-compaction-retention"]).await?;
+            admin.compact().await?;
+        }
+        leadership.resign().await?;
+    }
     Ok(())
 }
 

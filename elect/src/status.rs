@@ -108,6 +108,14 @@ impl Status {
             reports.retain(|report| groups.iter().all(|group| group.election != report.election));
             (reports, groups)
         };
+        // The user may have permissions for only these elections. A failed check must not hide their status.
+        let shard = groups.first().and_then(|group| group.handle.elector(0).ok());
+        let shard = shard.as_ref().map(|elector| elector.election().as_str());
+        if let Some(election) = reports.first().map(|report| report.election).or(shard)
+            && let Ok(Some(warning)) = coordinator.service_warning(election).await
+        {
+            tracing::warn!(event = "service", "{warning}");
+        }
         // The session has no records, so it does no harm if it is left to expire.
         coordinator.close().await.ok();
         // The service may still list a dead host with its jobs.

@@ -275,6 +275,19 @@ pub trait Coordinator: Sealed + fmt::Debug + Send + Sync {
     /// Dropping the future ends the transfer, as the timeout does.
     async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader>;
 
+    /// Checks for a problem of the service that will stop elections later, and describes it for an operator. `name` is any
+    /// election that this process may read.
+    ///
+    /// Only the etcd backend has such a check: whether the cluster compacts its history. It may measure the write rate
+    /// for one TTL, at most 20 s. A process that campaigns logs the same warning without calling this method.
+    ///
+    /// # Errors
+    /// As [`candidates`](Self::candidates).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    async fn service_warning(&self, name: &str) -> Result<Option<String>>;
+
     /// Immediately ends all leaderships of this coordinator, then removes its records and its session from the service.
     ///
     /// If a leadership was still held, or has just been lost, its work may be in the middle of an action. The removal

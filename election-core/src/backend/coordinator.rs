@@ -210,6 +210,12 @@ impl<B: Backend> Coordinator for GenericCoordinator<B> {
         self.0.request(Operation::Checkpoint, remove).await.map_err(|error| error.with_election(name))
     }
 
+    async fn service_warning(&self, name: &str) -> Result<Option<String>> {
+        let (shared, election) = (self.0.clone(), Self::name(name)?);
+        let check = async move { shared.backend.service_warning(&election).await };
+        self.0.request(Operation::Observe, check).await
+    }
+
     async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader> {
         let election = Self::name(name)?;
         let lock = self.elector_of(transfer_lock(&election));

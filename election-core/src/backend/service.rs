@@ -195,6 +195,17 @@ pub trait Backend: SessionService + Sized {
         request: &str,
     ) -> impl Future<Output = Result<()>> + Send;
 
+    /// Implements [`Coordinator::service_warning`](crate::Coordinator::service_warning). By default there is no warning.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn service_warning(
+        &self,
+        _election: &ElectionName,
+    ) -> impl Future<Output = Result<Option<String>>> + Send {
+        async { Ok(None) }
+    }
+
     /// Like [`new`](Self::new), for a supervisor that only ends the sessions of other processes.
     ///
     /// # Errors

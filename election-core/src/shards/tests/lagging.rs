@@ -99,6 +99,10 @@ impl Coordinator for Lagging {
         self.network.carry(self.inner.remove_checkpoint(name)).await
     }
 
+    async fn service_warning(&self, name: &str) -> Result<Option<String>> {
+        self.inner.service_warning(name).await
+    }
+
     async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader> {
         self.network.carry(self.inner.transfer(name, to, timeout)).await
     }
