@@ -189,6 +189,44 @@ async fn a_broken_newcomer_is_tried_ever_more_rarely_with_one_shard() {
     assert_eq!((world.shares(), world.take_moves()), (vec![6, 6, 0], 12));
 }
 
+/// The 36 seeds cover every combination of the variants. Each runs for 65 minutes, so that the quarantine expires once.
+#[test]
+fn a_broken_member_that_keeps_restarting_leaves_shards_idle_less_than_3_percent_of_the_time() {
+    for_seeds(36, async |seed| {
+        let mut world = World::balanced(seed, [3, 48][seed as usize % 2], 2).await;
+        let delay = MOMENT * [0, 1, 8][seed as usize / 2 % 3];
+        world.defects.send_modify(|it| (it.processes, it.delay) = ((2..200).collect(), delay));
+        // A graceful restart, a kill, or a replacement that starts a second before the old process stops.
+        let (is_killed, overlap) = [(false, 0), (true, 0), (false, 1)][seed as usize / 6 % 3];
+        let mut idle = 0;
+        for process in 2..132 {
+            for second in 0..30 {
+                if process > 2 && second == overlap {
+                    if is_killed { world.crash(process - 1) } else { world.stop(process - 1) }
+                }
+                if second == 0 {
+                    world.name = format!("broken-{}", if seed < 18 { 0 } else { process });
+                    world.start();
+                }
+                sleep(MOMENT).await;
+                idle += world.shards - world.shares()[..2].iter().sum::<u32>();
+            }
+        }
+        let share = f64::from(idle) / f64::from(world.shards * 130 * 30);
+        assert!(share < 0.03, "the idle share is {share}");
+
+        // A repaired process gets its share within a minute, and a later deployment is not delayed.
+        world.recover();
+        sleep(MOMENT * 32).await;
+        world.assert_balanced();
+        world.stop(0);
+        sleep(MOMENT).await;
+        world.start();
+        sleep(SETTLING + MOMENT).await;
+        world.assert_balanced();
+    });
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_suspended_member_takes_the_shards_for_which_no_other_has_room() {
     let mut world = World::balanced(0, 4, 2).await;

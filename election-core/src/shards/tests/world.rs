@@ -90,6 +90,8 @@ pub(super) struct World {
     pub(super) processes: Vec<Process>,
     pub(super) shards: u32,
     pub(super) defects: watch::Sender<Defects>,
+    /// The candidate id of the processes that start from now on.
+    pub(super) name: String,
     rng: StdRng,
     network: Arc<Network>,
     ledger: Arc<Mutex<Ledger>>,
@@ -103,6 +105,7 @@ impl World {
             processes: Vec::new(),
             shards,
             defects: watch::Sender::default(),
+            name: "worker".to_owned(),
             rng: StdRng::seed_from_u64(seed),
             network: Arc::new(Network::new(seed)),
             ledger: Arc::new(Mutex::new(ledger)),
@@ -144,7 +147,6 @@ impl World {
         self.start_with_limit(NO_LIMIT)
     }
 
-    /// All processes have the same id.
     pub(super) fn start_with_limit(&mut self, limit: u32) -> usize {
         let process = self.processes.len();
         let coordinator = self.service.connect();
@@ -152,7 +154,7 @@ impl World {
         let group = ShardGroup::new(lagging, "billing", self.shards).unwrap();
         let group = group.with_limit(limit).with_settling_time(SETTLING).with_watchdog(WATCHDOG);
         let health = Health::new(Duration::ZERO);
-        let candidate = Candidate::new("worker").unwrap().with_health(health.clone());
+        let candidate = Candidate::new(self.name.as_str()).unwrap().with_health(health.clone());
         let candidate = candidate.with_value(format!("10.0.0.{process}:80")).unwrap();
         let (shutdown, stopped) = oneshot::channel();
         let (is_hung, hangs) = watch::channel(false);
