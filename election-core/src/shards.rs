@@ -55,6 +55,9 @@
 //! - After 30 s, a suspended member is put on *probation*: it gets one more shard. If that shard's work runs well, the
 //!   member gets its quota back. Otherwise it is suspended for twice as long, up to 10 minutes. These times are longer
 //!   if the work takes long to fail, or if many members are suspended.
+//! - If a member leaves or crashes while its work is failing, the older, healthy members *quarantine* new members: the
+//!   settling time is at least 1 minute, and doubles with each repetition, up to 10 minutes. This ends after an hour, or
+//!   when one of those healthy members leaves.
 //! - If a shard fails on two members, and one of them runs other shards successfully, the fault is assumed to be the
 //!   shard's. Such a *poisoned* shard stays where it is, and does not count towards a suspension until its work has
 //!   returned `Ok` or run for 3 minutes.
@@ -65,6 +68,7 @@ mod gauges;
 mod group;
 mod member;
 mod membership;
+mod quarantine;
 mod roster;
 mod summary;
 #[cfg(test)]

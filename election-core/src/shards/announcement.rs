@@ -1,6 +1,7 @@
 //! [`Announcement`]: the value of a member's record.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::Bytes;
 
@@ -32,6 +33,10 @@ pub(super) struct Announcement {
     /// It has ended a cold start: this member and those ahead of it have settled too, even if they do not say so yet.
     pub(super) last_founder: Option<String>,
     pub(super) standing: Standing,
+    /// See [`Breaker::is_unhealthy`](super::breaker::Breaker::is_unhealthy).
+    pub(super) is_unhealthy: bool,
+    /// The length of the [`Quarantine`](super::quarantine::Quarantine) that this member requests for new members.
+    pub(super) quarantine: Option<Duration>,
     /// How many shards it keeps while it is suspended: those that have not failed, and the poisoned ones.
     pub(super) keeps: u32,
     /// Its shards whose work was told to stop long ago, and has not returned.
@@ -52,6 +57,8 @@ impl Announcement {
             self.last_founder.as_ref().map(|id| format!("last_founder={id}")),
             STANDINGS.iter().find(|(it, _)| *it == self.standing).map(|(_, name)| format!("standing={name}")),
             (self.keeps > 0).then(|| format!("keeps={}", self.keeps)),
+            self.is_unhealthy.then(|| "unhealthy=true".to_owned()),
+            self.quarantine.map(|length| format!("quarantine={}", length.as_secs())),
         ];
         let mut value = fields.into_iter().flatten().collect::<Vec<_>>().join("&");
         // No shard is listed twice, so that those that it gives up are the last to be cut off.
@@ -97,6 +104,10 @@ impl Announcement {
                     announcement.standing = known.map_or(Standing::Suspect, |(standing, _)| *standing);
                 }
                 ("keeps", value) => announcement.keeps = value.parse().ok()?,
+                ("unhealthy", value) => announcement.is_unhealthy = value.parse().ok()?,
+                ("quarantine", value) => {
+                    announcement.quarantine = Some(Duration::from_secs(value.parse().ok()?))
+                }
                 ("overdue", value) => announcement.overdue = decode_ranges(&value)?,
                 ("gives_up", value) => {
                     announcement.failing.extend(decode_ranges(&value)?);
@@ -128,7 +139,7 @@ mod tests {
     #[test]
     fn the_format_of_an_announcement_is_fixed_and_unknown_fields_are_skipped() {
         let stored = "shards=64&limit=1000&rank=7&leaving=true&last_founder=a&standing=suspect&keeps=2\
-                      &overdue=0&gives_up=7&failing=8&avoids=1,3-5";
+                      &unhealthy=true&quarantine=60&overdue=0&gives_up=7&failing=8&avoids=1,3-5";
         let announcement = Announcement::decode(format!("{stored}&zone=eu").as_bytes()).unwrap();
         assert_eq!(announcement.encode(stored.len()), stored);
         assert_eq!(announcement.encode(stored.len() - 1), stored.trim_end_matches(",3-5"));

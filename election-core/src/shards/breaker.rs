@@ -31,10 +31,10 @@ const MAX_PROOF: Duration = Duration::from_secs(180);
 const PATIENCE: Duration = Duration::from_secs(5);
 
 const MIN_SUSPENSION: Duration = Duration::from_secs(30);
-const MAX_SUSPENSION: Duration = Duration::from_secs(600);
+pub(super) const MAX_SUSPENSION: Duration = Duration::from_secs(600);
 
 /// A suspension that ended this long ago does not lengthen the next.
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
+pub(super) const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 
 /// The runs of one shard's work since this member has had it.
 struct Runs {
@@ -148,6 +148,14 @@ impl Breaker {
 
     pub(super) fn failing(&self) -> BTreeSet<u32> {
         self.shards.iter().filter(|(_, runs)| runs.is_failing()).map(|(shard, _)| *shard).collect()
+    }
+
+    /// Whether the member is not in good standing, or most of its shards have just failed. One failure of each is
+    /// enough, because the process may be restarted before slow work has failed three times.
+    pub(super) fn is_unhealthy(&self) -> bool {
+        let has_failed =
+            |runs: &&Runs| runs.failures > 0 && !runs.is_poisoned && !runs.works(runs.time_to_fail);
+        self.standing != Standing::Good || self.shards.values().filter(has_failed).count() * 2 > self.len()
     }
 
     pub(super) fn avoids(&self) -> BTreeSet<u32> {

@@ -100,6 +100,7 @@ impl ShardGroup {
     ///
     /// Until then it gets only the shards of a member that leaves, and those that the others cannot take because of
     /// their limits. When the whole group starts, the wait ends once no process has joined for a tenth of this time.
+    /// The wait can be longer after a member has left while its [work was failing](crate::shards#work-that-fails).
     #[must_use]
     pub fn with_settling_time(self, settling_time: Duration) -> Self {
         Self { settling_time, ..self }

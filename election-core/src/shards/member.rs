@@ -21,6 +21,7 @@ use super::breaker::Breaker;
 use super::gauges::Gauges;
 use super::group::ShardGroup;
 use super::membership::{keep_record, verify_shards};
+use super::quarantine::Quarantine;
 use super::roster::Roster;
 use crate::backoff::Backoff;
 use crate::candidate::Candidate;
@@ -183,6 +184,7 @@ pub(super) struct Member {
     /// The pauses between rounds.
     pauses: Backoff,
     breaker: Breaker,
+    quarantine: Option<Quarantine>,
     /// When the breaker is asked next. `None` while no work fails.
     review_at: Option<Instant>,
     /// `None` is an event that was cancelled.
@@ -215,6 +217,7 @@ impl Member {
             round: Round::None,
             pauses: Backoff::new(longest_pause.min(Duration::from_millis(20)), longest_pause),
             breaker: Breaker::default(),
+            quarantine: None,
             review_at: None,
             events: FuturesUnordered::new(),
             gauges: Gauges::new(group.name()),
@@ -336,9 +339,17 @@ impl Member {
         if self.roster.members.last().is_some_and(|last| before.member(&last.id).is_none()) {
             self.last_join = Instant::now();
         }
+        self.quarantine = Quarantine::update(self.quarantine.take(), &before, &self.roster, self.id());
+        let (group, wait) = (self.group.name(), self.quarantine.as_ref().map(|it| it.length));
+        if std::mem::replace(&mut self.announcer.next.quarantine, wait) != wait {
+            self.announcer.send();
+            if let Some(wait) = wait {
+                tracing::warn!(group, ?wait, "a member with failing work left: delaying new members");
+            }
+        }
         if self.roster.quotas != before.quotas {
             self.round = Round::None;
-            let (group, left_over) = (self.group.name(), self.left_over());
+            let left_over = self.left_over();
             tracing::info!(
                 group,
                 members = self.roster.quotas.len(),
@@ -367,7 +378,7 @@ impl Member {
         let mut rank = own.rank;
         if rank.is_none() {
             let is_cold_start = self.roster.assigned() == 0;
-            let mut due = joined.checked_add(self.group.settling_time)?;
+            let mut due = joined.checked_add(self.group.settling_time.max(self.roster.quarantine()))?;
             if is_cold_start {
                 due = due.min(self.last_join + self.group.settling_time / 10);
             }
@@ -415,12 +426,17 @@ impl Member {
             }
             _ => {}
         }
+        let is_unhealthy = self.breaker.is_unhealthy();
+        // Handing over its shards must not make a leaving member look healthy.
+        if !self.announcer.next.is_leaving {
+            self.announcer.next.is_unhealthy = is_unhealthy;
+        }
         self.announcer.next.keeps = self.breaker.keeps();
         self.announcer.next.failing = self.breaker.failing();
         self.announcer.next.avoids = self.breaker.avoids();
         self.announcer.send();
         let is_restarting = self.breaker.len() > self.shards.running as usize;
-        let is_well = standing == Standing::Good && self.announcer.next.failing.is_empty() && !is_restarting;
+        let is_well = !is_unhealthy && self.announcer.next.failing.is_empty() && !is_restarting;
         self.review_at = (!is_well).then(|| Instant::now() + REVIEW_INTERVAL);
     }
 

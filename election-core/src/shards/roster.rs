@@ -4,6 +4,7 @@
 //! decides.
 
 use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
 
 use super::announcement::{Announcement, Standing};
 use crate::elector::CandidateStatus;
@@ -14,6 +15,12 @@ pub(super) struct Entry {
     pub(super) announced: Announcement,
     /// The announced rank, or that which it has as a founder or an heir. `None` if it is a newcomer or leaving.
     pub(super) rank: Option<u64>,
+}
+
+impl Entry {
+    pub(super) fn is_healthy(&self) -> bool {
+        self.rank.is_some() && !self.announced.is_unhealthy
+    }
 }
 
 /// The members of a group at one moment.
@@ -59,6 +66,13 @@ impl Roster {
     pub(super) fn has_room_beside(&self, id: &str) -> bool {
         let mut others = self.members.iter().filter(|it| it.id != id && it.rank.is_some());
         others.any(|it| it.announced.standing == Standing::Good && self.quota(&it.id) < it.announced.limit)
+    }
+
+    /// Returns how long new members must wait. Only members that could take more shards instead may delay them.
+    pub(super) fn quarantine(&self) -> Duration {
+        let healthy = self.members.iter().filter(|it| it.is_healthy());
+        let length = |it: &Entry| it.announced.quarantine.filter(|_| self.quota(&it.id) < it.announced.limit);
+        healthy.filter_map(length).max().unwrap_or_default()
     }
 
     /// Returns the standing of the member on which `shard` is failing, if any.
@@ -143,7 +157,10 @@ fn rank_founders(members: &mut [Entry]) {
 ///
 /// Heirs that have read the queue at different moments may announce the same rank. The older one then gets another.
 fn rank_heirs(members: &mut [Entry]) {
+    let has_quarantine = members.iter().any(|it| it.is_healthy() && it.announced.quarantine.is_some());
     let leaving = members.iter().filter(|member| member.announced.is_leaving);
+    // Otherwise the replacement of a broken process would bypass the quarantine as its heir.
+    let leaving = leaving.filter(|member| !(has_quarantine && member.announced.is_unhealthy));
     let ranks: Vec<_> = leaving.filter_map(|member| member.announced.rank).collect();
     let mut taken = BTreeSet::new();
     let (duplicates, others): (Vec<_>, Vec<_>) =

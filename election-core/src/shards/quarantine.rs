@@ -1,0 +1,49 @@
+//! [`Quarantine`]: a longer settling time for new members, after a member has left while its work was failing.
+//!
+//! A restart discards a member's circuit breaker, so the other members remember the failure. The quarantine applies to
+//! every new member, because a restarted process may have a new name.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::breaker::{FORGOTTEN_AFTER, MAX_SUSPENSION};
+use super::roster::Roster;
+
+const MIN_LENGTH: Duration = Duration::from_secs(60);
+
+pub(super) struct Quarantine {
+    /// How long each new member waits after joining.
+    pub(super) length: Duration,
+    since: Instant,
+    /// The members that joined before the unhealthy member, and so cannot be its replacements.
+    older: Vec<String>,
+}
+
+impl Quarantine {
+    /// Returns the quarantine that the member `id` requests after a change of the roster.
+    ///
+    /// Expiry needs no timer: a quarantine matters only to new members, and each join changes the roster.
+    pub(super) fn update(current: Option<Self>, before: &Roster, after: &Roster, id: &str) -> Option<Self> {
+        let mut current = current.filter(|it| it.since.elapsed() < FORGOTTEN_AFTER);
+        for (position, member) in before.members.iter().enumerate() {
+            if member.rank.is_none() || after.member(&member.id).is_some_and(|it| !it.announced.is_leaving) {
+                continue;
+            }
+            let older = &before.members[..position];
+            if !member.announced.is_unhealthy {
+                // After a crash or during a deployment, the group needs its new members.
+                current = current.filter(|it| !it.older.contains(&member.id));
+            } else if older.iter().any(|it| it.id == id && it.is_healthy())
+                && current.as_ref().is_none_or(|it| it.since.elapsed() >= it.length)
+            {
+                // Only older members react, so that a deployment which repairs a broken group is not delayed. Members
+                // that leave in quick succession count once, because none of them has been through this quarantine.
+                let length = current.map_or(MIN_LENGTH, |it| MAX_SUSPENSION.min(it.length * 2));
+                let older = older.iter().map(|it| it.id.clone()).collect();
+                current = Some(Self { length, since: Instant::now(), older });
+            }
+        }
+        current
+    }
+}
