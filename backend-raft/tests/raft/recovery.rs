@@ -166,8 +166,12 @@ async fn missing_and_unresponsive_members_are_logged() {
     let follower = cluster.follower();
     cluster.kill(follower);
     cluster.logs_somewhere("a member does not answer the Raft leader").await;
+    cluster.logs_somewhere(&format!("cannot connect to a member node={follower}")).await;
     cluster.start_node(follower);
     cluster.logs_somewhere("a member answers the Raft leader again").await;
+    cluster.logs_somewhere(&format!("a member is reachable again node={follower}")).await;
+    // The members' filter allows openraft's warnings, so the library must have dropped them.
+    assert!((1..=3).all(|id| !cluster.node(id).log().contains("WARN openraft")));
 }
 
 /// An isolated Raft leader still reaches its clients, but must not confirm their renewals.
