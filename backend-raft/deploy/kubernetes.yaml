@@ -107,7 +107,7 @@ spec:
           image: registry.example.org/raft-node:0.1.0
           command: [/bin/sh, /etc/raft/raft.sh, run]
           env:
-            - { name: RUST_LOG, value: "info,openraft=error,rustls=error" }
+            - { name: RUST_LOG, value: "info,rustls=error" }
           ports:
             - { name: raft, containerPort: 7001 }
             - { name: metrics, containerPort: 9464 }

@@ -37,6 +37,7 @@
 mod backend;
 mod config;
 mod error;
+mod log_filter;
 mod member;
 mod metrics;
 mod node;

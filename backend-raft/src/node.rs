@@ -261,7 +261,7 @@ async fn start_raft(
     let state_machine = StateMachineAdapter::new(replica.clone(), store.snapshot);
     let raft =
         Raft::new(id, Arc::new(openraft_config(config, own)?), peers.clone(), log.clone(), state_machine);
-    let raft = raft.await.map_err(NodeError::stopped)?;
+    let raft = crate::log_filter::quietly(Box::pin(raft)).await.map_err(NodeError::stopped)?;
     // Enough for one election and some disk latency.
     let quorum_timeout = (config.raft.election_max * 4).max(Duration::from_millis(500));
     let engine = Arc::new(RaftEngine::start(raft.clone(), quorum_timeout));

@@ -101,7 +101,7 @@ impl AsyncRuntime for BootRuntime {
         T::Output: OptionalSend + 'static,
     {
         let boxed: Pin<Box<dyn Future<Output = T::Output> + Send>> = Box::pin(future);
-        TokioRuntime::spawn(boxed)
+        TokioRuntime::spawn(crate::log_filter::quietly(boxed))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -24,6 +24,7 @@ use super::context::{NodeContext, owns_directory};
 use super::engine::fatal;
 use super::membership::MembershipChanger;
 use super::{divergence, election_timer, reachability, status};
+use crate::log_filter::quietly;
 use crate::raft_messages::{self, RaftRequest, RaftResponse, TransferLeader};
 use crate::raft_network::snapshot_receiver::SnapshotReceiver;
 use crate::store::LogStore;
@@ -129,7 +130,7 @@ impl RaftService {
                 let transfer = rpc.leadership_transfer_from.is_some();
                 let vote = match self.refuse_vote(sender, transfer).await? {
                     Some(refusal) => refusal,
-                    None => raft.vote(rpc).await.map_err(fatal)?,
+                    None => quietly(raft.vote(rpc)).await.map_err(fatal)?,
                 };
                 let granted = vote.vote_granted;
                 tracing::debug!(name: "raft.vote_answered", granted, transfer, "answered a vote request");
@@ -138,7 +139,7 @@ impl RaftService {
             RaftRequest::PreVote(rpc) => {
                 let vote = match self.refuse_vote(sender, false).await? {
                     Some(refusal) => refusal,
-                    None => raft.pre_vote(rpc).await.map_err(fatal)?,
+                    None => quietly(raft.pre_vote(rpc)).await.map_err(fatal)?,
                 };
                 Ok(RaftResponse::Vote(vote, log.commits()))
             }

@@ -32,7 +32,7 @@ pub(crate) enum Command {
     ///
     /// Parameters of the URL: node, data, listen, join (yes, wait), replaces, epoch, cluster, profile (lan, fast,
     /// default, wan), snapshot_every, keep_entries, ca, cert, key; and plaintext=yes, which allows raft:// (no TLS)
-    /// beyond loopback addresses. RUST_LOG sets what is logged to standard error (info,openraft=error,rustls=error by
+    /// beyond loopback addresses. RUST_LOG sets what is logged to standard error (info,rustls=error by
     /// default).
     Run {
         /// rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/raft&ca=ca.pem&cert=node-1.pem&key=node-1.key

@@ -16,8 +16,8 @@ fn raise_open_file_limit() {
 
 pub(crate) async fn member(url: &str, metrics: Option<&str>) -> Result<(), Box<dyn std::error::Error>> {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env();
-    // openraft warns a hundred times a second about a member that is down, and rustls quotes a stranger's hello.
-    let filter = filter.unwrap_or_else(|_| "info,openraft=error,rustls=error".into());
+    // rustls's warnings quote a stranger's hello.
+    let filter = filter.unwrap_or_else(|_| "info,rustls=error".into());
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(stderr)
