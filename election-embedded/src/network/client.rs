@@ -1,5 +1,6 @@
 //! [`NodeClient`]: a client of one node, which connects on demand and reconnects after a failure.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use super::connect;
 use super::error::CallError;
 use super::handshake::{self, Transport};
 use super::latency::Latency;
-use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response};
+use super::protocol::{BootInfo, Failure, HandshakeError, Hello, Request, Response, Sender};
 use super::tls::{PeerCertificates, REVALIDATE_INTERVAL, Security, Verdict};
 use crate::host::Socket;
 use crate::spawn;
@@ -34,6 +35,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const SLOW_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A replaced connection stays open for this long, so that its requests can finish.
 const DRAIN_PERIOD: Duration = Duration::from_secs(10);
+
+/// The addresses that were logged as unreachable and have not answered since. Shared, because a member has several
+/// clients for each of its peers.
+static UNREACHABLE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Checks that the process at a member's address is that member, and has lost no data.
 pub type VerifyPeer =
@@ -65,6 +70,9 @@ impl NodeClientConfig {
             let (transport, boot) = handshake::connect(socket, hello, security).await?;
             if let Some(verify) = verify_peer {
                 verify(hello.target, boot).await.map_err(CallError::WrongDataDirectory)?;
+            }
+            if matches!(hello.sender, Sender::Member { .. }) && UNREACHABLE.lock().remove(&self.address) {
+                tracing::info!(node = hello.target, address = self.address, "a member is reachable again");
             }
             Ok((transport, boot))
         };
@@ -359,16 +367,19 @@ impl NodeClient {
         Some(opened)
     }
 
-    /// Logs the connection errors that need an operator.
+    /// Logs the connection errors that need an operator. Only members report a node that is down: clients use another node.
     fn warn(&self, error: &CallError) {
         let NodeClientConfig { address, hello, .. } = &self.0.config;
+        let is_member = matches!(hello.sender, Sender::Member { .. });
         let key = match error {
             // The key for `log_due`. A TLS error's message may contain the current time, which would defeat the limit.
             CallError::Tls(error) => format!("{:?}", std::mem::discriminant(error)),
             CallError::Refused(_) | CallError::WrongDataDirectory(_) => error.to_string(),
+            _ if is_member => "unreachable".to_owned(),
             _ => return,
         };
-        if log_due(&format!("{address} {key}")) {
+        let is_new_outage = is_member && UNREACHABLE.lock().insert(address.clone());
+        if log_due(&format!("{address} {key}")) || is_new_outage {
             tracing::warn!(node = hello.target, address, why = %error, "cannot connect to a member");
         }
     }
@@ -404,6 +415,7 @@ fn watch_certificates(
                         return connection.close("replaced to rotate a certificate".into());
                     }
                     // Keep the old connection for as long as it is valid.
+                    Err(_) if !log_due("certificate rotation") => {}
                     Err(error) => tracing::warn!(%error, "cannot reconnect to rotate a certificate"),
                 },
             }

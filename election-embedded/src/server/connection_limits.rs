@@ -15,8 +15,8 @@ use crate::metrics;
 use crate::network::{HandshakeError, Principal, Sender};
 use crate::state_machine::NodeId;
 
-/// Warnings about connections per second. A flood must not fill the disk.
-const WARNINGS_PER_SECOND: usize = 4;
+/// Warnings about connections per minute. A peer with a rejected certificate retries every second.
+const WARNINGS_PER_MINUTE: usize = 8;
 /// A quarter of the handshakes is reserved for addresses with fewer than this, so that a few flooding addresses cannot keep
 /// the members out.
 const FEW_HANDSHAKES: usize = 8;
@@ -105,7 +105,7 @@ struct State {
     open: HashMap<Class, usize>,
     /// A quota outlives its connections while writes still hold it, so reconnecting does not reset it.
     quotas: HashMap<Principal, Weak<Quota>>,
-    /// When the current second began, and the warnings in it.
+    /// When the current minute began, and the warnings in it.
     warnings: Option<(Instant, usize)>,
     /// See [`ConnectionLimiter::note_silent_connection`].
     has_seen_silence: bool,
@@ -242,10 +242,10 @@ impl ConnectionLimiter {
     pub(super) fn may_warn(&self) -> bool {
         let warnings = &mut self.state.lock().warnings;
         let now = Instant::now();
-        warnings.take_if(|(since, _)| now.saturating_duration_since(*since) >= Duration::from_secs(1));
+        warnings.take_if(|(since, _)| now.saturating_duration_since(*since) >= Duration::from_secs(60));
         let (_, count) = warnings.get_or_insert((now, 0));
         *count += 1;
-        *count <= WARNINGS_PER_SECOND
+        *count <= WARNINGS_PER_MINUTE
     }
 }
 
@@ -344,7 +344,7 @@ mod tests {
     #[test]
     fn warnings_are_rate_limited() {
         let limiter = ConnectionLimiter::new(SMALL);
-        assert_eq!((0..100).filter(|_| limiter.may_warn()).count(), WARNINGS_PER_SECOND);
+        assert_eq!((0..100).filter(|_| limiter.may_warn()).count(), WARNINGS_PER_MINUTE);
     }
 
     #[test]
