@@ -97,8 +97,9 @@ pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, coun
     // The wording matters: `cargo xtask test` repeats a test that failed for its "TIMING", which a busy machine can cause,
     // but never one that leaked a record.
     let verdict = if !late && found > count { "LEFT BEHIND" } else { "TIMING" };
+    let hint = if found < count { "; a session may have expired while the service stalled" } else { "" };
     panic!(
-        "{verdict}: waited {bound:?} for {count} records in election {election}, and later there are {found}"
+        "{verdict}: waited {bound:?} for {count} records in election {election}, and later there are {found}{hint}"
     );
 }
 
@@ -198,11 +199,16 @@ impl Campaign {
             result = &mut self.0 => {
                 let result = result.expect("a campaign does not panic");
                 let leadership = result.expect("a campaign that takes its place in the queue");
-                // Already elected. The check below still verifies the record.
+                // Already elected, but the record is still verified. If the service stalls for a TTL meanwhile, the
+                // session ends and the record is removed, so waiting for it would only hide the cause.
+                tokio::select! {
+                    biased;
+                    () = records(fixture, election, place, HANG_TIMEOUT) => {}
+                    loss = leadership.lost() => panic!("TIMING: lost before its record was seen: {loss:?}"),
+                }
                 self.0 = tokio::spawn(async move { Ok(leadership) });
             }
         }
-        records(fixture, election, place, HANG_TIMEOUT).await;
         self
     }
 

@@ -552,7 +552,9 @@ pub mod raft {
         let options = RaftOptions::new(Path::new(program)).nodes(members).secure();
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Raft group");
-        Some(ServerFixture::new(RaftService::new(members, slowed(TTL)).await.expect("a valid configuration")))
+        // A test that runs alone waits for no expiry, so its sessions can outlast a stall of a large group.
+        let ttl = slowed(if needs == Needs::Alone && members.nodes() > 3 { TTL * 4 } else { TTL });
+        Some(ServerFixture::new(RaftService::new(members, ttl).await.expect("a valid configuration")))
     }
 
     /// The same on a Paxos group of three. `program` is the path of `testkit-paxos-node`.

@@ -21,7 +21,8 @@ async fn group(needs: Needs) -> Option<impl Fixture> {
 }
 
 conformance_tests! { @themes (|needs, law| election_core::conformance::run(needs, group(needs), law))
-    campaign Shared {
+    // With long sessions: the queue keeps its order only if no session expires.
+    campaign Alone {
         candidates_lead_in_the_order_of_arrival
     }
     takeover Shared {
