@@ -13,7 +13,7 @@ use etcd_client::{Client, Error as EtcdError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use tokio::task::AbortHandle;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::config::{Config, SYNTAX};
 use crate::connector::Connector;
@@ -21,6 +21,10 @@ use crate::error;
 
 /// The timeout for connecting and logging in. After it, a new connection is attempted.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How often a password that etcd has rejected is tried again. The client logs in for each failed request, and etcd's
+/// password check is deliberately slow, so the retries of a few processes could use up the server's CPU.
+const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(2);
 
 /// One server, or all those of the application's client.
 pub(crate) struct Endpoint {
@@ -38,6 +42,8 @@ struct State {
     connector: Option<Arc<Connector>>,
     /// The latest attempt to connect, and its task.
     connecting: Option<(Connecting, AbortHandle)>,
+    /// The rejection of the client's password, and when that password was last tried.
+    wrong_password: Option<(Error, Instant)>,
 }
 
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Client>>>>;
@@ -89,10 +95,9 @@ impl Endpoint {
                 Some(client) => client,
                 None => self.connect().await?,
             };
-            // Boxed: these futures are several kilobytes, which every calling future would have to move.
-            let error = match Box::pin(request(&client)).await {
+            let error = match self.send(request, &client, operation).await {
                 Ok(response) => return Ok(response),
-                Err(error) => error::from_server(&self.name, error, operation),
+                Err(error) => error,
             };
             if error::is_request_error(&error) {
                 return Err(error);
@@ -106,6 +111,29 @@ impl Endpoint {
         };
         let answered = timeout(limit, attempt).await.unwrap_or_else(|_| Err(self.silence()));
         answered.map_err(|error| error.during(operation))
+    }
+
+    /// Sends a request through `client`, or repeats the error if its password has just been rejected.
+    async fn send<T, Fut: Future<Output = Result<T, EtcdError>>>(
+        &self,
+        request: impl Fn(&Client) -> Fut,
+        client: &Arc<Client>,
+        operation: Operation,
+    ) -> Result<T> {
+        match &mut self.state.lock().wrong_password {
+            Some((error, tried)) if tried.elapsed() < WRONG_PASSWORD_PAUSE => return Err(error.clone()),
+            Some((_, tried)) => *tried = Instant::now(),
+            None => {}
+        }
+        // Boxed: these futures are several kilobytes, which every calling future would have to move.
+        let answer =
+            Box::pin(request(client)).await.map_err(|error| error::from_server(&self.name, error, operation));
+        let mut state = self.state.lock();
+        if state.client.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
+            let rejection = answer.as_ref().err().filter(|error| error::is_wrong_password(error));
+            state.wrong_password = rejection.map(|error| (error.clone(), Instant::now()));
+        }
+        answer
     }
 
     /// Starts to read the credentials, and to build a client unless there is one that has them. The future returns the
@@ -141,6 +169,7 @@ impl Endpoint {
                 let mut state = self.state.lock();
                 state.client = Some(Arc::new(client));
                 state.connector = Some(connector);
+                state.wrong_password = None;
             }
         }
         Ok(self.client().expect("it was given, or built by the connector"))

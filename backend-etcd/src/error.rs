@@ -92,6 +92,11 @@ pub(crate) fn is_tls_failure(error: &Error) -> bool {
     cause(error).is_some_and(|cause| tls_advice(&cause.text).is_some())
 }
 
+/// Whether etcd has checked the password, and rejected it.
+pub(crate) fn is_wrong_password(error: &Error) -> bool {
+    cause(error).is_some_and(|cause| cause.text.contains("authentication failed"))
+}
+
 /// Whether the response exceeded our message size limit.
 pub(crate) fn is_response_too_large(error: &Error) -> bool {
     matches!(cause(error).map(|cause| &cause.inner), Some(EtcdError::GRpcStatus(status)) if status.code() == Code::OutOfRange)
