@@ -128,7 +128,7 @@ impl SessionFactory {
         let config = self.config.clone();
         let limit = config.session.timeout * self.factor;
         let deadline = Instant::now() + limit;
-        let connector = self.connector().await?;
+        let mut connector = self.connector().await?;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         // The client waits a quarter of the session timeout for a silent server. If that leaves no time to try another
         // within the connect timeout, start a new client early: each picks a random server. A healthy server may be
@@ -172,6 +172,10 @@ impl SessionFactory {
                 return Err(connect_timeout_error(&connector, limit, Some(error)).await);
             }
             sleep(delay).await;
+            // The client does not say why it has failed, and the cause may be a certificate that has been replaced since.
+            if config.tls.is_some() {
+                connector = self.connector().await?;
+            }
         }
     }
 

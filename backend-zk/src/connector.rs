@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::{Credentials, Secrets};
+use tracing::{Dispatch, instrument::WithSubscriber, level_filters::LevelFilter};
 use zookeeper_client as zk;
 
 use crate::config::{Clients, Config};
@@ -57,6 +58,12 @@ impl Connector {
         // Give up on a silent server after a quarter of the session timeout, not the default two fifths. That leaves
         // time to renew through another server before the deadline, although the proof is one renewal behind.
         let connector = self.template.clone().with_session_timeout(ttl).with_connection_timeout(ttl / 4);
-        connector.connect(&servers.join(",")).await
+        let servers = servers.join(",");
+        // The client warns about every failed handshake: several times a second while the ensemble has no quorum. The caller
+        // logs a diagnosis once a minute instead, so the client's lines are left to those who enable debug logging.
+        if (LevelFilter::WARN..=LevelFilter::INFO).contains(&LevelFilter::current()) {
+            return connector.connect(&servers).with_subscriber(Dispatch::none()).await;
+        }
+        connector.connect(&servers).await
     }
 }
