@@ -52,7 +52,11 @@ impl Runner<'_> {
             let left = store.leadership.timing().ttl.saturating_sub(outage.elapsed());
             let queue = retry(|| self.coordinator.candidates(self.election)).await.unwrap_or_default();
             let is_queued = queue.iter().skip(1).any(|other| host.is_none_or(|host| other.id == host));
-            if left.is_zero() || (is_queued && is_identifiable) {
+            // Waiting must not make the tick too late for another attempt, and is pointless if it gets none anyway.
+            let is_last_chance = state
+                .unfinished()
+                .is_some_and(|last| self.job.verdict(last, false, READ_CLOCK_EVERY * 2).is_some());
+            if left.is_zero() || is_last_chance || (is_queued && is_identifiable) {
                 *self.postponed.lock() = attempt;
                 return Ok(is_queued);
             }
