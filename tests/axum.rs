@@ -276,7 +276,7 @@ async fn an_unusable_leader_address_is_logged() {
     for (host, why) in [
         ("0.0.0.0", "wildcard"),
         ("[::]", "wildcard"),
-        ("https://127.0.0.1", "cannot connect"),
+        ("https://localhost", "cannot connect"),
         ("127.0.0.1", "this process's address"),
         ("localhost", "is not the leader"),
     ] {

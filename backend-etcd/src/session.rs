@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, Retry, SessionService, SessionState, log_due};
+use election_core::backend::{Mutex, Retry, Revoke, SessionService, SessionState, log_due};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::session_file::SessionFile;
-use election_core::{CandidateId, ElectionName, Kind, Loss, Operation, Result};
+use election_core::{CandidateId, ElectionName, Error, Kind, Loss, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 use futures::StreamExt;
 use futures::future::join_all;
@@ -37,6 +37,7 @@ use crate::config::Config;
 use crate::error::{self, BACKEND};
 use crate::mailbox::{self, MailboxName};
 use crate::record::{self, Record, Version};
+use crate::revoker::Revoker;
 use crate::servers::{self, Servers, Timeouts};
 use crate::{compaction, requests};
 
@@ -128,6 +129,18 @@ impl SessionService for Etcd {
         };
         let timeouts = Timeouts { attempt: timing.attempt_timeout.min(total / 3), total };
         revoke(self.servers.clone(), timeouts, session.close()).await
+    }
+
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+        Revoker { servers: self.servers.clone(), timeout: self.config.session.timeout }
+            .end_if_exists(handle)
+            .await
+    }
+
+    /// Permissions are granted for each key, so only a refusal of the password or of a certificate counts.
+    fn is_temporary_refusal(&self, error: &Error) -> bool {
+        error::is_tls_failure(error)
+            || error.kind() == Kind::PermissionDenied && !error::is_key_forbidden(error)
     }
 
     async fn stop(&self) {

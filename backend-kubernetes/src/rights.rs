@@ -37,6 +37,10 @@ impl Rights {
         Self { pods, complete: false.into(), checking: Mutex::new(()) }
     }
 
+    pub(crate) fn are_complete(&self) -> bool {
+        self.complete.load(Ordering::Relaxed)
+    }
+
     /// Checks that this process may observe. If it may not, the error names what a candidate lacks.
     pub(crate) async fn require_reading(&self, api: &Api) -> Result<()> {
         let missing = self.missing(api).await?;
@@ -45,12 +49,12 @@ impl Rights {
 
     /// Checks that this process may campaign.
     pub(crate) async fn require_all(&self, api: &Api) -> Result<()> {
-        if self.complete.load(Ordering::Relaxed) {
+        if self.are_complete() {
             return Ok(());
         }
         // Bounded, because a campaign must fail in bounded time however many others wait here.
         let _checking = tokio::time::timeout(api.timeout, self.checking.lock()).await;
-        if self.complete.load(Ordering::Relaxed) { Ok(()) } else { refuse(&self.missing(api).await?) }
+        if self.are_complete() { Ok(()) } else { refuse(&self.missing(api).await?) }
     }
 
     /// Returns what is missing on Leases, then on pods.

@@ -12,9 +12,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use election_core::backend::{Mutex, SessionService, SessionState, depose, log_due, random};
+use election_core::backend::{Mutex, Revoke, SessionService, SessionState, depose, log_due, random};
 use election_core::clock::{BootClock, Instant};
-use election_core::{Candidate, LeadershipHandle, Operation, Result};
+use election_core::{Candidate, Error, Kind, LeadershipHandle, Operation, Result};
 use futures::future::join;
 use futures::{StreamExt, stream};
 
@@ -24,6 +24,7 @@ use crate::election::Election;
 use crate::error::{BACKEND, is_over_quota};
 use crate::lease::{ElectionLease, Record};
 use crate::object::{ByteString, Lease, OwnerReference};
+use crate::revoker::Revoker;
 use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES};
 
 /// How many Leases are renewed or released at a time. Each request in flight takes a connection.
@@ -227,6 +228,17 @@ impl SessionService for Kubernetes {
             retry(self.api.timeout).run(|| session_leases::delete(&self.api, &session.id)).await?;
         }
         Ok(())
+    }
+
+    /// The id is random, so it needs no check. A session without records may still have its own Lease.
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+        Revoker { api: self.api.clone(), timing: self.timing }.end(handle).await
+    }
+
+    /// `connect` accepts a process that may only observe. Its campaigns and other writes fail for good.
+    fn is_temporary_refusal(&self, error: &Error) -> bool {
+        error.kind() == Kind::PermissionDenied
+            && (self.rights.are_complete() || error.operation() == Operation::Observe)
     }
 
     async fn stop(&self) {

@@ -10,6 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use election_core::BoxError;
+use futures::future::BoxFuture;
 use tokio::sync::broadcast;
 
 pub(crate) use connection::{AdaptedConnection, Settings};
@@ -21,7 +22,8 @@ pub(crate) use connection::{AdaptedConnection, Settings};
 /// versions of sqlx, and for SeaORM, diesel-async and deadpool.
 ///
 /// A coordinator keeps two connections: one for renewals, and one for the rest. It replaces one that fails or does not
-/// answer in time. All methods run on the library's own thread, so they must not block. Their futures may be dropped.
+/// answer in time. Every few seconds it briefly opens a third, to [check the address](crate::Config::check_address).
+/// All methods run on the library's own runtime, so they must not block. Their futures may be dropped.
 pub trait Adapter: Send + Sync + 'static {
     /// One connection of the client.
     type Connection: Send + 'static;
@@ -66,17 +68,34 @@ pub(crate) struct SharedAdapter(Arc<dyn Spawn>);
 /// Hides the type of an adapter.
 trait Spawn: Send + Sync {
     fn spawn(self: Arc<Self>, settings: Settings) -> AdaptedConnection;
+    fn query_once<'a>(
+        &'a self,
+        sql: &'a str,
+        schema: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<String>, BoxError>>;
 }
 
 impl<A: Adapter> Spawn for A {
     fn spawn(self: Arc<Self>, settings: Settings) -> AdaptedConnection {
         AdaptedConnection::spawn(self, settings)
     }
+
+    fn query_once<'a>(
+        &'a self,
+        sql: &'a str,
+        schema: &'a str,
+    ) -> BoxFuture<'a, Result<Vec<String>, BoxError>> {
+        Box::pin(connection::query_once(self, sql, schema))
+    }
 }
 
 impl SharedAdapter {
     pub(crate) fn new(adapter: impl Adapter) -> Self {
         Self(Arc::new(adapter))
+    }
+
+    pub(crate) async fn query_once(&self, sql: &str, schema: &str) -> Result<Vec<String>, BoxError> {
+        self.0.query_once(sql, schema).await
     }
 
     /// Returns a connection that is opened on first use.

@@ -32,6 +32,7 @@ use crate::error::invalid;
 /// | `preferred_ttl=60s` | raises the TTL of each session to this value, as far as the stored `max_ttl` allows | none |
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
 /// | `listen=no` | [`listen`](Self::listen) | `yes`, except through a pooler |
+/// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
 ///
 /// # As in `psql`
 ///
@@ -127,6 +128,9 @@ pub struct Config {
     /// Whether to `LISTEN` for changes. `None` means yes, unless a pooler such as PgBouncer is detected: in transaction
     /// mode its other clients would receive the notifications. For a pooler in session mode, set it to `Some(true)`.
     pub listen: Option<bool>,
+    /// Whether to open a short-lived connection three times per `max_ttl`, to notice that the address now leads to another
+    /// server. Without this check, a leader on the old server leads beside its successor for as long as that server runs.
+    pub check_address: bool,
     #[cfg(feature = "url")]
     pub(crate) libpq: url::Libpq,
     pub(crate) client: Option<SharedAdapter>,
@@ -152,6 +156,7 @@ impl Default for Config {
             preferred_ttl: None,
             poll: None,
             listen: None,
+            check_address: true,
             #[cfg(feature = "url")]
             libpq: url::Libpq::default(),
             client: None,

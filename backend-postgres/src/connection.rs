@@ -29,6 +29,7 @@ pub(crate) struct Connection {
     notifications: Notifications,
     /// Whether the last connection got no `LISTEN`, because it leads to a pooler.
     is_pooled: AtomicBool,
+    is_discarded: AtomicBool,
     current: Mutex<Option<Arc<Open>>>,
     /// How long the last connection took to open. With TLS and a password that is some nine round trips, which on a slow
     /// link is more than a renewal's time limit.
@@ -48,6 +49,7 @@ impl Connection {
             servers,
             notifications,
             is_pooled: false.into(),
+            is_discarded: false.into(),
             current: Mutex::default(),
             open_millis: 0.into(),
         }
@@ -78,6 +80,16 @@ impl Connection {
 
     pub(crate) async fn connect(&self, limit: TimeLimit) -> Result<()> {
         self.get(limit).await.map(drop)
+    }
+
+    /// Runs a statement on a new connection to the address of the current server.
+    pub(crate) async fn query_once(&self, sql: &str, limit: TimeLimit) -> Result<Vec<String>, BoxError> {
+        self.open(self.servers.current(), TargetSessionAttrs::ReadWrite, limit).await?.client.query(sql).await
+    }
+
+    /// Makes the next request open a new connection.
+    pub(crate) fn discard(&self) {
+        self.is_discarded.store(true, Ordering::Relaxed);
     }
 
     /// Makes this connection prefer the server that `other` is connected to.
@@ -150,6 +162,9 @@ impl Connection {
 
     async fn get(&self, limit: TimeLimit) -> Result<Arc<Open>> {
         let mut current = limit.wait(async { Ok(self.current.lock().await) }).await?;
+        if self.is_discarded.swap(false, Ordering::Relaxed) {
+            *current = None;
+        }
         if let Some(open) = current.as_ref().filter(|open| !open.client.inner.is_closed()) {
             return Ok(open.clone());
         }
@@ -186,8 +201,6 @@ impl Connection {
         let reasons: Vec<_> = errors.iter().map(|(server, error)| self.quote(*server, error)).collect();
         let errors = errors.into_iter().map(|(_, error)| error);
         let error = errors.max_by_key(Error::is_retryable).expect("there is at least one server");
-        // A single server's error keeps its source.
-        let error = if count > 1 { Error::new(error.kind(), limit.operation) } else { error };
         Err(error.with_message(reasons.join("; ")))
     }
 

@@ -18,7 +18,8 @@ use crate::{checkpoint, mailbox, observe};
 
 /// The coordinator on PostgreSQL: `PostgresCoordinator::connect(config)`.
 ///
-/// It has two connections, one for renewals and one for the rest.
+/// It has two connections, one for renewals and one for the rest, and briefly opens a third to [check the
+/// address](Config::check_address).
 pub type PostgresCoordinator = GenericCoordinator<Postgres>;
 
 impl Backend for Postgres {

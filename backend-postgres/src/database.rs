@@ -3,15 +3,17 @@
 use std::fmt;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
+use std::thread;
 use std::time::Duration;
 
 use election_core::backend::RequestLimiter;
 use election_core::{Operation, Result};
-use tokio::sync::broadcast;
+use tokio::runtime::Handle;
+use tokio::sync::{broadcast, oneshot};
 
-use crate::adapter::{AdaptedConnection, Settings};
+use crate::adapter::{AdaptedConnection, Settings, SharedAdapter};
 use crate::config::{Config, millis, quoted};
-use crate::error::{foreign_response, invalid};
+use crate::error::{foreign_response, from_client, invalid};
 use crate::row::Row;
 use crate::time_limit::TimeLimit;
 #[cfg(feature = "url")]
@@ -40,6 +42,7 @@ enum Transport {
         requests: Connection,
     },
     Adapted {
+        client: SharedAdapter,
         sessions: AdaptedConnection,
         requests: AdaptedConnection,
     },
@@ -59,7 +62,7 @@ impl Database {
                     Settings { schema: schema.clone(), notifications: None, listens_through_pooler };
                 let sessions = client.connection(settings.clone());
                 let requests = client.connection(Settings { notifications: listening, ..settings });
-                (Transport::Adapted { sessions, requests }, 4)
+                (Transport::Adapted { client: client.clone(), sessions, requests }, 4)
             }
             #[cfg(feature = "url")]
             None => {
@@ -124,6 +127,34 @@ impl Database {
             }
             (Transport::Adapted { requests, .. }, _) => requests.run(sql, limit).await,
         }
+    }
+
+    /// Like [`run`](Self::run), but looks up the server's name again, and uses a connection only for this statement.
+    pub(crate) async fn run_on_new_connection(self: Arc<Self>, sql: String) -> Result<Vec<String>> {
+        let limit = TimeLimit::start(Operation::Connect, self.config.session.timeout);
+        let run = async move {
+            match &self.transport {
+                #[cfg(feature = "url")]
+                Transport::Own { sessions, .. } => limit.wait(sessions.query_once(&sql, limit)).await,
+                Transport::Adapted { client, .. } => limit.wait(client.query_once(&sql, &self.schema)).await,
+            }
+        };
+        // Hashing the password for SCRAM takes tenths of a second in a debug build, and must not delay the renewals.
+        let (runtime, (sender, rows)) = (Handle::current(), oneshot::channel());
+        let started = thread::Builder::new().spawn(move || sender.send(runtime.block_on(run)));
+        started.map_err(|error| from_client(error.into(), Operation::Connect))?;
+        rows.await.map_err(|error| from_client(error.into(), Operation::Connect))?
+    }
+
+    /// Makes later requests use new connections.
+    pub(crate) fn reconnect(&self) {
+        match &self.transport {
+            #[cfg(feature = "url")]
+            Transport::Own { sessions, requests } => [sessions, requests].map(Connection::discard),
+            Transport::Adapted { sessions, requests, .. } => {
+                [sessions, requests].map(AdaptedConnection::discard)
+            }
+        };
     }
 
     /// Opens the connection for requests, unless it is open.

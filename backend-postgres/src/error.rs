@@ -171,6 +171,12 @@ pub(crate) fn has_code(error: &Error, codes: &[&str]) -> bool {
     message_with_code(error, codes).is_some()
 }
 
+/// Whether the database, the schema or a part of the schema does not exist.
+pub(crate) fn is_missing(error: &Error) -> bool {
+    // `ON CONFLICT` fails with 42P10 until a restore has created the primary keys, which it does last.
+    has_code(error, &NO_SCHEMA) || has_code(error, &["3D000", "42P10"])
+}
+
 pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
     // Such as a credential that could not be read.
     if let Some(ours) = error.downcast_ref::<Error>() {
@@ -265,7 +271,9 @@ fn classify(code: &str) -> (Kind, &'static str) {
         // A cancelled statement, a deadlock or a serialization failure.
         ("57014", _) | (_, "40") => (Kind::Timeout, "retry"),
         ("25P03", _) => (Kind::Unavailable, "a fence limits idle time to `ttl`: pause outside transactions"),
-        ("53300", _) => (Kind::Unavailable, "raise the limit on connections: each process needs two"),
+        ("53300", _) => {
+            (Kind::Unavailable, "raise the limit on connections: each process needs two, and briefly a third")
+        }
         (_, "53" | "54") => (Kind::Unavailable, "free that resource on the server, or raise its limit"),
         // Connections, a read-only server, a standby, a shutdown, I/O.
         (_, "08" | "25" | "55" | "57" | "58") => (Kind::Unavailable, "retry on a running primary"),

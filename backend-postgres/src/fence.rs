@@ -152,7 +152,7 @@ impl RecordFence {
 /// TTL apart see it during the second half of the limit.
 pub(crate) async fn warn_about_idle_transactions(session: &Session) {
     session.fence_created.notified().await;
-    let ttl = session.database.config.session.ttl;
+    let ttl = session.state.timing().ttl;
     loop {
         tokio::time::sleep(ttl / 3).await;
         let rows = match session.call(Operation::Fence, "idle_fences", &millis(ttl / 2).to_string()).await {

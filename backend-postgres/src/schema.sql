@@ -251,6 +251,12 @@ BEGIN
         RAISE 'the schema has format %, and the client needs format %', _found, _format USING ERRCODE = 'EL004';
     ELSIF _ttl_ms > wait_ms THEN
         RAISE 'ttl is % ms, above the schema''s max_ttl of % ms', _ttl_ms, wait_ms USING ERRCODE = 'EL004';
+    -- A client retries what is refused after its first session, so missing grants must show now.
+    ELSIF NOT has_sequence_privilege('@schema@.numbers', 'USAGE, UPDATE') OR EXISTS (
+        SELECT FROM unnest('{candidates,checkpoints}'::text[]) t, unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) p
+        WHERE NOT has_table_privilege('@schema@.' || t, p)
+    ) THEN
+        RAISE 'permission denied for a table or the sequence of the schema @schema@' USING ERRCODE = '42501';
     END IF;
     UPDATE @schema@.cluster c
     SET system_id = s.system_identifier, timeline = t, sequence_file = f, epoch_offset = @schema@.epoch() - t
@@ -264,7 +270,7 @@ BEGIN
         RAISE 'epoch % belongs to another PostgreSQL cluster than this server''s', epoch USING ERRCODE = 'EL002';
     END IF;
     INSERT INTO @schema@.sessions (id, epoch, ttl_ms) VALUES (_session, epoch, _ttl_ms);
-    SELECT c.open_epoch = epoch, CASE WHEN c.timed_epoch = epoch THEN c.left_ms ELSE wait_ms END
+    SELECT c.open_epoch = epoch, CASE WHEN c.timed_epoch = epoch AND c.open_epoch <> epoch THEN c.left_ms ELSE wait_ms END
     INTO is_open, wait_ms FROM @schema@.cluster c WHERE c.singleton;
 END $$;
 

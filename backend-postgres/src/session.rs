@@ -28,15 +28,18 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, SessionService, SessionState, random};
+use election_core::backend::{
+    Answered, Mutex, Revoke, SessionService, SessionState, random, until_address_moves,
+};
 use election_core::clock::{BootClock, Instant};
-use election_core::{Error, Kind, Operation, Result, Timing};
+use election_core::{Error, Kind, Loss, Operation, Result, Timing};
 
 use crate::backend::Postgres;
 use crate::config::millis;
 use crate::database::Database;
 use crate::error::{
-    BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, message_with_code, with_sqlstate,
+    BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, is_missing, message_with_code,
+    with_sqlstate,
 };
 use crate::fence::warn_about_idle_transactions;
 use crate::poller;
@@ -57,7 +60,10 @@ impl Postgres {
         // If the row is missing or has another format, `open_session` reports that.
         let limit = rows.first().and_then(|row| row.get::<u64>(MAX_TTL_COLUMN).ok()).unwrap_or(0);
         let ttl = preferred.min(Duration::from_millis(limit)).clamp(config.session.ttl, Timing::MAX_TTL);
-        Ok(config.session.adjust(Timing::for_ttl(ttl)))
+        // Renewals stay as frequent, so all of the added time is available during an outage.
+        let mut timing = config.timing();
+        timing.ttl = ttl;
+        Ok(timing)
     }
 
     async fn try_open(&self) -> Result<Session> {
@@ -83,6 +89,8 @@ impl Postgres {
         Ok(Session {
             id,
             epoch,
+            system: row.get(3)?,
+            max_ttl: Duration::from_millis(row.get(2)?).max(timing.ttl),
             is_first: known.is_none(),
             timers: Mutex::new(Timers::new(config.session.drift, closed_for_ms)),
             known: self.known.clone(),
@@ -131,15 +139,42 @@ impl Postgres {
         } else if let (Some(why), Some(epoch)) = (message_with_code(&error, &[EARLIER_EPOCH]), known) {
             format!(
                 "{why}: it is a former primary or an unrelated server. If it was restored and replaces the primary, run \
-                 `UPDATE {schema}.cluster SET epoch_offset = {epoch} + 1`"
+                 `UPDATE {schema}.cluster SET epoch_offset = {epoch} + 1`, or restart this process"
             )
-        } else if known.is_some() && has_code(&error, &NO_SCHEMA) {
-            // Retryable: a restore may be under way.
-            return Error::new(Kind::Unavailable, Operation::Connect).with_message(error.reason());
         } else {
             return error;
         };
         error.with_message(message)
+    }
+}
+
+/// Ends the session when a new connection reaches another primary.
+async fn check_address(session: &Session) {
+    let Session { database, system, epoch, .. } = session;
+    let sql = format!(
+        "SELECT (system_identifier, {}.epoch())::text FROM pg_control_system() \
+         WHERE current_setting('transaction_read_only') = 'off'",
+        database.schema
+    );
+    let describe = |(system, epoch): (i64, i64)| format!("system {system}, epoch {epoch}");
+    let probe = async || {
+        let row = match database.clone().run_on_new_connection(sql.clone()).await {
+            // A process that creates the schema there will lead without any wait.
+            Err(error) if is_missing(&error) => {
+                return Ok(Answered::New("a server without the schema".into()));
+            }
+            rows => Row::only(Row::parse(&rows?.concat())?)?,
+        };
+        Ok(match (row.get(0)?, row.get(1)?) {
+            found if found == (*system, *epoch) => Answered::Same,
+            found if found.1 < *epoch => Answered::Earlier(describe(found)),
+            found => Answered::New(describe(found)),
+        })
+    };
+    if database.config.check_address {
+        until_address_moves(&describe((*system, *epoch)), session.max_ttl, session.is_first, probe).await;
+        session.state.end(Loss::Replaced);
+        database.reconnect();
     }
 }
 
@@ -186,11 +221,20 @@ impl SessionService for Postgres {
     }
 
     async fn watch(&self, session: &Arc<Session>) {
-        tokio::join!(poller::run(session), warn_about_idle_transactions(session));
+        tokio::join!(poller::run(session), warn_about_idle_transactions(session), check_address(session));
     }
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {
         session.call_saving_timers(Operation::Close, "close_session", "").await.map(drop)
+    }
+
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+        self.database.end_if_exists(handle).await
+    }
+
+    /// A restore drops the schema or the database, and creates it again.
+    fn is_temporary_refusal(&self, error: &Error) -> bool {
+        error.kind() == Kind::PermissionDenied || is_missing(error)
     }
 
     fn id(session: &Session) -> String {

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use election_core::backend::{Mutex, SessionState};
 use election_core::{Error, Kind, Loss, Operation, Result};
@@ -18,6 +19,10 @@ use crate::watches::Watches;
 pub struct Session {
     pub(crate) id: i64,
     pub(crate) epoch: i64,
+    /// The server's system identifier.
+    pub(crate) system: i64,
+    /// A lower bound of the schema's `max_ttl`.
+    pub(crate) max_ttl: Duration,
     /// Whether the process has had no other session.
     pub(crate) is_first: bool,
     pub(crate) timers: Mutex<Timers>,

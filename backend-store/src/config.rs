@@ -34,13 +34,17 @@ pub struct Config {
     ///
     /// **All candidates must have the same.** A campaign with another value than the stored one is refused.
     pub max_ttl: Duration,
+    /// Only for a store with generations: whether to open it three more times per `max_ttl`, to notice that its address now
+    /// leads to another server. `true` by default.
+    pub check_address: bool,
     pub(crate) open: Arc<Open>,
 }
 
 impl Config {
     /// Creates the default settings for the store that `open` returns.
     ///
-    /// `open` is called when the coordinator connects, and again after each failed request. It runs on the library's own
+    /// `open` is called when the coordinator connects, after each failed request, and to [check the address](Self::check_address).
+    /// It runs on the library's own
     /// runtime, and must not block. It should make a new client: one that the application shares costs the leadership
     /// when its pool is busy or its runtime is blocked.
     #[must_use]
@@ -52,6 +56,7 @@ impl Config {
             session: SessionOptions::new(TTL, TIMEOUT),
             poll: None,
             max_ttl: MAX_TTL,
+            check_address: true,
             open: Arc::new(move || open().map(|store| Ok(Box::new(store?) as _)).boxed()),
         }
     }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Mutex, Retry};
+use election_core::backend::{Answered, Mutex, Retry};
 use election_core::clock::rounded;
 use election_core::{Error, Kind, Result};
 use futures::future::{BoxFuture, FutureExt, Shared};
@@ -14,6 +14,7 @@ use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::SetOnce;
 use tokio::time::timeout;
 
+use crate::cells::{META, MetaCell, decode};
 use crate::config::{Config, validate};
 use crate::error::{StoreError, error};
 use crate::store::{Change, Store};
@@ -71,6 +72,32 @@ impl Connection {
         // It outlives a request that is dropped.
         tokio::spawn(open.clone());
         attempt.insert(open).clone()
+    }
+
+    /// Opens the store once more, and compares its generation with `own`, which was `opened` at that time. The result is
+    /// not recorded in [`Generations`]: a stale DNS answer must not count as the return of an earlier generation.
+    pub(crate) async fn probe(&self, own: &str, opened: Option<&u64>) -> Result<Answered> {
+        let store = within(self.config.session.timeout, async { (self.config.open)().await }).await?;
+        let generation = store.generation();
+        let Some(name) = generation.clone().filter(|name| name != own) else { return Ok(Answered::Same) };
+        // A process that started after a move has never seen the old server, and recognises it by its earlier opening.
+        let meta = within(self.config.request_timeout(), store.get(META)).await?;
+        let meta: MetaCell = meta.map(|cell| decode(META, &cell.value)).transpose()?.unwrap_or_default();
+        let is_open =
+            meta.generation == generation && meta.max_ttl_ms.is_some_and(|wait| meta.waited_ms >= wait);
+        let is_earlier = is_open && opened.is_none_or(|opened| meta.waited_until < *opened);
+        Ok(if is_earlier || self.generations.lock().all.contains(&generation) {
+            Answered::Earlier(name)
+        } else {
+            Answered::New(name)
+        })
+    }
+
+    /// Makes the next request open the store again.
+    pub(crate) fn discard(&self) {
+        if let Some(Ok(link)) = self.attempt.lock().as_ref().and_then(Shared::peek) {
+            let _ = link.failed.set(());
+        }
     }
 
     /// Repeats an operation until the timeout.

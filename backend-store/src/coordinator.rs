@@ -67,6 +67,10 @@ impl<C: Settings> SessionService for Driver<C> {
         session.close().await
     }
 
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+        self.process.connection.end_if_exists(handle).await
+    }
+
     fn id(session: &Session) -> String {
         session.id.as_str().into()
     }

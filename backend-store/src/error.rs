@@ -13,7 +13,8 @@ use election_core::{BoxError, Error, Kind, Operation};
 pub struct StoreError(pub(crate) Error);
 
 impl StoreError {
-    /// The store rejects the credentials, or they lack a right. It is not retried: [`Kind::PermissionDenied`].
+    /// The store rejects the credentials, or they lack a right. It fails `connect` with [`Kind::PermissionDenied`].
+    /// Once the store has worked, it is retried.
     #[must_use]
     pub fn denied(cause: impl Into<BoxError>) -> Self {
         Self::new(Kind::PermissionDenied, cause.into())

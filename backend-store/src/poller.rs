@@ -5,8 +5,8 @@
 
 use std::collections::HashMap;
 
-use election_core::backend::about;
-use election_core::{Backoff, Kind, Result};
+use election_core::backend::{about, until_address_moves};
+use election_core::{Backoff, Kind, Loss, Result};
 use futures::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
@@ -18,7 +18,24 @@ use crate::store::Version;
 
 /// Runs until the future is dropped with its session.
 pub(crate) async fn run(session: &Session) {
-    tokio::join!(keep_polling(session), listen(session), end_expired(session), meta::maintain(session));
+    tokio::join!(
+        keep_polling(session),
+        listen(session),
+        end_expired(session),
+        meta::maintain(session),
+        check_address(session)
+    );
+}
+
+/// Ends the session when a new connection reaches another generation.
+async fn check_address(session: &Session) {
+    let (connection, config) = (&session.process.connection, session.config());
+    if let Some(own) = session.generation.name.as_ref().filter(|_| config.check_address) {
+        let probe = || connection.probe(own, session.generation.opened.get());
+        until_address_moves(own, config.max_ttl, session.is_first, probe).await;
+        session.state.end(Loss::Replaced);
+        connection.discard();
+    }
 }
 
 async fn keep_polling(session: &Session) {

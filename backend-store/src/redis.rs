@@ -43,7 +43,8 @@ use crate::error::StoreError;
 use crate::{Cell, Change, Driver, Store, Version};
 pub use config::Config;
 
-/// The coordinator on Redis or Valkey: `RedisCoordinator::connect(config)`. It has one connection.
+/// The coordinator on Redis or Valkey: `RedisCoordinator::connect(config)`. It has one connection, and briefly opens a
+/// second to [check the address](Config::check_address).
 pub type RedisCoordinator = GenericCoordinator<Driver<Config>>;
 
 const SCRIPT: &str = include_str!("redis/cells.lua");

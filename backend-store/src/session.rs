@@ -279,7 +279,7 @@ impl Session {
             }
         })?;
         if link.generation != self.generation.name {
-            self.state.end(Loss::SessionExpired);
+            self.state.end(Loss::Replaced);
             return Err(error(Kind::SessionLost, "the store may have lost data, which ends all sessions"));
         }
         Ok(link)

@@ -16,7 +16,7 @@ pub struct Zk {
     pub(crate) factory: Mutex<SessionFactory>,
     /// Set once the first attempt to open a session has finished.
     pub(crate) attempted: AtomicBool,
-    /// Whether opening a session will keep failing until the servers or the credentials are fixed.
+    /// Whether opening a session will keep failing until the servers or the settings are fixed.
     pub(crate) outage_is_permanent: AtomicBool,
 }
 

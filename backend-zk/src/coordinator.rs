@@ -18,8 +18,8 @@ use crate::checkpoint::{self, CheckpointNode};
 use crate::config::Config;
 use crate::connect::SessionFactory;
 use crate::diagnosis::requires_tls;
-use crate::error::BACKEND;
-use crate::revoker::Revoker;
+use crate::error::{BACKEND, ClientError};
+use crate::revoker::{Revoker, delete_records, parse};
 use crate::session::{self, Session, request_retry};
 use crate::{listing, mailbox, observe};
 
@@ -171,7 +171,7 @@ impl SessionService for Zk {
     async fn open(&self) -> Result<Session> {
         let opened = self.factory.lock().await.open().await;
         let again = self.attempted.swap(true, Ordering::SeqCst);
-        let is_permanent = |error: &Error| !error.is_retryable() || requires_tls(error);
+        let is_permanent = |error: &Error| error.kind() == Kind::InvalidConfig || requires_tls(error);
         self.outage_is_permanent.store(opened.as_ref().is_err_and(is_permanent), Ordering::SeqCst);
         match opened {
             // The first attempt did not reject our settings, so the servers must have changed since. They may change
@@ -194,6 +194,17 @@ impl SessionService for Zk {
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {
         session::close(session).await
+    }
+
+    /// Each deletion checks the record's owner, and a session's id is unique to its ensemble.
+    async fn revoke(&self, current: &Session, handle: &str) -> Result<()> {
+        let deleted = delete_records(current.client.clone(), &self.config.root, parse(handle)?).await;
+        deleted.map_err(|error| ClientError(Operation::Close, error).into())
+    }
+
+    /// Each znode has its own ACL, so only a refusal of a new session counts.
+    fn is_temporary_refusal(&self, error: &Error) -> bool {
+        error.kind() == Kind::PermissionDenied && error.operation() == Operation::Connect
     }
 
     /// Drops a provided client that was never adopted.

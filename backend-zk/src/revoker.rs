@@ -87,12 +87,12 @@ impl Revoke for Revoker {
     }
 }
 
-fn parse(handle: &str) -> Result<i64> {
+pub(crate) fn parse(handle: &str) -> Result<i64> {
     handle.parse().map_err(|_| malformed_handle())
 }
 
 /// Deletes the session's records in all elections under the root.
-async fn delete_records(client: zk::Client, root: &str, session: i64) -> Result<(), zk::Error> {
+pub(crate) async fn delete_records(client: zk::Client, root: &str, session: i64) -> Result<(), zk::Error> {
     let elections = or_nothing(client.list_children(root).await)?;
     let paths: Vec<String> = elections
         .iter()

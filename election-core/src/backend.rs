@@ -17,6 +17,7 @@
 //! - [`url`]: settings from a URL or through serde. [`Credentials`]: passwords and certificates that rotate.
 //! - `crypto_provider`, with the feature `tls`: the cryptography that the application has chosen. A backend never chooses.
 //! - [`Retry`] and [`ServerList`]: when and where to repeat a request.
+//! - [`until_address_moves`]: detects a migration to another server.
 //! - [`RequestLimiter`]: bounds the requests in flight, so that campaigns cannot starve renewals.
 //! - [`about`] and [`at_most`]: sleeps that cost fewer wake-ups.
 //! - [`log_due`] and [`log_waiting`]: rate-limited logging.
@@ -35,6 +36,7 @@
 //! | [`Candidate`](crate::Candidate), [`CandidateStatus`](crate::CandidateStatus) | `attributes`, `with_key` |
 //! | [`Checkpoint`](crate::Checkpoint) | `with_epoch_age` |
 
+mod address_check;
 mod campaign;
 mod candidacy;
 mod coordinator;
@@ -68,6 +70,7 @@ pub use crate::runtime::{runtime, try_runtime};
 pub use crate::session_options::check_range;
 pub use crate::shutdown::{ShutdownNotice, Shutdowns};
 pub use crate::timer_slots::{about, at_most, one_thread};
+pub use address_check::{Answered, until_address_moves};
 pub use candidacy::leader_record;
 pub use coordinator::{GenericCoordinator, session_timing};
 #[cfg(feature = "tls")]

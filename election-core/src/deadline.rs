@@ -48,6 +48,9 @@ pub enum Loss {
     /// This process is the child of a `fork`. Leaderships and coordinators stay with the parent.
     #[error("this is the child of a fork, and the session is the parent's: connect again in the child")]
     Forked,
+    /// The service may have lost its data, or its address now leads to another server.
+    #[error("the service or its data was replaced")]
+    Replaced,
     /// The work was told to stop. No other process leads yet, so it can finish its step and save its checkpoint.
     #[error("{STOPPED}: {0}")]
     Stopped(StopReason),
@@ -69,6 +72,7 @@ impl Loss {
             Self::Closed => 4,
             Self::Stalled => 5,
             Self::Forked => 6,
+            Self::Replaced => 8,
             // A stop ends no claim, so it is never stored.
             Self::Resigned | Self::Stopped(_) => 7,
         }
@@ -77,7 +81,7 @@ impl Loss {
     /// The label value in metrics.
     pub(crate) const fn label(self) -> &'static str {
         match self {
-            Self::SessionExpired => "expired",
+            Self::SessionExpired | Self::Replaced => "expired",
             Self::Deposed => "deposed",
             Self::Unproven => "unproven",
             Self::Resigned | Self::Closed | Self::Stopped(_) => "resigned",
@@ -95,6 +99,7 @@ impl Loss {
             5 => Some(Self::Stalled),
             6 => Some(Self::Forked),
             7 => Some(Self::Resigned),
+            8 => Some(Self::Replaced),
             _ => None,
         }
     }
@@ -103,7 +108,9 @@ impl Loss {
 impl From<Loss> for Kind {
     fn from(loss: Loss) -> Self {
         match loss {
-            Loss::SessionExpired | Loss::Deposed | Loss::Unproven | Loss::Stalled => Self::SessionLost,
+            Loss::SessionExpired | Loss::Deposed | Loss::Unproven | Loss::Stalled | Loss::Replaced => {
+                Self::SessionLost
+            }
             Loss::Stopped(StopReason::TimedOut) => Self::Timeout,
             Loss::Resigned | Loss::Closed | Loss::Forked | Loss::Stopped(_) => Self::Closed,
         }

@@ -23,6 +23,9 @@ pub enum Kind {
     /// succeed. The process need not exit: stop the work and campaign again.
     NotLeader,
     /// The credentials or the certificate were rejected, or lack the required permissions.
+    ///
+    /// Once the service has accepted a coordinator, a rejected login is [`Unavailable`](Self::Unavailable) instead, so that
+    /// workers survive a rotation of the credentials.
     PermissionDenied,
     /// A setting, name or value is invalid. The message names it and its limit.
     InvalidConfig,
@@ -205,6 +208,11 @@ impl Error {
     #[must_use]
     pub fn during(mut self, operation: Operation) -> Self {
         self.0.operation = operation;
+        self
+    }
+
+    pub(crate) fn with_kind(mut self, kind: Kind) -> Self {
+        self.0.kind = kind;
         self
     }
 

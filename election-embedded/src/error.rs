@@ -51,7 +51,12 @@ fn kind(error: &CallError) -> Kind {
 /// Converts a failed request to the cluster.
 pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
     let kind = if error.is_transient() { Kind::Unavailable } else { kind(&error.last) };
-    Error::new(kind, operation).with_message(error.to_string())
+    let converted = Error::new(kind, operation).with_message(error.to_string());
+    if kind == Kind::PermissionDenied { converted.with_source(error.last.clone()) } else { converted }
+}
+
+pub(crate) fn is_rejected_certificate(error: &Error) -> bool {
+    matches!(error.downcast_ref(), Some(CallError::Tls(_) | CallError::Refused(_)))
 }
 
 /// Invalid arguments are `InvalidConfig`. Exceeded limits are `Unavailable`, because a retry may succeed. Those of

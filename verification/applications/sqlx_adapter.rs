@@ -14,6 +14,8 @@ impl Adapter for Sqlx {
         let own = self.0.options().clone().min_connections(0).connect_lazy_with(options);
         let mut listener = PgListener::connect_with(&own).await?;
         listener.eager_reconnect(false); // the library reconnects
+        listener.ignore_pool_close_event(true);
+        drop(own.close()); // only a closed pool ends its connection properly
         Ok(listener)
     }
 

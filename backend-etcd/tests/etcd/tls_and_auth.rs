@@ -457,7 +457,7 @@ async fn the_applications_client_is_used_with_its_own_credentials() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_changed_password_ends_the_observation_and_the_login_attempts() -> Result<()> {
+async fn an_observation_outlasts_a_changed_password_with_few_login_attempts() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     log();
     enable_auth_for_worker(&etcd, "/election/").await?;
@@ -469,13 +469,13 @@ async fn a_changed_password_ends_the_observation_and_the_login_attempts() -> Res
     // An established watch would keep working, so force a reconnect.
     proxy.cut().await?;
     proxy.heal().await?;
-    let error = end(&mut events).await?;
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+    assert!(matches!(event(&mut events).await?, LeaderEvent::Disconnected { .. }));
     let before = logins(&etcd).await?;
     tokio::time::sleep(Duration::from_secs(3)).await;
-    // Closing the session may need one more login.
     let more = logins(&etcd).await? - before;
-    assert!(more <= 2.0, "TIMING: {more} logins in 3 s");
+    assert!(more <= 4.0, "TIMING: {more} logins in 3 s");
+    root(&etcd).await?.auth_client().user_change_password("worker", "s3cret").await?;
+    assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     Ok(())
 }
 

@@ -18,6 +18,7 @@ use testkit::tls::Certificates;
 use testkit::until;
 use tokio::time::sleep;
 
+use crate::setup::assert_error;
 use crate::support::{
     Campaign, ELECTION, HANG, LEASES, LONG, config, connect_url, lead, leases, link, namespace, renewed, ttl,
 };
@@ -82,7 +83,7 @@ async fn the_first_request_after_a_rotation_succeeds_with_the_new_token() -> Res
         config.token = Some(token);
         anyhow::Ok(config)
     };
-    let fixed = lead_in("memory", with_token(Credential::new(old.token()))?).await?;
+    let fixed = KubernetesCoordinator::connect(with_token(Credential::new(old.token()))?).await?;
     let leaders = [
         lead_in("file", with_token(Credential::file(file.path()))?).await?,
         lead_in("callback", with_token(callback(file.path()))?).await?,
@@ -92,7 +93,11 @@ async fn the_first_request_after_a_rotation_succeeds_with_the_new_token() -> Res
     fs::write(&file, new.token())?;
     write_kubeconfig(kubeconfig.path(), &new, |_| ())?;
     revoke(&admin, &old).await?;
-    assert_eq!(fixed.set_value("new").await.unwrap_err().kind(), Kind::PermissionDenied);
+    assert_error(
+        &fixed.candidates(ELECTION).await.unwrap_err(),
+        Kind::Unavailable,
+        "the credentials were rejected",
+    );
     for leader in leaders {
         leader.set_value("new").await?;
     }
@@ -171,7 +176,7 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
     embed()?;
     issue()?;
     kubernetes.restart(0).await?;
-    assert_eq!(fixed.candidates(ELECTION).await.unwrap_err().kind(), Kind::PermissionDenied);
+    assert_error(&fixed.candidates(ELECTION).await.unwrap_err(), Kind::Unavailable, "refuses it now");
     for leader in leaders {
         leader.set_value("new").await?;
     }
@@ -223,7 +228,7 @@ async fn a_kubeconfig_that_had_no_user_for_a_while_is_read_again() -> Result<()>
     write_kubeconfig(file.path(), &access, |config| config["users"] = json!([]))?;
     link.forget(Told::Nobody);
     coordinator.candidates(ELECTION).await.unwrap_err();
-    assert_eq!(coordinator.candidates(ELECTION).await.unwrap_err().kind(), Kind::PermissionDenied);
+    assert_error(&coordinator.candidates(ELECTION).await.unwrap_err(), Kind::Unavailable, "refuses it now");
     write_kubeconfig(file.path(), &access, |_| ())?;
     Ok(coordinator.candidates(ELECTION).await.map(drop)?)
 }

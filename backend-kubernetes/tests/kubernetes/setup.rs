@@ -21,7 +21,7 @@ use crate::support::{
     sees_leader, ttl,
 };
 
-fn assert_error(error: &Error, kind: Kind, says: &str) {
+pub(crate) fn assert_error(error: &Error, kind: Kind, says: &str) {
     assert_eq!(error.kind(), kind, "{error}");
     assert!(error.to_string().contains(says), "{error}");
 }
@@ -151,7 +151,7 @@ async fn a_right_that_is_taken_away_is_named() -> Result<()> {
     let error =
         until("a refusal", HANG, || async { Ok(Campaign::start(&coordinator).result().await?.err()) })
             .await?;
-    assert_error(&error, Kind::PermissionDenied, "cannot update leases in namespace");
+    assert_error(&error, Kind::Unavailable, "cannot update leases in namespace");
     Ok(())
 }
 

@@ -40,6 +40,7 @@ pub(crate) struct AdaptedConnection {
 
 struct Status {
     is_opening: AtomicBool,
+    is_discarded: AtomicBool,
     /// Whether notifications may arrive. It holds until a connection shows the opposite.
     listens: AtomicBool,
 }
@@ -54,8 +55,11 @@ struct Request {
 impl AdaptedConnection {
     pub(super) fn spawn<A: Adapter>(adapter: Arc<A>, settings: Settings) -> Self {
         let (requests, queue) = mpsc::unbounded_channel();
-        let status =
-            Arc::new(Status { is_opening: false.into(), listens: settings.notifications.is_some().into() });
+        let status = Arc::new(Status {
+            is_opening: false.into(),
+            is_discarded: false.into(),
+            listens: settings.notifications.is_some().into(),
+        });
         let task = Task { adapter, settings, status: status.clone(), open: None, attempts: JoinSet::new() };
         Self { requests, status, task: tokio::spawn(task.run(queue)).abort_handle() }
     }
@@ -70,6 +74,11 @@ impl AdaptedConnection {
 
     pub(crate) async fn connect(&self, limit: TimeLimit) -> Result<()> {
         self.send(None, limit).await.map(drop)
+    }
+
+    /// Makes the next request open a new connection.
+    pub(crate) fn discard(&self) {
+        self.status.is_discarded.store(true, Ordering::Relaxed);
     }
 
     async fn send(&self, sql: Option<String>, limit: TimeLimit) -> Result<Vec<String>> {
@@ -132,6 +141,9 @@ impl<A: Adapter> Task<A> {
 
     async fn serve(&mut self, request: &Request) -> Result<Vec<String>> {
         let limit = request.limit;
+        if self.status.is_discarded.swap(false, Ordering::Relaxed) {
+            self.open = None;
+        }
         let open = match &mut self.open {
             Some(open) => open,
             None => {
@@ -190,7 +202,7 @@ struct Open<A: Adapter>(Option<A::Connection>);
 
 impl<A: Adapter> Open<A> {
     fn get(&mut self) -> &mut A::Connection {
-        self.0.as_mut().expect("only `drop` takes it")
+        self.0.as_mut().expect("it is taken only to be dropped")
     }
 }
 
@@ -204,6 +216,17 @@ impl<A: Adapter> Drop for Open<A> {
         let _entered = ended.as_ref().map(Handle::enter);
         self.0 = None;
     }
+}
+
+/// Runs a statement on a new connection.
+pub(super) async fn query_once<A: Adapter>(
+    adapter: &A,
+    sql: &str,
+    schema: &str,
+) -> Result<Vec<String>, BoxError> {
+    let mut open = Open::<A>(Some(adapter.connect().await?));
+    // The server has answered, so let the client close the connection properly. The server may log an abrupt end.
+    query::<A>(open.get(), sql, schema).await.inspect(|_| open.0 = None)
 }
 
 /// Returns a new connection, and whether it listens.

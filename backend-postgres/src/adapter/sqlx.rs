@@ -33,6 +33,9 @@ impl Adapter for PgPool {
             Err(error) = why => return Err(error.into()),
         };
         listener.eager_reconnect(false);
+        // Only a closed pool says goodbye to the server when it gets its connection back. `close` takes effect unawaited.
+        listener.ignore_pool_close_event(true);
+        drop(own.close());
         Ok(listener)
     }
 

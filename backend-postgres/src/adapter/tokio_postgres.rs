@@ -2,7 +2,7 @@
 
 use std::future::poll_fn;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use election_core::{BoxError, Error, Kind, Operation};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -45,6 +45,8 @@ pub struct Client {
     pub(crate) driver: AbortHandle,
     /// Set once the server has acknowledged a commit without waiting for its synchronous standbys.
     unreplicated: Arc<AtomicBool>,
+    /// The number of queries without a response, including cancelled ones.
+    unanswered: AtomicUsize,
 }
 
 impl Client {
@@ -69,12 +71,14 @@ impl Client {
                 }
             }
         });
-        Self { inner, driver: driver.abort_handle(), unreplicated }
+        Self { inner, driver: driver.abort_handle(), unreplicated, unanswered: 0.into() }
     }
 
     /// As [`Adapter::query`].
     pub(crate) async fn query(&self, sql: &str) -> Result<Vec<String>, BoxError> {
+        self.unanswered.fetch_add(1, Ordering::Relaxed);
         let response = self.inner.simple_query(sql).await;
+        self.unanswered.fetch_sub(1, Ordering::Relaxed);
         if self.unreplicated.load(Ordering::SeqCst) {
             let why = "the wait for a synchronous standby was cancelled, so a failover may lose the commit";
             return Err(Error::new(Kind::Unavailable, Operation::Connect).with_message(why).into());
@@ -89,7 +93,10 @@ impl Client {
 
 impl Drop for Client {
     fn drop(&mut self) {
-        // Otherwise it would wait for outstanding responses, which a partitioned server never sends.
-        self.driver.abort();
+        // The driver closes an idle connection properly. But it would wait for outstanding responses, which a partitioned
+        // server never sends.
+        if *self.unanswered.get_mut() > 0 {
+            self.driver.abort();
+        }
     }
 }

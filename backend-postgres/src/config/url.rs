@@ -46,6 +46,7 @@ impl Config {
         let schema: Option<String> = url.take("schema")?;
         url.read("create", &mut config.create)?;
         config.preferred_ttl = url.take("preferred_ttl")?;
+        url.read("check_address", &mut config.check_address)?;
         config.listen = url.take("listen")?;
         config.read_connection(url)?;
         if let (Some(_), Some(other)) = (&schema, config.libpq.ignored.first()) {

@@ -21,7 +21,7 @@ use tokio_postgres::Client;
 
 use crate::schema::grant_as_documented;
 use crate::support::{
-    Campaign, HANG, LONG, Plain, adapter, client, lead, renewed, shows, start, start_with, ttl,
+    Campaign, HANG, LONG, Plain, adapter, client, connect, lead, renewed, shows, start, start_with, ttl,
 };
 
 /// The conformance laws through a pool of sqlx.
@@ -87,6 +87,27 @@ async fn a_leader_whose_pool_is_cut_off_stops_in_time_and_leads_again_later() ->
     second.close().await?;
     let _leader = again.succeeds(&successor).await?;
     shows(&postgres, "SELECT count(*) FROM election.candidates WHERE NOT ended", "1").await
+}
+
+#[tokio::test]
+async fn leaders_follow_a_moved_address_with_a_url_and_with_a_pool() -> Result<()> {
+    let (Some(old), Some(new)) = (start().await?, start().await?) else { return Ok(()) };
+    let address = Proxy::to(&old.endpoints()[0]).await?;
+    let (at, short) = ([address.endpoint()], format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis()));
+    let processes = [connect(&at, &short).await?, pooled(&at[0], &short).await?.1];
+    let leaders = [lead(&processes[0], "url").await?, lead(&processes[1], "pool").await?];
+    let unchecked = lead(&connect(&at, &format!("{short}&check_address=no")).await?, "unchecked").await?;
+    renewed(&unchecked).await?;
+    new.sql(0, &old.dump("election").await?).await?;
+    address.redirect(&new.endpoints()[0]).await?;
+    for (process, leader) in processes.iter().zip(leaders) {
+        let loss = testkit::within("the move", HANG, leader.lost()).await?;
+        ensure!(loss == Loss::Replaced, "{loss:?}");
+        ensure!(lead(process, leader.election().as_str()).await?.load_checkpoint().await?.may_be_stale);
+    }
+    unchecked.check()?;
+    // With TLS, the server would log each probe that ends without a goodbye.
+    shows(&new, "SELECT sum(sessions_abandoned) FROM pg_stat_database", "0").await
 }
 
 /// The test has one thread, which is the application's runtime.

@@ -37,6 +37,7 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
 /// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 10 s, a timeout of 4 s |
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
 /// | `max_ttl=30s` | [`max_ttl`](Self::max_ttl) | 15 s |
+/// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -61,6 +62,9 @@ pub struct Config {
     pub poll: Option<Duration>,
     /// As [`crate::Config::max_ttl`]: the time without a leader after a restart, and the same in all candidates.
     pub max_ttl: Duration,
+    /// Whether to open a short-lived connection three times per `max_ttl`, to notice that the address now leads to another
+    /// server. Without this check, a leader on the old server leads beside its successor for as long as that server runs.
+    pub check_address: bool,
 }
 
 impl Default for Config {
@@ -76,6 +80,7 @@ impl Default for Config {
             session: SessionOptions::new(TTL, TIMEOUT),
             poll: None,
             max_ttl: MAX_TTL,
+            check_address: true,
         }
     }
 }
@@ -132,6 +137,7 @@ impl Config {
         url.read("root", &mut config.root)?;
         url.read("fenced_failover", &mut config.fenced_failover)?;
         url.read("max_ttl", &mut config.max_ttl)?;
+        url.read("check_address", &mut config.check_address)?;
         url.read_session(&mut config.session)?;
         // The application's own client may need it in the same URL.
         url.take::<String>("protocol")?;
@@ -182,13 +188,19 @@ impl Settings for Config {
             Ok((password.iter().fold(login.clone(), RedisConnectionInfo::set_password), tls))
         });
         credentials.check().await?;
-        let Self { session, poll, max_ttl, .. } = self.clone();
+        let Self { session, poll, max_ttl, check_address, .. } = self.clone();
         let server = Arc::new(Server {
             address: self.address()?,
             config: self,
             credentials,
             was_accepted: false.into(),
         });
-        Ok(crate::Config { session, poll, max_ttl, ..crate::Config::new(move || server.clone().open()) })
+        Ok(crate::Config {
+            session,
+            poll,
+            max_ttl,
+            check_address,
+            ..crate::Config::new(move || server.clone().open())
+        })
     }
 }

@@ -65,6 +65,20 @@ async fn one_leads_through_a_restart_from_an_old_snapshot(options: RedisOptions)
     survives(&server, server.restart(0), &server, "early").await
 }
 
+on_redis_and_valkey!(a_stale_dns_answer_does_not_depose_a_leader_that_never_saw_the_old_server);
+async fn a_stale_dns_answer_does_not_depose_a_leader_that_never_saw_the_old_server(
+    options: RedisOptions,
+) -> Result<()> {
+    testkit::log::record();
+    let (old, _) = start_redis(options.clone(), short_ttl()).await?;
+    let (new, _) = start_redis(options, short_ttl()).await?;
+    let address = Proxy::to(&new.authority()).await?;
+    let leader = lead(&connect(&new.url(&address.endpoint(), ROOT, short_ttl())).await?).await?;
+    address.redirect(&old.authority()).await?;
+    testkit::log::line(&["also leads to an earlier server"]).await?;
+    renewed(&leader).await
+}
+
 on_redis_and_valkey!(one_leads_through_a_flush);
 async fn one_leads_through_a_flush(options: RedisOptions) -> Result<()> {
     let (server, _) = start_redis(options, short_ttl()).await?;

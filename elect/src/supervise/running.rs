@@ -2,7 +2,7 @@
 
 use std::{pin::Pin, time::Duration};
 
-use election::{LeadershipHandle, clock::Instant};
+use election::{LeadershipHandle, Loss, clock::Instant};
 use election_core::backend::until_renewed;
 use rustix::process::WaitStatus;
 use tokio::time::{sleep, timeout};
@@ -39,6 +39,8 @@ pub(super) enum Event {
     Asked(Reason),
     /// The leadership has a later deadline.
     Renewed,
+    /// The leadership has ended, but the service elects no successor yet, so COMMAND can have its grace time.
+    ServiceReplaced,
     /// The run is over: the watchdog has ended, with this status.
     WatchdogEnded(WaitStatus),
     /// The run is over, without a grace time: the successor may already lead, or the watchdog hangs.
@@ -60,6 +62,7 @@ pub(super) struct Running<'a> {
     orders: &'a Orders,
     grace: Grace,
     stage: Stage,
+    is_replaced: bool,
     /// The leadership's latest deadline.
     valid_until: Instant,
     /// The deadline that the watchdog has.
@@ -79,6 +82,7 @@ impl<'a> Running<'a> {
             orders,
             grace,
             stage: Stage::Running,
+            is_replaced: false,
             valid_until: deadline,
             deadline,
             last_deadline: None,
@@ -108,7 +112,9 @@ impl<'a> Running<'a> {
             // First, or one that COMMAND has handled could seem to have come after its end.
             signal = signals.next() => Event::Signal(signal),
             status = children.main_ended() => Event::WatchdogEnded(status),
-            _ = self.claim.lost() => Event::OutOfTime,
+            loss = self.claim.lost(), if !self.is_replaced => {
+                if loss == Loss::Replaced { Event::ServiceReplaced } else { Event::OutOfTime }
+            }
             () = until(kill_at) => Event::OutOfTime,
             event = of_command, if self.stage != Stage::Ended => event,
             () = until_renewed(self.claim, self.valid_until) => Event::Renewed,
@@ -141,6 +147,12 @@ impl<'a> Running<'a> {
         if self.drain.end() || !self.ended.signal.is_some_and(Received::is_final) {
             self.orders.send(&Order::PassOn(Received::TERM));
         }
+    }
+
+    /// Brings the deadline forward, so that the watchdog sends SIGTERM now, and SIGKILL after the grace time.
+    pub(super) fn begin_grace(&mut self) {
+        self.is_replaced = true;
+        self.valid_until = self.valid_until.min(self.grace.deadline_after(Instant::now()));
     }
 
     /// Tells the watchdog if the deadline has moved, and then returns the new one.

@@ -200,6 +200,7 @@ impl<'a> Supervisor<'a> {
                         tracing::warn!(event = "stopping", election, %reason, "asking the command to end");
                         running.ask_to_end(reason, limits.stop_timeout);
                     }
+                    Event::ServiceReplaced => running.begin_grace(),
                     Event::Renewed => {}
                 }
                 show_progress();

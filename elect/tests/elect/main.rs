@@ -13,6 +13,7 @@ mod observe;
 mod page;
 mod postgres;
 mod psql;
+mod redis;
 mod revoke;
 mod run;
 mod s3;

@@ -256,7 +256,8 @@ async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
     let sidecar = Server::start(&site, &arguments).await?;
     // Only reads of the queue need this function, and a newcomer causes one.
     let fail = async {
-        postgres.sql(0, "DROP FUNCTION election.list_queues").await?;
+        // A syntax error is final, whereas a missing function could be a restore in progress.
+        postgres.sql(0, "UPDATE pg_proc SET prosrc = 'broken' WHERE proname = 'list_queues'").await?;
         let elector = election::connect(&url).await?.elector("billing")?;
         tokio::spawn(async move { elector.campaign(Candidate::new("newcomer")?).await.map(drop) });
         Ok(())

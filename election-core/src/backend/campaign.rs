@@ -94,7 +94,8 @@ pub(super) async fn campaign<B: Backend>(
         // If the caller is gone, this drops the leadership, which resigns it.
         drop(caller.0.send(won));
     }));
-    let leadership = outcome.await.unwrap_or_else(|_| Err(task_stopped()))?.collect()?;
+    let grant = outcome.await.unwrap_or_else(|_| Err(task_stopped()));
+    let leadership = grant.map_err(|error| shared.classify(error, Operation::Campaign))?.collect()?;
     respond_for(shared, &leadership);
     Ok(leadership)
 }
@@ -116,7 +117,10 @@ impl<B: Backend> Campaign<B> {
             match state.campaign(self.join(session, &state, caller)).await {
                 Ok((candidacy, joined)) => break (state, candidacy, joined),
                 // This process had not noticed the expiry. The candidate had no place in the queue to lose.
-                Err(error) if sessions < SESSIONS && state.valid() == Err(Loss::SessionExpired) => {
+                Err(error)
+                    if sessions < SESSIONS
+                        && matches!(state.valid(), Err(Loss::SessionExpired | Loss::Replaced)) =>
+                {
                     tracing::debug!(%error, "the session had expired: joining again");
                 }
                 Err(error) => return Err(error),

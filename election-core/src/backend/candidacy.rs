@@ -83,7 +83,7 @@ struct Context<B: Backend> {
 
 impl<B: Backend> Context<B> {
     fn annotate(&self, error: Error, operation: Operation) -> Error {
-        error.within(B::BACKEND, operation, self.election.as_str())
+        self.coordinator.classify(error, operation).with_election(&self.election)
     }
 }
 

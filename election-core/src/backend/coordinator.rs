@@ -61,7 +61,8 @@ impl<B: Backend> GenericCoordinator<B> {
                 Err(error) if error.is_retryable() => {
                     tracing::warn!(%error, "not connected yet: retrying in the background");
                 }
-                connected => connected?,
+                Err(error) => return Err(error),
+                Ok(()) => coordinator.0.sessions.outage.accepted(),
             }
             Ok(coordinator)
         };

@@ -61,11 +61,14 @@ async fn follow<B: Backend>(
     loop {
         let followed = backend.follow(sessions, election, feed).await;
         if std::mem::take(&mut feed.has_published) {
+            sessions.outage.accepted();
             backoff.reset();
         }
         let is_outage = followed.is_err();
         if let Err(error) = followed {
-            if !error.is_retryable() || feed.has_failed {
+            let must_end = std::mem::take(&mut feed.has_failed) && error.is_retryable();
+            let error = coordinator.classify(error, Operation::Observe);
+            if must_end || !error.is_retryable() {
                 return error;
             }
             // By reason, not by election: an outage affects all elections.
@@ -144,7 +147,9 @@ async fn follow_queue<B: Backend>(
             watched = backend.watch_queue(sessions, election, &changed) => watched,
             listed = list => listed,
         };
-        match followed.map_err(|error| error.within(B::BACKEND, Operation::Observe, election.as_str())) {
+        match followed
+            .map_err(|error| coordinator.classify(error, Operation::Observe).with_election(election))
+        {
             Ok(()) => {}
             Err(error) if error.is_retryable() => drop(latest.send_replace(Some(Err(error)))),
             Err(error) => return error,

@@ -1,27 +1,54 @@
-//! [`Outage`]: when this process last recovered from losing contact with the service.
+//! [`Outage`]: whether the service has ever accepted this process, and when it last recovered from an outage.
 
-use std::mem::take;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tokio::time::Instant;
 
+use crate::error::{Error, Kind};
 use crate::mutex::Mutex;
 
-/// Lets a job tell an outage, after which the previous leader will probably return, from a crash of that leader.
 #[derive(Debug, Default)]
 pub(super) struct Outage {
-    is_ongoing: Mutex<bool>,
+    was_accepted: AtomicBool,
+    is_ongoing: AtomicBool,
+    /// Lets a job tell an outage, after which the previous leader will probably return, from a crash of that leader.
     pub(super) last_seen: Mutex<Option<Instant>>,
 }
 
 impl Outage {
+    /// Notes that a request has succeeded, so the settings and the credentials were right.
+    pub(super) fn accepted(&self) {
+        self.was_accepted.store(true, Relaxed);
+    }
+
+    /// Converts a refusal into a retryable error, if the service has accepted this process before. The operator is
+    /// probably rotating the credentials, and ending every worker would turn that into an outage of the application.
+    pub(super) fn classify(&self, error: Error, is_temporary: impl FnOnce(&Error) -> bool) -> Error {
+        if error.is_retryable() || !self.was_accepted.load(Relaxed) || !is_temporary(&error) {
+            return error;
+        }
+        let advice = match error.kind() {
+            Kind::PermissionDenied => {
+                ". Credential files are read again, but a new password in the URL needs a restart"
+            }
+            _ => "",
+        };
+        let why = format!(
+            "the service accepted this process earlier, but refuses it now: {}{advice}",
+            error.reason()
+        );
+        error.with_kind(Kind::Unavailable).with_message(why)
+    }
+
     /// Notes a lost session or a failed campaign. The outage lasts until a candidate has [joined](Self::joined) a queue.
     /// A new session does not show recovery, because some backends open one without a request.
     pub(super) fn begin(&self) {
-        *self.is_ongoing.lock() = true;
+        self.is_ongoing.store(true, Relaxed);
     }
 
     pub(super) fn joined(&self) {
-        if take(&mut *self.is_ongoing.lock()) {
+        self.accepted();
+        if self.is_ongoing.swap(false, Relaxed) {
             self.seen_now();
         }
     }

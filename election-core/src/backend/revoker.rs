@@ -26,6 +26,14 @@ pub trait Revoke: Send + Sync + 'static {
     /// # Errors
     /// As [`Revoker::end`].
     fn end(&self, handle: &str) -> impl Future<Output = Result<()>> + Send;
+
+    /// Ends the session only if this service has it. In another cluster, the handle could name an unrelated session.
+    ///
+    /// # Errors
+    /// As [`Revoker::end`].
+    fn end_if_exists(&self, handle: &str) -> impl Future<Output = Result<()>> + Send {
+        async { if self.exists(handle).await? { self.end(handle).await } else { Ok(()) } }
+    }
 }
 
 /// A supervisor's connection, which ends the session of a dead process so that its successor need not wait for the TTL.

@@ -1,5 +1,6 @@
 //! [`Sessions`]: the session life cycle shared by all backends.
 
+use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
 use std::sync::Arc;
@@ -12,6 +13,7 @@ use tokio::time::{self, Instant, sleep, timeout_at};
 
 use super::grant::Grants;
 use super::outage::Outage;
+use super::retry::Retry;
 use crate::backoff::Backoff;
 use crate::clock::rounded;
 use crate::deadline::{Loss, SessionState};
@@ -22,6 +24,10 @@ use crate::runtime::Process;
 use crate::session_file::SessionFile;
 use crate::shutdown::Shutdowns;
 use crate::timer_slots::at_most;
+
+/// How many ended sessions a coordinator keeps trying to remove. Later ones expire with their TTL: in a long outage, only the
+/// first sessions have records.
+const MAX_UNREMOVED: usize = 8;
 
 /// The requests that open, renew and close a backend's sessions. [`Sessions`] decides when to send them.
 pub trait SessionService: Send + Sync + 'static {
@@ -60,8 +66,23 @@ pub trait SessionService: Send + Sync + 'static {
     /// Removes an ended session and its records from the service, so that other candidates need not wait for the TTL.
     ///
     /// # Errors
-    /// If the service does not confirm it within a bounded time. The session then expires with its TTL.
+    /// If the service does not confirm it within a bounded time. The next session then [revokes](Self::revoke) this session.
     fn close(&self, session: Arc<Self::Session>) -> impl Future<Output = Result<()>> + Send;
+
+    /// Removes the ended session with this [`handle`](Self::handle), through the connection of the `current` session. See
+    /// [`Revoke::end_if_exists`](super::Revoke::end_if_exists).
+    ///
+    /// # Errors
+    /// After a retryable error it is called again.
+    fn revoke(&self, current: &Self::Session, handle: &str) -> impl Future<Output = Result<()>> + Send;
+
+    /// Returns whether maintenance of the service can cause this non-retryable error, as a late rotation of credentials does.
+    /// Such an error is final only until the service has accepted the coordinator once.
+    ///
+    /// Return `false` for a permission that a successful `connect` does not demonstrate, such as access to one election.
+    fn is_temporary_refusal(&self, error: &Error) -> bool {
+        error.kind() == Kind::PermissionDenied
+    }
 
     /// Where workers report their shutdowns. Only a backend whose process is part of the service needs to know.
     fn shutdowns(&self) -> Option<&watch::Sender<Shutdowns>> {
@@ -133,6 +154,7 @@ impl<S: SessionService> Sessions<S> {
         let outage = Arc::<Outage>::default();
         let task = SessionTask {
             outage: outage.clone(),
+            unremoved: watch::Sender::default(),
             grants: grants.clone(),
             service,
             file,
@@ -268,6 +290,9 @@ struct SessionTask<S: SessionService> {
     cleanup: SessionCleanup,
     grants: Arc<Grants>,
     outage: Arc<Outage>,
+    /// The handles of ended sessions whose removal has failed, oldest first. Keeping the sessions themselves would keep
+    /// ZooKeeper's clients, and so their records, alive.
+    unremoved: watch::Sender<Vec<String>>,
 }
 
 impl<S: SessionService> SessionTask<S> {
@@ -311,6 +336,13 @@ impl<S: SessionService> SessionTask<S> {
             // Closing the session lets the next candidate lead, so wait for the margin first: an action that was
             // checked just before the deadline may still be in progress.
             self.close(session, state.timing().margin);
+            if loss == Some(Loss::Replaced) {
+                // An address that alternates between two servers must not cause a busy loop.
+                sleep(
+                    (state.opened() + Duration::from_secs(1)).saturating_duration_since(state.clock().now()),
+                )
+                .await;
+            }
             if let (Ended::Unused, Some(file)) = (ended, &self.file) {
                 file.remove(state.timing()).await;
             }
@@ -360,7 +392,9 @@ impl<S: SessionService> SessionTask<S> {
                             .with_message("opening a session took longer than its TTL")
                     }
                     Err(error) if error.kind() == Kind::Closed => return None,
-                    Err(error) => error,
+                    Err(error) => {
+                        self.outage.classify(error, |error| self.service.is_temporary_refusal(error))
+                    }
                 };
                 if log_due(&error.reason()) {
                     tracing::warn!(backend = S::BACKEND, %error, "cannot open a session");
@@ -387,6 +421,7 @@ impl<S: SessionService> SessionTask<S> {
             tokio::select! {
                 () = self.renew(session, last_answer) => {}
                 () = self.service.watch(session) => pending().await,
+                never = self.remove_ended_sessions(session) => match never {},
             }
         };
         let ended = async {
@@ -455,6 +490,28 @@ impl<S: SessionService> SessionTask<S> {
         }
     }
 
+    /// Removes the sessions that ended during an outage. A service that has recovered gives them a full TTL, during which all
+    /// candidates would wait behind their own old records.
+    async fn remove_ended_sessions(&self, current: &S::Session) -> Infallible {
+        let mut unremoved = self.unremoved.subscribe();
+        while let Ok(handle) =
+            unremoved.wait_for(|handles| !handles.is_empty()).await.map(|handles| handles[0].clone())
+        {
+            let attempt = || async {
+                // Boxed, because the future is large and rarely needed.
+                let revoked = Box::pin(self.service.revoke(current, &handle)).await;
+                revoked.map_err(|error| {
+                    self.outage.classify(error, |error| self.service.is_temporary_refusal(error))
+                })
+            };
+            if let Err(error) = Retry::forever().retry_if(Error::is_retryable).run(attempt).await {
+                tracing::debug!(%error, "cannot remove an ended session: it will expire with its TTL");
+            }
+            self.unremoved.send_modify(|handles| drop(handles.remove(0)));
+        }
+        pending().await
+    }
+
     fn end_if_unused(&self, session: &Arc<S::Session>) -> bool {
         // Campaigns clone the session's `Arc` under the phase's lock. This closure holds that lock, so no campaign can
         // take the session between the count and the change to `Idle`.
@@ -473,10 +530,19 @@ impl<S: SessionService> SessionTask<S> {
         let service = self.service.clone();
         let timeout = self.timeout;
         let state = state::<S>(&session).clone();
+        // The new server ignores such a session. On the old server, it must outlast the grace period that `elect` gives.
+        if state.valid() == Err(Loss::Replaced) {
+            return;
+        }
+        let unremoved = self.unremoved.clone();
         self.cleanup.begin(after, async move {
             // Let pending resignations be confirmed before the session is closed.
             let _ = time::timeout(timeout, state.removed()).await;
-            service.close(session).await
+            let handle = S::handle(&session);
+            service.close(session).await.inspect_err(|_| {
+                unremoved
+                    .send_modify(|handles| handles.extend((handles.len() < MAX_UNREMOVED).then_some(handle)));
+            })
         });
     }
 }
@@ -495,7 +561,7 @@ struct SessionCleanup(JoinSet<Result<()>>);
 impl SessionCleanup {
     /// Starts `removal` after the delay `after`.
     fn begin(&mut self, after: Duration, removal: impl Future<Output = Result<()>> + Send + 'static) {
-        // Discard the outcomes of earlier sessions: whatever they left behind expires with their TTL.
+        // Discard the outcomes of earlier sessions, which `close` does not report.
         while self.0.try_join_next().is_some() {}
         self.0.spawn(async move {
             sleep(after).await;

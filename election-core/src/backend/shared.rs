@@ -26,6 +26,13 @@ pub(crate) struct Shared<B: Backend> {
 }
 
 impl<B: Backend> Shared<B> {
+    /// Makes a [temporary refusal](super::SessionService::is_temporary_refusal) retryable. Every error of the backend passes
+    /// through here on its way to the application.
+    pub(super) fn classify(&self, error: Error, operation: Operation) -> Error {
+        let error = error.with_backend(B::BACKEND).during(operation);
+        self.sessions.outage.classify(error, |error| self.backend.is_temporary_refusal(error))
+    }
+
     /// Runs [`Backend::list`].
     pub(super) async fn list(self: &Arc<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
         let shared = self.clone();
@@ -62,8 +69,8 @@ impl<B: Backend> Shared<B> {
         operation: Operation,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        let within = |error: Error| error.with_backend(B::BACKEND).during(operation);
+        let within = |error| self.classify(error, operation);
         self.sessions.check_process().and_then(|()| self.sessions.check_open()).map_err(within)?;
-        run_on(&self.runtime, request).await.map_err(within)
+        run_on(&self.runtime, request).await.map_err(within).inspect(|_| self.sessions.outage.accepted())
     }
 }

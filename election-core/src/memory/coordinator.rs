@@ -217,6 +217,11 @@ impl SessionService for Memory {
         self.connection.call(Operation::Close, |state, _| state.close(session.id)).await.map(drop)
     }
 
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+        let id = handle.parse().map_err(|_| malformed_handle())?;
+        self.connection.call(Operation::Close, move |state, _| state.close(id)).await.map(drop)
+    }
+
     fn id(session: &Session) -> String {
         session.id.to_string()
     }

@@ -251,6 +251,15 @@ impl<C: GroupConfig> SessionService for Embedded<C> {
         self.client.close(&session).await
     }
 
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+        self.client.end_if_exists(handle).await
+    }
+
+    /// A certificate that the group accepts may still lack an administrator's permissions.
+    fn is_temporary_refusal(&self, error: &Error) -> bool {
+        crate::error::is_rejected_certificate(error)
+    }
+
     fn shutdowns(&self) -> Option<&watch::Sender<Shutdowns>> {
         self.member.as_ref().map(|member| &member.graceful.shutdowns)
     }

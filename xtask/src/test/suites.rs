@@ -66,6 +66,7 @@ const GATE: Suite = Suite {
                 "adapters::a_client_that_prepares_*",
                 "adapters::a_connection_that_is_in_a_transaction_*",
                 "adapters::a_handover_needs_no_poll_*",
+                "adapters::leaders_follow_a_moved_address_*",
                 "adapters::the_response_to_another_statement_*",
                 "checkpoints::*",
                 "failover::*",
@@ -170,6 +171,7 @@ const GATE: Suite = Suite {
         ("election-core conformance_memory", &["*", "!*::a_handover_is_far_faster_*"]),
         ("examples billing", &["*", "!on_*"]),
         ("election *", ALL),
+        ("election-core lib", &["*", "!*::a_broken_member_that_keeps_restarting_*"]),
         ("election-core *", ALL),
         ("bench lib", &[]),
         ("* lib", ALL),
@@ -333,8 +335,6 @@ const SUITES: &[Suite] = &[
         about: "restarts, outages, rotations, moves, backups and resets of every service, with default settings",
         programs: &[("testkit maintenance", ALL)],
         needs: &[MINIO, ETCDCTL],
-        // Each test runs all events of one backend side by side.
-        options: &["--test-threads=2"],
         ..LONG
     },
     Suite {

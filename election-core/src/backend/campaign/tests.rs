@@ -61,6 +61,10 @@ impl SessionService for Scripted {
         Ok(())
     }
 
+    async fn revoke(&self, _: &Self::Session, _: &str) -> Result<()> {
+        Ok(())
+    }
+
     fn id(_: &Session) -> String {
         String::new()
     }

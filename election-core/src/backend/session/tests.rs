@@ -72,6 +72,10 @@ impl SessionService for Service {
         self.record("close")
     }
 
+    async fn revoke(&self, _: &Session, _: &str) -> Result<()> {
+        self.record("revoke")
+    }
+
     async fn stop(&self) {
         drop(self.record("stop"));
     }
@@ -117,6 +121,23 @@ async fn a_non_retryable_error_fails_fast_and_only_a_campaign_retries() {
     *service.error.lock().unwrap() = None;
     sessions.current(Operation::Campaign).await.unwrap();
     assert_eq!(service.count("open"), 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_late_rotation_is_retried_with_backoff_and_the_lost_session_is_removed_afterwards() {
+    let service = Service::new();
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
+    let lost = sessions.current(Operation::Campaign).await.unwrap();
+    sessions.outage.accepted();
+    *service.error.lock().unwrap() = Some(Kind::PermissionDenied);
+    sleep(TTL * 2).await;
+    assert!(sessions.current(Operation::Campaign).await.map(drop).unwrap_err().is_retryable());
+    assert!((10..50).contains(&service.count("open")));
+    assert_eq!(Arc::strong_count(&lost), 1, "only the handle may be kept");
+    *service.error.lock().unwrap() = None;
+    let _next = sessions.current(Operation::Campaign).await.unwrap();
+    sleep(TTL).await;
+    assert_eq!((service.count("close"), service.count("revoke")), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,0 +1,32 @@
+//! `elect` while Redis changes its generation.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use testkit::redis::{Redis, RedisOptions};
+
+use crate::support::{Running, elect};
+
+/// The command outlives SIGTERM, so it must still be killed.
+#[tokio::test]
+async fn a_new_generation_gives_the_command_its_grace_time_but_a_deleted_record_does_not() -> Result<()> {
+    if !RedisOptions::new().is_installed() {
+        return Ok(());
+    }
+    let script = "trap 'sleep 0.2; echo flushed' TERM; echo started; while :; do sleep 0.1; done";
+    for (event, has_grace) in [("restart", true), ("FLUSHALL", true), ("HDEL election election.e", false)] {
+        let server = Redis::start(RedisOptions::new()).await?;
+        server.open("election", Duration::from_secs(15)).await?;
+        let url = format!("redis://{}", server.authority());
+        let run = Running::start(elect(&["run", "e", "--", "sh", "-c", script]).env("ELECT_URL", url))?;
+        run.prints("started").await?;
+        if event == "restart" { server.restart(0).await } else { server.run(event).await }?;
+        let ended = run.ended().await?;
+        assert_eq!(
+            (ended.code, ended.stdout.contains("flushed")),
+            (Some(75), has_grace),
+            "{event}: {ended:?}"
+        );
+    }
+    Ok(())
+}
