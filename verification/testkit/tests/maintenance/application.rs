@@ -77,7 +77,7 @@ async fn main() -> Result<()> {
         coordinator
             .shard_group("shards", 3)?
             .spawn(|shard, leadership| lead(format!("shard-{shard}"), leadership))?,
-        coordinator.job("job", Schedule::every(Duration::from_secs(5))?)?.spawn(|run| async move {
+        coordinator.job("job", Schedule::every(Duration::from_secs(10))?)?.spawn(|run| async move {
             record(&format!("started {}", run.tick()), now(), now())?;
             run.sleep(Duration::from_secs(1)).await?;
             record(&format!("finished {}", run.tick()), now(), now())

@@ -14,7 +14,7 @@ use std::{env, fs, time::Duration};
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
 use testkit::{Backend, Node, READY_WITHIN, WorkDir, proxy::Proxy, within};
-use tokio::time::sleep;
+use tokio::{sync::Semaphore, time::sleep};
 
 use application::{ELECTIONS, Span, journal, now};
 use service::{Service, copy_files};
@@ -58,8 +58,8 @@ impl Cell {
             (Event::Nothing, _) => {}
             (Event::Restart, _) => service.stop(0).await.and(service.restart(0).await)?,
             (Event::Down(seconds), _) => {
-                // An embedded group keeps one member, so that its log is checked without a quorum.
-                let first = usize::from(self.backend.is_embedded());
+                // One member of a cluster keeps running, and accepts connections without a quorum.
+                let first = usize::from(servers.nodes() > 1);
                 service.stop(first).await?;
                 sleep(Duration::from_secs(seconds)).await;
                 service.restart(first).await?;
@@ -91,13 +91,13 @@ impl Cell {
         sleep(delay).await;
         let (began, directory) = (now(), self.directory.path().to_owned());
         (0..3).try_for_each(|_| self.add_process())?;
-        // The event begins while the third tick runs. By then the shards are balanced.
-        let third_tick = async {
-            while journal(&directory).iter().filter(|span| span.what.starts_with("started")).count() < 3 {
+        // The event begins while the second tick runs. By then the shards are balanced.
+        let second_tick = async {
+            while journal(&directory).iter().filter(|span| span.what.starts_with("started")).count() < 2 {
                 sleep(SECOND / 4).await;
             }
         };
-        within("the third tick", READY_WITHIN, third_tick).await?;
+        within("the second tick", READY_WITHIN, second_tick).await?;
         let size_before = self.service.size().await?;
         let _old_service = self.carry_out_event().await?;
         let recovered = now();
@@ -106,7 +106,7 @@ impl Cell {
             self.add_process()?;
         }
         let wait = Duration::from_secs(table::exception(self.backend, self.event).map_or(0, |it| it.wait));
-        sleep(wait + SECOND * 20).await;
+        sleep(SECOND * 30 + wait / 2).await;
 
         let (ended, spans) = (now(), journal(&directory));
         let mut failed = Vec::new();
@@ -119,13 +119,12 @@ impl Cell {
             }
         }
         let vacancies = ELECTIONS.map(|election| longest_vacancy(&spans, election, recovered, ended));
-        println!("{} {:?}: no leader of {ELECTIONS:?} for {vacancies:.1?}", self.backend, self.event);
-        check(
-            Check::Recovery,
-            vacancies.iter().all(|it| *it <= wait + SECOND * 2),
-            format!("{vacancies:.1?}"),
-        );
-        let recent = || spans.iter().filter(|span| span.to + SECOND * 7 > ended);
+        println!("{} {:?}: worker and shards without a leader for {vacancies:.1?}", self.backend, self.event);
+        // A shard group that starts again also waits until all members are back, and one more second.
+        let is_prompt =
+            vacancies[0] <= wait + SECOND * 2 && vacancies.iter().all(|it| *it <= wait + SECOND * 4);
+        check(Check::Recovery, is_prompt, format!("{vacancies:.1?}"));
+        let recent = || spans.iter().filter(|span| span.to + SECOND * 12 > ended);
         check(Check::Recovery, recent().any(|span| span.what.starts_with("finished")), "no ticks".into());
         for process in &self.processes {
             let is_ready = recent().any(|span| span.what == "ready" && Some(span.process) == process.id());
@@ -163,6 +162,10 @@ fn longest_vacancy(spans: &[Span], election: &str, from: Duration, to: Duration)
 }
 
 async fn run_cells(backend: Backend) -> Result<()> {
+    // An API server that starts takes both cores for seconds, so Kubernetes runs alone, and its events come one by one.
+    static MACHINE: Semaphore = Semaphore::const_new(2);
+    let (cores, stagger) = if backend == Backend::Kubernetes { (2, SECOND * 20) } else { (1, SECOND) };
+    let _cores = MACHINE.acquire_many(cores).await?;
     let selected = env::var("MAINTENANCE_EVENT").unwrap_or_default();
     let mut cells = Vec::new();
     // Starting a server takes much CPU time, so all are started before any cell runs.
@@ -174,8 +177,13 @@ async fn run_cells(backend: Backend) -> Result<()> {
     ensure!(!cells.is_empty(), "MAINTENANCE_EVENT is {selected:?}, which is no event on {backend}");
     let run = async |(mut cell, i): (Cell, u32)| {
         let declared = table::exception(backend, cell.event).map_or(&[][..], |it| it.checks);
-        match cell.run(SECOND * i).await {
-            Ok(failed) if failed.iter().all(|(check, _)| declared.contains(check)) => String::new(),
+        match cell.run(stagger * i).await {
+            Ok(failed) if failed.iter().all(|(check, _)| declared.contains(check)) => {
+                failed
+                    .iter()
+                    .for_each(|failure| println!("{backend} {:?}, as declared: {failure:?}", cell.event));
+                String::new()
+            }
             failed => format!("\n{:?}: {failed:?}, logs in {:?}", cell.event, cell.directory.keep()),
         }
     };

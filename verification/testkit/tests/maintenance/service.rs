@@ -43,6 +43,15 @@ async fn etcdctl(etcd: &Etcd, arguments: &str) -> Result<String> {
     sh(etcd.folder(), &format!("echo {NEW_PASSWORD} | {etcdctl} {arguments}")).await
 }
 
+/// Fills half of the reduced quota with history, as weeks of renewals would do to the default quota.
+async fn age(etcd: &Etcd) -> Result<()> {
+    let admin = etcd.admin().await?;
+    for _ in 0..200 {
+        admin.put("history", &vec![0; 100_000]).await?;
+    }
+    Ok(())
+}
+
 pub(crate) async fn copy_files(from: &Path, to: &Path) -> Result<()> {
     sh(from, &format!("cp * {to:?}")).await.map(drop)
 }
@@ -50,11 +59,15 @@ pub(crate) async fn copy_files(from: &Path, to: &Path) -> Result<()> {
 impl Service {
     /// Starts the service, and writes the clients' credentials to the directory `secrets`.
     pub(crate) async fn start(backend: Backend, event: Event, secrets: &Path) -> Result<Self> {
-        let members = if event == Event::MemberDown { 3 } else { 1 };
+        let loses_quorum = event == Event::Down(30) && matches!(backend, Backend::Etcd | Backend::Zk);
+        let members = if event == Event::MemberDown || loses_quorum { 3 } else { 1 };
         fs::write(secrets.join("password"), SECRET)?;
         Ok(match backend {
             Backend::Etcd => {
-                let etcd = Etcd::start(EtcdOptions::new().nodes(members)).await?;
+                let etcd =
+                    Etcd::start(EtcdOptions::new().nodes(members).flag("--quota-backend-bytes=33554432"))
+                        .await?;
+                age(&etcd).await?;
                 if event == Event::Rotation {
                     etcd.admin().await?.add_user("app", SECRET, "/election/").await?;
                     etcd.admin().await?.enable_auth("root").await?;
@@ -81,7 +94,7 @@ impl Service {
             Backend::Postgres => {
                 let options = PostgresOptions::default().nodes(members).asynchronous();
                 let postgres = Postgres::start_with(options.rule("host all app all md5")).await?;
-                // SCRAM is too slow in a debug build for this many processes.
+                // SCRAM is too slow in a debug build for the processes of all cells. The rotation switches to it.
                 let role = format!("SET password_encryption = md5; CREATE USER app PASSWORD '{SECRET}'");
                 postgres.sql(0, &format!("{role}; GRANT CREATE ON DATABASE postgres TO app")).await?;
                 Self::Postgres(postgres)
@@ -242,7 +255,8 @@ impl Service {
         };
         self.stop(0).await?;
         sh(self.servers().0.folder(), &format!("rm -rf {data}")).await?;
-        self.restart(0).await
+        self.restart(0).await?;
+        if let Self::Etcd(etcd) = self { age(etcd).await } else { Ok(()) }
     }
 
     /// Counts what the service stores: revisions, znodes, sessions, rows, Leases, fields or objects.

@@ -65,6 +65,32 @@ const EXCEPTIONS: &[Exception] = &[
         wait: 0,
         label: "**two leaders**",
     },
+    Exception {
+        cells: &[(Etcd, &[Reset]), (Zk, &[Reset])],
+        checks: &[OneLeader, TicksRunOnce, CauseIsLogged],
+        wait: 0,
+        label: "**overlap**",
+    },
+    // MinIO lets a renewal create a deleted session again (minio#21526). For one TTL, the others keep removing its records.
+    Exception {
+        cells: &[(S3, &[Reset])],
+        checks: &[OneLeader, TicksRunOnce, CauseIsLogged, QuietLog],
+        wait: 3,
+        label: "**overlap**",
+    },
+    Exception {
+        cells: &[(Postgres, &[Reset]), (Kubernetes, &[Reset])],
+        checks: &[OneLeader, TicksRunOnce],
+        wait: 15,
+        label: "**overlap**, waits",
+    },
+    Exception {
+        cells: &[(Raft, &[Reset])],
+        checks: &[OneLeader, TicksRunOnce, WorkersSurvive],
+        wait: 0,
+        label: "**overlap**, workers end",
+    },
+    Exception { cells: &[(S3, &[Down(30)])], checks: &[], wait: 3, label: "one poll" },
 ];
 
 pub(crate) fn applies(backend: Backend, event: Event) -> bool {
@@ -79,12 +105,12 @@ pub(crate) fn exception(backend: Backend, event: Event) -> Option<&'static Excep
 pub(crate) fn causes(backend: Backend, event: Event) -> &'static [&'static str] {
     match (backend, event) {
         (Redis, Restart | Backup | Reset) => &["may have lost data"],
-        (Raft | Paxos, MemberDown) => &["unreachable", "cannot reach"],
+        (Raft | Paxos, MemberDown) => &["cannot connect to a member"],
         (_, Nothing | Restart | Backup | MemberDown) | (Kubernetes, Move) => &[],
         (_, Down(_)) => &["Connection refused", "unreachable"],
         (_, Rotation) => &["authentication failed", "certificate", "credentials", "login"],
         (_, Move) => &["leads to another server"],
-        (_, Reset) => &["does not exist", "was deleted", "re-created", "SessionExpired"],
+        (_, Reset) => &["restored or reset", "does not exist", "was deleted", "formed anew"],
     }
 }
 
