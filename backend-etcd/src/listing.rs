@@ -70,7 +70,8 @@ pub(crate) async fn watch_queue(etcd: &Etcd, election: &ElectionName, changed: &
                 }
             }
             Some(WatchEvent::Compacted) => return Ok(()),
-            Some(WatchEvent::Refused(error)) => return Err(error),
+            // Only a read tells a missing permission from a rejected login.
+            Some(WatchEvent::Refused(error)) => return Records::read(etcd, &prefix, 0).await.and(Err(error)),
             None => return Err(Loss::Closed.during(Operation::Observe)),
         }
         changed.notify_one();

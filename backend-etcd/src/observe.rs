@@ -143,7 +143,10 @@ impl<'a> ElectionWatcher<'a> {
                     interrupted.get_or_insert_with(|| BootClock.now());
                     report_at.get_or_insert_with(|| tokio::time::Instant::now() + DISCONNECT_GRACE);
                 }
-                Some(WatchEvent::Refused(error)) => return Err(error),
+                Some(WatchEvent::Refused(refusal)) => {
+                    // Only a read tells a missing permission, which is final, from a rejected login, which is retried.
+                    return Err(self.first().await.err().filter(error::is_key_forbidden).unwrap_or(refusal));
+                }
                 Some(WatchEvent::Compacted) => return Ok(()),
                 // The coordinator is closed.
                 None => return std::future::pending().await,
