@@ -251,17 +251,24 @@ impl Children {
                 }
             }
         };
-        // Those that we know come first: the search takes long on a machine with many processes.
-        // The pid of a process that is not our child may have been reused, so look again.
-        for process in self.known.iter().filter(|process| identify(process.pid) == Some(**process)) {
-            send(process.pid);
-        }
-        // Not for SIGTERM: the search would then find, and signal, what a process starts in order to shut down.
+        let mut found = Vec::new();
         if signal == Signal::KILL {
+            // Those that we know come first: the search takes long on a machine with many processes.
+            // The pid of a process that is not our child may have been reused, so look again.
+            for process in self.known.iter().filter(|process| identify(process.pid) == Some(**process)) {
+                send(process.pid);
+            }
             self.walk(HashMap::new(), |pid, _| send(pid));
+            self.main().map(number).into_iter().chain(self.roots().unwrap_or_default()).for_each(&mut send);
+        } else if Self::are_listed() {
+            // Other signals are sent only when the list is complete. It must not include what a process starts in order to
+            // shut down, such as the commands of a shell's `trap`.
+            self.walk(HashMap::new(), |pid, process| found.push((pid, process)));
         }
-        self.main().map(number).into_iter().chain(self.roots().unwrap_or_default()).for_each(&mut send);
-        let found = self.descendants();
+        if found.is_empty() {
+            found = self.descendants();
+        }
+        self.main().map(number).into_iter().for_each(&mut send);
         for (pid, _) in found.iter().filter(|(pid, process)| identify(*pid) == *process) {
             send(*pid);
         }
