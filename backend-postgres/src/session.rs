@@ -138,8 +138,8 @@ impl Postgres {
             )
         } else if let (Some(why), Some(epoch)) = (message_with_code(&error, &[EARLIER_EPOCH]), known) {
             format!(
-                "{why}: it is a former primary or an unrelated server. If it was restored and replaces the primary, run \
-                 `UPDATE {schema}.cluster SET epoch_offset = {epoch} + 1`, or restart this process"
+                "{why}: it is a former primary or an unrelated server. If it was restored or reset, and replaces the primary, run \
+                 `UPDATE {schema}.cluster SET epoch_offset = {epoch} + 1`. Restarting this process also works, but may lower the tokens"
             )
         } else {
             return error;

@@ -35,7 +35,7 @@ local current = name and string.sub(redis.sha1hex(run .. history .. root .. name
 if operation == 'open' then
   return { current, name }
 elseif current ~= string.sub(generation, 1, 16) then
-  return redis.error_reply('GENERATION the server may have lost data')
+  return redis.error_reply('GENERATION the server may have lost data: a restart, a flush, a failover, or redis-cli --rdb (use BGSAVE instead)')
 end
 
 -- A user without the right to publish is no error. One without a right to the hash lacks the name, and cannot sign.

@@ -104,7 +104,10 @@ impl Grace {
     pub(super) fn log_survivable_outage(self, timing: &Timing, url: &str) {
         let (renewals, remedy) = match url.split(':').next().unwrap_or_default() {
             "postgres" | "postgresql" => (1, "raise `max_ttl_ms` in the schema's table `cluster`, and `ttl`"),
-            "redis" | "rediss" => (1, "raise `max_ttl` in all clients of this root, and `ttl`"),
+            "redis" | "rediss" => (
+                1,
+                "raise `max_ttl` in all clients of this root, and `ttl`. No run survives a restart of Redis",
+            ),
             "paxos" | "paxos+tls" => (1, "raise `ttl` up to 5s, or use Raft"),
             // A renewal is proven only by the next one.
             "zk" | "zks" => (2, "raise the servers' `maxSessionTimeout`, and `ttl`"),

@@ -49,6 +49,7 @@ impl Outage {
     pub(super) fn joined(&self) {
         self.accepted();
         if self.is_ongoing.swap(false, Relaxed) {
+            tracing::info!("the service accepts campaigns again");
             self.seen_now();
         }
     }

@@ -326,7 +326,7 @@ impl<S: SessionService> SessionTask<S> {
                 });
                 tracing::warn!(
                     backend = S::BACKEND,
-                    ?loss,
+                    reason = loss.map(tracing::field::display),
                     "the session has ended{}",
                     advice.unwrap_or_default()
                 );
