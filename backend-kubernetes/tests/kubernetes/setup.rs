@@ -148,9 +148,11 @@ async fn a_right_that_is_taken_away_is_named() -> Result<()> {
     lead(&coordinator).await?.resign().await?;
     let rules = json!({ "rules": [{ "apiGroups": [LEASES.0], "resources": [LEASES.1], "verbs": ["list", "watch", "create"] }] });
     admin.kubectl(&["patch", "role", "candidate", "--patch", &rules.to_string()]).await?;
-    let error =
-        until("a refusal", HANG, || async { Ok(Campaign::start(&coordinator).result().await?.err()) })
-            .await?;
+    let elector = coordinator.elector(crate::support::ELECTION)?;
+    let error = until("a refusal", HANG, || async {
+        Ok(elector.campaign(election_core::Candidate::default()).await.err())
+    })
+    .await?;
     assert_error(&error, Kind::Unavailable, "cannot update leases in namespace");
     Ok(())
 }

@@ -50,9 +50,7 @@ impl<S: Service> ServerFixture<S> {
     /// A fixture whose elections live under a root (path prefix) that no other fixture of this program uses. With
     /// `RUST_LOG` set, the backends' logs are printed with the output of a law that fails.
     pub fn new(service: S) -> Self {
-        let filter = tracing_subscriber::EnvFilter::from_default_env();
-        // Another fixture may already have installed the subscriber.
-        let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
+        crate::log::install();
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let root = format!("law-{}", NEXT.fetch_add(1, Ordering::Relaxed));
         Self {

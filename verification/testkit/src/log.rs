@@ -2,14 +2,23 @@
 
 use std::{
     io,
-    sync::{Mutex, Once, PoisonError},
+    sync::{
+        Mutex, Once, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use anyhow::Result;
+use tracing_subscriber::{
+    EnvFilter,
+    fmt::{self, writer::OptionalWriter},
+    prelude::*,
+};
 
 use crate::{READY_WITHIN, until};
 
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
+static IS_RECORDING: AtomicBool = AtomicBool::new(false);
 
 struct Writer;
 
@@ -26,10 +35,26 @@ impl io::Write for Writer {
 
 /// Starts capturing the backends' logs at level `info` and above.
 pub fn record() {
-    static STARTED: Once = Once::new();
-    STARTED.call_once(|| {
-        let log = tracing_subscriber::fmt().with_env_filter("election=info").with_ansi(false);
-        log.with_writer(|| Writer).init();
+    IS_RECORDING.store(true, Ordering::Relaxed);
+    install();
+}
+
+/// Installs the subscriber that captures the log, and that prints what `RUST_LOG` selects with the output of a failed test.
+pub fn install() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
+        let writer = || {
+            if IS_RECORDING.load(Ordering::Relaxed) {
+                OptionalWriter::some(Writer)
+            } else {
+                OptionalWriter::none()
+            }
+        };
+        let captured =
+            fmt::layer().with_ansi(false).with_writer(writer).with_filter(EnvFilter::new("election=info"));
+        let printed = fmt::layer().with_test_writer().with_filter(EnvFilter::from_default_env());
+        // A test may have installed its own.
+        let _ = tracing_subscriber::registry().with(captured).with(printed).try_init();
     });
 }
 
