@@ -45,7 +45,7 @@ const BY_MESSAGE: &[(&str, &str, &str)] = &[
 ];
 
 /// PgBouncer has one SQLSTATE for all its errors.
-const OF_POOLER: &str = "08P01";
+pub(crate) const OF_POOLER: &str = "08P01";
 
 const POOLER_LOGIN: &str = "check the credentials and the pooler's users";
 

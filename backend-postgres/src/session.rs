@@ -38,7 +38,7 @@ use crate::backend::Postgres;
 use crate::config::millis;
 use crate::database::Database;
 use crate::error::{
-    BACKEND, EARLIER_EPOCH, NO_SCHEMA, REJECTED_SETTING, has_code, is_missing, message_with_code,
+    BACKEND, EARLIER_EPOCH, NO_SCHEMA, OF_POOLER, REJECTED_SETTING, has_code, is_missing, message_with_code,
     with_sqlstate,
 };
 use crate::fence::warn_about_idle_transactions;
@@ -53,12 +53,11 @@ const FORMAT: u32 = 5;
 impl Postgres {
     /// The timing of the next session. `open_session` checks its TTL against the limit again, under a lock.
     async fn next_timing(&self) -> Result<Timing> {
-        const MAX_TTL_COLUMN: usize = 7;
         let config = &self.database.config;
         let Some(preferred) = config.preferred_ttl else { return Ok(config.timing()) };
-        let rows = self.database.call(Operation::Connect, "cluster").await?;
-        // If the row is missing or has another format, `open_session` reports that.
-        let limit = rows.first().and_then(|row| row.get::<u64>(MAX_TTL_COLUMN).ok()).unwrap_or(0);
+        let sql = format!("SELECT max_ttl_ms::text FROM {}.cluster", self.database.schema);
+        // If the row is missing, `open_session` reports that.
+        let limit = self.database.run(Operation::Connect, &sql).await?.concat().parse().unwrap_or(0);
         let ttl = preferred.min(Duration::from_millis(limit)).clamp(config.session.ttl, Timing::MAX_TTL);
         // Renewals stay as frequent, so all of the added time is available during an outage.
         let mut timing = config.timing();
@@ -232,9 +231,10 @@ impl SessionService for Postgres {
         self.database.end_if_exists(handle).await
     }
 
-    /// A restore drops the schema or the database, and creates it again.
+    /// A restore drops the schema or the database, and creates it again. A pooler that is being reconfigured may not
+    /// know the database.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
-        error.kind() == Kind::PermissionDenied || is_missing(error)
+        error.kind() == Kind::PermissionDenied || is_missing(error) || has_code(error, &[OF_POOLER])
     }
 
     fn id(session: &Session) -> String {

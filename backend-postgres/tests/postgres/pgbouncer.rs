@@ -10,7 +10,7 @@ use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
 
 use crate::fence::slow_statement;
-use crate::support::{Campaign, LONG, client, connect, connect_to, lead, renewed, shows, start, ttl};
+use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, renewed, shows, start, ttl};
 
 macro_rules! laws {
     ($($topic:ident::$law:ident)*) => {$(
@@ -141,4 +141,18 @@ async fn a_poolers_refusal_of_the_login_is_final() -> Result<()> {
         lead(&connect_to(&url("postgres:secret", "postgres?create=yes")).await?, "e").await?.resign().await?;
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn a_database_that_is_briefly_missing_from_the_pooler_is_retried() -> Result<()> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let pooler = PgBouncer::start_with(&postgres, 2, "trust").await?;
+    let coordinator = connect(&[pooler.endpoint()], "").await?;
+    let leader = lead(&coordinator, "e").await?;
+    pooler.reconfigure("postgres = ", "renamed = ").await?;
+    testkit::within("the loss", HANG, leader.lost()).await?;
+    let error = coordinator.candidates("e").await.expect_err("the pooler refuses the connection");
+    ensure!(error.is_retryable() && error.to_string().contains("no such database"), "{error}");
+    pooler.reconfigure("renamed = ", "postgres = ").await?;
+    lead(&coordinator, "e").await.map(drop)
 }

@@ -382,6 +382,17 @@ impl PgBouncer {
         Ok(pooler)
     }
 
+    /// Replaces the text `from` in its configuration file, and restarts it.
+    ///
+    /// # Errors
+    /// As [`start`](Self::start).
+    pub async fn reconfigure(&self, from: &str, to: &str) -> Result<()> {
+        let file = self.servers.folder().join("pgbouncer.ini");
+        fs::write(&file, fs::read_to_string(&file)?.replace(from, to))?;
+        self.servers.restart_unready(0)?;
+        wait_for(&self.servers, 0, self.port.address()).await
+    }
+
     /// Its address, as `host:port`.
     #[must_use]
     pub fn endpoint(&self) -> String {
