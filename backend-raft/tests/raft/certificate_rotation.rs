@@ -97,24 +97,21 @@ async fn an_expired_certificate_disconnects_and_a_new_one_reconnects() {
     assert!(matches!(loss, Loss::Unproven | Loss::SessionExpired), "{loss:?}");
     cluster.node(1).logs("certificate expired").await;
     let error = soon("refused", elector.campaign(candidate())).await.unwrap_err();
-    assert!(error.to_string().contains("CertificateExpired"), "{error}");
-    let error = soon("the end of the observation", async {
-        loop {
-            if let Err(error) = events.next().await.unwrap() {
-                return error;
-            }
-        }
-    });
-    let error = error.await;
-    assert!(!error.is_retryable() && error.to_string().contains("CertificateExpired"), "{error}");
+    assert!(error.is_retryable() && error.to_string().contains("CertificateExpired"), "{error}");
     cluster.authority().client("test", "election");
-    soon("won again, without a restart", async {
+    let leadership = soon("won again, without a restart", async {
         loop {
             match elector.campaign(candidate()).await {
-                Ok(leadership) => return leadership.check().unwrap(),
+                Ok(leadership) => return leadership,
                 Err(error) => assert!(error.to_string().contains("CertificateExpired"), "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    })
+    .await;
+    leadership.check().unwrap();
+    soon("the same observation to see it", async {
+        while events.next().await.unwrap().unwrap().leader().is_none_or(|it| it.token != leadership.token()) {
         }
     })
     .await;
