@@ -162,9 +162,15 @@ fn longest_vacancy(spans: &[Span], election: &str, from: Duration, to: Duration)
 }
 
 async fn run_cells(backend: Backend) -> Result<()> {
-    // An API server that starts takes both cores for seconds, so Kubernetes runs alone, and its events come one by one.
     static MACHINE: Semaphore = Semaphore::const_new(2);
-    let (cores, stagger) = if backend == Backend::Kubernetes { (2, SECOND * 20) } else { (1, SECOND) };
+    // Some backends run alone, and spread their events over time. Otherwise the cells would measure CPU starvation.
+    let (cores, stagger) = match backend {
+        // An API server that starts takes both cores for seconds.
+        Backend::Kubernetes => (2, SECOND * 20),
+        // Each cell has six unoptimised processes, and a TTL of only 2 s.
+        Backend::Raft | Backend::Paxos => (2, SECOND * 10),
+        _ => (1, SECOND),
+    };
     let _cores = MACHINE.acquire_many(cores).await?;
     let selected = env::var("MAINTENANCE_EVENT").unwrap_or_default();
     let mut cells = Vec::new();
@@ -184,7 +190,7 @@ async fn run_cells(backend: Backend) -> Result<()> {
                     .for_each(|failure| println!("{backend} {:?}, as declared: {failure:?}", cell.event));
                 String::new()
             }
-            failed => format!("\n{:?}: {failed:?}, logs in {:?}", cell.event, cell.directory.keep()),
+            failed => format!("{:?}: {failed:?}, logs in {:?}\n", cell.event, cell.directory.keep()),
         }
     };
     let failures = join_all(cells.into_iter().zip(0..).map(run)).await.concat();

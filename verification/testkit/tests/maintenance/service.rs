@@ -93,9 +93,8 @@ impl Service {
             }
             Backend::Postgres => {
                 let options = PostgresOptions::default().nodes(members).asynchronous();
-                let postgres = Postgres::start_with(options.rule("host all app all md5")).await?;
-                // SCRAM is too slow in a debug build for the processes of all cells. The rotation switches to it.
-                let role = format!("SET password_encryption = md5; CREATE USER app PASSWORD '{SECRET}'");
+                let postgres = Postgres::start_with(options.rule("host all app all scram-sha-256")).await?;
+                let role = format!("CREATE USER app PASSWORD '{SECRET}'");
                 postgres.sql(0, &format!("{role}; GRANT CREATE ON DATABASE postgres TO app")).await?;
                 Self::Postgres(postgres)
             }
