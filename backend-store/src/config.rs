@@ -43,10 +43,9 @@ pub struct Config {
 impl Config {
     /// Creates the default settings for the store that `open` returns.
     ///
-    /// `open` is called when the coordinator connects, after each failed request, and to [check the address](Self::check_address).
-    /// It runs on the library's own
-    /// runtime, and must not block. It should make a new client: one that the application shares costs the leadership
-    /// when its pool is busy or its runtime is blocked.
+    /// `open` is called when the coordinator connects, after each failed request, and to [check the
+    /// address](Self::check_address). It runs on the library's own runtime, and must not block. It should make a new
+    /// client: one that the application shares costs the leadership when its pool is busy or its runtime is blocked.
     #[must_use]
     pub fn new<S: Store, F>(open: impl Fn() -> F + Send + Sync + 'static) -> Self
     where

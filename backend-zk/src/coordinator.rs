@@ -176,7 +176,7 @@ impl SessionService for Zk {
         match opened {
             // The first attempt did not reject our settings, so the servers must have changed since. They may change
             // back, so make the error retryable.
-            Err(error) if again && (error.kind() == Kind::InvalidConfig || requires_tls(&error)) => {
+            Err(error) if again && is_permanent(&error) => {
                 Err(Error::new(Kind::Unavailable, Operation::Connect).with_message(error.reason()))
             }
             opened => opened,
