@@ -595,8 +595,7 @@ async fn a_line_with_another_command_and_schedule_runs_in_one_form_through_lost_
 
 #[tokio::test]
 async fn status_is_red_for_a_failed_job_until_its_line_is_removed_and_without_hosts() -> Result<()> {
-    // A listing must not show the jobs of other tests, as it does on Raft.
-    let Some(site) = Site::on(testkit::Backend::Etcd).await? else { return Ok(()) };
+    let site = Site::any().await?.on_own_server().await?;
     let listing = async |code, text: &str| {
         let is_it = |status: &Ended| status.code == Some(code) && status.stdout.contains(text);
         until(text, PATIENCE, || async { Ok(Some(finish(&site.elect(&["status"])).await?).filter(is_it)) })

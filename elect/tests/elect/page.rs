@@ -149,8 +149,7 @@ async fn a_one_shot_job_raises_the_alarm_by_its_ticks_and_not_by_its_leader() ->
 #[tokio::test]
 #[ignore = "needs chromium: cargo xtask test page"]
 async fn without_names_the_page_shows_the_last_run_of_each_job_as_jobs_come_and_go() -> Result<()> {
-    // On Raft it would show the jobs of other tests too.
-    let Some(site) = Site::on(testkit::Backend::Etcd).await? else { return Ok(()) };
+    let site = Site::any().await?.on_own_server().await?;
     let server = Server::start(&site, &["--refresh", "200ms"]).await?;
     let mut browser = Browser::open(&site, &server.address).await?;
     let idle: String = (0..3).map(|n| format!("{RARELY} true {n}\n")).collect();

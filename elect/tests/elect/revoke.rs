@@ -301,7 +301,7 @@ async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
     if !need::has(Tool::Cgroup) {
         return Ok(());
     }
-    let (twin, election) = (site.twin().await?, site.election("e"));
+    let (twin, election) = (site.on_own_server().await?, site.election("e"));
     let _stranger = service(&twin, &twin.lasting_url(), &election, "a", &[])?;
     let _leader = service(&site, &site.lasting_url(), &election, "a", &[])?;
     tokio::try_join!(claiming(&site, 0), claiming(&twin, 0))?;

@@ -55,7 +55,7 @@ async fn status(site: &Site, arguments: &[&str], text: &str) -> Result<Ended> {
     .await
 }
 
-/// The cells of the rows about this test's elections. On some backends it sees those of other tests too.
+/// Returns the cells of the rows that describe elections.
 fn rows<'a>(site: &Site, table: &'a Ended) -> Vec<Vec<&'a str>> {
     let own = table.stdout.lines().filter(|line| line.starts_with(&site.election("")));
     own.map(|line| line.split_whitespace().collect()).collect()
@@ -63,6 +63,7 @@ fn rows<'a>(site: &Site, table: &'a Ended) -> Vec<Vec<&'a str>> {
 
 on_backends!(status_shows_a_group_as_one_entry);
 async fn status_shows_a_group_as_one_entry(site: Site) -> Result<()> {
+    let site = site.on_own_server().await?;
     let group = site.election("billing");
     let lookalikes = ["billing.shards.16", "other.shards.1"].map(|name| site.election(name));
     let coordinator = election::connect(&site.url()).await?;

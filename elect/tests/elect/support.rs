@@ -82,8 +82,11 @@ impl Site {
         Ok(Some(Self { backend, service, root, folder: WorkDir::new("elect-")?, stalls: Stalls::watch() }))
     }
 
-    /// The same root in another cluster.
-    pub(crate) async fn twin(&self) -> Result<Self> {
+    /// Returns the same root on a new server that no other test uses.
+    ///
+    /// A test that lists all elections needs this: Raft and Paxos have no roots, so a listing on the shared server
+    /// includes the elections of other tests.
+    pub(crate) async fn on_own_server(&self) -> Result<Self> {
         let service = start(self.backend).await?;
         service.prepare(&self.root).await?;
         let (root, folder) = (self.root.clone(), WorkDir::new("elect-")?);

@@ -108,7 +108,7 @@ async fn after_a_signal_that_the_command_survives_it_steps_down_as_usual() -> Re
 
 #[tokio::test]
 async fn status_lists_all_elections_with_priorities_and_preemption_is_a_choice() -> Result<()> {
-    let site = Site::any().await?;
+    let site = Site::any().await?.on_own_server().await?;
     let election = site.election("e");
     let first = worker(&site, &["--id", "a", "--priority", "1"], 1).await?;
     led(&site, 1).await?;
