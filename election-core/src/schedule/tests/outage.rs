@@ -60,3 +60,18 @@ async fn a_restored_backup_repeats_no_tick_and_does_not_delay_a_later_failover()
     world.until(189).await;
     assert_eq!(world.ticks(), [60, 120, 180, 180]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_tick_that_may_run_at_most_once_is_skipped_if_a_restore_lost_it_and_no_process_remembers_it() {
+    let world = World::new();
+    let job = world.job(MINUTELY).at_most_once();
+    let first = world.start(job.clone(), succeed);
+    world.until(1).await;
+    let backup = world.checkpoint().await;
+    world.until(61).await;
+    first.stop().await;
+    world.service.roll_back_checkpoint(&ELECTION.parse().unwrap(), backup);
+    let _second = world.start(job, succeed);
+    world.until(121).await;
+    assert_eq!((world.ticks(), world.gaps().await), (vec![60, 120], vec![(60, 60, Reason::MayHaveRun)]));
+}
