@@ -11,8 +11,8 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{
-    LONG_TTL, ROOT, lead_once, on_redis_and_valkey, refused, short_ttl, start_minio, start_redis,
-    start_replica, url_of,
+    LONG_TTL, PATIENCE, ROOT, connect, lead, lead_once, on_redis_and_valkey, refused, short_ttl, start_minio,
+    start_redis, start_replica, url_of,
 };
 
 on_redis_and_valkey!(a_unix_socket_is_an_address);
@@ -73,6 +73,21 @@ async fn a_missing_bucket_is_refused() -> Result<()> {
     refused(&url_of(&server, LONG_TTL).replace(BUCKET, "missing"), InvalidConfig, "NoSuchBucket")
         .await
         .map(drop)
+}
+
+#[tokio::test]
+async fn a_bucket_that_disappears_after_connect_is_retried() -> Result<()> {
+    let Some(server) = start_minio().await? else { return Ok(()) };
+    let process = connect(&url_of(&server, short_ttl())).await?;
+    let leader = lead(&process).await?;
+    let (bucket, moved) = (server.folder().join("data").join(BUCKET), server.folder().join("moved"));
+    std::fs::rename(&bucket, &moved)?;
+    testkit::within("the loss", PATIENCE, leader.lost()).await?;
+    let error =
+        lead(&process).await.expect_err("the bucket is missing").downcast::<election_core::Error>()?;
+    assert!(error.is_retryable() && error.to_string().contains("NoSuchBucket"), "{error}");
+    std::fs::rename(&moved, &bucket)?;
+    lead(&process).await.map(drop)
 }
 
 on_redis_and_valkey!(a_backup_is_not_taken_for_a_replica);
