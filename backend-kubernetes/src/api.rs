@@ -1,6 +1,7 @@
 //! [`Api`]: requests to the API server, each bounded by a timeout and held back while the server asks for that.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use election_core::backend::url::encode;
@@ -42,6 +43,7 @@ pub(crate) struct Api {
     resumes: Arc<Mutex<Instant>>,
     /// The limit of that wait, so that one rejected request cannot cost the leadership.
     longest_pause: Duration,
+    has_written: Arc<AtomicBool>,
 }
 
 impl Api {
@@ -55,7 +57,14 @@ impl Api {
             connection: Arc::new(connection),
             resumes: Arc::new(Mutex::new(Instant::now())),
             longest_pause: config.timing().attempt_timeout,
+            has_written: Arc::default(),
         })
+    }
+
+    /// Returns whether this process has stored a Lease. Only a write shows that the namespace has existed, because a
+    /// list succeeds in a missing namespace too.
+    pub(crate) fn has_written(&self) -> bool {
+        self.has_written.load(Relaxed)
     }
 
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
@@ -78,7 +87,7 @@ impl Api {
     /// Returns `None` if the Lease already exists.
     pub(crate) async fn create(&self, lease: &Lease) -> Result<Option<Lease>> {
         let request = with_json(Method::POST, &self.leases(""), lease);
-        self.send_unless(&[409], &self.action("create"), request).await
+        self.write(&[409], "create", request).await
     }
 
     /// A compare-and-swap on the Lease's `resourceVersion` and `uid`. Returns `None` if either has changed.
@@ -86,7 +95,13 @@ impl Api {
     /// Without the `uid`, the server would create a deleted Lease anew and compare nothing.
     pub(crate) async fn replace(&self, lease: Lease) -> Result<Option<Lease>> {
         let request = with_json(Method::PUT, &self.leases(&format!("/{}", lease.metadata.name)), &lease);
-        self.send_unless(&[404, 409], &self.action("update"), request).await
+        self.write(&[404, 409], "update", request).await
+    }
+
+    async fn write(&self, conflicts: &[u16], verb: &str, request: Request) -> Result<Option<Lease>> {
+        let stored = self.send_unless(conflicts, &self.action(verb), request).await?;
+        self.has_written.fetch_or(stored.is_some(), Relaxed);
+        Ok(stored)
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {

@@ -50,8 +50,21 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
         }
         _ => (Kind::Unexpected, "unexpected status: check that the address is that of an API server"),
     };
-    let message: String = message.trim().chars().take(500).collect();
-    error(kind, format!("cannot {action}: {advice}")).with_source(format!("{code}: {message}"))
+    let message = message.trim().chars().take(500).collect();
+    error(kind, format!("cannot {action}: {advice}")).with_source(Status { code, message })
+}
+
+/// The source of an error that the API server has reported.
+#[derive(Debug, thiserror::Error)]
+#[error("{code}: {message}")]
+struct Status {
+    code: u16,
+    message: String,
+}
+
+/// Requests for a Lease that may be missing handle the status 404 themselves, so as an error it concerns the namespace.
+pub(crate) fn is_namespace_missing(error: &Error) -> bool {
+    error.downcast_ref::<Status>().is_some_and(|status| status.code == 404)
 }
 
 /// Why a request has failed.

@@ -21,7 +21,7 @@ use futures::{StreamExt, stream};
 use crate::api::{Api, retry};
 use crate::backend::Kubernetes;
 use crate::election::Election;
-use crate::error::{BACKEND, is_over_quota};
+use crate::error::{BACKEND, is_namespace_missing, is_over_quota};
 use crate::lease::{ElectionLease, Record};
 use crate::object::{ByteString, Lease, OwnerReference};
 use crate::revoker::Revoker;
@@ -236,9 +236,12 @@ impl SessionService for Kubernetes {
     }
 
     /// `connect` accepts a process that may only observe. Its campaigns and other writes fail for good.
+    /// A namespace that has disappeared is probably being restored.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
-        error.kind() == Kind::PermissionDenied
-            && (self.rights.are_complete() || error.operation() == Operation::Observe)
+        match error.kind() {
+            Kind::PermissionDenied => self.rights.are_complete() || error.operation() == Operation::Observe,
+            _ => is_namespace_missing(error) && self.api.has_written(),
+        }
     }
 
     async fn stop(&self) {

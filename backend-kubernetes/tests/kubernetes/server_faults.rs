@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_core::{Coordinator, Kind, LeaderEvent};
+use election_core::{Candidate, Coordinator, Kind, LeaderEvent};
 use election_kubernetes::KubernetesCoordinator;
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
@@ -258,4 +258,21 @@ async fn a_gateways_page_costs_neither_a_campaign_nor_a_leadership() -> Result<(
         waiting.wins().await.map(drop)
     };
     try_join_all([200, 302, 404].map(outlasts)).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_namespace_that_is_deleted_and_created_again_is_retried() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, "").await?;
+    let leader = lead(&coordinator).await?;
+    admin.delete_namespace().await?;
+    timeout(HANG, leader.lost()).await?;
+    let refused = || async {
+        let error = coordinator.elector(ELECTION)?.campaign(Candidate::default()).await.unwrap_err();
+        ensure!(error.is_retryable(), "{error}");
+        Ok(error.to_string().contains("the namespace exists").then_some(()))
+    };
+    until("an error that names the namespace", HANG, refused).await?;
+    admin.kubectl(&["create", "namespace", admin.namespace()]).await?;
+    lead(&coordinator).await.map(drop)
 }

@@ -176,6 +176,22 @@ impl Access {
         self.kubectl(&["apply", "--filename", &file.path().to_string_lossy()]).await.map(drop)
     }
 
+    /// Deletes the namespace and its Leases. This does the work of the namespace controller, which the tests do not run.
+    ///
+    /// # Errors
+    /// When we are not the administrator.
+    pub async fn delete_namespace(&self) -> Result<()> {
+        let name = self.namespace();
+        self.kubectl(&["delete", "namespace", name, "--wait=false"]).await?;
+        self.kubectl(&["delete", "leases", "--all", "--wait=false"]).await?;
+        let body = json!({ "apiVersion": "v1", "kind": "Namespace", "metadata": { "name": name } });
+        let namespaces = Request::new("/api/v1/namespaces");
+        let finalize =
+            namespaces.replace_subresource("finalize", name, &Default::default(), body.to_string().into())?;
+        self.client()?.request_text(finalize).await?;
+        Ok(())
+    }
+
     /// Creates a ServiceAccount, with a Role and a RoleBinding of the same name, and returns its access once the rights hold.
     ///
     /// # Errors
