@@ -60,6 +60,7 @@ impl<B: Backend> GenericCoordinator<B> {
             match coordinator.backend().connected(&coordinator.0.sessions).await {
                 Err(error) if error.is_retryable() => {
                     tracing::warn!(%error, "not connected yet: retrying in the background");
+                    coordinator.0.sessions.outage.begin();
                 }
                 Err(error) => return Err(error),
                 Ok(()) => coordinator.0.sessions.outage.accepted(),

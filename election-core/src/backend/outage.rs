@@ -40,8 +40,8 @@ impl Outage {
         error.with_kind(Kind::Unavailable).with_message(why)
     }
 
-    /// Notes a lost session or a failed campaign. The outage lasts until a candidate has [joined](Self::joined) a queue.
-    /// A new session does not show recovery, because some backends open one without a request.
+    /// Notes a lost session, or a failure to connect or to campaign. The outage lasts until a candidate has
+    /// [joined](Self::joined) a queue. A new session does not show recovery, because some backends open one without a request.
     pub(super) fn begin(&self) {
         self.is_ongoing.store(true, Relaxed);
     }

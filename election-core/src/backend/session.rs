@@ -400,6 +400,7 @@ impl<S: SessionService> SessionTask<S> {
                     tracing::warn!(backend = S::BACKEND, %error, "cannot open a session");
                 }
                 if error.is_retryable() {
+                    self.outage.begin();
                     self.phase.send_replace(Phase::Opening(Some(error)));
                     sleep(backoff.next_delay()).await;
                 } else {

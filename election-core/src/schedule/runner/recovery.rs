@@ -1,6 +1,7 @@
 //! How a new leader avoids repeating a tick whose result the service has lost, or could not save during an outage.
 
 use std::mem::take;
+use std::time::Duration;
 
 use super::{Goal, READ_CLOCK_EVERY, Runner};
 use crate::error::Result;
@@ -29,11 +30,11 @@ impl Runner<'_> {
     ///
     /// Only a leader can save a result. Resigning moves this process to the back of the queue, so every process that has
     /// returned leads before this one starts the tick. The wait ends one TTL after the outage, so a later crash costs
-    /// no extra wait.
+    /// no extra wait. A process that has seen no outage does not wait, but still yields to those already in the queue.
     pub(super) async fn should_yield_for_result(&self, store: &Store) -> Result<bool> {
         let (state, outage) = (store.state(), self.coordinator.profile()?.last_outage);
         let due = state.due_tick().filter(|due| !matches!(self.goal, Goal::One(tick) if tick < *due));
-        let (Some(outage), Some(tick)) = (outage, due) else { return Ok(false) };
+        let Some(tick) = due else { return Ok(false) };
         let own = self.latest.lock().as_ref().map(Run::started);
         let host = match (state.unfinished(), &state.last_run) {
             // Saves were lost, so any process may have run the tick.
@@ -49,7 +50,8 @@ impl Runner<'_> {
         // If processes share an id, the queue does not show which of them has returned.
         let is_identifiable = host.is_some_and(|host| host != self.candidate.id().as_str());
         loop {
-            let left = store.leadership.timing().ttl.saturating_sub(outage.elapsed());
+            let ttl = store.leadership.timing().ttl;
+            let left = outage.map_or(Duration::ZERO, |outage| ttl.saturating_sub(outage.elapsed()));
             let queue = retry(|| self.coordinator.candidates(self.election)).await.unwrap_or_default();
             let is_queued = queue.iter().skip(1).any(|other| host.is_none_or(|host| other.id == host));
             // Waiting must not make the tick too late for another attempt, and is pointless if it gets none anyway.

@@ -75,3 +75,41 @@ async fn a_tick_that_may_run_at_most_once_is_skipped_if_a_restore_lost_it_and_no
     world.until(121).await;
     assert_eq!((world.ticks(), world.gaps().await), (vec![60, 120], vec![(60, 60, Reason::MayHaveRun)]));
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_process_that_leads_after_a_restore_yields_to_a_process_that_remembers_the_tick() {
+    let world = World::new();
+    let first = world.start(world.job(MINUTELY), succeed);
+    world.until(1).await;
+    let backup = world.checkpoint().await;
+    world.until(61).await;
+    first.coordinator.sever();
+    // A plain leader stands in for the wait of a restored service, during which both processes join the queue.
+    let elector = world.service.connect().elector(ELECTION).unwrap();
+    let wait = elector.campaign(candidate()).await.unwrap();
+    world.service.roll_back_checkpoint(&ELECTION.parse().unwrap(), backup);
+    let _second = world.start(world.job(MINUTELY), succeed);
+    world.until(70).await;
+    first.coordinator.heal();
+    world.until(80).await;
+    wait.resign().await.unwrap();
+    world.until(121).await;
+    assert_eq!(world.ticks(), [60, 120]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_process_that_starts_during_an_outage_waits_for_the_result() {
+    let world = World::new();
+    let first = world.start(world.job(MINUTELY), move |_| sleep(secs(1)).map(Ok));
+    world.until(60).await;
+    first.coordinator.sever();
+    world.until(79).await;
+    world.service.stop();
+    let _second = world.start(world.job(MINUTELY), succeed);
+    sleep(Duration::from_millis(200)).await;
+    world.service.start();
+    world.until(80).await;
+    first.coordinator.heal();
+    world.until(110).await;
+    assert_eq!((world.ticks(), world.state().await.last_success), (vec![60], Some(at(60))));
+}
