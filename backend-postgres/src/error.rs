@@ -17,6 +17,7 @@ pub(crate) const REJECTED_SETTING: &str = "EL004";
 const NOT_OWNER: &str = "EL007";
 const SUPERSEDED: &str = "EL008";
 const RECORD_OF_JOB: &str = "EL009";
+pub(crate) const LATER_EPOCH: &str = "EL010";
 
 const DENIED: &str = "42501";
 /// `request` cannot commit.
@@ -228,7 +229,7 @@ fn classify_denial(code: &str, message: &str) -> Option<(Kind, &'static str)> {
 
 fn classify(code: &str) -> (Kind, &'static str) {
     match (code, code.get(..2).unwrap_or_default()) {
-        (SESSION_ENDED, _) => (Kind::SessionLost, "campaign again"),
+        (SESSION_ENDED | LATER_EPOCH, _) => (Kind::SessionLost, "campaign again"),
         (EARLIER_EPOCH, _) => {
             (Kind::Unavailable, "it is a former primary, an unrelated server, or was restored")
         }
@@ -288,7 +289,7 @@ mod tests {
     #[test]
     fn every_class_of_sqlstate_has_its_kind() {
         for (kind, codes) in [
-            (Kind::SessionLost, &["EL001"][..]),
+            (Kind::SessionLost, &["EL001", "EL010"][..]),
             (Kind::NotLeader, &["EL003"]),
             (Kind::Refused, &["EL008", "EL009"]),
             (Kind::InvalidConfig, &["EL004", "3F000", "42883", "42P01", "P0002", "3D000"]),

@@ -35,7 +35,7 @@ BEGIN
         timeline     bigint NOT NULL,
         epoch_offset bigint NOT NULL,
         open_epoch   bigint NOT NULL,  -- leaders are elected only while this is the current epoch
-        opened       timestamptz,      -- when open_epoch() set that
+        opened       timestamptz,      -- when open_epoch() set that; in the first epoch, when the first session was opened
         -- The longest TTL of any session, and so the wait before a new epoch is opened. It can be raised at any time.
         -- Lower it only while no process is connected: a wait that is shorter than a session's TTL allows two leaders.
         max_ttl_ms   bigint NOT NULL,
@@ -227,10 +227,15 @@ END $$;
 
 -- Begins every request of a session, and fails unless the session is live.
 CREATE OR REPLACE FUNCTION @schema@.enter(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    _current bigint := @schema@.prepare(_epoch);
 BEGIN
-    IF @schema@.prepare(_epoch) = _epoch THEN
+    IF _current = _epoch THEN
         PERFORM FROM @schema@.sessions s WHERE s.id = _session AND NOT s.ended;
         IF FOUND THEN RETURN; END IF;
+    ELSIF NOT @schema@.epoch_is_open(_current) THEN
+        -- No successor is elected before this session's deadline, so its leaders can stop gracefully.
+        RAISE 'the session has ended, because epoch % has begun', _current USING ERRCODE = 'EL010';
     END IF;
     RAISE 'the session has ended' USING ERRCODE = 'EL001';
 END $$;
@@ -263,6 +268,7 @@ BEGIN
     FROM pg_control_system() s, @schema@.timeline() t, CAST(pg_relation_filenode('@schema@.numbers') AS bigint) f
     WHERE c.singleton AND (c.system_id, c.timeline, c.sequence_file) IS DISTINCT FROM (s.system_identifier, t, f);
     UPDATE @schema@.cluster c SET addresses = c.addresses || _address WHERE c.singleton AND _address <> ALL (c.addresses);
+    UPDATE @schema@.cluster c SET opened = clock_timestamp() WHERE c.singleton AND c.opened IS NULL;
     SELECT c.epoch_offset + c.timeline INTO epoch FROM @schema@.cluster c WHERE c.singleton;
     system := (pg_control_system()).system_identifier;
     -- Only a later epoch may be on another system, as after pg_upgrade.

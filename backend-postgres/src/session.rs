@@ -148,27 +148,33 @@ impl Postgres {
 }
 
 /// Ends the session when a new connection reaches another primary.
+///
+/// Of two servers, the earlier one is the server that has been electing leaders for longer. Epochs cannot decide this,
+/// because an empty database starts with the first epoch again. Each server measures that time on its own clock.
 async fn check_address(session: &Session) {
     let Session { database, system, epoch, .. } = session;
     let sql = format!(
-        "SELECT (system_identifier, {}.epoch())::text FROM pg_control_system() \
-         WHERE current_setting('transaction_read_only') = 'off'",
-        database.schema
+        "SELECT (system_identifier, e, coalesce(CASE WHEN open_epoch = e THEN extract(epoch FROM now() - opened) END, 0))::text \
+         FROM pg_control_system(), {schema}.epoch() e, {schema}.cluster WHERE current_setting('transaction_read_only') = 'off'",
+        schema = database.schema
     );
+    let parse = |rows: Vec<String>| {
+        let row = Row::only(Row::parse(&rows.concat())?)?;
+        Ok::<_, Error>(((row.get(0)?, row.get(1)?), row.get::<f64>(2)?))
+    };
     let describe = |(system, epoch): (i64, i64)| format!("system {system}, epoch {epoch}");
     let probe = async || {
-        let row = match database.clone().run_on_new_connection(sql.clone()).await {
-            // A process that creates the schema there will lead without any wait.
-            Err(error) if is_missing(&error) => {
-                return Ok(Answered::New("a server without the schema".into()));
-            }
-            rows => Row::only(Row::parse(&rows?.concat())?)?,
-        };
-        Ok(match (row.get(0)?, row.get(1)?) {
-            found if found == (*system, *epoch) => Answered::Same,
-            found if found.1 < *epoch => Answered::Earlier(describe(found)),
-            found => Answered::New(describe(found)),
-        })
+        let (other, open_for) =
+            match database.clone().run_on_new_connection(sql.clone()).await.and_then(parse) {
+                Ok((found, _)) if found == (*system, *epoch) => return Ok(Answered::Same),
+                Ok((found, open_for)) => (describe(found), open_for),
+                // A process that creates the schema there will lead without any wait.
+                Err(error) if is_missing(&error) => ("a server without the schema".into(), 0.0),
+                Err(error) => return Err(error),
+            };
+        // This fails if the schema was dropped on the session's own server. The next poll then ends the session.
+        let (_, own_open_for) = database.run(Operation::Renew, &sql).await.and_then(parse)?;
+        Ok(if open_for > own_open_for { Answered::Earlier(other) } else { Answered::New(other) })
     };
     if database.config.check_address {
         until_address_moves(&describe((*system, *epoch)), session.max_ttl, session.is_first, probe).await;

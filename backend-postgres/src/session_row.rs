@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 
 use crate::backend::Known;
 use crate::database::Database;
-use crate::error::is_mixed_up;
+use crate::error::{LATER_EPOCH, has_code, is_mixed_up};
 use crate::row::Row;
 use crate::timers::Timers;
 use crate::watches::Watches;
@@ -94,6 +94,8 @@ impl Session {
                 // Another client may have repeated one of our joins. That row would block its queue while the session lasts.
                 tracing::error!(%error, "ending the session");
                 self.state.end(Loss::SessionExpired);
+            } else if has_code(error, &[LATER_EPOCH]) {
+                self.state.end(Loss::Replaced);
             } else if error.kind() == Kind::SessionLost {
                 self.state.end(Loss::SessionExpired);
             }

@@ -152,7 +152,7 @@ async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() 
     let first = first_process(&old.endpoints()).await?;
     let leader = lead(&first, "e").await?;
     old.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
-    assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::SessionExpired);
+    assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::Replaced);
     let raised = Campaign::start(&first, "e").succeeds(&leader).await?;
     ensure!((epoch(leader.token()), epoch(raised.token())) == (1, 101));
 

@@ -148,3 +148,24 @@ async fn a_restart_begins_an_epoch_only_at_an_address_that_no_session_has_used()
     }
     Ok(())
 }
+
+#[tokio::test]
+async fn after_a_move_to_an_empty_database_its_lower_epoch_does_not_make_it_the_earlier_server() -> Result<()>
+{
+    testkit::log::record();
+    let (Some(old), Some(new)) = (start().await?, start().await?) else { return Ok(()) };
+    let address = Proxy::to(&old.endpoints()[0]).await?;
+    let (at, short) = ([address.endpoint()], format!("max_ttl={}ms", ttl().as_millis()));
+    // The new schema is created in advance, and so is the older of the two.
+    new.sql(0, &format!("{}?{short}&ttl=1s", new.url()).parse::<Config>()?.migration()?).await?;
+    connect(&at, &short).await?.close().await?;
+    old.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
+    let former = lead(&connect(&at, &short).await?, "e").await?;
+    address.redirect(&new.endpoints()[0]).await?;
+    let leader = lead(&connect(&at, &short).await?, "e").await?;
+    within("the loss on the old server", HANG, former.lost()).await?;
+    // A stale DNS answer must not depose the leader on the new server.
+    address.redirect(&old.endpoints()[0]).await?;
+    testkit::log::line(&["also leads to an earlier server", "epoch 101"]).await?;
+    renewed(&leader).await
+}
