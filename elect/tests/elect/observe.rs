@@ -4,11 +4,15 @@ use std::process::Command;
 
 use anyhow::Result;
 use election::Candidate;
+use futures::future::try_join_all;
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::until;
+use testkit::{
+    etcd::{Etcd, EtcdOptions},
+    until,
+};
 
-use crate::support::{ELECT, PATIENCE, Running, Site, finish, on_backends};
+use crate::support::{ELECT, PATIENCE, Running, Site, elect, finish, on_backends};
 
 fn objects(lines: &str) -> Result<Vec<Value>> {
     Ok(serde_json::Deserializer::from_str(lines).into_iter().collect::<Result<_, _>>()?)
@@ -124,5 +128,22 @@ async fn status_lists_the_other_elections_if_one_is_unreadable(site: Site) -> Re
     let states: Vec<_> = objects(&listed.stdout)?.iter().map(|line| line["state"].clone()).collect();
     assert!(listed.code == Some(0) && states == ["elected", "unknown"], "{listed:?}");
     assert_eq!(finish(&site.elect(&["status", &private])).await?.code, Some(125));
+    Ok(())
+}
+
+#[tokio::test]
+async fn status_warns_if_etcd_does_not_compact_its_history() -> Result<()> {
+    if !testkit::Backend::Etcd.is_installed() {
+        return Ok(());
+    }
+    let etcd = Etcd::start(EtcdOptions::new().flag("--quota-backend-bytes=33554432")).await?;
+    let (admin, url) = (etcd.admin().await?, format!("etcd://{}?ttl=6s", etcd.authority()));
+    // At the write rate of one candidate, these revisions look like nine hours of history.
+    for _ in 0..160 {
+        try_join_all((0..100).map(|_| admin.put("key", &[0; 500]))).await?;
+    }
+    let _leader = election::connect(&url).await?.elector("e")?.campaign(Candidate::default()).await?;
+    let status = finish(&elect(&["status", "--url", &url, "e"])).await?;
+    assert!(status.code == Some(0) && status.stderr.contains("--auto-compaction-retention"), "{status:?}");
     Ok(())
 }

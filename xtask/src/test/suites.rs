@@ -121,6 +121,7 @@ const GATE: Suite = Suite {
                 "!cron::every_attempt_gets_*",
                 "!cron::serve_has_*",
                 "!cron::the_time_zone_counts_*",
+                "!observe::status_warns_if_etcd_*",
                 "!revoke::it_warns_if_*",
                 "!run::a_command_that_runs_out_of_memory_*",
             ],

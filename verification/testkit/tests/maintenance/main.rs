@@ -130,6 +130,13 @@ impl Cell {
             let is_ready = recent().any(|span| span.what == "ready" && Some(span.process) == process.id());
             check(Check::WorkersSurvive, is_ready && process.expect_running().is_ok(), process.name().into());
         }
+        if (self.backend, self.event) == (Backend::Postgres, Event::Rotation) {
+            // The sessions have expired by the time that the processes learn the new password.
+            let is_locked_out =
+                |span: &&Span| (recovered - SECOND * 3..recovered - SECOND).contains(&span.to);
+            let ready = spans.iter().filter(is_locked_out).find(|span| span.what == "ready");
+            check(Check::CauseIsLogged, ready.is_none(), format!("ready without a login: {ready:?}"));
+        }
 
         // The members of an embedded group run this library too.
         let (servers, _) = self.service.servers();
