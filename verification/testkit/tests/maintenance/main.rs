@@ -106,7 +106,9 @@ impl Cell {
             self.add_process()?;
         }
         let wait = Duration::from_secs(table::exception(self.backend, self.event).map_or(0, |it| it.wait));
-        sleep(SECOND * 30 + wait / 2).await;
+        // After a reset, a job may wait one TTL for a process that knows a lost result. On S3 that is 30 s.
+        let window = if (self.backend, self.event) == (Backend::S3, Event::Reset) { 45 } else { 30 };
+        sleep(SECOND * window + wait / 2).await;
 
         let (ended, spans) = (now(), journal(&directory));
         let mut failed = Vec::new();
