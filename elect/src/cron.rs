@@ -70,14 +70,7 @@ impl Cron {
             None if self.once => Goal::Due,
             None => Goal::Every,
         };
-        let job = Job {
-            program: self.supervision.program(),
-            schedule,
-            options: self.job,
-            retries: true,
-            fingerprint: None,
-        };
-        job.run_alone(goal, Input::repeatable(), async |_| Ok(()), &self.supervision.session, global, signals)
-            .await
+        let job = Job { program: self.supervision.program(), schedule, options: self.job, retries: true };
+        job.run_alone(goal, Input::repeatable(), &self.supervision.session, global, signals).await
     }
 }

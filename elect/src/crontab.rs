@@ -1,31 +1,29 @@
 //! `elect crontab`: runs each line of a crontab as a [`Job`](crate::job::Job), all in one session.
 
+mod cutovers;
 mod daemon;
-mod edits;
 mod file;
-mod hosts;
+mod member;
 
-use std::{iter::successors, path::PathBuf, sync::Arc};
+use std::{iter::successors, path::PathBuf};
 
 use anyhow::{Context, Result};
 use clap::Args;
 use election::{
-    Coordinator, ElectionName,
+    ElectionName,
     schedule::{Tick, WallClock},
 };
 use serde_json::json;
 
 use crate::{
-    crontab_names::SUFFIX,
+    crontab_hosts::SUFFIX,
     exit,
     job::{Goal, JobOptions},
     options::Global,
     output,
     supervise::{input::Input, session::SessionOptions, signals::Signals},
 };
-use edits::Edits;
 use file::{Line, Source};
-use hosts::Version;
 
 /// Runs a crontab: each line once for each of its ticks, on one of the machines
 ///
@@ -36,8 +34,11 @@ use hosts::Version;
 ///
 /// # elect: --name backup --timeout 1h --at-most-once
 ///
-/// Without a name, a line is known by its command: if that is edited, it is a new job. As under cron, a command that
-/// fails is not tried again, unless it has --attempts or --retry-delay. One that was interrupted is.
+/// Without a name, a line is known by its command: if that is edited, it is a new job. While the machines have different
+/// files, the file that has been loaded for longest stays in force.
+///
+/// As under cron, a command that fails is not tried again, unless it has --attempts or --retry-delay. A command that was
+/// interrupted is.
 #[derive(Debug, Args)]
 pub(crate) struct Crontab {
     /// The same on all machines, and another for each crontab: up to 60 of A-Z a-z 0-9 _ -
@@ -45,7 +46,7 @@ pub(crate) struct Crontab {
     name: String,
     /// The crontab
     file: PathBuf,
-    /// Checks FILE, prints each job's name and next ticks, and exits. It needs no URL
+    /// Checks FILE, prints each job's name, next ticks and command, and exits. It needs no URL
     #[arg(long, conflicts_with = "now")]
     check: bool,
     /// Runs JOB now, on this machine, and exits with its code. That is no tick, and the schedule does not change
@@ -83,37 +84,27 @@ impl Crontab {
             format!("{} has no job {name:?}: give --now one of {}", source.path.display(), names.join(", "))
         })?;
         let goal = self.rerun.map_or(Goal::Now, |tick| Goal::Again { tick, force: self.force });
-        let edits = Edits::new(source.hosts.clone());
-        edits.own.send_replace(Arc::new(Version::of(lines.clone())));
-        let permit = async |coordinator: &dyn Coordinator| edits.permit_by_hand(coordinator, line).await;
-        line.job
-            .run_alone(
-                goal,
-                Input::Text(line.input.clone()),
-                permit,
-                &self.session,
-                global,
-                Signals::catch()?,
-            )
-            .await
+        let input = Input::Text(line.input.clone());
+        line.job.run_alone(goal, input, &self.session, global, Signals::catch()?).await
     }
 }
 
 fn print_ticks(lines: &[Line], global: &Global) -> Result<()> {
-    let mut rows = vec![["LINE", "JOB", "NEXT TICKS", "SCHEDULE"].map(str::to_owned)];
+    let mut rows = vec![["LINE", "JOB", "NEXT TICKS", "SCHEDULE", "COMMAND"].map(str::to_owned)];
     let mut objects = Vec::new();
     for line in lines {
         let schedule = &line.job.schedule;
         let next = successors(schedule.next_after(WallClock::system().now()), |tick| {
             schedule.next_after(tick.time())
         });
-        let next: Vec<_> = next.take(3).map(|tick| tick.to_string()).collect();
+        let next: Vec<_> = next.take(3).map(|tick| schedule.in_zone(tick)).collect();
         let object = json!({
             "line": line.number, "job": line.name(), "election": line.election(), "schedule": schedule.to_string(),
-            "next": next,
+            "next": next, "command": line.command(),
         });
         objects.push(object.to_string());
-        rows.push([line.number.to_string(), line.name().to_owned(), next.join(" "), schedule.to_string()]);
+        let (number, next, schedule) = (line.number.to_string(), next.join(" "), schedule.to_string());
+        rows.push([&number, line.name(), &next, &schedule, line.command()].map(output::printable));
     }
     if global.json { objects } else { output::table(&rows) }.iter().try_for_each(|line| output::print(line))
 }

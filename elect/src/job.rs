@@ -13,6 +13,7 @@ use election::{
 };
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
+use tracing::Instrument;
 
 use crate::{
     exit,
@@ -105,8 +106,6 @@ pub(crate) struct Job {
     pub(crate) options: JobOptions,
     /// Whether a run that fails by itself is tried again, as one that was interrupted is.
     pub(crate) retries: bool,
-    /// See [`schedule::Job::with_fingerprint`].
-    pub(crate) fingerprint: Option<u64>,
 }
 
 /// The ticks for which the process was started.
@@ -146,12 +145,11 @@ enum Finish {
 }
 
 impl Job {
-    /// Runs it as the only job of this process, unless `permit` fails. Returns the exit code.
+    /// Runs it as the only job of this process. Returns the exit code.
     pub(crate) async fn run_alone(
         &self,
         goal: Goal,
         input: Input,
-        permit: impl AsyncFnOnce(&dyn Coordinator) -> election::Result<()>,
         options: &SessionOptions,
         global: &Global,
         mut signals: Signals,
@@ -174,7 +172,7 @@ impl Job {
         let (to_supervisor, attempts) = mpsc::unbounded_channel();
         let (finish, done) = tokio::join!(
             self.supervise(&session, &mut supervisor, &mut signals, attempts),
-            self.schedule(goal, permit, &session, to_supervisor),
+            self.schedule(goal, &session, to_supervisor),
         );
         supervisor.close().await;
         session.leave(&mut signals).await;
@@ -212,7 +210,6 @@ impl Job {
             job = job.at_most_once();
         }
         job = options.attempts.into_iter().fold(job, Job::with_attempts);
-        job = self.fingerprint.into_iter().fold(job, Job::with_fingerprint);
         job = options.catch_up.into_iter().fold(job, Job::with_catch_up);
         job = options.max_lateness.into_iter().fold(job, Job::with_max_lateness);
         Ok(options.tolerance.into_iter().fold(job, Job::with_tolerance))
@@ -222,19 +219,13 @@ impl Job {
     async fn schedule(
         &self,
         goal: Goal,
-        permit: impl AsyncFnOnce(&dyn Coordinator) -> election::Result<()>,
         session: &Session<'_>,
         supervisor: mpsc::UnboundedSender<Attempt>,
     ) -> election::Result<()> {
-        let connect = async {
-            let coordinator = &**session.connect(&self.program.election).await?;
-            permit(coordinator).await?;
-            self.scheduler(coordinator)
-        };
         let job = tokio::select! {
             biased;
             () = supervisor.closed() => return Err(election::Loss::Closed.into()),
-            job = connect => job?,
+            coordinator = session.connect(&self.program.election) => self.scheduler(&**coordinator?)?,
         };
         let (election, candidate) = (self.program.election.as_str(), session.candidate.clone());
         let (shutdown, work) = (supervisor.closed(), |run| Attempt::hand_over(run, &supervisor));
@@ -248,8 +239,12 @@ impl Job {
                 if let Once::AlreadyDone(tick) = job.run_once(shutdown, candidate, work).await?
                     && (session.is_verbose || is_read_by_a_person())
                 {
+                    let next = self.schedule.next_after(tick.time()).map(|next| self.schedule.in_zone(next));
                     tracing::info!(
-                        event = "done", election, %tick,
+                        event = "done",
+                        election,
+                        tick = self.schedule.in_zone(tick),
+                        next,
                         "nothing to run: another process has finished the latest tick. To run the job all the same, add --now"
                     );
                 }
@@ -344,7 +339,9 @@ impl Attempt {
         signals: &mut impl Source,
     ) -> Result<Attempted> {
         let run = &self.run;
-        let ended = supervisor.run(Duty::Tick(run), grace, job.options.limits(), signals).await?;
+        let span = tracing::warn_span!("run", due = %job.schedule.in_zone(run.tick()));
+        let ended =
+            supervisor.run(Duty::Tick(run), grace, job.options.limits(), signals).instrument(span).await?;
         let mut failure = None;
         let mut fail = |code, error| {
             failure = Some(code);

@@ -11,7 +11,7 @@ mod clock;
 mod cron;
 #[cfg(target_os = "linux")]
 mod crontab;
-mod crontab_names;
+mod crontab_hosts;
 mod exit;
 #[cfg(target_os = "linux")]
 mod health;

@@ -14,9 +14,9 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    crontab_names::{self, SUFFIX, hosts_of},
+    crontab_hosts::{self, SUFFIX, hosts_of},
     exit,
-    options::{Global, Role},
+    options::{Global, Role, duration},
     output::{self, table},
     shares::{Shares, find_group},
     state::{Candidate, Queue, State},
@@ -36,6 +36,7 @@ const RANGES: usize = 8;
 ///
 /// The exit code is 1 if a scheduled job is in trouble, named or not: its latest tick has failed, was interrupted or
 /// skipped, the next is overdue, or no process runs it. One that runs with --once needs no process between its ticks.
+/// A line of a crontab is in trouble if it has missed a tick because it is not in force.
 ///
 /// It is also 1 if an ELECTION that you name has no leader, or is a shard group in which a shard is vacant, or its work
 /// keeps failing or does not stop. This command does not campaign.
@@ -47,6 +48,9 @@ pub(crate) struct Status {
     /// The names of elections or shard groups; NAME.cron for all of a crontab [default: all that have a candidate or a checkpoint]
     #[arg(value_name = "ELECTION")]
     elections: Vec<ElectionName>,
+    /// How late a timer may start a job that runs with --once, as with RandomizedDelaySec=. Its tick is overdue that much later
+    #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0s")]
+    start_delay: Duration,
 }
 
 #[derive(Serialize)]
@@ -84,7 +88,7 @@ impl Status {
         let coordinator = global.connect(Role::Observer).await?;
         let is_listing = self.elections.is_empty();
         let listed = if is_listing || self.elections.iter().any(|name| name.as_str().ends_with(SUFFIX)) {
-            crontab_names::elections(&*coordinator).await?
+            crontab_hosts::elections(&*coordinator).await?
         } else {
             BTreeSet::new()
         };
@@ -98,10 +102,11 @@ impl Status {
             let groups =
                 read_groups(&coordinator, names.clone().filter_map(group_of).collect(), is_listing).await?;
             let others = names.filter(|name| !groups.iter().any(|group| group.handle.has_election(name)));
-            (read_elections(&*coordinator, others.collect(), is_listing).await?, groups)
+            (read_elections(&*coordinator, others.collect(), is_listing, self.start_delay).await?, groups)
         } else {
             // As in `elect serve`, a name stands for a group only while the election of that name has no candidate.
-            let mut reports = read_elections(&*coordinator, names.collect(), is_listing).await?;
+            let mut reports =
+                read_elections(&*coordinator, names.collect(), is_listing, self.start_delay).await?;
             let unused =
                 reports.iter().filter(|report| report.queue.is_empty()).map(|report| report.election);
             let groups = read_groups(&coordinator, unused.collect(), is_listing).await?;
@@ -171,13 +176,14 @@ async fn read_elections<'a>(
     coordinator: &dyn Coordinator,
     names: Vec<&'a str>,
     is_listing: bool,
+    start_delay: Duration,
 ) -> Result<Vec<Report<'a>>> {
     let began = Instant::now();
     let reads = names.into_iter().map(async |election| {
         let candidates = if_readable(coordinator.live_candidates(election).await, is_listing)?;
         let queue = candidates.map(Queue::from).unwrap_or_default();
         loop {
-            let ticks = Ticks::read(coordinator, election).await?;
+            let ticks = Ticks::read(coordinator, election, start_delay).await?;
             if ticks.as_ref().is_none_or(|ticks| !ticks.lacks_record) || began.elapsed() > FIRST_SAVE {
                 return anyhow::Ok(Report { election, queue, ticks });
             }
@@ -234,7 +240,7 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
     let mut problems = Vec::new();
     for Report { election, queue, ticks } in reports {
         let Some(Ticks {
-            schedule, last, next, overdue, problem, counts, gaps, retired, waiting_since, ..
+            schedule, last, next, overdue, problem, counts, gaps, retired, not_in_force, ..
         }) = ticks
         else {
             continue;
@@ -245,8 +251,8 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
             Some(last) => (&*last.tick, format!("{} (attempt {})", last.outcome, last.attempts)),
         };
         let next = match last {
+            _ if *retired && !not_in_force.is_empty() => "none (not in force)".to_owned(),
             _ if *retired => "none (not scheduled)".to_owned(),
-            _ if waiting_since.is_some() => "none (waits to begin)".to_owned(),
             Some(last) if last.outcome == Outcome::Started && queue.state.leader().is_none() => {
                 format!("{tick} (unfinished)")
             }
@@ -256,8 +262,12 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
             counts.by_outcome().into_iter().filter(|(outcome, n)| *n > 0 || *outcome == Outcome::Finished);
         let counts: Vec<_> = counts.map(|(outcome, count)| format!("{count} {outcome}")).collect();
         rows.push([election, tick, &outcome, &next, &counts.join(", "), schedule].map(output::printable));
-        let lines = gaps.iter().map(|gap| &gap.message).chain(problem);
-        problems.extend(lines.map(|line| format!("{election}: {line}")));
+        let lines = gaps
+            .iter()
+            .map(|gap| &gap.message)
+            .chain(problem)
+            .chain(not_in_force.iter().map(|line| &line.message));
+        problems.extend(lines.map(|line| output::printable(&format!("{election}: {line}"))));
     }
     (rows.len() > 1).then(|| [table(&rows), problems].concat())
 }

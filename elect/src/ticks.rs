@@ -1,6 +1,6 @@
 //! [`Ticks`]: the progress of a scheduled job, as `status` and `serve` report it.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use election::{
     Coordinator, Kind,
@@ -9,16 +9,13 @@ use election::{
 use election_core::backend::log_due;
 use serde::Serialize;
 
-use crate::crontab_names::{hosts_of, jobs_of};
+use crate::crontab_hosts::{Hosts, hosts_of, lists};
 
 /// How late the next tick may be before it is called overdue.
 const OVERDUE: Duration = Duration::from_secs(10);
 
 /// The same if a timer or a CronJob has to start a process for it, unless the period is shorter.
 const ONE_SHOT_OVERDUE: Duration = Duration::from_secs(120);
-
-/// The same for a job that waits to begin, as while a new crontab reaches the hosts one by one.
-const WAITING_OVERDUE: Duration = Duration::from_secs(600);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Ticks {
@@ -28,9 +25,9 @@ pub(crate) struct Ticks {
     pub(crate) last_run: Option<LastRun>,
     /// Whether no process runs the schedule.
     pub(crate) retired: bool,
-    /// Set while the job waits to begin.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) waiting_since: Option<Tick>,
+    /// The lines of a crontab with this job's name that are not in force.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) not_in_force: Vec<NotInForce>,
     #[serde(skip)]
     was_scheduled: bool,
     /// Whether a host of a crontab has the job, and has not saved that it runs it.
@@ -66,31 +63,75 @@ pub(crate) struct Explained {
     pub(crate) message: String,
 }
 
+/// A line that some hosts of a crontab have, but not the leading host.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct NotInForce {
+    schedule: String,
+    hosts: Vec<String>,
+    /// The first tick that has passed without a run.
+    missed: Option<Tick>,
+    pub(crate) message: String,
+}
+
+impl NotInForce {
+    /// Finds those of the job `name`, whose record is `state`.
+    fn find(hosts: &Hosts, name: &str, state: Option<&State>) -> Vec<Self> {
+        let Some(in_force) = hosts.in_force() else { return Vec::new() };
+        let mut by_schedule = BTreeMap::<_, Vec<_>>::new();
+        for (id, _, line) in
+            hosts.lines().filter(|(_, job, line)| *job == name && !lists(in_force, name, &line.schedule))
+        {
+            by_schedule.entry(&line.schedule).or_default().push((line.since, id.to_owned()));
+        }
+        let describe = |(schedule, listed): (&String, Vec<(Tick, String)>)| {
+            let (since, hosts): (Vec<_>, Vec<_>) = listed.into_iter().unzip();
+            // The line may have been in force earlier.
+            let handled = state.filter(|state| state.schedule == *schedule).map(|state| state.handled);
+            let first = since.into_iter().min().max(handled);
+            let first = first.and_then(|since| schedule.parse::<Schedule>().ok()?.next_after(since.time()));
+            let missed = first.filter(|tick| tick.time() < WallClock::system().now());
+            let message = format!(
+                "the line \"{schedule}\" on {} is not in force{}: the leading host has another file. Give all hosts the \
+                 same file, and reload them",
+                hosts.join(", "),
+                missed.map_or_else(String::new, |tick| format!(", and has missed the tick {tick}")),
+            );
+            Self { schedule: schedule.clone(), hosts, missed, message }
+        };
+        by_schedule.into_iter().map(describe).collect()
+    }
+}
+
 impl Ticks {
     /// Whether the latest tick with an outcome has finished, and nothing holds up the next.
     pub(crate) fn is_healthy(&self, has_leader: bool) -> bool {
         let needs_leader =
             self.resident || self.last.as_ref().is_some_and(|last| last.outcome == Outcome::Started);
         let has_recovered = self.gaps.last().is_none_or(|latest| Some(latest.gap.last) < self.last_success);
-        self.retired
-            || (self.waiting_since.is_some() && !self.overdue)
-            || ((has_leader || !needs_leader) && has_recovered && !self.overdue && self.problem.is_none())
+        let is_running =
+            (has_leader || !needs_leader) && has_recovered && !self.overdue && self.problem.is_none();
+        (self.retired || is_running) && self.missed().is_none()
+    }
+
+    /// The first tick that a line has missed because it is not in force.
+    fn missed(&self) -> Option<Tick> {
+        self.not_in_force.iter().filter_map(|line| line.missed).min()
     }
 
     /// For a job that a crontab should run: the election of its hosts, which needs a leader in the job's place.
     pub(crate) fn hosts<'a>(&self, election: &'a str) -> Option<&'a str> {
-        hosts_of(election).filter(|_| !self.retired && !self.resident)
+        hosts_of(election).filter(|_| !(self.resident || self.retired && self.not_in_force.is_empty()))
     }
 
     /// Whether it is shown without being named. A job that has only been run by hand is.
     pub(crate) fn is_listed(&self) -> bool {
-        !self.retired || (!self.was_scheduled && self.last_run.is_some())
+        !self.retired || !self.not_in_force.is_empty() || (!self.was_scheduled && self.last_run.is_some())
     }
 
     /// Sets the metrics that the library reports in a job's leader. `counted` has the counts of the last call.
     pub(crate) fn export(&self, election: &str, counted: &mut Counts) {
-        report::progress(election, self.due, self.last_success);
-        if self.retired {
+        report::progress(election, self.missed().or(self.due), self.last_success);
+        if self.retired && self.missed().is_none() {
             report::nothing_due(election);
         }
         let before = std::mem::replace(counted, self.counts);
@@ -102,9 +143,12 @@ impl Ticks {
 
     /// `None` if the election has no schedule, or its checkpoint may not be read: who leads can be told without it.
     /// Fails only with retryable errors.
+    ///
+    /// `start_delay` is how late a timer may start a job whose processes do not stay between ticks.
     pub(crate) async fn read(
         coordinator: &dyn Coordinator,
         election: &str,
+        start_delay: Duration,
     ) -> election::Result<Option<Self>> {
         let read = coordinator.checkpoint(election).await.and_then(|checkpoint| State::read(&checkpoint));
         let state = match read {
@@ -120,36 +164,42 @@ impl Ticks {
             }
             read => read?,
         };
-        let seems_gone = state.as_ref().is_none_or(|state| state.is_retired && state.waiting_since.is_none());
-        // A job can be retired while its only host is cut off, or during a run that goes on when its line is back.
-        let is_back = match hosts_of(election).filter(|_| seems_gone) {
-            Some(hosts) => jobs_of(coordinator, hosts).await?.iter().any(|job| job.as_str() == election),
-            None => false,
+        let (in_force, not_in_force) = match hosts_of(election) {
+            Some(hosts) => {
+                let (name, hosts) = (&election[hosts.len() + 1..], Hosts::read(coordinator, hosts).await?);
+                (
+                    hosts.in_force().map(|jobs| jobs.contains_key(name)),
+                    NotInForce::find(&hosts, name, state.as_ref()),
+                )
+            }
+            None => (None, Vec::new()),
         };
-        if is_back && !state.as_ref().is_some_and(State::was_scheduled) {
+        if in_force == Some(true) && state.as_ref().is_none_or(|state| state.is_retired) {
             let problem = "a host has this job, but has saved no record of it: the host's log says why. A record that was \
                            removed is back within an hour";
             return Ok(Some(Self {
                 lacks_record: true,
+                not_in_force,
                 problem: Some(problem.to_owned()),
                 ..Self::default()
             }));
         }
-        let Some(state) = state else { return Ok(None) };
-        let now = WallClock::system().now();
-        let next_after = |time| state.schedule.parse::<Schedule>().ok()?.next_after(time);
-        let waited_for = state.waiting_since.and_then(|since| next_after(since.time()));
-        let resumes =
-            is_back.then(|| next_after(state.unfinished().map_or(now, |last| last.tick.time()))).flatten();
-        let next = state.next_tick().or(waited_for).or(resumes);
+        let Some(state) = state else {
+            let Some(schedule) = not_in_force.first().map(|line| line.schedule.clone()) else {
+                return Ok(None);
+            };
+            return Ok(Some(Self { schedule, retired: true, not_in_force, ..Self::default() }));
+        };
+        // The record of a removed job is only retired when its last run has ended.
+        let retired = state.is_retired || (in_force == Some(false) && !state.is_resident);
+        let (now, next) = (WallClock::system().now(), state.next_tick().filter(|_| !retired));
         let period =
             next.zip(state.last).and_then(|(next, last)| next.time().duration_since(last.tick.time()).ok());
-        let patience = if waited_for.is_some() {
-            WAITING_OVERDUE
-        } else if state.is_resident {
+        let patience = if state.is_resident {
             OVERDUE
         } else {
-            period.unwrap_or(Duration::MAX).clamp(OVERDUE, ONE_SHOT_OVERDUE)
+            let start_delay = if hosts_of(election).is_some() { Duration::ZERO } else { start_delay };
+            period.unwrap_or(Duration::MAX).clamp(OVERDUE, ONE_SHOT_OVERDUE) + start_delay
         };
         let overdue = next.is_some_and(|tick| tick.time() + patience < now);
         let in_future = state.tick_in_future(now).map(|tick| {
@@ -159,9 +209,6 @@ impl Ticks {
                      `elect checkpoint --rewind {election}`",
                     humantime::format_rfc3339_seconds(now)
                 )
-        });
-        let stuck = state.waiting_since.filter(|_| overdue).map(|since| {
-            format!("the job has waited to begin since {since}, and its leader's log says for what: for a crontab, give all hosts the same file")
         });
         let explain =
             |gap: &Gap| Explained { gap: *gap, outcome: gap.reason.outcome(), message: gap.to_string() };
@@ -178,9 +225,9 @@ impl Ticks {
             due: state.due_tick().or(next).filter(|_| state.tick_in_future(now).is_none()),
             next: next.map(|tick| tick.to_string()),
             overdue,
-            problem: in_future.or(stuck),
-            retired: seems_gone && !is_back,
-            waiting_since: state.waiting_since,
+            problem: in_future,
+            retired,
+            not_in_force,
             was_scheduled: state.was_scheduled(),
             lacks_record: false,
             last_run: state.last_run,

@@ -56,7 +56,7 @@ mod tick;
 
 pub use clock::WallClock;
 pub use expression::Schedule;
-pub use job::{Job, Origin};
+pub use job::Job;
 pub use outcome::{Counts, Gap, Outcome, Reason};
 pub use repair::{Rerun, Rewound, retire, rewind};
 pub use run::Run;

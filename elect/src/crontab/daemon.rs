@@ -8,7 +8,10 @@ use std::{
 };
 
 use anyhow::{Result, ensure};
-use election::schedule::{Backoff, Run};
+use election::{
+    ElectionName,
+    schedule::{Backoff, WallClock},
+};
 use futures::{
     FutureExt, StreamExt,
     future::{Fuse, LocalBoxFuture},
@@ -23,11 +26,12 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    edits::Edits,
+    cutovers,
     file::{Line, Source},
-    hosts::{Member, REMIND_EVERY, Version, retire_if_removed},
+    member::{Member, Version},
 };
 use crate::{
+    crontab_hosts::{Hosts, Jobs, lists},
     job::Attempt,
     limits,
     options::Global,
@@ -45,6 +49,12 @@ use crate::{
 /// The bounds of the wait before a job whose scheduler or supervisor has failed is started again.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
+
+/// How often the warnings about other versions of the file are repeated.
+const REMIND_EVERY: Duration = Duration::from_secs(600);
+
+/// How many characters of a command each log line of its job repeats.
+const COMMAND_IN_LOG: usize = 120;
 
 /// What this process holds open for a job that runs.
 const DESCRIPTORS_PER_RUN: usize = 10;
@@ -64,12 +74,13 @@ pub(super) async fn run(source: &Source, options: &SessionOptions, global: &Glob
     let mut daemon = Daemon {
         source,
         session: &session,
-        edits: Arc::new(Edits::new(source.hosts.clone())),
+        own: watch::Sender::default(),
+        in_force: Jobs::new(),
         started: BTreeMap::new(),
         jobs: FuturesUnordered::new(),
         warnings: BTreeSet::new(),
     };
-    daemon.load(lines);
+    daemon.load(lines)?;
     let code = daemon.serve(&mut signals).await;
     session.leave(&mut signals).await;
     // It must go before a signal ends the process.
@@ -80,8 +91,9 @@ pub(super) async fn run(source: &Source, options: &SessionOptions, global: &Glob
 struct Daemon<'a> {
     source: &'a Source,
     session: &'a Session<'a>,
-    /// It has the file, and what is known of the other hosts.
-    edits: Arc<Edits>,
+    own: watch::Sender<Arc<Version>>,
+    /// The jobs of the last host that was seen leading. They continue through an outage and a change of leader.
+    in_force: Jobs,
     /// By election, for each of `jobs`.
     started: BTreeMap<String, Started>,
     /// Each returns its election. None may be dropped, or wait for anything else: it supervises a command.
@@ -101,13 +113,12 @@ impl Daemon<'_> {
     /// Returns after a signal or a fatal error, when all jobs have ended.
     async fn serve(&mut self, signals: &mut Signals) -> Result<u8> {
         let Self { source, session, .. } = *self;
-        let Edits { own, hosts, .. } = &*self.edits.clone();
-        let mut changes = hosts.subscribe();
+        let (own, (hosts, mut changes)) = (self.own.subscribe(), watch::channel(Hosts::default()));
         let member = async {
             let coordinator = &**session.connect(&source.hosts).await?;
-            // A priority would reorder the versions.
-            let candidate = session.candidate.clone().with_priority(0);
-            Member { coordinator, election: &source.hosts, candidate }.run(own.subscribe(), hosts).await
+            Member { coordinator, election: &source.hosts, candidate: &session.candidate }
+                .run(own, &hosts)
+                .await
         };
         let mut member = Box::pin(member);
         let mut reading = pin!(Fuse::terminated());
@@ -125,9 +136,8 @@ impl Daemon<'_> {
                     _ if signal.asks_to_stop() => break Ok(signal),
                     _ => {}
                 },
-                Ok(read) = &mut reading => match read {
-                    Ok(lines) => self.load(lines),
-                    Err(error) => tracing::error!(event = "refused", "the jobs stay as they were: {error:#}"),
+                Ok(read) = &mut reading => if let Err(error) = read.and_then(|lines| self.load(lines)) {
+                    tracing::error!(event = "refused", "the jobs stay as they were: {error:#}");
                 },
                 Err(error) = &mut member => break Err(error),
                 Ok(()) = changes.changed() => {}
@@ -139,9 +149,9 @@ impl Daemon<'_> {
                 _ = reaper.main_ended() => {}
                 Some(election) = self.jobs.next() => drop(self.started.remove(&election)),
             }
-            self.follow();
+            self.follow(&changes.borrow().clone());
         };
-        // This host starts no more ticks, so no line may be left to it.
+        // This host starts no more ticks, so its file must not stay in force.
         drop(member);
         self.stop(stop.as_ref().ok().copied().filter(|signal| signal.is_final()).unwrap_or(Received::TERM));
         while !self.jobs.is_empty() {
@@ -155,17 +165,28 @@ impl Daemon<'_> {
     }
 
     /// Takes a new version of the file.
-    fn load(&self, lines: Vec<Line>) {
-        let old = self.edits.own.borrow().clone();
-        for line in lines.iter().filter(|line| !old.has(line)) {
-            let (election, schedule) = (line.election(), line.job.schedule.to_string());
-            tracing::info!(event = "scheduled", election, line = line.number, schedule, "read a job");
+    fn load(&self, lines: Vec<Line>) -> Result<()> {
+        let (old, jobs) = (self.own.borrow().clone(), lines.len());
+        let new = old.replaced_by(lines);
+        new.publish(&self.session.candidate)?;
+        for line in new.lines.values().filter(|line| !old.has(line)) {
+            let schedule = &line.job.schedule;
+            let next = schedule.next_after(WallClock::system().now()).map(|tick| schedule.in_zone(tick));
+            tracing::info!(
+                event = "scheduled",
+                election = line.election(),
+                line = line.number,
+                schedule = schedule.to_string(),
+                next,
+                command = line.command(),
+                "read a job"
+            );
         }
-        let (jobs, new) = (lines.len(), Version::of(lines));
-        for old in old.lines().filter(|old| new.line(old.name()).is_none()) {
+        for old in old.lines.values().filter(|old| !new.lines.contains_key(old.name())) {
             tracing::info!(
                 event = "removed",
                 election = old.election(),
+                command = old.command(),
                 "the job is no longer in the file. If its command was edited, that is a new job, with a new record"
             );
         }
@@ -177,35 +198,36 @@ impl Daemon<'_> {
             );
         }
         tracing::info!(event = "loaded", file = ?self.source.path, jobs, "read the crontab");
-        self.edits.own.send_replace(Arc::new(new));
+        self.own.send_replace(Arc::new(new));
+        Ok(())
     }
 
     /// Ends and starts jobs. A job that has changed starts again when its run under way has ended.
-    fn follow(&mut self) {
-        let (own, hosts) = (self.edits.own.borrow().clone(), self.edits.hosts.borrow().clone());
-        let left = hosts.left_to_others(&own);
-        let is_own = |line: &Line| left.as_ref().is_none_or(|left| !left.contains_key(line.name()));
-        for job in self.started.values().filter(|job| !(own.has(&job.line) && is_own(&job.line))) {
+    fn follow(&mut self, hosts: &Hosts) {
+        if let Some(jobs) = hosts.in_force() {
+            self.in_force.clone_from(jobs);
+        }
+        let own = self.own.borrow().clone();
+        let is_in_force = |line: &Line| lists(&self.in_force, line.name(), &line.job.schedule.to_string());
+        for job in self.started.values().filter(|job| !(own.has(&job.line) && is_in_force(&job.line))) {
             job.is_wanted.send_replace(false);
         }
-        let Some(left) = &left else { return };
-        let of_job = |(name, id)| {
-            format!(
-                "{name} does not run here while {id:?} has it with another schedule: give all hosts the same file and \
-                 time zone"
-            )
-        };
-        let warnings: BTreeSet<_> = hosts.warnings(&own).chain(left.iter().map(of_job)).collect();
+        // After a reload, the queue briefly shows this host with its previous file.
+        let others = hosts.0.iter().filter(|host| host.id != self.session.candidate.id().as_str());
+        let warnings: BTreeSet<_> = others.filter_map(|host| own.warning(host)).collect();
         for warning in warnings.difference(&self.warnings) {
             tracing::warn!(event = "versions", "{warning}");
         }
         self.warnings = warnings;
-        for line in own.lines().filter(|line| is_own(line)) {
+        for line in own.lines.values().filter(|line| is_in_force(line)) {
             self.started.entry(line.election().to_owned()).or_insert_with(|| {
                 let ((is_wanted, wanted), (signals, received)) =
                     (watch::channel(true), mpsc::unbounded_channel());
-                let job = run_job(Arc::new(line.clone()), self.edits.clone(), self.session, wanted, received);
-                self.jobs.push(job.boxed_local());
+                let job = run_job(line.clone(), &self.source.hosts, self.session, wanted, received);
+                let command: String = line.command().chars().take(COMMAND_IN_LOG).collect();
+                self.jobs.push(
+                    job.instrument(tracing::warn_span!("job", name = %line.name(), command)).boxed_local(),
+                );
                 Started { line: line.clone(), is_wanted, signals }
             });
         }
@@ -222,8 +244,8 @@ impl Daemon<'_> {
 
 /// Runs the ticks of a line while it is wanted. Returns its election.
 async fn run_job(
-    line: Arc<Line>,
-    edits: Arc<Edits>,
+    line: Line,
+    hosts: &ElectionName,
     session: &Session<'_>,
     mut is_wanted: watch::Receiver<bool>,
     mut signals: mpsc::UnboundedReceiver<Received>,
@@ -231,7 +253,7 @@ async fn run_job(
     let mut backoff = Backoff::new(SHORTEST_PAUSE, LONGEST_PAUSE);
     loop {
         let began = Instant::now();
-        let Err(error) = run_ticks(&line, &edits, session, &mut is_wanted, &mut signals).await else { break };
+        let Err(error) = run_ticks(&line, hosts, session, &mut is_wanted, &mut signals).await else { break };
         if began.elapsed() > LONGEST_PAUSE {
             backoff.reset();
         }
@@ -249,30 +271,24 @@ async fn run_job(
 
 /// Returns when the job is not wanted any more, or something has gone wrong.
 async fn run_ticks(
-    line: &Arc<Line>,
-    edits: &Arc<Edits>,
+    line: &Line,
+    hosts: &ElectionName,
     session: &Session<'_>,
     is_wanted: &mut watch::Receiver<bool>,
     signals: &mut mpsc::UnboundedReceiver<Received>,
 ) -> Result<()> {
     let (supervisor, attempts) = mpsc::unbounded_channel();
-    let span = tracing::warn_span!("job", name = %line.name());
     let schedule = async {
         let supervisor = supervisor;
         let coordinator = session.connect(&line.job.program.election).await?;
-        let origin = {
-            let shared = (edits.clone(), coordinator.clone(), line.clone());
-            move |default| {
-                let (edits, coordinator, line) = shared.clone();
-                async move { edits.origin(&*coordinator, &line, default).await }
-            }
+        let shared =
+            (coordinator.clone(), hosts.clone(), line.name().to_owned(), line.job.schedule.to_string());
+        let cutover = move || {
+            let (coordinator, hosts, name, schedule) = shared.clone();
+            async move { cutovers::wait_for(&*coordinator, &hosts, &name, &schedule).await }
         };
-        let job = line.job.scheduler(&**coordinator)?.with_origin(origin).leave_between_ticks();
-        let (hosts, name, supervisor) = (&edits.hosts, line.name(), &supervisor);
-        let work = |run: Run| async move {
-            retire_if_removed(hosts.subscribe(), name, &run, Attempt::hand_over(run.clone(), supervisor))
-                .await
-        };
+        let job = line.job.scheduler(&**coordinator)?.with_cutover(cutover).leave_between_ticks();
+        let work = |run| Attempt::hand_over(run, &supervisor);
         job.lead_until(supervisor.closed(), session.candidate.clone(), work).await
     };
     let supervise = async {
@@ -296,6 +312,6 @@ async fn run_ticks(
         }
         anyhow::Ok(())
     };
-    let (supervised, scheduled) = tokio::join!(supervise.instrument(span), schedule);
+    let (supervised, scheduled) = tokio::join!(supervise, schedule);
     supervised.and_then(|()| Ok(scheduled?))
 }

@@ -26,7 +26,7 @@ use crate::{
 /// With two such names, an election's name has at most 128 bytes.
 const MAX_NAME_BYTES: usize = 60;
 
-/// The list of the jobs must fit into a candidate's value.
+/// The list of the jobs must fit into a candidate's value, and their cutovers into a checkpoint.
 const MAX_JOBS: usize = 500;
 
 /// The variables and the command must fit into one order to a watchdog.
@@ -57,8 +57,6 @@ pub(super) struct Line {
     pub(super) job: Job,
     /// What follows the first `%`.
     pub(super) input: String,
-    /// The name that its command gives it.
-    default_name: String,
     is_named: bool,
 }
 
@@ -71,13 +69,9 @@ impl Line {
         self.election().rsplit('.').next().unwrap_or_default()
     }
 
-    pub(super) fn program(&self) -> &str {
-        program_in(&self.default_name)
-    }
-
-    /// Whether `job` is a name that this line's command would give it.
-    pub(super) fn has_command_of(&self, job: &str) -> bool {
-        job.starts_with(&self.default_name)
+    /// The command as the shell receives it. It may contain secrets, so it must not be stored in the backend.
+    pub(super) fn command(&self) -> &str {
+        self.job.program.detached.as_ref().map_or("", |detached| &detached.line)
     }
 
     /// Whether both do the same, wherever they stand.
@@ -309,17 +303,15 @@ impl Reader<'_> {
             self.warn("as under cron, a % ends the command: in the format of a date, write \\%");
         }
         let is_named = comment.name.is_some();
-        let default_name = with_checksum(&program_of(&command), rest.trim_end());
-        let name = comment.name.as_ref().unwrap_or(&default_name);
-        let fingerprint = Some(fingerprint(&default_name, &self.variables));
+        let name = comment.name.unwrap_or_else(|| with_checksum(&program_of(&command), rest.trim_end()));
         let program = Program {
             election: ElectionName::new(format!("{}.{name}", self.source.hosts))?,
             command: [&self.variables["SHELL"], "-c"].map(Into::into).into(),
             detached: Some(Detached { line: command, variables: self.variables.clone() }),
         };
         let options = comment.options.or(self.source.defaults);
-        let job = Job { program, schedule, options, retries: options.asks_for_retries(), fingerprint };
-        self.lines.push(Line { number: self.number, job, input, default_name, is_named });
+        let job = Job { program, schedule, options, retries: options.asks_for_retries() };
+        self.lines.push(Line { number: self.number, job, input, is_named });
         Ok(())
     }
 
@@ -491,28 +483,8 @@ pub(super) fn checksum(text: &str) -> u32 {
     crc32fast::hash(text.as_bytes())
 }
 
-/// What a line does, whatever its name. The upper half is the checksum of its program.
-fn fingerprint(default_name: &str, variables: &BTreeMap<String, String>) -> u64 {
-    let all = checksum(&json!([default_name, variables]).to_string());
-    u64::from(checksum(program_in(default_name))) << 32 | u64::from(all)
-}
-
-/// The checksum of the program, as short as the hosts tell it.
-pub(super) fn program_of_fingerprint(fingerprint: u64) -> u16 {
-    (fingerprint >> 32) as u16
-}
-
 fn with_checksum(name: &str, text: &str) -> String {
     format!("{name}-{:08x}", checksum(text))
-}
-
-/// A job's name without its checksums.
-pub(super) fn program_in(mut name: &str) -> &str {
-    let is_checksum = |text: &str| text.len() == 8 && text.chars().all(|c| c.is_ascii_hexdigit());
-    while let Some((rest, _)) = name.rsplit_once('-').filter(|(_, last)| is_checksum(last)) {
-        name = rest;
-    }
-    name
 }
 
 /// As for the C library, a machine without a zone has UTC. All names of that are one, so that machines agree.

@@ -20,7 +20,7 @@ use futures::{
 use tokio::{sync::watch, time::sleep};
 
 use super::{RETRY_AFTER, tracker::Tracker};
-use crate::{crontab_names, ticks::Ticks};
+use crate::{crontab_hosts, ticks::Ticks};
 
 /// A search reads every checkpoint, so it is this much rarer than `--refresh`.
 const REFRESHES_PER_SEARCH: u32 = 10;
@@ -75,9 +75,10 @@ pub(super) async fn follow(
 
 async fn search(coordinator: &dyn Coordinator) -> election::Result<BTreeSet<ElectionName>> {
     let mut found = BTreeSet::new();
-    for election in crontab_names::elections(coordinator).await? {
+    for election in crontab_hosts::elections(coordinator).await? {
         if group_of(election.as_str()).is_none()
-            && let Some(ticks) = Ticks::read(coordinator, election.as_str()).await?.filter(Ticks::is_listed)
+            && let Some(ticks) =
+                Ticks::read(coordinator, election.as_str(), Duration::ZERO).await?.filter(Ticks::is_listed)
         {
             found.extend(ticks.hosts(election.as_str()).map(ElectionName::new).transpose()?);
             found.insert(election);

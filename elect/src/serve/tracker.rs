@@ -246,7 +246,7 @@ impl Tracker {
         let mut counted = Counts::default();
         loop {
             let leader = token(&self.known.borrow());
-            let read = Ticks::read(coordinator, self.election()).await;
+            let read = Ticks::read(coordinator, self.election(), Duration::ZERO).await;
             if !matches!(read, Ok(None)) {
                 pause = refresh;
             }

@@ -239,9 +239,12 @@ async fn a_forgotten_time_zone_is_warned_of() -> Result<()> {
     let daily = format!("0 {} * * *", (hour + 2) % 24);
     finish(&cron(&site, &["--once", "--time-zone", "Asia/Tokyo"], RARELY, "true")).await?;
     let ended = finish(&cron(&site, &["--once"], &daily, "true")).await?;
-    for says in ["all hosts must", "CRON_TZ=Asia/Tokyo", &daily, "--time-zone"] {
+    for says in ["all hosts must", "CRON_TZ=Asia/Tokyo", &daily, "is long past"] {
         assert!(ended.stderr.contains(says), "{says}: {ended:?}");
     }
+    // Cron would mail any output.
+    let early = finish(&cron(&site, &["--once"], &daily, "true")).await?;
+    assert!(early.code == Some(0) && early.stderr.is_empty(), "{early:?}");
     Ok(())
 }
 
@@ -448,6 +451,21 @@ async fn a_failure_during_the_drain_is_a_failure() -> Result<()> {
     first.logs("draining").await?;
     fs::write(site.folder.path().join("go"), "")?;
     assert_eq!((first.ended().await?.code, second.ended().await?.code), (Some(3), Some(1)));
+    Ok(())
+}
+
+#[tokio::test]
+async fn status_allows_for_a_timer_that_starts_the_job_late() -> Result<()> {
+    let site = Site::any().await?;
+    let (election, clock) = (site.election("e"), WallClock::system());
+    clock.step_back(Duration::from_secs(1800));
+    let coordinator = election::connect(&site.url()).await?;
+    let job = coordinator.job(&election, "* * * * *".parse()?)?.with_clock(clock);
+    job.run_once(pending::<()>(), Candidate::new("timer")?, |_| async { Ok::<(), Infallible>(()) }).await?;
+    for (delay, code) in [("20m", 1), ("1h", 0)] {
+        let status = finish(&site.elect(&["status", "--start-delay", delay, &election])).await?;
+        assert!(status.code == Some(code) && status.stdout.contains("overdue") == (code == 1), "{status:?}");
+    }
     Ok(())
 }
 

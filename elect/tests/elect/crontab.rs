@@ -8,7 +8,10 @@ use std::{
 };
 
 use anyhow::{Context, Result};
-use election::schedule::Tick;
+use election::{
+    Candidate,
+    schedule::{self, Tick, WallClock},
+};
 use election_core::backend::url::without;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -254,226 +257,182 @@ async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site)
     status_until(&site, |status| status.code == Some(1) && status.stdout.contains("fails: the tick")).await?;
 
     reload(&site, &first, "a", &new)?;
-    first.logs("may be another form of it").await?;
+    first.logs("has another file, and that file is in force").await?;
     second.logs("has another file").await?;
     reload(&site, &second, "b", &format!("{new}61 * * * * true\n"))?;
     second.logs("the jobs stay as they were: b:5: ").await?;
-    has(&site, "added", 1, "").await?;
+    let rarely = format!("long: the line \"{RARELY}\" on a is not in force: ");
+    status_until(&site, |status| {
+        status.stdout.contains(&rarely) && status.stdout.contains("has missed the tick")
+    })
+    .await?;
     let ran = has(&site, "ran", lines(&site, "ran").len() + 1, "").await?;
     site.assert_no_stall();
-    assert!(ran.iter().all(|line| line.ends_with("old")), "{ran:?}");
+    assert!(ran.iter().all(|line| line.ends_with("old")) && lines(&site, "added").is_empty(), "{ran:?}");
 
     reload(&site, &second, "b", &new)?;
     assert_once_each(&has(&site, "ran", 1, "new").await?);
+    has(&site, "added", 1, "").await?;
     write(&site, "go", "")?;
-    let status =
-        status_until(&site, |status| !status.stdout.contains("fails") && status.stdout.contains(RARELY))
-            .await?;
+    let is_done = |status: &Ended| status.code == Some(0) && status.stdout.contains(RARELY);
+    let status = status_until(&site, |status| is_done(status) && !status.stdout.contains("fails")).await?;
     let long = status.stdout.lines().find(|line| line.contains(RARELY)).unwrap_or_default();
     assert!(long.contains(" 1 finished") && lines(&site, "long").len() == 1, "{status:?}");
     Ok(())
 }
 
-#[tokio::test]
-async fn a_line_that_is_named_during_its_run_does_not_run_beside_itself() -> Result<()> {
-    let site = Site::any().await?;
-    let command = format!("echo $ELECT_TICK >> ran; {UNTIL_GO}");
-    let host = start(&site, "a", &[], &format!("@every 1s {command}\n"))?;
-    host.prints("started").await?;
-    reload(&site, &host, "a", &job("named --catch-up 1000", &command))?;
-    host.logs("the job waits until").await?;
-    reload(&site, &host, "a", &(job("named --catch-up 999", &command) + "@every 2s echo >> added\n"))?;
-    has(&site, "added", 2, "").await?;
-    assert_eq!(lines(&site, "ran").len(), 1);
-    write(&site, "go", "")?;
-    let ran = has(&site, "ran", 2, "").await?;
-    assert_eq!(ran[1].parse::<Tick>()?.unix_seconds(), ran[0].parse::<Tick>()?.unix_seconds() + 1);
-    Ok(())
+/// Version `n` of a crontab. The job `kept` is in every version, and the other line's command differs in each.
+fn version(n: usize) -> String {
+    job("kept --catch-up 1000", &format!("echo $ELECT_TICK $ELECT_ATTEMPT >> kept # {n}"))
+        + &format!("# elect: --catch-up 1000 --at-most-once\n@every 1s echo $ELECT_TICK v{n}. >> edited\n")
 }
 
-#[tokio::test]
-async fn a_tick_that_is_interrupted_by_an_edit_is_repeated_unless_it_may_run_at_most_once() -> Result<()> {
-    for (options, step) in [("", 0), ("--at-most-once", 1)] {
-        let site = Site::any().await?;
-        let command = format!("echo $ELECT_TICK >> ran; {UNTIL_GO}");
-        let host = start(&site, "a", &["--drain", "0s"], &format!("@every 1s {command}\n"))?;
-        host.prints("started").await?;
-        host.signal(Signal::TERM)?;
-        host.ended().await?;
-        let _host = start(&site, "a", &[], &job(&format!("named --catch-up 1000 {options}"), &command))?;
-        let ran = has(&site, "ran", 2, "").await?;
-        assert_eq!(ran[1].parse::<Tick>()?.unix_seconds(), ran[0].parse::<Tick>()?.unix_seconds() + step);
-    }
-    Ok(())
+/// Waits until version `n` has run another tick.
+async fn runs(site: &Site, n: usize) -> Result<()> {
+    let mark = format!("v{n}.");
+    let before = lines(site, "edited").iter().filter(|line| line.contains(&mark)).count();
+    has(site, "edited", before + 1, &mark).await.map(drop)
 }
 
-#[tokio::test]
-async fn an_earlier_form_that_hangs_holds_up_no_other_edited_line() -> Result<()> {
-    // In the last case only the schedule is left to go by.
-    let (unnamed, named) = ("@every 1s", "# elect: --name NAME\n@every 1s");
-    for (old, new, log) in [
-        (unnamed, "", "the job waits until"),
-        (named, "", "the job waits until"),
-        (named, "true;", "starts beside"),
-    ] {
-        let site = Site::any().await?;
-        let text = |heading: &str, [slow, quick]: [&str; 2], first: &str| {
-            let line = |name: &str, command: &str| format!("{} {command}\n", heading.replace("NAME", name));
-            line(slow, &format!("{first}{UNTIL_GO}")) + &line(quick, "echo $ELECT_TICK >> ran")
-        };
-        let host = start(&site, "a", &["--catch-up", "1000"], &text(old, ["a", "b"], ""))?;
-        has(&site, "ran", 3, "").await?;
-        reload(&site, &host, "a", &text(named, ["c", "d"], new))?;
-        host.logs("no host has this job").await?;
-        assert_once_each(&has(&site, "ran", lines(&site, "ran").len() + 2, "").await?);
-        host.logs(log).await?;
-    }
-    Ok(())
-}
-
-#[tokio::test]
-async fn undoing_an_edit_during_a_long_run_repeats_no_tick() -> Result<()> {
-    for restarts in [false, true] {
-        let site = Site::any().await?;
-        let old = job("old", &format!("echo $ELECT_TICK old >> ran; {UNTIL_GO}"));
-        let options = ["--catch-up", "1000", "--drain", "1h"];
-        let mut host = start(&site, "a", &options, &old)?;
-        host.prints("started").await?;
-        reload(&site, &host, "a", &job("new", "true; echo $ELECT_TICK new >> ran"))?;
-        has(&site, "ran", 2, "new").await?;
-        if restarts {
-            host.signal(Signal::TERM)?;
-            write(&site, "go", "")?;
-            host.ended().await?;
-            host = start(&site, "a", &options, &old)?;
-        } else {
-            reload(&site, &host, "a", &old)?;
-            write(&site, "go", "")?;
-        }
-        assert_once_each(&has(&site, "ran", 3, "old").await.with_context(|| host.stderr())?);
-    }
-    Ok(())
-}
-
-#[tokio::test]
-async fn a_line_keeps_its_cursor_under_other_names_but_not_with_other_variables_too() -> Result<()> {
-    let site = Site::any().await?;
-    let command = "echo $ELECT_TICK $ELECT_ELECTION from $($ELECT checkpoint) >> ran; $ELECT checkpoint --save $ELECT_TICK";
-    let unnamed = format!("@every 1s {command}\n");
-    let host = start(&site, "a", &[], &unnamed)?;
-    let more = async |name: &str| {
-        let name = election(&site, name);
-        let before = lines(&site, "ran").iter().filter(|line| line.contains(&name)).count();
-        has(&site, "ran", before + 1, &name).await.with_context(|| host.stderr())
-    };
-    let mut ran = more("echo").await?;
-    for (text, name) in
-        [(job("a", command), "a"), (job("b", command), "b"), (job("a", command), "a"), (unnamed, "echo")]
-    {
-        reload(&site, &host, "a", &text)?;
-        ran = more(name).await?;
-    }
+/// Checks that `kept` has had every tick, and that the versions of the other line ran in this order and shared no tick.
+async fn assert_rollouts(site: &Site, versions: &[usize]) -> Result<()> {
+    let mut kept = has(site, "kept", lines(site, "kept").len() + 1, "").await?;
     site.assert_no_stall();
-    for pair in ran.windows(2) {
-        assert_eq!(pair[0].split(' ').next(), pair[1].split(' ').next_back(), "{ran:#?}");
+    // A crash may interrupt an attempt, and then its tick gets another.
+    assert!(kept.is_sorted_by(|earlier, later| earlier < later), "{kept:?}");
+    kept.dedup_by(|later, earlier| later[..20] == earlier[..20]);
+    let ticks =
+        kept.iter().map(|line| Ok(line[..20].parse::<Tick>()?.unix_seconds())).collect::<Result<Vec<_>>>()?;
+    assert!(ticks.is_sorted_by(|tick, next| tick + 1 == *next), "a tick was lost: {kept:?}");
+    let edited = lines(site, "edited");
+    assert_once_each(&edited);
+    let mut order: Vec<_> = edited.iter().map(|line| &line[21..]).collect();
+    order.dedup();
+    assert_eq!(order, Vec::from_iter(versions.iter().map(|n| format!("v{n}."))));
+    Ok(())
+}
+
+#[tokio::test]
+async fn reloads_and_restarts_in_any_order_lose_and_repeat_no_tick() -> Result<()> {
+    let site = Site::any().await?;
+    let queue = format!("{}.cron", name(&site));
+    let mut hosts = Vec::new();
+    for id in ["a", "b"] {
+        hosts.push((id, start(&site, id, &[], &version(0))?));
+        site.candidates(&queue, hosts.len()).await?;
     }
-    reload(&site, &host, "a", &format!("TENANT=2\n{}", job("c", command)))?;
-    let ran = more("c").await?;
-    assert!(ran.iter().any(|line| line.ends_with(".c from")), "{ran:#?}");
-    host.logs("does not get the cursor").await.map(drop)
+    runs(&site, 0).await?;
+    // The bits of `n` choose whether the leader goes first, and which hosts restart. `hosts` is in the order of the queue.
+    for n in 1..=8 {
+        if n & 1 == 0 {
+            hosts.reverse();
+        }
+        for ((id, host), (restarts, in_force)) in hosts.iter_mut().zip([(n & 2 > 0, n - 1), (n & 4 > 0, n)]) {
+            if restarts {
+                host.signal(Signal::TERM)?;
+                host.ended().await?;
+                *host = start(&site, id, &[], &version(n))?;
+            } else {
+                reload(&site, host, id, &version(n))?;
+            }
+            host.logs(&format!("v{n}.")).await?;
+            runs(&site, in_force).await?;
+            site.candidates(&queue, 2).await?;
+        }
+    }
+    assert_rollouts(&site, &[0, 1, 2, 3, 4, 5, 6, 7, 8]).await
+}
+
+on_backends!(a_crash_a_rollback_and_a_stale_host_lose_and_repeat_no_tick);
+async fn a_crash_a_rollback_and_a_stale_host_lose_and_repeat_no_tick(site: Site) -> Result<()> {
+    let queue = format!("{}.cron", name(&site));
+    let (link, url) = site.proxied().await?;
+    let crashes = start(&site, "crashes", &["--url", &site.url()], &version(1))?;
+    runs(&site, 1).await?;
+    let stale = start(&site, "stale", &["--url", &url], &version(2))?;
+    site.candidates(&queue, 2).await?;
+    let current = start(&site, "current", &[], &version(3))?;
+    site.candidates(&queue, 3).await?;
+    crashes.signal(Signal::KILL)?;
+    runs(&site, 2).await?;
+
+    // When it comes back, this host still believes that its own file is in force.
+    link.sever();
+    runs(&site, 3).await?;
+    link.heal().await?;
+    let is_stale = |status: &Ended| status.stdout.contains("on stale is not in force, and has missed");
+    status_until(&site, |status| status.code == Some(1) && is_stale(status)).await?;
+    runs(&site, 3).await.with_context(|| stale.stderr())?;
+
+    // The rollback does not make up the ticks of version 3.
+    reload(&site, &current, "current", &version(2))?;
+    runs(&site, 2).await?;
+    status_until(&site, |status| status.code == Some(0)).await?;
+    assert_rollouts(&site, &[1, 2, 3, 2]).await
 }
 
 #[tokio::test]
-async fn a_renamed_job_keeps_its_alert_and_runs_by_hand_only_when_it_has_its_record() -> Result<()> {
+async fn a_new_job_overlaps_its_predecessors_last_run_and_a_rollback_repeats_no_tick() -> Result<()> {
     let site = Site::any().await?;
-    let command = "$ELECT checkpoint; $ELECT checkpoint --save 7; [ -e go ]";
-    let old = start(&site, "a", &[], &job("old", command))?;
-    status_until(&site, |status| status.code == Some(1) && status.stdout.contains("old: the tick")).await?;
-    let new = format!("# elect: --name new\n{RARELY} {command}\n");
-    let early = start(&site, "b", &["--now", "new"], &new)?.ended().await?;
-    assert!(early.code == Some(1) && early.stderr.contains("under the name old"), "{early:?}");
-    reload(&site, &old, "a", &new)?;
-    let red = status_until(&site, |status| status.code == Some(1) && status.stdout.contains("new: the tick"))
-        .await?;
-    let failed =
-        red.stdout.lines().find(|line| line.contains(RARELY)).and_then(|line| line.split_whitespace().nth(1));
+    let old = job("old", &format!("echo $ELECT_TICK old >> ran; {UNTIL_GO}"));
+    let host = start(&site, "a", &["--catch-up", "1000"], &old)?;
+    host.prints("started").await?;
+    reload(&site, &host, "a", &job("new", "echo $ELECT_TICK new >> ran"))?;
+    has(&site, "ran", 2, "new").await?;
+    reload(&site, &host, "a", &old)?;
     write(&site, "go", "")?;
-    let rerun =
-        start(&site, "b", &["--now", "new", "--rerun", failed.context("no tick")?], &new)?.ended().await?;
-    assert!(rerun.code == Some(0) && rerun.stdout == "7", "{rerun:?}");
-    status_until(&site, |status| status.code == Some(0)).await.map(drop)
+    assert_once_each(&has(&site, "ran", 3, "old").await.with_context(|| host.stderr())?);
+    Ok(())
 }
 
-#[tokio::test]
-async fn a_line_that_comes_back_takes_a_later_copy_of_its_record_but_not_that_of_a_twin() -> Result<()> {
-    let site = Site::any().await?;
-    // Only `copy` clears the cursor.
-    let command = "n=${ELECT_ELECTION##*.}; echo $n from $($ELECT checkpoint) >> ran; $ELECT checkpoint --save \"${n#copy}\"";
-    let host = start(&site, "a", &[], &(job("x", command) + &job("twin", command)))?;
-    has(&site, "ran", 1, "x from x").await?;
-    let first_run = async |name: &str| {
-        reload(&site, &host, "a", &job(name, command))?;
-        status_until(&site, |status| {
-            status.stdout.contains("jobs: 1")
-                && status.stdout.matches("@every").count() == 1
-                && status.stdout.contains(&format!(".{name} "))
-        })
-        .await?;
-        let own = || Vec::from_iter(lines(&site, "ran").into_iter().filter(|line| line.starts_with(name)));
-        let before = own().len();
-        until("a run", PATIENCE, || async { Ok((own().len() > before).then(own)) }).await
-    };
-    first_run("twin").await?;
-    assert!(!first_run("x").await?.contains(&"x from twin".to_owned()));
-    first_run("copy").await?;
-    assert_eq!(
-        first_run("x").await?.iter().filter(|line| *line == "x from").count(),
-        2,
-        "{:?}",
-        lines(&site, "ran")
+on_backends!(a_record_is_removed_when_no_host_has_listed_it_for_thirty_days);
+async fn a_record_is_removed_when_no_host_has_listed_it_for_thirty_days(site: Site) -> Result<()> {
+    let coordinator = election::connect(&site.url()).await?;
+    let line = |name: &str| job(name, &format!("echo $ELECT_TOKEN >> {name}"));
+    let first = start(&site, "a", &[], &["expired", "recent", "listed"].map(line).concat())?;
+    for name in ["expired", "recent", "listed"] {
+        has(&site, name, 1, "").await?;
+    }
+    first.signal(Signal::TERM)?;
+    first.ended().await?;
+    let queue = format!("{}.cron", name(&site));
+    let blocker = coordinator.elector(&queue)?.campaign(Candidate::new("blocker")?).await?;
+    for (name, days) in [("expired", 31), ("recent", 29), ("listed", 31)] {
+        let clock = WallClock::system();
+        clock.step_back(Duration::from_secs(days * 86_400));
+        schedule::retire(&*coordinator, &election(&site, name), Candidate::default(), &clock).await?;
+    }
+    let leader = start(&site, "a", &[], "# no jobs\n")?;
+    site.candidates(&queue, 2).await?;
+    let _stale = start(&site, "b", &[], &line("listed"))?;
+    site.candidates(&queue, 3).await?;
+    blocker.resign().await?;
+    assert!(leader.logs("removed the record").await?.contains("expired"));
+    for (name, is_kept) in [("expired", false), ("recent", true), ("listed", true)] {
+        assert_eq!(
+            !coordinator.checkpoint(&election(&site, name)).await?.value.is_empty(),
+            is_kept,
+            "{name}"
+        );
+    }
+    let next = coordinator.elector(&election(&site, "expired"))?.campaign(Candidate::default()).await?;
+    assert!(
+        next.token().get() > lines(&site, "expired")[0].parse()?,
+        "SAFETY BROKEN: the token has gone back"
     );
     Ok(())
 }
 
 #[tokio::test]
-async fn an_edited_line_repeats_the_tick_of_a_host_that_dies_while_it_waits() -> Result<()> {
+async fn the_hosts_log_has_commands_and_local_times_and_the_backend_has_no_command() -> Result<()> {
     let site = Site::any().await?;
-    let text = |form| format!("@every 1s echo $ELECT_TICK {form} >> ran; {UNTIL_GO}\n");
-    let first = start(&site, "a", &["--catch-up", "1000"], &text("old"))?;
-    first.prints("started").await?;
-    reload(&site, &first, "a", &text("new"))?;
-    first.logs("the job waits until").await?;
-    let second = start(&site, "b", &["--catch-up", "1000"], &text("new"))?;
-    second.logs("the job is retired when that process has stopped").await?;
-    first.signal(Signal::KILL)?;
-    let ran = has(&site, "ran", 2, "").await?;
-    assert_eq!(ran[0].replace("old", "new"), ran[1]);
+    let host = start(&site, "a", &[], "CRON_TZ=Asia/Tokyo\n@daily true hunter2\n@every 1s false hunter2\n")?;
+    assert!(host.logs("true hunter2").await?.contains("T00:00:00+09:00"), "{}", host.stderr());
+    assert!(host.logs("has failed").await?.contains("false hunter2"), "{}", host.stderr());
+    let (coordinator, queue) = (election::connect(&site.url()).await?, format!("{}.cron", name(&site)));
+    let stored = format!("{:?}", coordinator.candidates(&queue).await?);
+    assert!(stored.contains("Tokyo") && !stored.contains("hunter2"), "{stored}");
     Ok(())
-}
-
-#[tokio::test]
-async fn a_line_whose_name_goes_to_another_runs_in_one_form() -> Result<()> {
-    let site = Site::any().await?;
-    let command = "echo $ELECT_TICK $ELECT_ID >> ran";
-    let new = job("two", command) + &job("one", "true");
-    let first = start(&site, "a", &[], &job("one", command))?;
-    has(&site, "ran", 1, "a").await?;
-    let second = start(&site, "b", &[], &new)?;
-    second.logs("may be another form of it").await?;
-    has(&site, "ran", lines(&site, "ran").len() + 2, "").await?;
-    first.signal(Signal::TERM)?;
-    assert_once_each(&has(&site, "ran", 1, "b").await?);
-    Ok(())
-}
-
-#[tokio::test]
-async fn an_edited_line_waits_for_its_earlier_form_even_if_another_line_has_that_command() -> Result<()> {
-    let site = Site::any().await?;
-    let twin = format!("# elect: --name twin\n{RARELY} {UNTIL_GO}\n");
-    let host = start(&site, "a", &[], &format!("@every 1s {UNTIL_GO}\n{twin}"))?;
-    host.prints("started").await?;
-    reload(&site, &host, "a", &format!("@every 1s {UNTIL_GO}; true\n{twin}"))?;
-    host.logs("the job waits until").await.map(drop)
 }
 
 #[tokio::test]
@@ -558,42 +517,6 @@ async fn equal_commands_in_two_crontabs_have_a_record_each() -> Result<()> {
 }
 
 #[tokio::test]
-async fn a_line_with_another_command_and_schedule_runs_in_one_form_through_lost_sessions() -> Result<()> {
-    let site = Site::any().await?;
-    let (link, url) = site.proxied().await?;
-    let _old = start(&site, "a", &["--url", &url], "@every 2s echo $ELECT_TICK old >> ran\n")?;
-    has(&site, "ran", 1, "old").await?;
-    let new = start(&site, "b", &[], "@every 1s echo $ELECT_TICK new >> ran\n")?;
-    let forms = |ran: Vec<String>| {
-        assert_once_each(&ran);
-        let mut forms: Vec<_> = ran.iter().filter_map(|line| line.split(' ').nth(1)).collect();
-        forms.dedup();
-        forms.join(" ")
-    };
-    let more = async |form| {
-        let before = lines(&site, "ran").iter().filter(|line| line.ends_with(form)).count();
-        has(&site, "ran", before + 3, form).await.map(forms)
-    };
-    assert_eq!(more("old").await?, "old");
-    let waiting = status_until(&site, |status| status.stdout.contains("waits to begin")).await?;
-    assert!(!waiting.stdout.contains("has waited"), "{waiting:?}");
-    if need::has(Tool::Faketime) {
-        let mut status = site.elect(&["status", &format!("{}.cron", name(&site))]);
-        status.env("LD_PRELOAD", need::faketime().context("no libfaketime")?);
-        let later = finish(status.env("FAKETIME", "+11m").env("DONT_FAKE_MONOTONIC", "1")).await?;
-        assert!(later.code == Some(1) && later.stdout.contains("has waited to begin"), "{later:?}");
-    }
-    link.sever();
-    assert_eq!(more("new").await?, "old new");
-    link.heal().await?;
-    site.candidates(&format!("{}.cron", name(&site)), 2).await?;
-    assert_eq!(more("new").await?, "old new");
-    new.signal(Signal::TERM)?;
-    assert_eq!(more("old").await?, "old new old");
-    Ok(())
-}
-
-#[tokio::test]
 async fn status_is_red_for_a_failed_job_until_its_line_is_removed_and_without_hosts() -> Result<()> {
     let site = Site::any().await?.on_own_server().await?;
     let listing = async |code, text: &str| {
@@ -637,7 +560,10 @@ async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> 
     assert!(unknown.code == Some(125) && unknown.stderr.contains("one of x"), "{unknown:?}");
     let check =
         finish(crontab(&site, "a", &["--check"]).env_remove("ELECT_URL").env("TZ", "Asia/Tokyo")).await?;
-    assert_eq!(check.stdout.matches("-02-28T15:00:00Z").count(), 3, "{check:?}");
+    assert!(
+        check.stdout.matches("-02-29T00:00:00+09:00").count() == 3 && check.stdout.contains("mkdir lock"),
+        "{check:?}"
+    );
     let check = finish(crontab(&site, "a", &["--check"]).env("TZ", "Europe/Berlim")).await?;
     assert!(check.code == Some(125) && check.stderr.contains("a:2: this machine's time zone"), "{check:?}");
     Ok(())

@@ -134,6 +134,17 @@ impl Schedule {
         self.after(Tick::floor(time))
     }
 
+    /// Formats `tick` in the schedule's time zone, as in `2027-01-05T03:00:00+01:00`. The result parses as the same [`Tick`].
+    #[must_use]
+    pub fn in_zone(&self, tick: Tick) -> String {
+        match &self.rule {
+            Rule::Cron(_, zone) if self.text != self.expression() => {
+                tick.timestamp().display_with_offset(zone.to_offset(tick.timestamp())).to_string()
+            }
+            _ => tick.to_string(),
+        }
+    }
+
     pub(super) fn after(&self, time: Tick) -> Option<Tick> {
         let next = match &self.rule {
             Rule::Period { seconds } => time.plus(seconds - time.seconds_since(Tick::EPOCH) % seconds),

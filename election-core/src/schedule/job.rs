@@ -9,7 +9,6 @@ use futures::future::BoxFuture;
 
 use super::clock::WallClock;
 use super::expression::Schedule;
-use super::state::State;
 use super::tick::Tick;
 use crate::backoff::Backoff;
 use crate::candidate::ElectionName;
@@ -38,28 +37,17 @@ pub struct Job {
     pub(super) tolerance: Duration,
     pub(super) clock: WallClock,
     pub(super) leaves_between_ticks: bool,
-    pub(super) origin: Option<FindOrigin>,
-    pub(super) fingerprint: Option<u64>,
-}
-
-/// Where a job begins that is new or was retired. See [`Job::with_origin`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Origin {
-    /// The job has its first tick after this instant.
-    pub after: Tick,
-    /// A record to go on with, in place of the job's own: its cursor, its counts and its gaps.
-    /// What it says of ticks later than `after` is dropped, so those run again.
-    pub record: Option<State>,
+    pub(super) cutover: Option<ReadCutover>,
 }
 
 #[derive(Clone)]
-pub(super) struct FindOrigin(
-    pub(super) Arc<dyn Fn(Tick) -> BoxFuture<'static, Result<Origin>> + Send + Sync>,
+pub(super) struct ReadCutover(
+    pub(super) Arc<dyn Fn() -> BoxFuture<'static, Result<Option<Tick>>> + Send + Sync>,
 );
 
-impl fmt::Debug for FindOrigin {
+impl fmt::Debug for ReadCutover {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("FindOrigin")
+        f.write_str("ReadCutover")
     }
 }
 
@@ -80,8 +68,7 @@ impl Job {
             tolerance: Duration::from_secs(10),
             clock: WallClock::system(),
             leaves_between_ticks: false,
-            origin: None,
-            fingerprint: None,
+            cutover: None,
         })
     }
 
@@ -159,26 +146,20 @@ impl Job {
         Self { clock, ..self }
     }
 
-    /// Sets where the job begins, if it is new or was [retired](super::retire). By default it has its first tick after
-    /// about the time when it was started, and keeps its own record.
+    /// Sets a function that returns the job's *cutover*: the instant at which this job, with this schedule, was put in force.
+    /// Ticks up to that instant do not run, and later ticks [are made up](Self::with_catch_up) if they were missed.
     ///
-    /// The leader that finds the job so calls `origin` with that time. No tick runs until that has returned, so it can
-    /// wait for a job that this one replaces, and begin after the tick to which that [has come](super::State::handled). Ticks between
-    /// the origin and the present count as [missed](Self::with_catch_up).
+    /// Use this for a set of jobs that changes over time, such as a crontab. Without a cutover, or if the function returns
+    /// `None`, a new or [retired](super::retire) job begins with its next tick.
     ///
-    /// The call is dropped if the leadership ends, and the next leader makes it again. After a retryable error it is
-    /// repeated, and any other ends the job in this process.
-    pub fn with_origin<F>(self, origin: impl Fn(Tick) -> F + Send + Sync + 'static) -> Self
+    /// Each new leader calls `cutover` before it runs a tick, so the function can delay a job that is not in force. The
+    /// call is dropped if the leadership ends or the job stops. It is repeated after a retryable error, and any other
+    /// error ends the job in this process.
+    pub fn with_cutover<F>(self, cutover: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
-        F: Future<Output = Result<Origin>> + Send + 'static,
+        F: Future<Output = Result<Option<Tick>>> + Send + 'static,
     {
-        Self { origin: Some(FindOrigin(Arc::new(move |default| origin(default).boxed()))), ..self }
-    }
-
-    /// Sets a number that is [saved in the record](State::fingerprint), such as a checksum of what the job does. By
-    /// that, a job with another name can find the record [to begin with](Self::with_origin).
-    pub fn with_fingerprint(self, fingerprint: u64) -> Self {
-        Self { fingerprint: Some(fingerprint), ..self }
+        Self { cutover: Some(ReadCutover(Arc::new(move || cutover().boxed()))), ..self }
     }
 
     /// Leaves the election while the next tick is more than four TTLs and 80 s away, so that an idle job costs no

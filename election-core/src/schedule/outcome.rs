@@ -116,6 +116,17 @@ impl Gap {
         Self { first: tick, last: tick, reason }
     }
 
+    /// Returns a sentence about the gap, with each tick formatted by `show`.
+    pub(super) fn describe(&self, show: impl Fn(Tick) -> String) -> String {
+        let (first, last, reason) = (show(self.first), show(self.last), self.reason);
+        match (first == last, reason.outcome()) {
+            (true, Outcome::Failed) => format!("the tick {first} has failed ({reason})"),
+            (true, outcome) => format!("the tick {first} was {outcome} ({reason})"),
+            (false, Outcome::Failed) => format!("the ticks from {first} to {last} have failed ({reason})"),
+            (false, outcome) => format!("the ticks from {first} to {last} were {outcome} ({reason})"),
+        }
+    }
+
     pub(super) fn contains(&self, tick: Tick) -> bool {
         (self.first..=self.last).contains(&tick)
     }
@@ -123,14 +134,7 @@ impl Gap {
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { first, last, reason } = self;
-        match (first == last, reason.outcome()) {
-            (true, Outcome::Failed) => write!(f, "the tick {first} has failed"),
-            (true, outcome) => write!(f, "the tick {first} was {outcome}"),
-            (false, Outcome::Failed) => write!(f, "the ticks from {first} to {last} have failed"),
-            (false, outcome) => write!(f, "the ticks from {first} to {last} were {outcome}"),
-        }?;
-        write!(f, " ({reason})")
+        f.write_str(&self.describe(|tick| tick.to_string()))
     }
 }
 

@@ -47,7 +47,7 @@ impl Job {
             tracing::warn!(
                 %tick, %next, schedule = %self.schedule,
                 "the tick that is due is long past, and the next is near: if a crontab or a timer has started this \
-                 process, give both the same schedule and time zone (--time-zone)"
+                 process, use the same schedule and time zone there and in the job"
             );
         }
     }
@@ -56,14 +56,12 @@ impl Job {
     pub(super) fn unscheduled(&self) -> State {
         let mut state = State::new(&self.schedule, Tick::EPOCH);
         (state.is_retired, state.tolerance) = (true, self.tolerance.as_secs());
-        state.fingerprint = self.fingerprint;
-        state.lineage = self.fingerprint.map(|_| crc32fast::hash(self.election.as_str().as_bytes()));
         state
     }
 
     /// Makes a loaded state this job's. A changed schedule has no ticks of its own up to `origin`.
     pub(super) fn adopt(&self, election: &str, state: &mut State, origin: Tick) {
-        (state.tolerance, state.fingerprint) = (self.tolerance.as_secs(), self.fingerprint);
+        state.tolerance = self.tolerance.as_secs();
         let schedule = self.schedule.to_string();
         if let Some(warning) = self.other_zone_rules(state) {
             tracing::warn!(election, schedule, "{warning}");

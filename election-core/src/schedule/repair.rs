@@ -34,7 +34,8 @@ impl Rerun {
         Self { tick, is_forced: false }
     }
 
-    /// Runs the tick even if it has finished, [may have](super::Reason::is_in_doubt), or is too old for that to be known.
+    /// Runs the tick even if it has finished, [may have](super::Reason::is_in_doubt), was started by a process that has
+    /// since died, or is too old for its outcome to be known.
     pub fn force(self) -> Self {
         Self { is_forced: true, ..self }
     }
@@ -45,7 +46,7 @@ impl Rerun {
         let state = state.ok_or_else(|| {
             refused("no job has run in this election: check its name, which `elect status` lists".into())
         })?;
-        if !state.is_done_with(tick) {
+        if tick > state.handled {
             return Err(refused(format!(
                 "the tick {tick} has no outcome yet, so the schedule may still run it: wait for that, or name one that \
                  `elect status` lists"
@@ -56,6 +57,9 @@ impl Rerun {
             _ if self.is_forced => return Ok(state),
             _ if !schedule.names(tick) && gap.is_none_or(|gap| ![gap.first, gap.last].contains(&tick)) => {
                 format!("{tick} is not a tick of \"{schedule}\"")
+            }
+            _ if !state.is_done_with(tick) => {
+                format!("the tick {tick} has no outcome yet: it still runs, or its process has died")
             }
             Some(gap) if !gap.reason.is_in_doubt() => return Ok(state),
             Some(gap) => format!("{}, so its work may be done", Gap::of(tick, gap.reason)),
@@ -110,8 +114,8 @@ pub async fn rewind(
     edit(coordinator, election, candidate, clock, advice, mend).await
 }
 
-/// Records that no process runs a job any more, so that it is not reported as failed or overdue. Returns `false` if it
-/// was retired already and has no tick half done, or if it has no record.
+/// Records that no process runs a job any more, so that it is not reported as failed or overdue, and sets
+/// [`State::retired_at`] to the current time of `clock`. A job without a record is left alone.
 ///
 /// The record and the cursor are kept. A tick that is half done counts as interrupted. If the job is started again, it
 /// begins with its next tick. This campaigns, so it waits until the job's processes have stopped.
@@ -121,30 +125,25 @@ pub async fn rewind(
 ///
 /// # Cancel safety
 /// If the future is dropped, the job may or may not be retired.
-pub async fn retire(coordinator: &dyn Coordinator, election: &str, candidate: Candidate) -> Result<bool> {
-    let is_retired =
-        |state: &State| state.is_retired && state.waiting_since.is_none() && state.unfinished().is_none();
-    if read(coordinator, election).await?.0.is_none_or(|state| is_retired(&state)) {
-        return Ok(false);
-    }
-    let clock = WallClock::system();
+pub async fn retire(
+    coordinator: &dyn Coordinator,
+    election: &str,
+    candidate: Candidate,
+    clock: &WallClock,
+) -> Result<()> {
     let retire = |state: &mut State| {
-        if is_retired(state) {
-            return None;
-        }
         if let Some(last) = state.unfinished() {
             state.conclude(last, Err(Reason::CutShort));
-            report::gap(election, Gap::of(last.tick, Reason::CutShort), 1);
+            report::gap(election, state.parsed_schedule().as_ref(), Gap::of(last.tick, Reason::CutShort), 1);
         }
         if let Some(tick) = state.next_tick().filter(|tick| tick.time() <= clock.now()) {
-            tracing::warn!(election, %tick, "the job is retired, and leaves this tick and later ones to any job that replaces it");
+            tracing::warn!(election, %tick, "the job is retired, and does not run this tick or any later one");
         }
-        (state.is_retired, state.retired_at, state.waiting_since) =
-            (true, Some(Tick::floor(clock.now())), None);
+        (state.is_retired, state.retired_at) = (true, Some(Tick::floor(clock.now())));
         Some(())
     };
     let advice = "the job is retired when that process has stopped running it";
-    Ok(edit(coordinator, election, candidate, &clock, advice, retire).await?.is_some())
+    edit(coordinator, election, candidate, clock, advice, retire).await.map(drop)
 }
 
 /// Changes the record as the leader, unless `change` returns `None`. While another leads, it logs that with `advice`.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use metrics::{counter, gauge};
 use tokio::time::sleep;
 
+use super::expression::Schedule;
 use super::job::Job;
 use super::outcome::{Counts, Gap, Outcome};
 use super::tick::Tick;
@@ -28,17 +29,19 @@ pub(super) fn begin(election: &str) {
     Counts::default().by_outcome().into_iter().for_each(|(outcome, zero)| count(election, outcome, zero));
 }
 
-pub(super) fn waiting(election: &str, tick: Tick) {
-    tracing::info!(election, %tick, "waiting for the next tick");
+pub(super) fn waiting(election: &str, schedule: &Schedule, tick: Tick) {
+    tracing::info!(election, tick = %schedule.in_zone(tick), "waiting for the next tick");
 }
 
-pub(super) fn finished(election: &str, tick: Tick, attempts: u32) {
-    tracing::info!(election, %tick, attempts, "the tick has finished");
+pub(super) fn finished(election: &str, schedule: &Schedule, tick: Tick, attempts: u32) {
+    tracing::info!(election, tick = %schedule.in_zone(tick), attempts, "the tick has finished");
     count(election, Outcome::Finished, 1);
 }
 
-pub(super) fn gap(election: &str, gap: Gap, ticks: u64) {
+pub(super) fn gap(election: &str, schedule: Option<&Schedule>, gap: Gap, ticks: u64) {
     let outcome = gap.reason.outcome();
+    let gap =
+        gap.describe(|tick| schedule.map_or_else(|| tick.to_string(), |schedule| schedule.in_zone(tick)));
     if outcome == Outcome::Failed {
         tracing::error!(election, %outcome, ticks, "{gap}");
     } else {
@@ -67,7 +70,7 @@ pub(super) async fn long_run(election: &str, job: &Job, tick: Tick) -> Infallibl
         running += pause;
         pause = running.min(HOUR);
         let time = humantime::format_duration(running);
-        tracing::warn!(election, %tick, "the tick still runs after {time}, and no other starts before it ends{advice}");
+        tracing::warn!(election, tick = %job.schedule.in_zone(tick), "the tick still runs after {time}, and no other starts before it ends{advice}");
     }
 }
 

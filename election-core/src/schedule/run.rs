@@ -258,18 +258,6 @@ impl Run {
         self.0.exit_code.get_or_init(|| code);
     }
 
-    /// [Retires](super::retire) the job while this attempt goes on, so that a job which replaces it need not wait. The
-    /// outcome is still saved. If any process goes on with the job, that begins at its [origin](super::Job::with_origin).
-    ///
-    /// # Errors
-    /// As [`save_cursor`](Self::save_cursor).
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the retirement may be saved, and be undone by the next save.
-    pub async fn retire(&self) -> Result<()> {
-        self.save("retire the job", |state| state.is_retired = true).await
-    }
-
     /// For a supervisor that has had to kill the work: the attempt counts as one that has crashed, whatever it returns.
     #[doc(hidden)]
     pub fn abandon(&self) {
@@ -307,26 +295,21 @@ impl Run {
                 cursor.len()
             )));
         }
-        self.save("save the cursor", |state| (state.cursor, state.cursor_may_be_stale) = (cursor, false))
-            .await
-    }
-
-    fn error(&self, kind: Kind) -> Error {
-        Error::new(kind, Operation::Checkpoint).with_election(self.leadership().election())
-    }
-
-    async fn save(&self, action: &str, change: impl FnOnce(&mut State)) -> Result<()> {
         let saved = self.0.store.update(|state| {
             if self.0.ending.get().is_some() {
                 return Err(self.error(Kind::Refused).with_message(format!(
-                    "the attempt at {} has ended: {action} before the work returns",
+                    "the attempt at {} has ended: save the cursor before the work returns",
                     self.tick()
                 )));
             }
-            change(state);
+            (state.cursor, state.cursor_may_be_stale) = (cursor, false);
             Ok(())
         });
         // If the leadership has ended, this error tells the work to stop, as a failed check does.
         saved.await.inspect_err(|_| _ = self.leadership().claim().check())
+    }
+
+    fn error(&self, kind: Kind) -> Error {
+        Error::new(kind, Operation::Checkpoint).with_election(self.leadership().election())
     }
 }

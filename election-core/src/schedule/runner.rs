@@ -76,8 +76,6 @@ pub(super) struct Runner<'a> {
     seen: Mutex<Option<State>>,
     /// The attempt that this process last postponed after an outage. It postpones each attempt only once.
     postponed: Mutex<Option<LastTick>>,
-    /// For a run by hand: whether the job was not retired when this process began to wait.
-    has_seen_schedule: Mutex<bool>,
     activity: watch::Sender<Activity>,
     /// Why it campaigns no more: its goal is reached or out of reach, or an error that no retry mends.
     end: Mutex<Option<Result<()>>>,
@@ -106,7 +104,6 @@ impl<'a> Runner<'a> {
             latest: Mutex::default(),
             seen: Mutex::default(),
             postponed: Mutex::default(),
-            has_seen_schedule: Mutex::default(),
             activity: watch::Sender::new(Activity::Waiting),
             end: Mutex::default(),
             ended: Notify::new(),

@@ -138,7 +138,6 @@ impl Job {
                     job.schedule
                 ))
             })?;
-            job.warn_if_out_of_step(tick);
             let runner = Runner::new(&job, Goal::One(tick), candidate, work);
             runner.run(None, shutdown).await?;
             Ok(if runner.has_finished(tick) { Once::Ran(tick) } else { Once::AlreadyDone(tick) })
@@ -165,9 +164,10 @@ impl Job {
     /// # Errors
     /// - [`Refused`](Kind::Refused) if:
     ///   - the attempt fails or is interrupted;
-    ///   - the tick has no outcome yet, so the schedule may still run it;
+    ///   - the schedule has not started or skipped the tick yet;
     ///   - another tick is partly done, and the job has a saved cursor;
-    ///   - the rerun is not [forced](Rerun::force), and the tick has finished, may have, or is not in the schedule.
+    ///   - the rerun is not [forced](Rerun::force), and the tick has finished, may have, has no outcome yet, or is not
+    ///     in the schedule.
     /// - [`Closed`](Kind::Closed) if the shutdown came first.
     /// - Those of [`lead_until`](Self::lead_until).
     ///

@@ -43,24 +43,13 @@ pub struct State {
     /// The latest call of the work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_run: Option<LastRun>,
-    /// Whether no process runs the schedule: the job is [retired](super::retire), has only been
-    /// [run by hand](super::Job::run_now), or waits for its [origin](super::Job::with_origin). A
-    /// [last run](super::Run::retire) may still go on.
+    /// Whether no process runs the schedule: the job is [retired](super::retire), or has only been
+    /// [run by hand](super::Job::run_now).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_retired: bool,
-    /// When [`retire`](super::retire) has retired the job, if it has not begun again. [`Run::retire`](super::Run::retire) does
-    /// not set it.
+    /// When the job was last [retired](super::retire), unless it has been started again since.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired_at: Option<Tick>,
-    /// Since when the job has waited for its [origin](super::Job::with_origin), if that takes more than a second.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub waiting_since: Option<Tick>,
-    /// See [`Job::with_fingerprint`](super::Job::with_fingerprint).
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub fingerprint: Option<u64>,
-    /// With a fingerprint: a checksum of the election in which this record began. Its [copies](super::Origin::record) keep it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub lineage: Option<u32>,
     /// See [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub cursor_may_be_stale: bool,
@@ -209,9 +198,6 @@ impl State {
             last_run: None,
             is_retired: false,
             retired_at: None,
-            waiting_since: None,
-            fingerprint: None,
-            lineage: None,
             cursor_may_be_stale: false,
             cursor: Bytes::new(),
             handled,
@@ -230,7 +216,7 @@ impl State {
             || self.change.is_some_and(|change| change.to == schedule.checksum() && tick <= change.at)
     }
 
-    /// Returns whether its schedule has ever begun. It has not if the job has only been run by hand, or only waited.
+    /// Returns whether its schedule has ever begun. It has not if the job has only been run by hand.
     #[must_use]
     pub fn was_scheduled(&self) -> bool {
         self.handled > Tick::EPOCH
@@ -365,16 +351,6 @@ impl State {
         if same <= now {
             self.local_time = self.local_time.and(Some((same, done)));
         }
-    }
-
-    /// Becomes `record`, without its ticks later than `after`. The doubts of both remain.
-    pub(super) fn take_over(&mut self, mut record: Self, after: Tick) {
-        if record.handled > after {
-            record.rewind(after);
-        }
-        record.in_doubt = record.in_doubt.max(self.in_doubt);
-        record.cursor_may_be_stale |= self.cursor_may_be_stale;
-        *self = record;
     }
 
     /// Keeps what a load has said of lost saves, because after the next save it says so no more.

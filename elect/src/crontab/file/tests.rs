@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use super::*;
-use crate::crontab::edits::Likeness;
 
 fn source() -> Source {
     let defaults = Comment::parse_from(["--timeout", "1h"]).options;
@@ -95,21 +94,4 @@ fn options_and_zones_apply_to_their_lines() {
     assert_eq!(b.job.schedule.to_string(), "CRON_TZ=Asia/Tokyo @midnight");
     assert_eq!((c.name(), &c.job.schedule), ("c", &Schedule::every(Duration::from_secs(90)).unwrap()));
     assert!(c.job.retries && c.job.options == Comment::parse_from(["--attempts=2", "--timeout=5s"]).options);
-}
-
-#[test]
-fn a_job_may_be_an_earlier_form_of_a_line_with_its_command_program_or_schedule() {
-    let old = &lines("@daily ./backup.sh all\n@hourly ./backup.sh all\n")[0];
-    let (schedule, program) = (checksum(&old.job.schedule.to_string()), checksum(old.program()) as u16);
-    let likeness = |text: &str| Likeness::of(&lines(text)[0], old.name(), schedule, None);
-    let rising = [
-        "@weekly report\n",
-        "@daily report\n",
-        "@weekly /opt/backup.sh\n",
-        "# elect: --name backup\n@daily pg_dump\n",
-        "# elect: --name named\n@weekly ./backup.sh all\n",
-    ]
-    .map(likeness);
-    assert!(!rising[0].is_any() && rising.is_sorted_by(|less, more| less < more), "{rising:?}");
-    assert_eq!(Likeness::of(&lines("@weekly backup\n")[0], "nightly", schedule, Some(program)), rising[2]);
 }

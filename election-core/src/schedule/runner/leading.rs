@@ -1,6 +1,5 @@
 //! What a job's process does while it leads.
 
-use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -11,12 +10,11 @@ use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
 use super::{Activity, Goal, READ_CLOCK_EVERY, Runner, STARTING};
-use crate::checkpoint::Checkpoint;
 use crate::clock::rounded;
 use crate::error::{Kind, Result};
 use crate::failure::{Declined, Failure};
 use crate::leadership::LeadershipHandle;
-use crate::schedule::job::{FindOrigin, Origin};
+use crate::schedule::job::ReadCutover;
 use crate::schedule::outcome::{Gap, Reason};
 use crate::schedule::plan::Plan;
 use crate::schedule::repair::Rerun;
@@ -79,12 +77,13 @@ impl Runner<'_> {
     /// Loads the state, and makes it this leadership's.
     async fn load(&self, leadership: LeadershipHandle) -> Result<Store> {
         expect_progress(&leadership, Duration::ZERO);
+        let cutover = self.cutover(&leadership).await?;
         let checkpoint = retry(|| leadership.load_checkpoint()).await?;
         let loaded = State::read(&checkpoint)?;
         let now = self.job.now();
         let mut state = match self.goal {
-            Goal::Every => self.adopt(&leadership, &checkpoint, loaded, now).await?,
-            Goal::One(tick) => self.adopt(&leadership, &checkpoint, loaded, tick.minus(1)).await?,
+            Goal::Every => self.adopt(loaded, now, cutover),
+            Goal::One(tick) => self.adopt(loaded, tick.minus(1), cutover),
             Goal::Again(rerun) => self.permit(rerun, loaded)?,
             Goal::Now => loaded.unwrap_or_else(|| self.job.unscheduled()),
         };
@@ -98,14 +97,18 @@ impl Runner<'_> {
         Store::create(leadership, state).await
     }
 
-    /// A new or changed schedule begins after `origin`, but a new one has the ticks for which this process has waited.
-    async fn adopt(
-        &self,
-        leadership: &LeadershipHandle,
-        checkpoint: &Checkpoint,
-        loaded: Option<State>,
-        origin: Tick,
-    ) -> Result<State> {
+    /// Calls the function of [`with_cutover`](crate::schedule::Job::with_cutover), unless this is a run by hand.
+    async fn cutover(&self, leadership: &LeadershipHandle) -> Result<Option<Tick>> {
+        let (Some(ReadCutover(read)), Goal::Every | Goal::One(_)) = (&self.job.cutover, self.goal) else {
+            return Ok(None);
+        };
+        // A cutover from a clock that was ahead must not put the saved tick in the future.
+        Ok(leadership.idle(retry(|| read())).await??.map(|cutover| cutover.min(self.job.now())))
+    }
+
+    /// Makes a loaded record this job's. A new or changed schedule begins after the cutover, or else after `origin`. A new
+    /// job also gets the ticks for which this process has waited.
+    fn adopt(&self, loaded: Option<State>, origin: Tick, cutover: Option<Tick>) -> State {
         let job = self.job;
         // A tick in the future may have been rewound.
         let is_past = |tick: &Tick| *tick <= job.now().plus(job.tolerance.as_secs());
@@ -114,61 +117,34 @@ impl Runner<'_> {
         let mut state = loaded.unwrap_or_else(|| job.unscheduled());
         let was_scheduled = state.was_scheduled();
         if state.is_retired {
-            let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
-            // While it was retired, another job may have done its work.
-            let default = if was_scheduled { origin } else { concluded.unwrap_or(started).min(origin) };
-            let Origin { after, record } =
-                self.ask_for_origin(leadership, checkpoint, &state, default).await?;
-            if let Some(record) = record {
-                state.take_over(record, after);
-            }
-            (state.is_retired, state.retired_at, state.waiting_since) = (false, None, None);
-            if let Some(from) = state.next_tick().filter(|next| state.was_scheduled() && *next <= after) {
+            let after = if was_scheduled {
+                cutover.unwrap_or(origin)
+            } else {
+                let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
+                let default = concluded.unwrap_or(started).min(origin);
+                // A job without a record long after its cutover has lost that record, and its ticks may have run.
+                cutover.filter(|cutover| default <= cutover.plus(job.tolerance.as_secs())).unwrap_or(default)
+            };
+            (state.is_retired, state.retired_at) = (false, None);
+            if let Some(from) = state.next_tick().filter(|next| was_scheduled && *next <= after) {
                 tracing::warn!(election = self.election, %from, "the job was retired, and its ticks since then are not made up");
             }
             state.switch_to(&job.schedule, after);
         }
         self.restore_lost_results(&mut state);
-        job.adopt(self.election, &mut state, origin);
+        // The job was taken out of force and put back before it could be retired. The ticks in between are not its own.
+        if let Some(cutover) = cutover.filter(|cutover| state.handled < *cutover)
+            && state.schedule == job.schedule.to_string()
+        {
+            state.switch_to(&job.schedule, cutover);
+        }
+        job.adopt(self.election, &mut state, cutover.unwrap_or(origin));
         state.is_resident = self.goal == Goal::Every && !job.leaves_between_ticks;
         if let Some(seen) = seen.filter(|seen| !was_scheduled || state.handled < *seen) {
             tracing::warn!(election = self.election, %seen, "the job's record is gone, or older than this process has seen it");
             state.doubt_until(job.now());
         }
-        Ok(state)
-    }
-
-    /// Makes the call of [`with_origin`](crate::schedule::Job::with_origin), which may take any time.
-    async fn ask_for_origin(
-        &self,
-        leadership: &LeadershipHandle,
-        checkpoint: &Checkpoint,
-        retired: &State,
-        default: Tick,
-    ) -> Result<Origin> {
-        let Some(FindOrigin(origin)) = &self.job.origin else {
-            return Ok(Origin { after: default, record: None });
-        };
-        let mut retired = retired.clone();
-        retired.doubt_if_stale(checkpoint, self.job.now());
-        retired.waiting_since.get_or_insert(self.job.now());
-        let wait = async {
-            sleep(STARTING).await;
-            // Without a save, waiting processes would take this leader for one that runs no job.
-            Store::create(leadership.clone(), retired).await?;
-            leadership.turn_requested().await;
-            leadership.grant_turn();
-            pending().await
-        };
-        expect_progress(leadership, Duration::MAX);
-        let origin = tokio::select! {
-            biased;
-            loss = leadership.lost() => Err(loss.into()),
-            origin = retry(|| origin(default)) => origin,
-            failed = wait => failed,
-        };
-        expect_progress(leadership, Duration::ZERO);
-        origin
+        state
     }
 
     /// Runs ticks until the leadership ends, which is an error, or until this process should resign.
@@ -190,7 +166,7 @@ impl Runner<'_> {
         loop {
             expect_progress(&store.leadership, Duration::ZERO);
             let state = store.state();
-            if state.is_retired || state.tick_in_future(self.job.clock.now()).is_some() {
+            if state.tick_in_future(self.job.clock.now()).is_some() {
                 return Ok(());
             }
             *self.seen.lock() = Some(state.clone());
@@ -267,7 +243,7 @@ impl Runner<'_> {
             if let Some(tick) = next
                 && logged.replace(tick) != next
             {
-                report::waiting(self.election, tick);
+                report::waiting(self.election, &job.schedule, tick);
             }
             let left = next.map(|next| next.time().duration_since(job.clock.now()).unwrap_or_default());
             store.leadership.sleep(left.unwrap_or(Duration::MAX).min(READ_CLOCK_EVERY)).await?;
@@ -283,7 +259,9 @@ impl Runner<'_> {
             }
         }
         store.save(|saved| *saved = next).await?;
-        plan.skipped.into_iter().for_each(|(gap, ticks)| report::gap(self.election, gap, ticks));
+        plan.skipped
+            .into_iter()
+            .for_each(|(gap, ticks)| report::gap(self.election, Some(&self.job.schedule), gap, ticks));
         self.report_progress(&store.state());
         undo_if_stopping(store, state).await?;
         Ok(started)
@@ -293,6 +271,9 @@ impl Runner<'_> {
     async fn attempt(&self, store: &Arc<Store>, started: LastTick) -> Run {
         let (job, election) = (self.job, self.election);
         let LastTick { tick, attempts: attempt, .. } = started;
+        if self.goal == Goal::One(tick) && attempt == 1 {
+            job.warn_if_out_of_step(tick);
+        }
         let key = if self.goal == Goal::Now { key_of_no_tick(job.clock.now()) } else { tick.to_string() };
         let run = Run::new(store.clone(), started, key, job.timeout);
         *self.latest.lock() = Some(run.clone());
@@ -328,6 +309,7 @@ impl Runner<'_> {
             sleep(store.leadership.timing().margin).await;
         }
 
+        let tick = job.schedule.in_zone(tick);
         let failed = |error: Failure| {
             tracing::error!(%election, %tick, attempt, %error, "the leader's work failed");
             Ending::Failed
@@ -410,8 +392,10 @@ impl Runner<'_> {
     ) -> Result<()> {
         save_end(store, run, |state| state.conclude(last, result)).await?;
         match result {
-            Ok(()) => report::finished(self.election, last.tick, last.attempts),
-            Err(reason) => report::gap(self.election, Gap::of(last.tick, reason), 1),
+            Ok(()) => report::finished(self.election, &self.job.schedule, last.tick, last.attempts),
+            Err(reason) => {
+                report::gap(self.election, Some(&self.job.schedule), Gap::of(last.tick, reason), 1)
+            }
         }
         Ok(())
     }
@@ -432,19 +416,15 @@ impl Runner<'_> {
             return Ok(run);
         }
         let before = store.state();
-        if before.is_retired && *self.has_seen_schedule.lock() {
-            return Err(refused(
-                "the job was retired while this run waited, and another may have replaced it: run that"
-                    .into(),
-            ));
-        }
         if before.is_retired {
             tracing::warn!(
                 election = self.election,
                 "the job's schedule is not running: if a process has the job under another name, this run may overlap its ticks"
             );
         }
-        if let Some(other) = before.unfinished().filter(|_| !before.cursor.is_empty()) {
+        if let Some(other) =
+            before.unfinished().filter(|other| other.tick != started.tick && !before.cursor.is_empty())
+        {
             return Err(refused(format!(
                 "the tick {} is half done, and this run would share its cursor: let the job end that tick first",
                 other.tick
@@ -461,9 +441,14 @@ impl Runner<'_> {
 
     async fn run_again(&self, store: &Arc<Store>, Rerun { tick, .. }: Rerun) -> Result<()> {
         let started = store.state().next_attempt(tick);
-        let run = self
-            .attempt_once(store, started, |state| _ = state.set_outcome(started, Err(Reason::Rerun)))
-            .await?;
+        let start = |state: &mut State| {
+            // The rerun was forced, and no process is left to count the attempt that crashed.
+            if let Some(crashed) = state.unfinished().filter(|last| last.tick == tick) {
+                state.conclude(crashed, Err(Reason::CutShort));
+            }
+            state.set_outcome(started, Err(Reason::Rerun));
+        };
+        let run = self.attempt_once(store, started, start).await?;
         let result = match run.ending() {
             Some(Ending::Finished) => Ok(()),
             Some(Ending::Failed) => Err(Reason::Error),

@@ -44,14 +44,14 @@ impl Runner<'_> {
                 match self.goal {
                     Goal::Every => pending().await,
                     Goal::One(tick) => self.wait_for_tick(tick).await,
-                    Goal::Again(_) | Goal::Now => {
-                        let (state, _) = read(self.coordinator, self.election).await?;
-                        *self.has_seen_schedule.lock() |=
-                            state.as_ref().is_some_and(|state| !state.is_retired);
-                        if let Goal::Again(rerun) = self.goal {
-                            // A rerun that will be refused should move no leader.
-                            self.permit(rerun, state)?;
-                        }
+                    Goal::Again(rerun) => {
+                        // A rerun that will be refused should move no leader.
+                        self.permit(rerun, read(self.coordinator, self.election).await?.0)?;
+                        self.ask_for_turn().await
+                    }
+                    Goal::Now => {
+                        // The read fails if the checkpoint is not a job's, and then no leader should move either.
+                        read(self.coordinator, self.election).await?;
                         self.ask_for_turn().await
                     }
                 }

@@ -56,9 +56,7 @@ async fn a_retired_job_keeps_its_record_and_makes_up_no_tick() {
     let host = world.start(world.job(MINUTELY), take_20s);
     world.until(61).await;
     host.crash();
-    for is_news in [true, false] {
-        assert_eq!(retire(&*world.service.connect(), ELECTION, candidate()).await.unwrap(), is_news);
-    }
+    retire(&*world.service.connect(), ELECTION, candidate(), &world.clock()).await.unwrap();
     assert_eq!(world.state().await.due_tick(), None);
     world.until(200).await;
     let _host = world.start(world.job(MINUTELY), succeed);
@@ -136,68 +134,40 @@ async fn a_rewind_names_the_leader_whose_clock_is_still_ahead() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_job_that_replaces_another_neither_repeats_nor_loses_a_tick() {
-    // In the first case the new host's clock is behind, and in the second it comes late.
-    for (time, behind) in [(61, 5), (130, 0)] {
+async fn a_job_has_the_ticks_after_its_cutover() {
+    let hourly = "0 * * * *";
+    // The job's earlier schedule and whether it was retired, its cutover, and the ticks that it runs when started at 185.
+    for (before, is_retired, cutover, ticks) in [
+        (None, false, 179, vec![180]),
+        (None, false, 180, vec![]),
+        // The record was lost, so the ticks may have run.
+        (None, false, 100, vec![]),
+        (Some(MINUTELY), false, 0, vec![60, 120, 180]),
+        (Some(MINUTELY), false, 130, vec![180]),
+        (Some(MINUTELY), true, 130, vec![180]),
+        (Some(hourly), false, 130, vec![180]),
+        // The cutover comes from a clock that is ahead.
+        (Some(MINUTELY), false, 9000, vec![]),
+    ] {
         let world = World::new();
-        let old = world.start(world.job(MINUTELY), succeed);
-        world.until(60).await;
-        old.stop().await;
-        world.until(time).await;
-        let job = Job { election: "new".parse().unwrap(), ..world.job(MINUTELY) };
-        job.clock.step_back(secs(behind));
-        let handled = world.state().await.handled;
-        let _new = world.start(
-            job.with_origin(move |_| async move { Ok(Origin { after: handled, record: None }) }),
-            succeed,
-        );
-        world.until(140).await;
-        assert_eq!(world.ticks(), [60, 120]);
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_job_goes_on_with_the_record_of_its_origin() {
-    // In the second case it repeats the last tick.
-    for (after, ticks, gaps) in [(60, vec![60], 1), (59, vec![60, 60], 0)] {
-        let world = World::new();
-        let old = world.start(world.job(MINUTELY).with_attempts(1).with_fingerprint(1), async |run| {
-            run.save_cursor("7").await.unwrap();
-            Err("no")
-        });
-        world.until(61).await;
-        old.stop().await;
-        let origin = Origin { after: at(after), record: Some(world.state().await) };
-        let job = Job { election: "new".parse().unwrap(), ..world.job(MINUTELY).with_fingerprint(2) };
-        let _new = world.start(job.with_origin(move |_| std::future::ready(Ok(origin.clone()))), succeed);
-        world.until(70).await;
-        let new = State::read(&world.service.connect().checkpoint("new").await.unwrap()).unwrap().unwrap();
-        assert_eq!((world.ticks(), new.gaps.len(), &new.cursor[..]), (ticks, gaps, &b"7"[..]));
-        assert_eq!((world.state().await.fingerprint, new.fingerprint), (Some(1), Some(2)));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_job_that_is_retired_during_a_run_makes_up_no_tick() {
-    for crashes in [false, true] {
-        let world = World::new();
-        let host = world.start(world.job(MINUTELY), async |run| {
-            if run.tick() == at(60) {
-                run.retire().await.unwrap();
-                sleep(secs(130)).await;
-            }
-            Ok(())
-        });
-        world.until(100).await;
-        assert!(world.state().await.is_retired);
-        if crashes {
-            host.crash();
-            assert!(retire(&*world.service.connect(), ELECTION, candidate()).await.unwrap());
-            assert_eq!(world.last().await, (at(60), Outcome::Interrupted, 1));
-        } else {
-            world.until(240).await;
-            assert_eq!((world.ticks(), world.state().await.counts.finished), (vec![60, 240], 2));
+        if let Some(schedule) = before {
+            let old = world.start(world.job(schedule), succeed);
+            world.until(10).await;
+            old.stop().await;
         }
+        if is_retired {
+            retire(&*world.service.connect(), ELECTION, candidate(), &world.clock()).await.unwrap();
+        }
+        world.until(185).await;
+        let job =
+            world.job(MINUTELY).with_catch_up(9).with_cutover(move || async move { Ok(Some(at(cutover))) });
+        let _host = world.start(job, succeed);
+        world.until(240).await;
+        assert_eq!(
+            (world.ticks(), world.gaps().await),
+            ([ticks, vec![240]].concat(), vec![]),
+            "{before:?} {cutover}"
+        );
     }
 }
 
@@ -244,55 +214,4 @@ async fn a_job_that_moves_west_later_in_the_day_neither_runs_nor_reports_that_da
         let state = world.state().await;
         assert_eq!((world.ticks(), state.next_tick(), state.gaps), (ticks, Some(at(90_060)), vec![]));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_run_by_hand_is_refused_if_its_job_is_retired_while_it_waits() {
-    let world = World::new();
-    let host = world.start(world.job(MINUTELY), async |run| {
-        sleep(secs(20)).await;
-        run.retire().await.unwrap();
-        Ok(())
-    });
-    world.until(61).await;
-    let (work, operator) = (world.recorded(succeed), Candidate::new("operator").unwrap());
-    let by_hand =
-        world.spawn(world.job(MINUTELY), async move |job, told| job.run_now(told, operator, work).await);
-    by_hand.fails(Kind::Refused, "was retired while").await;
-    host.stop().await;
-    assert_eq!(world.ticks(), [60]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_job_waits_for_its_origin_through_a_crash_and_a_run_by_hand() {
-    let world = World::new();
-    let (began, asked) = (world.began, Arc::new(Mutex::new(Vec::new())));
-    let start = || {
-        let asked = asked.clone();
-        let job = world.job(MINUTELY).with_origin(move |default| {
-            asked.lock().push(default);
-            tokio::time::sleep_until(began + secs(200)).map(|()| Ok(Origin { after: at(120), record: None }))
-        });
-        world.start(job, succeed)
-    };
-    let first = start();
-    world.until(5).await;
-    let second = start();
-    world.until(100).await;
-    first.crash();
-    world.until(130).await;
-    let work = world.recorded(succeed);
-    let by_hand =
-        world.spawn(world.job(MINUTELY), async move |job, told| job.run_now(told, candidate(), work).await);
-    by_hand.exit().await.unwrap();
-    assert_eq!(world.state().await.waiting_since, Some(at(0)));
-    world.until(240).await;
-    assert_eq!(world.state().await.waiting_since, None);
-    second.stop().await;
-    // A job that has begun does not ask.
-    let _third = start();
-    world.until(300).await;
-    assert!(matches!(world.ticks()[..], [130..133, 180, 240, 300]), "{:?}", world.ticks());
-    assert_eq!(world.gaps().await, []);
-    assert_eq!(*asked.lock(), [at(0), at(5), at(5)]);
 }

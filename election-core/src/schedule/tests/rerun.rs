@@ -87,4 +87,9 @@ async fn a_rerun_leaves_the_cursor_to_a_tick_that_is_half_done() {
     world.until(61).await;
     host.crash();
     world.rerun(Rerun::of(at(0)), succeed).fails(Kind::Refused, "is half done").await;
+    // No process is left to finish that tick, so a forced rerun continues from its cursor.
+    world.rerun(Rerun::of(at(60)), succeed).fails(Kind::Refused, "its process has died").await;
+    let resume = async |run: Run| if run.cursor() == "half" { Ok(()) } else { Err("no cursor") };
+    world.rerun(Rerun::of(at(60)).force(), resume).exit().await.unwrap();
+    assert_eq!(world.last().await, (at(60), Outcome::Finished, 2));
 }

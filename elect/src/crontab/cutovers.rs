@@ -1,0 +1,73 @@
+//! [`Cutovers`]: the checkpoint of the hosts' election, which records since when each job has been in force.
+//!
+//! Each new leader saves it. A job that the previous leader also had, with the same schedule, keeps its cutover and
+//! therefore all its ticks. Every other job gets the current time: earlier ticks belong to the previous file.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use election::{
+    Coordinator, ElectionName, LeadershipHandle,
+    schedule::{Tick, WallClock},
+};
+use election_core::Backoff;
+use tokio::time::sleep;
+
+use super::file::checksum;
+use crate::crontab_hosts::{Jobs, MARK};
+
+/// Maps a checksum of a job's name and schedule to its cutover, in seconds since the Unix epoch. Zero marks a job of the
+/// crontab's first file, which has no cutover.
+///
+/// Each entry is stored as eight bytes after [`MARK`], so that the largest crontab fits into a checkpoint.
+struct Cutovers(BTreeMap<u32, u32>);
+
+impl Cutovers {
+    fn decode(value: &[u8]) -> Option<Self> {
+        let (words, _) = value.strip_prefix(MARK.as_bytes())?.as_chunks();
+        let entries = words.as_chunks().0.iter();
+        Some(Self(entries.map(|[key, time]| (u32::from_be_bytes(*key), u32::from_be_bytes(*time))).collect()))
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let words = self.0.iter().flat_map(|(key, time)| [key, time]);
+        MARK.bytes().chain(words.flat_map(|word| word.to_be_bytes())).collect()
+    }
+}
+
+fn key(name: &str, schedule: &str) -> u32 {
+    checksum(&format!("{name} {schedule}"))
+}
+
+/// Puts `jobs` in force.
+pub(super) async fn save(leadership: &LeadershipHandle, jobs: &Jobs) -> election::Result<()> {
+    let previous = Cutovers::decode(&leadership.load_checkpoint().await?.value);
+    let now = u32::try_from(Tick::floor(WallClock::system().now()).unix_seconds()).unwrap_or(u32::MAX);
+    let cutover = |key| previous.as_ref().map_or(0, |previous| previous.0.get(&key).copied().unwrap_or(now));
+    let keys = jobs.iter().map(|(name, job)| key(name, &job.schedule));
+    leadership.save_checkpoint(Cutovers(keys.map(|key| (key, cutover(key))).collect()).encode()).await
+}
+
+/// Waits until the checkpoint says that a job is in force, and returns its cutover.
+///
+/// A host starts a job when it sees it in the leader's value. That can be shortly before the leader's save, or long after
+/// another leader's if the host was cut off. In the second case the host soon sees the new leader, and stops the job.
+pub(super) async fn wait_for(
+    coordinator: &dyn Coordinator,
+    hosts: &ElectionName,
+    name: &str,
+    schedule: &str,
+) -> election::Result<Option<Tick>> {
+    let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
+    loop {
+        let saved = Cutovers::decode(&coordinator.checkpoint(hosts.as_str()).await?.value);
+        match saved.map(|saved| saved.0.get(&key(name, schedule)).copied()) {
+            // Without a checkpoint there has been no cutover, or the service has lost it. Neither may stop the jobs.
+            None | Some(Some(0)) => return Ok(None),
+            Some(Some(time)) => return Ok(Some(Tick::floor(UNIX_EPOCH + Duration::from_secs(time.into())))),
+            Some(None) => sleep(backoff.next_delay()).await,
+        }
+    }
+}
