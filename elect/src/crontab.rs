@@ -35,7 +35,7 @@ use file::{Line, Source};
 /// # elect: --name backup --timeout 1h --at-most-once
 ///
 /// Without a name, a line is known by its command: if that is edited, it is a new job. While the machines have different
-/// files, the file that has been loaded for longest stays in force.
+/// files, the leading machine's is in force. A machine passes the lead on when its file changes.
 ///
 /// As under cron, a command that fails is not tried again, unless it has --attempts or --retry-delay. A command that was
 /// interrupted is.

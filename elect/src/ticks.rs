@@ -168,13 +168,19 @@ impl Ticks {
             Some(hosts) => {
                 let (name, hosts) = (&election[hosts.len() + 1..], Hosts::read(coordinator, hosts).await?);
                 (
-                    hosts.in_force().map(|jobs| jobs.contains_key(name)),
+                    hosts.in_force().map(|jobs| jobs.get(name).map(|job| job.schedule.clone())),
                     NotInForce::find(&hosts, name, state.as_ref()),
                 )
             }
             None => (None, Vec::new()),
         };
-        if in_force == Some(true) && state.as_ref().is_none_or(|state| state.is_retired) {
+        // After a change of the schedule, the record keeps the previous one until its last run has ended.
+        let follows = |state: &State, schedule: &String| {
+            !state.is_retired && (state.schedule == *schedule || state.unfinished().is_some())
+        };
+        if let Some(Some(schedule)) = &in_force
+            && !state.as_ref().is_some_and(|state| follows(state, schedule))
+        {
             let problem = "a host has this job, but has saved no record of it: the host's log says why. A record that was \
                            removed is back within an hour";
             return Ok(Some(Self {
@@ -191,7 +197,7 @@ impl Ticks {
             return Ok(Some(Self { schedule, retired: true, not_in_force, ..Self::default() }));
         };
         // The record of a removed job is only retired when its last run has ended.
-        let retired = state.is_retired || (in_force == Some(false) && !state.is_resident);
+        let retired = state.is_retired || (in_force == Some(None) && !state.is_resident);
         let (now, next) = (WallClock::system().now(), state.next_tick().filter(|_| !retired));
         let period =
             next.zip(state.last).and_then(|(next, last)| next.time().duration_since(last.tick.time()).ok());

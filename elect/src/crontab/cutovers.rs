@@ -45,7 +45,9 @@ fn key(name: &str, schedule: &str) -> u32 {
 pub(super) async fn save(leadership: &LeadershipHandle, jobs: &Jobs) -> election::Result<()> {
     let previous = Cutovers::decode(&leadership.load_checkpoint().await?.value);
     let now = u32::try_from(Tick::floor(WallClock::system().now()).unix_seconds()).unwrap_or(u32::MAX);
-    let cutover = |key| previous.as_ref().map_or(0, |previous| previous.0.get(&key).copied().unwrap_or(now));
+    // An earlier leader's clock may have been ahead.
+    let kept = |previous: &Cutovers, key| previous.0.get(&key).map_or(now, |time| now.min(*time));
+    let cutover = |key| previous.as_ref().map_or(0, |previous| kept(previous, key));
     let keys = jobs.iter().map(|(name, job)| key(name, &job.schedule));
     leadership.save_checkpoint(Cutovers(keys.map(|key| (key, cutover(key))).collect()).encode()).await
 }

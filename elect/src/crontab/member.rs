@@ -1,6 +1,6 @@
 //! This host's part in the election of the hosts.
 //!
-//! A host rejoins the queue at the back when its file changes. So the file that has been loaded for longest leads, and a
+//! A host rejoins the queue at the back when its file changes. So a host with the previous file keeps leading, and a
 //! new file comes into force when the last host with the previous file has reloaded or left. The leader stores the
 //! [cutovers], and cleans up after removed jobs.
 
@@ -15,7 +15,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use election::{
-    Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle,
+    Candidate, Coordinator, ElectionName, ElectorExt, Kind, LeadershipHandle,
     schedule::{self, State, Tick, WallClock},
 };
 use election_core::{Backoff, backend::log_due};
@@ -177,7 +177,10 @@ impl Member<'_> {
     async fn clean_up(&self, in_force: &Jobs) {
         let failed = |error| tracing::warn!(%error, "cannot clean up the records of removed jobs");
         let own = self.election.as_str();
-        let read = tokio::try_join!(self.coordinator.elections(), Hosts::read(self.coordinator, own));
+        let read = tokio::try_join!(
+            self.coordinator.elections(),
+            self.coordinator.candidates(own).map_ok(Hosts::of)
+        );
         let Ok((elections, hosts)) = &read.map_err(failed) else { return };
         let jobs =
             elections.iter().map(ElectionName::as_str).filter(|election| hosts_of(election) == Some(own));
@@ -217,9 +220,10 @@ impl Member<'_> {
     }
 }
 
+/// Logs an error after which the request, or else the campaign, is repeated.
 fn unless_retryable<T>(result: election::Result<T>) -> election::Result<Option<T>> {
     match result {
-        Err(error) if error.is_retryable() => {
+        Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => {
             if log_due(&error.reason()) {
                 tracing::warn!(%error, "a request of the crontab failed, retrying");
             }

@@ -274,7 +274,7 @@ async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site)
     assert_once_each(&has(&site, "ran", 1, "new").await?);
     has(&site, "added", 1, "").await?;
     write(&site, "go", "")?;
-    let is_done = |status: &Ended| status.code == Some(0) && status.stdout.contains(RARELY);
+    let is_done = |status: &Ended| status.stdout.contains(RARELY) && !status.stdout.contains("not in force");
     let status = status_until(&site, |status| is_done(status) && !status.stdout.contains("fails")).await?;
     let long = status.stdout.lines().find(|line| line.contains(RARELY)).unwrap_or_default();
     assert!(long.contains(" 1 finished") && lines(&site, "long").len() == 1, "{status:?}");

@@ -102,8 +102,9 @@ impl Runner<'_> {
         let (Some(ReadCutover(read)), Goal::Every | Goal::One(_)) = (&self.job.cutover, self.goal) else {
             return Ok(None);
         };
-        // A cutover from a clock that was ahead must not put the saved tick in the future.
-        Ok(leadership.idle(retry(|| read())).await??.map(|cutover| cutover.min(self.job.now())))
+        // A cutover from a clock that was far ahead would keep the job from running until then.
+        let is_credible = |cutover: &Tick| *cutover <= self.job.now().plus(self.job.tolerance.as_secs());
+        Ok(leadership.idle(retry(|| read())).await??.filter(is_credible))
     }
 
     /// Makes a loaded record this job's. A new or changed schedule begins after the cutover, or else after `origin`. A new
@@ -136,6 +137,9 @@ impl Runner<'_> {
         if let Some(cutover) = cutover.filter(|cutover| state.handled < *cutover)
             && state.schedule == job.schedule.to_string()
         {
+            if let Some(from) = state.next_tick().filter(|next| *next <= cutover) {
+                tracing::warn!(election = self.election, %from, "the job was not in force, and its ticks since then are not made up");
+            }
             state.switch_to(&job.schedule, cutover);
         }
         job.adopt(self.election, &mut state, cutover.unwrap_or(origin));

@@ -147,7 +147,7 @@ async fn a_job_has_the_ticks_after_its_cutover() {
         (Some(MINUTELY), true, 130, vec![180]),
         (Some(hourly), false, 130, vec![180]),
         // The cutover comes from a clock that is ahead.
-        (Some(MINUTELY), false, 9000, vec![]),
+        (Some(MINUTELY), false, 9000, vec![60, 120, 180]),
     ] {
         let world = World::new();
         if let Some(schedule) = before {
