@@ -9,12 +9,6 @@ pub(crate) const BACKEND: &str = "kubernetes";
 
 pub(crate) const NO_CREDENTIAL: &str = "the kubeconfig's credential plugin printed no ExecCredential";
 
-const OVER_QUOTA: &str =
-    "the namespace's quota has no room: raise count/leases.coordination.k8s.io in its ResourceQuota";
-
-const FOREIGN: &str =
-    "the response is not an API server's: check the address, and the gateway in front of it";
-
 /// How rustls and OpenSSL reject a server's certificate. The application's client may use either.
 const UNTRUSTED: [&str; 2] = ["invalid peer certificate", "certificate verify failed"];
 
@@ -28,9 +22,13 @@ pub(crate) fn invalid(message: impl Into<String>) -> Error {
 
 /// Translates a response with an error status. `action` is what the request tried, as in "update leases".
 pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
+    let is_over_quota = code == 403 && message.contains(" quota: ");
     let (kind, advice) = match code {
         401 => (Kind::PermissionDenied, "the credentials were rejected: check the token or the kubeconfig"),
-        403 if message.contains(" quota: ") => (Kind::Unavailable, OVER_QUOTA),
+        403 if is_over_quota => (
+            Kind::Unavailable,
+            "the namespace's quota has no room: raise count/leases.coordination.k8s.io in its ResourceQuota",
+        ),
         // Only the authorizers speak of the user.
         403 if !message.contains("User \"") => {
             (Kind::PermissionDenied, "an admission policy forbids it, or the namespace is being deleted")
@@ -51,7 +49,7 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
         _ => (Kind::Unexpected, "unexpected status: check that the address is that of an API server"),
     };
     let message = message.trim().chars().take(500).collect();
-    error(kind, format!("cannot {action}: {advice}")).with_source(Status { code, message })
+    error(kind, format!("cannot {action}: {advice}")).with_source(Status { code, message, is_over_quota })
 }
 
 /// The source of an error that the API server has reported.
@@ -60,7 +58,13 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
 struct Status {
     code: u16,
     message: String,
+    is_over_quota: bool,
 }
+
+/// The source of an error that [`Failure::Foreign`] caused.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct ForeignResponse(String);
 
 /// Requests for a Lease that may be missing handle the status 404 themselves, so as an error it concerns the namespace.
 pub(crate) fn is_namespace_missing(error: &Error) -> bool {
@@ -92,7 +96,12 @@ impl Failure {
         let (kind, advice, cause) = match self {
             Self::Status { code, message } => return from_status(action, *code, message),
             Self::Malformed(cause) => (Kind::Unexpected, "a malformed request", cause),
-            Self::Foreign(cause) => (Kind::Unavailable, FOREIGN, cause),
+            Self::Foreign(cause) => {
+                let advice =
+                    "the response is not an API server's: check the address, and the gateway in front of it";
+                let source = ForeignResponse(with_causes(&**cause));
+                return error(Kind::Unavailable, format!("cannot {action}: {advice}")).with_source(source);
+            }
             Self::NoResponse(cause) if plugin_failure(&**cause).is_some() => {
                 (Kind::Unavailable, "there are no credentials", cause)
             }
@@ -125,11 +134,11 @@ pub(crate) fn is_transient(error: &Error) -> bool {
 }
 
 pub(crate) fn is_over_quota(error: &Error) -> bool {
-    error.reason().contains(OVER_QUOTA)
+    error.downcast_ref::<Status>().is_some_and(|status| status.is_over_quota)
 }
 
 pub(crate) fn is_foreign(error: &Error) -> bool {
-    error.reason().contains(FOREIGN)
+    error.downcast_ref::<ForeignResponse>().is_some()
 }
 
 /// Formats an error with its causes: hyper's own message is only "client error (Connect)".
