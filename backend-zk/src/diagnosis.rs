@@ -1,7 +1,7 @@
 //! Finds out why servers open no session, which the client library does not report.
 
-use std::io;
 use std::time::Duration;
+use std::{fmt, io};
 
 use election_core::clock::rounded;
 use election_core::{Error, Kind, Operation};
@@ -18,24 +18,59 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A server at its connection limit closes a new connection within this time, before any request.
 const IMMEDIATE_CLOSE: Duration = Duration::from_millis(100);
 
-const TLS_HINT: &str =
-    "if this is its TLS port, it needs zks://, certificates that have not expired, and a quorum";
+/// Why one server opens no session.
+#[derive(Debug)]
+enum Finding {
+    Slow,
+    TlsPort,
+    HandshakeFailed(String),
+    Other(String),
+}
 
-const HANDSHAKE_FAILED: &str = "fails the TLS handshake";
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Slow => f.write_str("answers, but opened no session in time"),
+            Self::TlsPort => f.write_str(
+                "does not answer in plain text: if this is its TLS port, it needs zks://, certificates that have not \
+                 expired, and a quorum",
+            ),
+            Self::HandshakeFailed(why) => write!(f, "fails the TLS handshake ({why})"),
+            Self::Other(text) => f.write_str(text),
+        }
+    }
+}
 
-const ALL_REFUSE: &str = "TLS fails with every server, so check ca, cert and key";
+/// The source of a connect timeout. It displays only the refusal, because the error's message lists the findings.
+#[derive(Debug)]
+struct Diagnosis {
+    is_slow: bool,
+    requires_tls: bool,
+    /// The error of the last attempt, unless that was retryable.
+    refusal: Option<Error>,
+}
 
-const SLOW: &str = "answers, but opened no session in time";
+impl fmt::Display for Diagnosis {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.refusal.as_ref().map_or(Ok(()), |refusal| write!(f, "{refusal}"))
+    }
+}
+
+impl std::error::Error for Diagnosis {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self.refusal.as_ref()?)
+    }
+}
 
 /// Whether a server works, and may only need more time.
 pub(crate) fn is_slow(error: &Error) -> bool {
-    error.reason().contains(SLOW)
+    error.downcast_ref::<Diagnosis>().is_some_and(|diagnosis| diagnosis.is_slow)
 }
 
 /// Whether a server appears to reject our clients because of TLS, and so may do so until a setting is changed. The
 /// client library does not report why it got no session.
 pub(crate) fn requires_tls(error: &Error) -> bool {
-    [TLS_HINT, ALL_REFUSE].iter().any(|sign| error.reason().contains(sign))
+    error.downcast_ref::<Diagnosis>().is_some_and(|diagnosis| diagnosis.requires_tls)
 }
 
 /// The error for a connect timeout of `limit`, with a diagnosis of each server.
@@ -49,29 +84,31 @@ pub(crate) async fn connect_timeout_error(
     let patience = DIAGNOSIS_TIMEOUT.max(config.session.timeout * 3 / 4);
     let found = join_all(config.servers.iter().map(async |server| {
         let found = timeout(patience, diagnose(connector, server)).await;
-        format!("{server} {}", found.unwrap_or(format!("does not answer within {:?}", rounded(patience))))
+        let found =
+            found.unwrap_or(Finding::Other(format!("does not answer within {:?}", rounded(patience))));
+        (format!("{server} {found}"), found)
     }));
-    let found = found.await;
-    if found.iter().all(|found| found.contains(HANDSHAKE_FAILED)) {
-        return Error::new(Kind::PermissionDenied, Operation::Connect)
-            .with_message(format!("{ALL_REFUSE}: {}", found.join("; ")));
-    }
-    let unavailable = Error::new(Kind::Unavailable, Operation::Connect).with_message(format!(
-        "no server of {} opened a session within {:?}: {}",
-        config.server_list(),
-        rounded(limit),
-        found.join("; ")
-    ));
-    match error {
-        Some(error) if !error.is_retryable() => unavailable.with_source(error),
-        _ => unavailable,
-    }
+    let (lines, found): (Vec<String>, Vec<Finding>) = found.await.into_iter().unzip();
+    let all_refuse = found.iter().all(|found| matches!(found, Finding::HandshakeFailed(_)));
+    let diagnosis = Diagnosis {
+        is_slow: found.iter().any(|found| matches!(found, Finding::Slow)),
+        requires_tls: all_refuse || found.iter().any(|found| matches!(found, Finding::TlsPort)),
+        refusal: error.filter(|error| !all_refuse && !error.is_retryable()),
+    };
+    let (kind, summary) = if all_refuse {
+        (Kind::PermissionDenied, "TLS fails with every server, so check ca, cert and key".to_owned())
+    } else {
+        let servers = config.server_list();
+        (Kind::Unavailable, format!("no server of {servers} opened a session within {:?}", rounded(limit)))
+    };
+    let message = format!("{summary}: {}", lines.join("; "));
+    Error::new(kind, Operation::Connect).with_message(message).with_source(diagnosis)
 }
 
-async fn diagnose(connector: &Connector, server: &str) -> String {
+async fn diagnose(connector: &Connector, server: &str) -> Finding {
     let addresses = lookup_host(server).await.map(Iterator::count);
     if !matches!(addresses, Ok(1..)) {
-        return "has a name that cannot be resolved".into();
+        return Finding::Other("has a name that cannot be resolved".into());
     }
     let answer = match TcpStream::connect(server).await {
         #[cfg(feature = "tls-aws-lc-rs")]
@@ -79,38 +116,41 @@ async fn diagnose(connector: &Connector, server: &str) -> String {
             Ok(stream) => status(stream).await,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error),
             Err(_) => {
-                return "closes the connection before the TLS handshake: is this its secureClientPort?"
-                    .into();
+                return Finding::Other(
+                    "closes the connection before the TLS handshake: is this its secureClientPort?".into(),
+                );
             }
         },
         Ok(stream) => status(stream).await,
-        Err(error) => return format!("cannot be reached ({error})"),
+        Err(error) => return Finding::Other(format!("cannot be reached ({error})")),
     };
     let answer = match &answer {
         Ok(Some(answer)) => answer.as_slice(),
         Ok(None) => {
-            return "closes every connection at once: has this host reached its maxClientCnxns (60 by default)?"
-                .into();
+            return Finding::Other(
+                "closes every connection at once: has this host reached its maxClientCnxns (60 by default)?"
+                    .into(),
+            );
         }
         // How rustls reports an invalid certificate, and the server's alert about ours.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
-            return format!("{HANDSHAKE_FAILED} ({error})");
+            return Finding::HandshakeFailed(error.to_string());
         }
         Err(_) => b"",
     };
     let says = |text: &str| answer.windows(text.len()).any(|part| part == text.as_bytes());
     if says("not currently serving") {
-        "has no quorum".into()
+        Finding::Other("has no quorum".into())
     } else if says("Zookeeper version") || says("whitelist") {
-        SLOW.into()
+        Finding::Slow
     } else if connector.config.tls.is_none()
         && (answer.first() == Some(&TLS_ALERT) || answer.is_empty() && speaks_tls(server).await)
     {
-        format!("does not answer in plain text: {TLS_HINT}")
+        Finding::TlsPort
     } else if answer.is_empty() {
-        "closes the connection without an answer".into()
+        Finding::Other("closes the connection without an answer".into())
     } else {
-        "is not a ZooKeeper server: check the port".into()
+        Finding::Other("is not a ZooKeeper server: check the port".into())
     }
 }
 
