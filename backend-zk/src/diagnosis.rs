@@ -58,7 +58,7 @@ impl fmt::Display for Diagnosis {
 
 impl std::error::Error for Diagnosis {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        Some(self.refusal.as_ref()?)
+        self.refusal.as_ref().map(|refusal| refusal as _)
     }
 }
 
