@@ -13,7 +13,6 @@ use tokio::time::sleep;
 use tonic::Code;
 
 use crate::backend::Etcd;
-use crate::session::Session;
 use crate::{error, record, servers};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -29,13 +28,13 @@ const MAX_WINDOW: Duration = Duration::from_secs(20);
 /// How often the revision is read during that time.
 const SAMPLES: u32 = 10;
 
-/// Checks the cluster periodically while the session has records, and logs the warning.
-pub(crate) async fn monitor(etcd: &Etcd, session: &Session) -> Infallible {
+/// Checks the cluster periodically while `election` returns an election of the session, and logs the warning.
+pub(crate) async fn monitor(etcd: &Etcd, election: impl Fn() -> Option<ElectionName>) -> Infallible {
     sleep(FIRST_CHECK).await;
     loop {
         let mut pause = 10 * MINUTE;
-        if let Some(record) = session.record(session.newest()) {
-            match check(etcd, &record.election).await {
+        if let Some(election) = election() {
+            match check(etcd, &election).await {
                 Ok(None) => {}
                 Ok(Some(warning)) => {
                     tracing::warn!("{warning}");

@@ -1,6 +1,7 @@
 //! The requests that we send to etcd. Each is written so that it is safe to retry.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use election_core::backend::Retry;
 use election_core::{Kind, Operation, Result};
@@ -8,6 +9,7 @@ use etcd_client::{
     Compare, CompareOp, GetOptions, GetResponse, KeyValue, LeaseGrantResponse, PutOptions, SortOrder,
     SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
+use futures::future::join_all;
 
 use crate::error;
 use crate::record::{self, Record, Version};
@@ -369,8 +371,18 @@ pub(crate) async fn grant(
         .await
 }
 
+/// Revokes leases. If that fails, they expire with their TTL.
+pub(crate) async fn revoke_all(servers: Arc<Servers>, timeouts: Timeouts, leases: Vec<i64>) -> Result<()> {
+    let revoked = join_all(leases.into_iter().map(|lease| revoke(&servers, timeouts, lease))).await;
+    let outcome = revoked.into_iter().collect();
+    if let Err(error) = &outcome {
+        tracing::debug!(%error, "cannot revoke a lease: it will expire with its TTL");
+    }
+    outcome
+}
+
 /// Revokes a lease, which deletes its keys. Succeeds if the lease does not exist.
-pub(crate) async fn revoke(servers: &Servers, timeouts: Timeouts, id: i64) -> Result<()> {
+async fn revoke(servers: &Servers, timeouts: Timeouts, id: i64) -> Result<()> {
     let response = servers
         .call(Operation::Close, timeouts, |client| {
             let mut lease = client.lease_client();

@@ -6,8 +6,8 @@ use std::time::Duration;
 use election_core::backend::{Revoke, malformed_handle};
 use election_core::{Operation, Result};
 
+use crate::requests;
 use crate::servers::{Servers, Timeouts, header};
-use crate::session;
 
 pub(crate) struct Revoker {
     pub(crate) servers: Arc<Servers>,
@@ -32,7 +32,7 @@ impl Revoke for Revoker {
     }
 
     async fn end(&self, handle: &str) -> Result<()> {
-        session::revoke(self.servers.clone(), Timeouts::within(self.timeout), parse(handle)?.1).await
+        requests::revoke_all(self.servers.clone(), Timeouts::within(self.timeout), parse(handle)?.1).await
     }
 }
 

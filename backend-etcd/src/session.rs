@@ -27,7 +27,6 @@ use election_core::session_file::SessionFile;
 use election_core::{CandidateId, ElectionName, Error, Kind, Loss, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 use futures::StreamExt;
-use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -110,9 +109,10 @@ impl SessionService for Etcd {
         // This future is dropped when the session ends. Clear the flag then: if no session follows, no renewal would
         // clear it, and other requests would keep yielding.
         let _clear = ClearOnDrop(&self.servers.renewal_is_late);
+        let newest_election = || session.record(session.newest()).map(|record| record.election.clone());
         let error = tokio::select! {
             error = self.servers.cluster.lost(session.cluster, Operation::Renew) => error,
-            never = compaction::monitor(self, session) => match never {},
+            never = compaction::monitor(self, newest_election) => match never {},
             never = deliver_requests(self, session) => match never {},
         };
         tracing::error!(%error, "etcd: the session ends");
@@ -128,7 +128,7 @@ impl SessionService for Etcd {
             _ => timing.ttl.max(self.config.session.timeout),
         };
         let timeouts = Timeouts { attempt: timing.attempt_timeout.min(total / 3), total };
-        revoke(self.servers.clone(), timeouts, session.close()).await
+        requests::revoke_all(self.servers.clone(), timeouts, session.close()).await
     }
 
     async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
@@ -428,7 +428,7 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     let less = timing.validity().saturating_sub(as_granted.validity());
     state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;
     let timeouts = Timeouts { attempt, total: attempt * 4 };
-    let revocation = revoke(servers.clone(), timeouts, session.take_revocable());
+    let revocation = requests::revoke_all(servers.clone(), timeouts, session.take_revocable());
     // A leader's record that was given up is still on the old lease.
     let margin = state.margin_left();
     tokio::spawn(async move {
@@ -535,16 +535,6 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
         }
     }
     Ok(())
-}
-
-/// Revokes leases. If that fails, they expire with their TTL.
-pub(crate) async fn revoke(servers: Arc<Servers>, timeouts: Timeouts, leases: Vec<i64>) -> Result<()> {
-    let revoked = join_all(leases.into_iter().map(|lease| requests::revoke(&servers, timeouts, lease))).await;
-    let outcome = revoked.into_iter().collect();
-    if let Err(error) = &outcome {
-        tracing::debug!(%error, "cannot revoke a lease: it will expire with its TTL");
-    }
-    outcome
 }
 
 #[cfg(all(test, target_os = "linux"))]
