@@ -7,15 +7,18 @@ use std::time::Duration;
 use election_core::backend;
 use election_core::clock::Instant;
 use election_core::{Backoff, Result, Timing};
+use futures::{StreamExt, stream};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::api::{Api, Selector};
+use crate::api::{Api, Selector, retry};
 use crate::clock::sleep_until;
 use crate::lease::{ElectionLease, Holder};
 use crate::object::{Lease, ObjectMeta};
 use crate::timers::Timers;
 
+/// How many Leases are renewed or released at a time. Each request in flight takes a connection.
+const IN_FLIGHT: usize = 16;
 /// A write is slow if no more than this many fit into a TTL, one after another.
 const SLOW_WRITES_PER_TTL: u32 = 16;
 /// The longest backoff of a write that has lost to a save. The next attempt must fit into the gap that saves leave.
@@ -289,4 +292,30 @@ impl Election {
     fn outlast(&self, lease: &ElectionLease) -> Duration {
         lease.ttl().unwrap_or(self.timing.ttl).mul_f64(1.0 + self.timing.drift)
     }
+}
+
+/// Removes all records of a session from these elections, each in one write that also names the next holder.
+pub(crate) async fn remove_records(api: &Api, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
+    let remove = |election: Arc<Election>| async move {
+        let removed =
+            election.update(|lease, _| Ok(lease.remove(|one| one.session == session).then_some(())));
+        removed.await?;
+        election.delete_if_unused(None).await;
+        Ok(())
+    };
+    // All elections share one retry period, so the time to fail does not grow with their number.
+    retry(api.timeout).run(|| all(elections.clone(), remove)).await
+}
+
+/// Runs a request for each item, a few at a time, until one fails.
+pub(crate) async fn all<T, F: Future<Output = Result<()>>>(
+    items: Vec<T>,
+    request: impl FnMut(T) -> F,
+) -> Result<()> {
+    let requests: Vec<F> = items.into_iter().map(request).collect();
+    let mut outcomes = stream::iter(requests).buffer_unordered(IN_FLIGHT);
+    while let Some(outcome) = outcomes.next().await {
+        outcome?;
+    }
+    Ok(())
 }

@@ -169,7 +169,7 @@ fn plugin_failure(error: &(dyn StdError + 'static)) -> Option<String> {
 fn without_secret(error: &(dyn StdError + 'static)) -> Option<String> {
     #[cfg(feature = "url")]
     if let Some(kube::client::AuthError::AuthExecRun { out, .. }) = error.downcast_ref() {
-        return Some(crate::tls::plugin_failed(out));
+        return Some(plugin_failed(out));
     }
     // By their text, because the application's kube may be of any version.
     let text = error.to_string();
@@ -178,6 +178,13 @@ fn without_secret(error: &(dyn StdError + 'static)) -> Option<String> {
     } else {
         text.starts_with("failed to parse auth exec output").then(|| NO_CREDENTIAL.into())
     }
+}
+
+/// Describes a failed credential plugin. Quotes only what `kubectl` shows too.
+#[cfg(feature = "url")]
+pub(crate) fn plugin_failed(output: &std::process::Output) -> String {
+    let said: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(500).collect();
+    format!("the kubeconfig's credential plugin failed with {}: {said:?}", output.status)
 }
 
 #[cfg(test)]

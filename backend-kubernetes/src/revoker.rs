@@ -4,10 +4,9 @@ use election_core::backend::{Revoke, malformed_handle};
 use election_core::{Result, Timing};
 
 use crate::api::{Api, Selector, retry};
-use crate::election::Election;
+use crate::election::{Election, remove_records};
 use crate::lease::ElectionLease;
 use crate::object::Lease;
-use crate::session::remove_records;
 use crate::session_leases::{self, NOT_OF_A_SESSION};
 
 pub(crate) struct Revoker {

@@ -16,19 +16,15 @@ use election_core::backend::{Mutex, Revoke, SessionService, SessionState, depose
 use election_core::clock::{BootClock, Instant};
 use election_core::{Candidate, Error, Kind, LeadershipHandle, Operation, Result};
 use futures::future::join;
-use futures::{StreamExt, stream};
 
 use crate::api::{Api, retry};
 use crate::backend::Kubernetes;
-use crate::election::Election;
+use crate::election::{Election, all, remove_records};
 use crate::error::{BACKEND, is_namespace_missing, is_over_quota};
 use crate::lease::{ElectionLease, Record};
 use crate::object::{ByteString, Lease, OwnerReference};
 use crate::revoker::Revoker;
 use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES};
-
-/// How many Leases are renewed or released at a time. Each request in flight takes a connection.
-const IN_FLIGHT: usize = 16;
 
 /// A session, which exists only as an id in its records.
 pub struct Session {
@@ -255,27 +251,4 @@ impl SessionService for Kubernetes {
     fn handle(session: &Session) -> String {
         session.id.clone()
     }
-}
-
-/// Removes all records of a session from these elections, each in one write that also names the next holder.
-pub(crate) async fn remove_records(api: &Api, session: &str, elections: Vec<Arc<Election>>) -> Result<()> {
-    let remove = |election: Arc<Election>| async move {
-        let removed =
-            election.update(|lease, _| Ok(lease.remove(|one| one.session == session).then_some(())));
-        removed.await?;
-        election.delete_if_unused(None).await;
-        Ok(())
-    };
-    // All elections share one retry period, so the time to fail does not grow with their number.
-    retry(api.timeout).run(|| all(elections.clone(), remove)).await
-}
-
-/// Runs a request for each item, a few at a time, until one fails.
-async fn all<T, F: Future<Output = Result<()>>>(items: Vec<T>, request: impl FnMut(T) -> F) -> Result<()> {
-    let requests: Vec<F> = items.into_iter().map(request).collect();
-    let mut outcomes = stream::iter(requests).buffer_unordered(IN_FLIGHT);
-    while let Some(outcome) = outcomes.next().await {
-        outcome?;
-    }
-    Ok(())
 }

@@ -3,7 +3,7 @@
 //! kube can do this too, but only with the default provider of rustls. It would install one, or panic if two are compiled in.
 
 use std::fs;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use base64::Engine;
@@ -20,7 +20,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 use secrecy::ExposeSecret;
 use serde_json::json;
 
-use crate::error::NO_CREDENTIAL;
+use crate::error::{NO_CREDENTIAL, plugin_failed};
 
 pub(crate) struct Tls {
     client: ClientConfig,
@@ -129,12 +129,6 @@ fn identity_from_plugin(plugin: &ExecConfig) -> Result<Option<Identity>, BoxErro
         Kubeconfig::from_yaml(&String::from_utf8_lossy(&output.stdout)).map_err(|_| NO_CREDENTIAL)?;
     let pem = |name: &str| Some(credential.other.get("status")?[name].as_str()?.into());
     Ok(pem("clientCertificateData").zip(pem("clientKeyData")))
-}
-
-/// Quotes only what `kubectl` shows too.
-pub(crate) fn plugin_failed(output: &Output) -> String {
-    let said: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(500).collect();
-    format!("the kubeconfig's credential plugin failed with {}: {said:?}", output.status)
 }
 
 /// The kubeconfig's `insecure-skip-tls-verify`.
