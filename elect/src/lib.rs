@@ -33,6 +33,7 @@ mod shares;
 mod state;
 mod status;
 mod stderr;
+mod stdio;
 #[cfg(target_os = "linux")]
 mod supervise;
 mod ticks;

@@ -8,7 +8,10 @@ use std::{
 use anyhow::{Context, Result};
 use tracing_subscriber::EnvFilter;
 
-use crate::stderr::{Queued, queue};
+use crate::{
+    stderr::{Queued, queue},
+    stdio::write_all,
+};
 
 /// What is logged unless `RUST_LOG` says otherwise. The clients of the services repeat what the backends report.
 /// A target is a prefix, so without the colons `elect` would include the crates of the library.
@@ -34,23 +37,6 @@ fn write(bytes: &[u8]) -> Result<()> {
     match write_all(stdout().lock(), bytes) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Err(anyhow::Error::msg(Unread)),
         written => written.context("cannot write to standard output"),
-    }
-}
-
-/// Writes and flushes. It waits for a slow reader even if another process has set `O_NONBLOCK` on the stream.
-pub(crate) fn write_all(mut stream: impl Write, mut bytes: &[u8]) -> std::io::Result<()> {
-    loop {
-        let written =
-            if bytes.is_empty() { stream.flush().map(|()| None) } else { stream.write(bytes).map(Some) };
-        match written {
-            Ok(None) => return Ok(()),
-            Ok(Some(0)) => return Err(ErrorKind::WriteZero.into()),
-            Ok(Some(length)) => bytes = &bytes[length..],
-            Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted) => {
-                std::thread::sleep(std::time::Duration::from_millis(10));
-            }
-            Err(error) => return Err(error),
-        }
     }
 }
 

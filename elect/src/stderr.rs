@@ -64,7 +64,7 @@ fn write_lines() {
     loop {
         let queue = CHANGED.wait_while(lock(), |queue| queue.lines.is_empty());
         let line = queue.unwrap_or_else(PoisonError::into_inner).lines[0].clone();
-        let _ = crate::output::write_all(io::stderr().lock(), &line);
+        let _ = crate::stdio::write_all(io::stderr().lock(), &line);
         lock().lines.pop_front();
         CHANGED.notify_all();
     }

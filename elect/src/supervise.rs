@@ -23,6 +23,7 @@ pub(crate) mod grace;
 pub(crate) mod input;
 pub(crate) mod live_commands;
 pub(crate) mod prefixed_output;
+mod procfs;
 pub(crate) mod running;
 pub(crate) mod session;
 pub(crate) mod signals;

@@ -3,7 +3,6 @@
 use std::{
     cell::{Cell, OnceCell, RefCell},
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
-    fmt::Display,
     fs, io, panic,
     process::{self, Command},
     rc::{Rc, Weak},
@@ -23,7 +22,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use super::signals::is_blocked;
+use super::procfs::{group_and_session, is_blocked};
 use crate::stderr;
 
 /// How soon SIGKILL is repeated, for processes that were forked meanwhile. The interval doubles up to `SLOW`.
@@ -395,13 +394,6 @@ fn number(pid: Pid) -> u32 {
 /// False also if `/proc` hides it.
 fn is_in_session(pid: u32, leader: Pid) -> bool {
     group_and_session(pid).is_some_and(|(_, session)| session == number(leader))
-}
-
-/// Not `getpgid` and `getsid`, which cannot return the 0 that stands for a leader outside of the pid namespace.
-pub(super) fn group_and_session(process: impl Display) -> Option<(u32, u32)> {
-    let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(2);
-    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
 }
 
 /// `None` if there is no such process, or `/proc` hides it.

@@ -10,8 +10,7 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use election::{Timing, clock::Instant};
 use election_core::backend::url;
-
-use super::{session::parameter, watchdog::Stop};
+use serde::{Deserialize, Serialize};
 
 /// The TTL is at least this many grace times. Otherwise the grace time would begin while a renewal is not yet overdue:
 /// on ZooKeeper, the deadline is at times less than a third of the TTL away.
@@ -33,6 +32,12 @@ fn lowest_ttl(url: &str) -> Duration {
         Some("raft" | "rafts" | "paxos" | "paxos+tls") if !url.contains("profile=wan") => 2,
         _ => 5,
     })
+}
+
+/// The value of a parameter of the URL. As in the backends, the last one counts.
+pub(super) fn parameter(url: &str, name: &str) -> Option<String> {
+    let named = url::parameters(url.split_once('?')?.1).flatten().filter(|(found, _)| *found == name);
+    named.last().map(|(_, value)| value)
 }
 
 /// Returns the parameter that the URL needs for `grace`, if any. `ttl` is the value that it has.
@@ -125,6 +130,32 @@ impl Grace {
     /// The deadline whose grace time begins at `terminate_at`.
     pub(super) fn deadline_after(self, terminate_at: Instant) -> Instant {
         terminate_at + self.grace + self.for_killing
+    }
+}
+
+/// When COMMAND is stopped unless a renewal comes first, in nanoseconds of `CLOCK_BOOTTIME`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Stop {
+    terminate_at: u64,
+    kill_at: u64,
+    pub(super) grace_after_end: Duration,
+}
+
+impl Stop {
+    fn new(kill_at: Instant, grace: Duration, grace_after_end: Duration) -> Self {
+        Self { terminate_at: (kill_at - grace).as_nanos(), kill_at: kill_at.as_nanos(), grace_after_end }
+    }
+
+    pub(crate) fn terminate_at(self) -> Instant {
+        Instant::from_nanos(self.terminate_at)
+    }
+
+    pub(crate) fn kill_at(self) -> Instant {
+        Instant::from_nanos(self.kill_at)
+    }
+
+    pub(super) fn grace(self) -> Duration {
+        Duration::from_nanos(self.kill_at - self.terminate_at)
     }
 }
 

@@ -7,9 +7,11 @@
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
 use anyhow::Result;
-use rustix::io::{ioctl_fionread, read, write};
-
-use super::watchdog::{both_ends, open_both_ends};
+use rustix::{
+    fs::{Mode, OFlags, open},
+    io::{ioctl_fionread, read, write},
+    pipe::{PipeFlags, pipe_with},
+};
 
 pub(super) struct LiveCommands(OwnedFd);
 
@@ -36,4 +38,14 @@ impl LiveCommands {
     pub(super) fn remove(&self) -> bool {
         read(&self.0, &mut [0; 1]) == Ok(1) && ioctl_fionread(&self.0) == Ok(0)
     }
+}
+
+/// A new pipe, as one descriptor that reads and writes.
+pub(super) fn both_ends() -> Result<OwnedFd> {
+    let (reader, _writer) = pipe_with(PipeFlags::CLOEXEC)?;
+    open_both_ends(&format!("/proc/self/fd/{}", reader.as_raw_fd()))
+}
+
+fn open_both_ends(pipe: &str) -> Result<OwnedFd> {
+    Ok(open(pipe, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty())?)
 }

@@ -17,7 +17,7 @@ use tokio::{
     time::timeout,
 };
 
-use crate::{clock::Timestamp, output::write_all};
+use crate::{clock::Timestamp, stdio::write_all};
 
 /// A longer line is split, in bytes.
 const LONGEST_LINE: u64 = 64 * 1024;

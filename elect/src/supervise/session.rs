@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use super::{
     children::Children,
     folder::Folder,
-    grace::{self, Grace},
+    grace::{self, Grace, parameter},
     live_commands::LiveCommands,
     signals::{Received, Signals},
 };
@@ -176,10 +176,4 @@ impl<'a> Session<'a> {
             _ = signals.stop_requested() => {}
         }
     }
-}
-
-/// The value of a parameter of the URL. As in the backends, the last one counts.
-pub(super) fn parameter(url: &str, name: &str) -> Option<String> {
-    let named = url::parameters(url.split_once('?')?.1).flatten().filter(|(found, _)| *found == name);
-    named.last().map(|(_, value)| value)
 }

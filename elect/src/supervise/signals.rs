@@ -3,7 +3,6 @@
 use std::{
     collections::HashSet,
     fmt::Display,
-    fs,
     future::{pending, poll_fn},
     os::unix::net,
     pin::pin,
@@ -20,6 +19,7 @@ use signal_hook::{
 };
 use tokio::{io::AsyncReadExt, net::UnixStream, sync::mpsc};
 
+use super::procfs::{group_and_session, mask};
 use crate::stderr;
 
 /// These are passed on, and end a wait.
@@ -200,17 +200,5 @@ fn is_in_group(command: Pid, group: u32) -> bool {
 }
 
 fn process_group(process: impl Display) -> Option<u32> {
-    super::children::group_and_session(process).map(|(group, _)| group)
-}
-
-/// Whether the main thread has `signal` blocked, which a process inherits from its parent.
-pub(super) fn is_blocked(signal: Signal) -> bool {
-    mask("SigBlk:") & (1 << (signal.as_raw() - 1)) != 0
-}
-
-/// A set of signals in this process's status: bit 0 is signal 1.
-fn mask(field: &str) -> u64 {
-    let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = |line: &str| u64::from_str_radix(line.strip_prefix(field)?.trim(), 16).ok();
-    status.lines().find_map(mask).unwrap_or_default()
+    group_and_session(process).map(|(group, _)| group)
 }

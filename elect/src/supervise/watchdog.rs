@@ -24,8 +24,6 @@ use clap::Args;
 use election::clock::Instant;
 use election_core::session_file::ProcessId;
 use rustix::{
-    fs::{Mode, OFlags, open},
-    pipe::{PipeFlags, pipe_with},
     process::{Signal, getpid, kill_process, setsid},
     time::{
         Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
@@ -44,7 +42,8 @@ use super::{
     dead_session::{Proof, SessionFiles},
     deadline_file,
     exec::{Exec, own_program},
-    live_commands::LiveCommands,
+    grace::Stop,
+    live_commands::{LiveCommands, both_ends},
     session::Session,
     signals::{Received, Signals},
 };
@@ -59,32 +58,6 @@ const LONGEST_DRAIN: Duration = Duration::from_secs(1);
 
 /// How long processes may outlast a line's shell before that is logged.
 const BACKGROUND_UNSAID: Duration = Duration::from_secs(2);
-
-/// When COMMAND is stopped unless a renewal comes first, in nanoseconds of `CLOCK_BOOTTIME`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Stop {
-    terminate_at: u64,
-    kill_at: u64,
-    grace_after_end: Duration,
-}
-
-impl Stop {
-    pub(crate) fn new(kill_at: Instant, grace: Duration, grace_after_end: Duration) -> Self {
-        Self { terminate_at: (kill_at - grace).as_nanos(), kill_at: kill_at.as_nanos(), grace_after_end }
-    }
-
-    pub(crate) fn terminate_at(self) -> Instant {
-        Instant::from_nanos(self.terminate_at)
-    }
-
-    pub(crate) fn kill_at(self) -> Instant {
-        Instant::from_nanos(self.kill_at)
-    }
-
-    fn grace(self) -> Duration {
-        Duration::from_nanos(self.kill_at - self.terminate_at)
-    }
-}
 
 /// What `elect run` sends, as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
@@ -172,16 +145,6 @@ impl Orders {
             let _ = rustix::io::write(&self.writer, (line + "\n").as_bytes());
         }
     }
-}
-
-/// A new pipe, as one descriptor that reads and writes.
-pub(super) fn both_ends() -> Result<OwnedFd> {
-    let (reader, _writer) = pipe_with(PipeFlags::CLOEXEC)?;
-    open_both_ends(&format!("/proc/self/fd/{}", reader.as_raw_fd()))
-}
-
-pub(super) fn open_both_ends(pipe: &str) -> Result<OwnedFd> {
-    Ok(open(pipe, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty())?)
 }
 
 #[derive(Debug, Args)]
