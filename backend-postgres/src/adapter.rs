@@ -58,6 +58,9 @@ pub trait Adapter: Send + Sync + 'static {
     }
 }
 
+/// How many notifications may wait to be handled. If more arrive, everything is polled.
+pub(crate) const NOTIFICATIONS: usize = 1024;
+
 /// Where a connection that listens sends the payloads of its notifications.
 pub(crate) type Notifications = Option<broadcast::Sender<String>>;
 

@@ -11,16 +11,13 @@ use election_core::{Operation, Result};
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, oneshot};
 
-use crate::adapter::{AdaptedConnection, Settings, SharedAdapter};
+use crate::adapter::{AdaptedConnection, NOTIFICATIONS, Settings, SharedAdapter};
 use crate::config::{Config, millis, quoted};
 use crate::error::{foreign_response, from_client, invalid};
 use crate::row::Row;
 use crate::time_limit::TimeLimit;
 #[cfg(feature = "url")]
 use crate::{connection::Connection, connector::Connector};
-
-/// How many notifications may wait to be handled. If more arrive, everything is polled.
-pub(crate) const NOTIFICATIONS: usize = 1024;
 
 pub(crate) struct Database {
     pub(crate) config: Arc<Config>,

@@ -12,8 +12,7 @@ use tokio_postgres::config::TargetSessionAttrs;
 use tokio_postgres::tls::{MakeTlsConnect, TlsConnect};
 use tokio_postgres::{AsyncMessage, Config, Connection, SimpleQueryMessage, Socket};
 
-use super::{Adapter, Notifications};
-use crate::database::NOTIFICATIONS;
+use super::{Adapter, NOTIFICATIONS, Notifications};
 
 /// The settings and the TLS connector with which the application connects, as in `(config, NoTls)`.
 impl<T> Adapter for (Config, T)
