@@ -69,13 +69,25 @@ const POOLER: &[(&str, Kind, &str)] = &[
 const MIXED_UP: &str = "a client that prepares its statements needs a pooler that keeps track of them, such as PgBouncer \
                         1.21 with max_prepared_statements. Or connect past the pooler, or by URL";
 
+/// Marks a response that belongs to another client's statement.
+#[derive(Debug)]
+struct ForeignResponse;
+
+impl fmt::Display for ForeignResponse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the response is not that of our statement: {MIXED_UP}")
+    }
+}
+
+impl StdError for ForeignResponse {}
+
 pub(crate) fn foreign_response(operation: Operation) -> Error {
-    invalid(format!("the response is not that of our statement: {MIXED_UP}")).during(operation)
+    invalid(ForeignResponse.to_string()).with_source(ForeignResponse).during(operation)
 }
 
 /// Whether a pooler has confused our prepared statements with those of other clients.
 pub(crate) fn is_mixed_up(error: &Error) -> bool {
-    error.reason().contains(MIXED_UP)
+    error.downcast_ref::<ForeignResponse>().is_some() || has_code(error, &["26000", "42P05"])
 }
 
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
@@ -323,6 +335,17 @@ mod tests {
         {
             assert_eq!(kinds(message), [Kind::PermissionDenied; 2], "{message}");
         }
+    }
+
+    #[test]
+    fn mixed_up_statements_are_recognised_by_type_and_not_by_text() {
+        let foreign = foreign_response(Operation::Renew);
+        assert_eq!(foreign.reason(), format!("the response is not that of our statement: {MIXED_UP}"));
+        assert!(is_mixed_up(&foreign.with_message("reworded")));
+        for code in ["26000", "42P05"] {
+            assert!(is_mixed_up(&from_client(format!("SQLSTATE {code}: s7").into(), Operation::Renew)));
+        }
+        assert!(!is_mixed_up(&invalid(MIXED_UP)));
     }
 
     /// From a client that shows the SQLSTATE, and from one that hides it.
