@@ -12,7 +12,7 @@ use election_core::{
 };
 use tokio::sync::watch;
 
-use crate::row::{Row, bytea};
+use crate::row::{Row, bytea, columns};
 use crate::session_row::Session;
 use crate::watches::{Ahead, Status, Subject, WatchGuard};
 use crate::{checkpoint, mailbox};
@@ -59,19 +59,20 @@ impl Record {
     }
 
     async fn insert(&self) -> Result<Joined<(FencingToken, watch::Receiver<Status>)>> {
+        columns! { struct Inserted { token: u64, leads: bool } }
         let Self { session, election, candidate, serial, .. } = self;
         let (id, value, attributes) = (candidate.id(), bytea(candidate.value()), candidate.attributes());
         let arguments = format!("{serial}, '{election}', '{id}', {value}, '{attributes}'");
         let highest = session.known.token.load(Ordering::SeqCst);
-        let joined = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
+        let row: Inserted = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
         self.join_pending.store(false, Ordering::SeqCst);
-        let token = FencingToken::new(joined.get(0)?);
+        let token = FencingToken::new(row.token);
         if token.get() <= highest {
             let evidence = format!("the token {token} was issued after the token {highest}");
             return Err(session.end_epoch(Operation::Campaign, &evidence).await);
         }
         session.known.token.fetch_max(token.get(), Ordering::SeqCst);
-        let status = if joined.flag(1)? { Status::Leading } else { Status::Waiting };
+        let status = if row.leads { Status::Leading } else { Status::Waiting };
         let (mailbox, predecessor) = (self.mailbox.clone(), self.predecessor.clone());
         let subject = Subject::Candidate { token: token.get(), mailbox, delivered: 0, predecessor };
         let polls = session.watches.add(election.as_str(), *serial, subject, status);
@@ -121,8 +122,7 @@ impl CandidateRecord for Record {
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let version = self.version.fetch_add(1, Ordering::SeqCst) + 1;
         let arguments = format!("{}, {version}, {}", self.serial, bytea(&value));
-        let exists =
-            Row::only(self.session.call(Operation::SetValue, "set_value", &arguments).await?)?.flag(0)?;
+        let exists: bool = Row::only(self.session.call(Operation::SetValue, "set_value", &arguments).await?)?;
         if exists { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::SetValue)) }
     }
 
@@ -149,7 +149,7 @@ impl CandidateRecord for Record {
         let response = self.session.call(Operation::Resign, "withdraw", &arguments).await;
         let error = |kind, message| Error::new(kind, Operation::Resign).with_message(message);
         let gone = || error(Kind::NotLeader, "the record was already gone");
-        match response.and_then(|rows| Row::only(rows)?.get::<String>(0)).as_deref() {
+        match response.and_then(Row::only::<String>).as_deref() {
             Ok("fenced") => ControlFlow::Continue(error(
                 Kind::Timeout,
                 "a fenced transaction is still open: the next leader is elected when it ends, or has been ended",

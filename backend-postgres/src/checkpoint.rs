@@ -8,10 +8,15 @@ use std::time::Duration;
 use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
 
 use crate::observe;
-use crate::row::{Row, bytea, literal};
+use crate::row::{Row, bytea, columns, from_hex, literal, required};
 use crate::session_row::Session;
 
 const OPERATION: Operation = Operation::Checkpoint;
+
+columns! {
+    /// The result of `read_checkpoint`.
+    struct Saved { token: Option<u64>, hex: Option<String>, may_be_stale: bool, epoch_age_ms: u64, sequence: Option<i64> }
+}
 
 /// Reads the checkpoint for the leader, which holds a permit of the limiter.
 pub(crate) async fn load(session: &Session, election: &ElectionName) -> Result<Checkpoint> {
@@ -28,7 +33,7 @@ pub(crate) async fn save(
     value: &[u8],
 ) -> Result<()> {
     let arguments = format!("'{election}', {token}, {sequence}, {}", bytea(value));
-    if Row::only(session.call(OPERATION, "try_save_checkpoint", &arguments).await?)?.flag(0)? {
+    if Row::only::<bool>(session.call(OPERATION, "try_save_checkpoint", &arguments).await?)? {
         return Ok(());
     }
     let why = "an open transaction holds the checkpoint's row: commit it or roll it back, and save again";
@@ -42,25 +47,23 @@ pub(crate) async fn read(session: &Session, election: &ElectionName) -> Result<C
 
 pub(crate) async fn names(session: &Session) -> Result<Vec<ElectionName>> {
     let rows = session.call_limited(OPERATION, "list_checkpoints", "").await?;
-    Ok(rows.iter().filter_map(|row| ElectionName::new(row.get::<String>(0).ok()?).ok()).collect())
+    Ok(Row::all::<String>(rows)?.into_iter().filter_map(|name| ElectionName::new(name).ok()).collect())
 }
 
 pub(crate) async fn remove(session: &Session, election: &ElectionName) -> Result<bool> {
-    let saved =
+    let saved: Saved =
         Row::only(session.call_limited(OPERATION, "read_checkpoint", &format!("'{election}'")).await?)?;
-    let token = literal(saved.optional::<i64>(0)?);
-    let sequence = literal(saved.optional::<i64>(4)?);
-    let arguments = format!("'{election}', {token}, {sequence}");
+    let arguments = format!("'{election}', {}, {}", literal(saved.token), literal(saved.sequence));
     // The last candidates of a retired election may have crashed. A list waits until they have expired.
     observe::list(session, election).await?;
-    Row::only(session.call_limited(OPERATION, "remove_checkpoint", &arguments).await?)?.flag(0)
+    Row::only(session.call_limited(OPERATION, "remove_checkpoint", &arguments).await?)
 }
 
 fn parse(rows: Vec<Row>) -> Result<Checkpoint> {
-    let row = Row::only(rows)?;
-    let checkpoint = match row.optional(0)? {
-        Some(token) => Checkpoint::new(row.bytes(1)?, FencingToken::new(token)),
+    let saved: Saved = Row::only(rows)?;
+    let checkpoint = match saved.token {
+        Some(token) => Checkpoint::new(from_hex(&required(saved.hex)?)?, FencingToken::new(token)),
         None => Checkpoint::default(),
     };
-    Ok(checkpoint.stale_if(row.flag(2)?).with_epoch_age(Duration::from_millis(row.get(3)?)))
+    Ok(checkpoint.stale_if(saved.may_be_stale).with_epoch_age(Duration::from_millis(saved.epoch_age_ms)))
 }

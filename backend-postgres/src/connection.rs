@@ -18,7 +18,7 @@ use crate::adapter::tokio_postgres::Client;
 use crate::config::quoted;
 use crate::connector::Connector;
 use crate::error::{invalid, is_connection_useless};
-use crate::row::Row;
+use crate::row::{Row, columns};
 use crate::time_limit::TimeLimit;
 
 /// One pipelined connection, opened on first use.
@@ -104,13 +104,13 @@ impl Connection {
 
     /// Asks every server which cluster it belongs to. Fails if two differ, or if one rejects us and no primary answers.
     pub(crate) async fn check_servers(&self) -> Result<()> {
+        columns! { struct Identity { system: i64, in_recovery: bool } }
         let timeout = self.connector.config.session.timeout;
         let (began, limit) = (Instant::now(), TimeLimit::start(Operation::Connect, timeout));
         let identify = |server| async move {
             let sql = "SELECT (system_identifier, pg_is_in_recovery())::text FROM pg_control_system()";
             let rows = self.open(server, TargetSessionAttrs::Any, limit).await?.client.query(sql).await?;
-            let row = Row::only(Row::parse(&rows.concat())?)?;
-            Ok((row.get::<i64>(0)?, row.flag(1)?))
+            Ok(Row::only::<Identity>(Row::parse(&rows.concat())?)?)
         };
         let mut asked: FuturesUnordered<_> = (0..self.servers.len())
             .map(async |server| (server, limit.wait(identify(server)).await))
@@ -135,7 +135,7 @@ impl Connection {
         let mut rejection = None;
         for (server, answer) in answers {
             match &answer {
-                Ok((system, in_recovery)) => {
+                Ok(Identity { system, in_recovery }) => {
                     let (other, others_system) = first.get_or_insert((server, *system));
                     if system != others_system {
                         let [a, b] = [*other, server].map(|server| &self.servers[server]);

@@ -6,7 +6,7 @@ use election_core::{BoxError, LeadershipHandle, Operation, Result};
 use crate::backend::Postgres;
 use crate::config::millis;
 use crate::error::from_client;
-use crate::row::bytea;
+use crate::row::{Row, bytea};
 use crate::session_row::Session;
 
 /// Ties a transaction to a leadership: it commits before the next leader is elected, or not at all.
@@ -163,7 +163,7 @@ pub(crate) async fn warn_about_idle_transactions(session: &Session) {
                 return;
             }
         };
-        for election in rows.iter().filter_map(|row| row.get::<String>(0).ok()) {
+        for election in Row::all::<String>(rows).unwrap_or_default() {
             if log_due(&format!("idle fence of {election}")) {
                 tracing::warn!(
                     %election,

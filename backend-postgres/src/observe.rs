@@ -13,7 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::backend::Postgres;
 use crate::mailbox;
-use crate::row::Row;
+use crate::poller::Polled;
+use crate::row::{Decode, Row, columns, from_hex, required};
 use crate::session_row::Session;
 use crate::watches::{Place, Status, Subject, WatchGuard};
 
@@ -28,12 +29,22 @@ enum Scope {
     Leaders,
 }
 
+columns! {
+    /// A row of `list`, or the first columns of `list_queues`.
+    struct Listed { token: u64, version: u64, leads: bool, id: String, hex: String, is_overdue: Option<bool> }
+}
+
+columns! {
+    /// The remaining columns of `list_queues`.
+    struct Location { election: String, session: i64, serial: u64, attributes: Option<String> }
+}
+
 /// Reads the live candidates of the election or prefix `name`.
 ///
 /// It waits until an overdue leader has renewed or expired, and up to `patience` for a closed epoch. Otherwise
 /// processes that only read and exit would report a dead leader, or none, for ever. A listing waits for no leader: one
 /// dead process would hold up the news of all other elections, and the polls end it in any case.
-async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -> Result<Vec<Row>> {
+async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -> Result<Vec<(Listed, Row)>> {
     let gives_up_at = Instant::now() + patience;
     let (function, arguments) = match scope {
         Scope::Leader => ("list", format!("'{name}', 1")),
@@ -43,14 +54,19 @@ async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -
     };
     let mut watched = None;
     loop {
-        let rows = session.call_limited(Operation::Observe, function, &arguments).await?;
-        // Not a vacancy: a leader of the previous epoch may still be valid, and its row may be lost.
-        let is_closed = rows.last().is_some_and(|row| matches!(row.optional::<u64>(0), Ok(None)));
+        let (mut rows, mut is_closed) = (Vec::new(), false);
+        for mut row in session.call_limited(Operation::Observe, function, &arguments).await? {
+            match Option::<Listed>::decode(&mut row)? {
+                Some(listed) => rows.push((listed, row)),
+                // Not a vacancy: a leader of the previous epoch may still be valid, and its row may be lost.
+                None => is_closed = true,
+            }
+        }
         if is_closed && Instant::now() >= gives_up_at {
             let why = "the leader is unknown until max_ttl has passed since the failover";
             return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
         }
-        let is_overdue = rows.first().is_some_and(|row| matches!(row.flag(5), Ok(true)));
+        let is_overdue = rows.first().is_some_and(|(row, _)| row.is_overdue == Some(true));
         if !is_closed && (!is_overdue || matches!(scope, Scope::Leaders)) {
             return Ok(rows);
         }
@@ -70,43 +86,39 @@ fn watch(session: &Session, election: &str, subject: Subject) -> (WatchGuard, wa
 }
 
 /// Decodes the value of a row, and lets the renewals run first: in a debug build, a long list takes more than a second.
-async fn value(row: &Row) -> Result<Vec<u8>> {
+async fn value(row: &Listed) -> Result<Vec<u8>> {
     yield_now().await;
-    row.bytes(4)
-}
-
-fn candidate(row: &Row, value: Vec<u8>) -> Result<CandidateStatus> {
-    let token = row.flag(2)?.then_some(FencingToken::new(row.get(0)?));
-    let status = CandidateStatus::new(row.get::<String>(3)?, value, token);
-    // Only `list_queues` returns that column.
-    Ok(match row.get::<String>(9) {
-        Ok(attributes) => status.with_key(mailbox::key(row.get(7)?, row.get(8)?), &attributes),
-        Err(_) => status,
-    })
+    from_hex(&row.hex)
 }
 
 pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
     let rows =
         read(session, election.as_str(), Scope::Queue, session.database.config.session.timeout).await?;
-    let place = |row: &Row| Ok(Place { token: row.get(0)?, version: row.get(1)?, leads: row.flag(2)? });
-    session.watches.saw_queue(election.as_str(), &rows.iter().map(place).collect::<Result<Vec<_>>>()?);
+    let place = |row: &Listed| Place { token: row.token, version: row.version, leads: row.leads };
+    session.watches.saw_queue(election.as_str(), &rows.iter().map(|(row, _)| place(row)).collect::<Vec<_>>());
     let mut queue = Vec::new();
-    for row in &rows {
-        queue.push(candidate(row, value(row).await?)?);
+    for (row, mut rest) in rows {
+        let (value, at) = (value(&row).await?, Location::decode(&mut rest)?);
+        let status = CandidateStatus::new(row.id, value, row.leads.then_some(FencingToken::new(row.token)));
+        queue.push(match at.attributes {
+            Some(attributes) => status.with_key(mailbox::key(at.session, at.serial), &attributes),
+            None => status,
+        });
     }
     if let Some(next) = queue.first_mut().filter(|first| first.token.is_none()) {
         let why = session.call_limited(Operation::Observe, "blocked_by", &format!("'{election}'")).await?;
-        next.blocked_by = Row::only(why)?.optional(0)?;
+        next.blocked_by = Row::only(why)?;
     }
     Ok(queue)
 }
 
 pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
     let mut leaders = BTreeMap::new();
-    for row in read(session, prefix, Scope::Leaders, session.database.config.session.timeout).await? {
-        if let Ok(election) = ElectionName::new(row.get::<String>(6)?) {
-            let token = FencingToken::new(row.get(0)?);
-            leaders.insert(election, Leader::new(row.get::<String>(3)?, value(&row).await?, token));
+    let patience = session.database.config.session.timeout;
+    for (row, mut rest) in read(session, prefix, Scope::Leaders, patience).await? {
+        if let Ok(election) = ElectionName::new(Location::decode(&mut rest)?.election) {
+            let value = value(&row).await?;
+            leaders.insert(election, Leader::new(row.id, value, FencingToken::new(row.token)));
         }
     }
     Ok(leaders)
@@ -116,17 +128,16 @@ pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<
 pub(crate) async fn confirm_leader(session: &Session, election: &ElectionName) -> Result<bool> {
     let queue =
         read(session, election.as_str(), Scope::Queue, session.database.config.session.timeout).await?;
-    let Some(last) = queue.last().map(|row| row.get::<u64>(0)).transpose()? else { return Ok(false) };
+    let Some(last) = queue.last().map(|(row, _)| row.token) else { return Ok(false) };
     let (_guard, mut polls) = watch(session, election.as_str(), Subject::Leader);
     let mut counters = HashMap::new();
     loop {
         let arguments = format!("'{{\"{election}\"}}', '{{NULL}}', 0");
-        let first = Row::only(session.call_limited(Operation::Observe, "poll", &arguments).await?)?;
-        let Some(owner) = first.optional::<i64>(5)? else { return Ok(false) };
-        let has_ended = first.flag(8)?;
-        let renewals = first.get::<i64>(6)?;
+        let first: Polled = Row::only(session.call_limited(Operation::Observe, "poll", &arguments).await?)?;
+        let Some(owner) = first.session else { return Ok(false) };
+        let (has_ended, renewals) = (required(first.has_ended)?, required(first.renewals)?);
         let has_renewed = *counters.entry(owner).or_insert(renewals) != renewals;
-        if has_ended || has_renewed || owner == session.id || first.get::<u64>(3)? > last {
+        if has_ended || has_renewed || owner == session.id || required(first.token)? > last {
             return Ok(!has_ended);
         }
         tokio::select! {
@@ -142,10 +153,11 @@ async fn leader(
     election: &ElectionName,
     patience: Duration,
 ) -> Result<(Option<Leader>, Status)> {
-    if let Some(row) = read(session, election.as_str(), Scope::Leader, patience).await?.first()
-        && let CandidateStatus { id, value, token: Some(token), .. } = candidate(row, row.bytes(4)?)?
+    if let Some((row, _)) = read(session, election.as_str(), Scope::Leader, patience).await?.pop()
+        && row.leads
     {
-        return Ok((Some(Leader::new(id, value, token)), Status::Leader(Some((token.get(), row.get(1)?)))));
+        let leader = Leader::new(row.id, from_hex(&row.hex)?, FencingToken::new(row.token));
+        return Ok((Some(leader), Status::Leader(Some((row.token, row.version)))));
     }
     Ok((None, Status::Leader(None)))
 }

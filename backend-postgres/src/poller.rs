@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use election_core::backend::{about, log_due};
 use election_core::clock::Instant;
-use election_core::{Backoff, Loss, Operation, Result};
+use election_core::{Backoff, Error, Loss, Operation, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::time::sleep;
 
 use crate::error::{NO_SCHEMA, has_code};
-use crate::row::{Row, literal};
+use crate::row::{Row, columns, literal, required};
 use crate::session_row::Session;
 use crate::watches::{Key, Place, Status};
 
@@ -24,6 +24,27 @@ const NEIGHBOURS: usize = 32;
 
 /// A session that has observed more elections than this subscribes to all.
 const SUBSCRIPTIONS: usize = 32;
+
+columns! {
+    /// A row of `poll`. It describes the candidate ahead of a watch, or only a session that is to be timed.
+    pub(crate) struct Polled {
+        /// The number of the watch, from 1. It is 0 in all other rows.
+        watch: usize,
+        is_present: bool, is_open: bool, token: Option<u64>, version: Option<i64>,
+        session: Option<i64>, renewals: Option<i64>, left_ms: Option<u64>, has_ended: Option<bool>, id: Option<String>,
+    }
+}
+
+columns! {
+    /// A row of the `poll` that also returns queues and requests.
+    struct Extended { row: Polled, election: Option<String>, request: Option<String> }
+}
+
+impl Polled {
+    fn version(&self) -> Result<u64> {
+        required(self.version.and_then(|version| u64::try_from(version).ok()))
+    }
+}
 
 /// Polls until the future is dropped with its session.
 pub(crate) async fn run(session: &Session) {
@@ -115,22 +136,22 @@ impl Poller<'_> {
         let mut dead = HashMap::new();
         let mut seen = HashSet::new();
         let mut overtaken = None;
-        for row in &rows {
-            let ahead = row.optional(3)?;
-            session.known.token.fetch_max(ahead.unwrap_or(0), Ordering::SeqCst);
-            if let Some((key, token)) = row.get::<usize>(0)?.checked_sub(1).and_then(|i| watches.get(i))
-                && session.watches.update(key, status(row, token.is_some())?, ahead.zip(row.optional(9)?))
+        let rows: Vec<Extended> = Row::all(rows)?;
+        for Extended { row, .. } in &rows {
+            session.known.token.fetch_max(row.token.unwrap_or(0), Ordering::SeqCst);
+            if let Some((key, token)) = row.watch.checked_sub(1).and_then(|i| watches.get(i))
+                && session.watches.update(key, status(row, token.is_some())?, row.token.zip(row.id.clone()))
             {
                 overtaken = Some(&key.0);
             }
-            let Some(other) = row.optional::<i64>(5)? else { continue };
-            let renewals = row.get(6)?;
-            let left_ms = row.get(7)?;
+            let Some(other) = row.session else { continue };
+            let renewals = required(row.renewals)?;
+            let left_ms = required(row.left_ms)?;
             let expires = session.timers.lock().time(other, renewals, left_ms, received);
             seen.insert(other);
             if other != session.id && received >= expires {
                 dead.insert(other, Some(renewals));
-            } else if row.flag(8)? {
+            } else if required(row.has_ended)? {
                 dead.entry(other).or_insert(None);
             } else if other != session.id {
                 self.next = self.next.min(expires);
@@ -149,30 +170,26 @@ impl Poller<'_> {
     }
 
     /// Passes on the rows that name an election: the requests to yield, and the `queues`.
-    fn publish(&self, rows: &[Row], queues: &BTreeSet<&str>) -> Result<()> {
+    fn publish(&self, rows: &[Extended], queues: &BTreeSet<&str>) -> Result<()> {
         let watches = &self.session.watches;
-        let mut found: HashMap<String, Vec<&Row>> = HashMap::new();
-        for row in rows {
-            let Some(election) = row.optional::<String>(10)? else { continue };
-            match row.optional::<String>(11)? {
-                Some(request) => {
-                    // One that was written by hand may have no number.
-                    if let Ok(number) = row.get(4) {
-                        watches.deliver(&election, row.get(3)?, number, &request);
-                    }
+        let mut found: HashMap<&str, Vec<&Polled>> = HashMap::new();
+        for Extended { row, election, request } in rows {
+            let Some(election) = election.as_deref() else { continue };
+            match (request, row.version()) {
+                (Some(request), Ok(number)) => {
+                    watches.deliver(election, required(row.token)?, number, request)
                 }
-                None => found.entry(election).or_default().push(row),
+                // A request that was written by hand may have no number.
+                (Some(_), Err(_)) => {}
+                (None, _) => found.entry(election).or_default().push(row),
             }
         }
         for election in queues {
             let mut places = Vec::new();
             for (i, row) in found.get(*election).into_iter().flatten().enumerate() {
-                if !row.flag(8)? {
-                    places.push(Place {
-                        token: row.get(3)?,
-                        version: row.get(4)?,
-                        leads: i == 0 && row.flag(2)?,
-                    });
+                if !required(row.has_ended)? {
+                    let leads = i == 0 && row.is_open;
+                    places.push(Place { token: required(row.token)?, version: row.version()?, leads });
                 }
             }
             watches.saw_queue(election, &places);
@@ -200,6 +217,7 @@ impl Poller<'_> {
     }
 
     async fn expire(&mut self, dead: HashMap<i64, Option<i64>>, all: bool) -> Result<()> {
+        columns! { struct Expired { deleted: bool, blocked_by: Option<String> } }
         if dead.is_empty() {
             if all {
                 self.retry.reset();
@@ -209,11 +227,11 @@ impl Poller<'_> {
         let session = self.session;
         let expire = |(other, renewals)| async move {
             let arguments = format!("{other}, {}", literal(renewals));
-            let expired = Row::only(session.call(Operation::Observe, "expire", &arguments).await?)?;
-            if let Some(why) = expired.optional::<String>(1)?.filter(|why| log_due(why)) {
+            let expired: Expired = Row::only(session.call(Operation::Observe, "expire", &arguments).await?)?;
+            if let Some(why) = expired.blocked_by.filter(|why| log_due(why)) {
                 tracing::warn!("no leader can be elected in {why}");
             }
-            expired.flag(0)
+            Ok::<_, Error>(expired.deleted)
         };
         // A few at a time, so that other requests do not wait behind all of them.
         let deleted: Vec<bool> = stream::iter(dead).map(expire).buffer_unordered(2).try_collect().await?;
@@ -225,16 +243,15 @@ impl Poller<'_> {
     }
 }
 
-fn status(row: &Row, is_candidate: bool) -> Result<Status> {
-    let (is_present, is_open, ahead) = (row.flag(1)?, row.flag(2)?, row.optional::<u64>(3)?);
-    Ok(match ahead {
-        Some(token) if !is_candidate && is_open && !row.flag(8)? => {
-            Status::Leader(Some((token, row.get(4)?)))
+fn status(row: &Polled, is_candidate: bool) -> Result<Status> {
+    Ok(match row.token {
+        Some(token) if !is_candidate && row.is_open && !required(row.has_ended)? => {
+            Status::Leader(Some((token, row.version()?)))
         }
         _ if !is_candidate => Status::Leader(None),
-        _ if !is_present => Status::Gone,
+        _ if !row.is_present => Status::Gone,
         // A row that has ended still counts: only its deletion shows that no fence holds it.
-        None if is_open => Status::Leading,
+        None if row.is_open => Status::Leading,
         _ => Status::Waiting,
     })
 }

@@ -1,11 +1,11 @@
 //! [`Row`]: a row of a response, and the literals of a request.
 
-use std::str::FromStr;
+use std::collections::VecDeque;
 
 use election_core::{Error, Kind, Operation, Result};
 
-/// A row of a response.
-pub(crate) struct Row(Vec<Option<String>>);
+/// The columns of a row that have not been decoded yet.
+pub(crate) struct Row(VecDeque<Option<String>>);
 
 impl Row {
     /// Parses rows in the server's text form for composite values, such as `(7,t,)(8,f,"a b")`. An empty field is NULL. In
@@ -21,32 +21,76 @@ impl Row {
                 before = ',';
             }
             rest = rest.strip_prefix(')').filter(|_| !fields.is_empty()).ok_or_else(malformed)?;
-            rows.push(Self(fields));
+            rows.push(Self(fields.into()));
         }
         Ok(rows)
     }
 
-    /// Returns the only row of a response.
-    pub(crate) fn only(rows: Vec<Self>) -> Result<Self> {
-        <[Self; 1]>::try_from(rows).map(|[row]| row).map_err(|_| malformed())
+    /// Decodes the only row of a response.
+    pub(crate) fn only<T: Decode>(rows: Vec<Self>) -> Result<T> {
+        let [mut row] = <[Self; 1]>::try_from(rows).map_err(|_| malformed())?;
+        T::decode(&mut row)
     }
 
-    pub(crate) fn optional<T: FromStr>(&self, column: usize) -> Result<Option<T>> {
-        let text = self.0.get(column).ok_or_else(malformed)?;
-        text.as_ref().map(|text| text.parse().map_err(|_| malformed())).transpose()
+    pub(crate) fn all<T: Decode>(rows: Vec<Self>) -> Result<Vec<T>> {
+        rows.into_iter().map(|mut row| T::decode(&mut row)).collect()
     }
+}
 
-    pub(crate) fn get<T: FromStr>(&self, column: usize) -> Result<T> {
-        self.optional(column)?.ok_or_else(malformed)
-    }
+/// A value that is decoded from the next columns of a row.
+pub(crate) trait Decode: Sized {
+    fn decode(row: &mut Row) -> Result<Self>;
+}
 
-    pub(crate) fn flag(&self, column: usize) -> Result<bool> {
-        Ok(self.get::<char>(column)? == 't')
-    }
+macro_rules! decode_from_str {
+    ($($type:ty),*) => {$(
+        impl Decode for $type {
+            fn decode(row: &mut Row) -> Result<Self> {
+                required(row.0.pop_front().flatten())?.parse().map_err(|_| malformed())
+            }
+        }
+    )*};
+}
+decode_from_str!(char, f64, i64, u64, usize, String);
 
-    pub(crate) fn bytes(&self, column: usize) -> Result<Vec<u8>> {
-        hex::decode(self.get::<String>(column)?).map_err(|_| malformed())
+impl Decode for bool {
+    fn decode(row: &mut Row) -> Result<Self> {
+        Ok(char::decode(row)? == 't')
     }
+}
+
+/// A NULL consumes one column, so no field may follow an optional struct.
+impl<T: Decode> Decode for Option<T> {
+    fn decode(row: &mut Row) -> Result<Self> {
+        if required(row.0.front())?.is_some() {
+            return T::decode(row).map(Some);
+        }
+        row.0.pop_front();
+        Ok(None)
+    }
+}
+
+/// Declares a struct whose fields are the columns of a result, in the same order.
+macro_rules! columns {
+    ($(#[$doc:meta])* $vis:vis struct $name:ident { $($(#[$about:meta])* $field:ident: $type:ty),* $(,)? }) => {
+        $(#[$doc])* $vis struct $name { $($(#[$about])* $vis $field: $type),* }
+
+        impl $crate::row::Decode for $name {
+            fn decode(row: &mut $crate::row::Row) -> election_core::Result<Self> {
+                Ok(Self { $($field: $crate::row::Decode::decode(row)?),* })
+            }
+        }
+    };
+}
+pub(crate) use columns;
+
+/// Unwraps a nullable column that cannot be NULL in this row.
+pub(crate) fn required<T>(column: Option<T>) -> Result<T> {
+    column.ok_or_else(malformed)
+}
+
+pub(crate) fn from_hex(column: &str) -> Result<Vec<u8>> {
+    hex::decode(column).map_err(|_| malformed())
 }
 
 /// Returns the first field, and what follows it. A response can have megabytes, and is parsed on the thread that renews:
@@ -93,6 +137,17 @@ mod tests {
         assert_eq!(rows, expected);
         for text in ["7", "(7", "(\"7)", "(7)8"] {
             assert!(Row::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn columns_are_decoded_in_the_order_of_the_fields() {
+        columns! { struct Example { number: u64, text: Option<String>, flag: Option<bool> } }
+        let decode = |text: &str| Row::only::<Example>(Row::parse(text).unwrap());
+        let Example { number, text, flag } = decode("(7,,t)").unwrap();
+        assert_eq!((number, text, flag), (7, None, Some(true)));
+        for text in ["", "(7,a)", "(,a,t)", "(x,a,t)", "(7,a,t)(8,b,f)"] {
+            assert!(decode(text).is_err(), "{text}");
         }
     }
 }

@@ -43,7 +43,7 @@ use crate::error::{
 };
 use crate::fence::warn_about_idle_transactions;
 use crate::poller;
-use crate::row::Row;
+use crate::row::{Row, columns};
 use crate::session_row::Session;
 use crate::timers::Timers;
 
@@ -66,6 +66,7 @@ impl Postgres {
     }
 
     async fn try_open(&self) -> Result<Session> {
+        columns! { struct Opened { epoch: i64, is_open: bool, wait_ms: u64, system: i64 } }
         let config = &self.database.config;
         let id = (random() >> 1).max(1).cast_signed();
         let known = *self.known.epoch.lock();
@@ -74,10 +75,10 @@ impl Postgres {
         let ttl = millis(timing.ttl);
         let call = format!("open_session({FORMAT}, {id}, {known_epoch}, {ttl}, {system})");
         let sent = Instant::now();
-        let row = Row::only(self.database.call(Operation::Connect, &call).await?)?;
-        let epoch = row.get(0)?;
-        let closed_for_ms: Option<u64> = if row.flag(1)? { None } else { Some(row.get(2)?) };
-        *self.known.epoch.lock() = Some((epoch, row.get(3)?));
+        let Opened { epoch, is_open, wait_ms, system } =
+            Row::only(self.database.call(Operation::Connect, &call).await?)?;
+        let closed_for_ms = (!is_open).then_some(wait_ms);
+        *self.known.epoch.lock() = Some((epoch, system));
         if let Some(wait_ms) = closed_for_ms {
             tracing::warn!(
                 epoch,
@@ -88,8 +89,8 @@ impl Postgres {
         Ok(Session {
             id,
             epoch,
-            system: row.get(3)?,
-            max_ttl: Duration::from_millis(row.get(2)?).max(timing.ttl),
+            system,
+            max_ttl: Duration::from_millis(wait_ms).max(timing.ttl),
             is_first: known.is_none(),
             timers: Mutex::new(Timers::new(config.session.drift, closed_for_ms)),
             known: self.known.clone(),
@@ -152,29 +153,27 @@ impl Postgres {
 /// Of two servers, the earlier one is the server that has been electing leaders for longer. Epochs cannot decide this,
 /// because an empty database starts with the first epoch again. Each server measures that time on its own clock.
 async fn check_address(session: &Session) {
+    columns! { struct Server { system: i64, epoch: i64, open_for: f64 } }
     let Session { database, system, epoch, .. } = session;
     let sql = format!(
         "SELECT (system_identifier, e, coalesce(CASE WHEN open_epoch = e THEN extract(epoch FROM now() - opened) END, 0))::text \
          FROM pg_control_system(), {schema}.epoch() e, {schema}.cluster WHERE current_setting('transaction_read_only') = 'off'",
         schema = database.schema
     );
-    let parse = |rows: Vec<String>| {
-        let row = Row::only(Row::parse(&rows.concat())?)?;
-        Ok::<_, Error>(((row.get(0)?, row.get(1)?), row.get::<f64>(2)?))
-    };
+    let parse = |rows: Vec<String>| Row::parse(&rows.concat()).and_then(Row::only::<Server>);
     let describe = |(system, epoch): (i64, i64)| format!("system {system}, epoch {epoch}");
     let probe = async || {
         let (other, open_for) =
             match database.clone().run_on_new_connection(sql.clone()).await.and_then(parse) {
-                Ok((found, _)) if found == (*system, *epoch) => return Ok(Answered::Same),
-                Ok((found, open_for)) => (describe(found), open_for),
+                Ok(found) if (found.system, found.epoch) == (*system, *epoch) => return Ok(Answered::Same),
+                Ok(found) => (describe((found.system, found.epoch)), found.open_for),
                 // A process that creates the schema there will lead without any wait.
                 Err(error) if is_missing(&error) => ("a server without the schema".into(), 0.0),
                 Err(error) => return Err(error),
             };
         // This fails if the schema was dropped on the session's own server. The next poll then ends the session.
-        let (_, own_open_for) = database.run(Operation::Renew, &sql).await.and_then(parse)?;
-        Ok(if open_for > own_open_for { Answered::Earlier(other) } else { Answered::New(other) })
+        let own = database.run(Operation::Renew, &sql).await.and_then(parse)?;
+        Ok(if open_for > own.open_for { Answered::Earlier(other) } else { Answered::New(other) })
     };
     if database.config.check_address {
         until_address_moves(&describe((*system, *epoch)), session.max_ttl, session.is_first, probe).await;
