@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use election_core::clock::rounded;
-use election_core::{BoxError, Error, Kind, Result};
+use election_core::{BoxError, Error, Kind, Operation, Result};
 use futures::FutureExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, oneshot};
@@ -41,6 +41,7 @@ pub(crate) struct AdaptedConnection {
 struct Status {
     is_opening: AtomicBool,
     is_discarded: AtomicBool,
+    is_pool_closed: AtomicBool,
     /// Whether notifications may arrive. It holds until a connection shows the opposite.
     listens: AtomicBool,
 }
@@ -58,10 +59,11 @@ impl AdaptedConnection {
         let status = Arc::new(Status {
             is_opening: false.into(),
             is_discarded: false.into(),
+            is_pool_closed: false.into(),
             listens: settings.notifications.is_some().into(),
         });
         let task = Task { adapter, settings, status: status.clone(), open: None, attempts: JoinSet::new() };
-        Self { requests, status, task: tokio::spawn(task.run(queue)).abort_handle() }
+        Self { requests, status, task: tokio::spawn(task.run_until_pool_closes(queue)).abort_handle() }
     }
 
     pub(crate) fn listens(&self) -> bool {
@@ -87,6 +89,9 @@ impl AdaptedConnection {
         let _ = self.requests.send(Request { sql, limit, response });
         match timeout_at(limit.deadline, answered).await {
             Ok(Ok(response)) => response,
+            Ok(Err(_)) if self.status.is_pool_closed.load(Ordering::SeqCst) => {
+                Err(closed_pool(limit.operation))
+            }
             Ok(Err(_)) => Err(panicked(limit)),
             Err(_) if self.status.is_opening.load(Ordering::Relaxed) => Err(not_opened(limit)),
             Err(_) => Err(limit.exceeded()),
@@ -110,6 +115,22 @@ struct Task<A: Adapter> {
 }
 
 impl<A: Adapter> Task<A> {
+    /// Dropping the task closes its connection and cancels its attempts. No state is tied to a connection, so the session
+    /// lasts until its deadline, and other processes wait for its TTL.
+    async fn run_until_pool_closes(self, queue: mpsc::UnboundedReceiver<Request>) {
+        let (adapter, status) = (self.adapter.clone(), self.status.clone());
+        let closed = async {
+            pool_closed(&*adapter).await;
+            // Set before the requests are dropped, so that their callers see the cause.
+            status.is_pool_closed.store(true, Ordering::SeqCst);
+        };
+        tokio::select! {
+            biased;
+            () = closed => {}
+            () = self.run(queue) => {}
+        }
+    }
+
     async fn run(mut self, mut queue: mpsc::UnboundedReceiver<Request>) {
         loop {
             let request = tokio::select! {
@@ -224,9 +245,34 @@ pub(super) async fn query_once<A: Adapter>(
     sql: &str,
     schema: &str,
 ) -> Result<Vec<String>, BoxError> {
-    let mut open = Open::<A>(Some(adapter.connect().await?));
-    // The server has answered, so let the client close the connection properly. The server may log an abrupt end.
-    query::<A>(open.get(), sql, schema).await.inspect(|_| open.0 = None)
+    let run = async {
+        let mut open = Open::<A>(Some(adapter.connect().await?));
+        // The server has answered, so let the client close the connection properly. The server may log an abrupt end.
+        query::<A>(open.get(), sql, schema).await.inspect(|_| open.0 = None)
+    };
+    tokio::select! {
+        biased;
+        () = pool_closed(adapter) => Err(closed_pool(Operation::Connect).into()),
+        rows = run => rows,
+    }
+}
+
+/// Completes when the application has closed its sqlx pool. For any other adapter it never completes.
+#[allow(unused_variables, reason = "used only with the feature `sqlx`")]
+async fn pool_closed<A: Adapter>(adapter: &A) {
+    #[cfg(feature = "sqlx")]
+    {
+        let pool = (adapter as &dyn std::any::Any).downcast_ref::<sqlx::PgPool>();
+        if let Some(pool) = pool {
+            // `close_event` misses a `close` that happens during the call, so check again afterwards.
+            let event = pool.close_event();
+            if !pool.is_closed() {
+                event.await;
+            }
+            return;
+        }
+    }
+    std::future::pending().await
 }
 
 /// Returns a new connection, and whether it listens.
@@ -281,6 +327,12 @@ fn refused(error: BoxError, limit: TimeLimit) -> Error {
         error if has_sqlstate || !error.is_retryable() => error,
         error => error.with_message(format!("the client gave no connection: {cause}: {NO_CONNECTION}")),
     }
+}
+
+/// Retryable like a lost connection, so that a leadership ends in the same way.
+fn closed_pool(operation: Operation) -> Error {
+    let why = "the sqlx pool is closed: close the coordinator before its pool";
+    Error::new(Kind::Unavailable, operation).with_backend(BACKEND).with_message(why)
 }
 
 fn panicked(limit: TimeLimit) -> Error {

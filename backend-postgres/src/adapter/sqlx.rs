@@ -10,10 +10,16 @@ use tokio::time::sleep;
 use super::Adapter;
 
 /// It takes no connection from the pool. It opens two more, with the pool's current settings and its `after_connect`.
+///
+/// Closing the pool closes these connections too, so shut down workers first. Otherwise a leader cannot resign, and its
+/// leadership lasts until its deadline, as after any lost connection.
 impl Adapter for PgPool {
     type Connection = PgListener;
 
     async fn connect(&self) -> Result<PgListener, BoxError> {
+        if self.is_closed() {
+            return Err(sqlx::Error::PoolClosed.into());
+        }
         let options = (*self.connect_options()).clone().disable_statement_logging();
         let own = self
             .options()

@@ -125,8 +125,33 @@ async fn neither_a_busy_pool_nor_a_blocked_runtime_costs_the_leadership() -> Res
     std::thread::sleep(ttl() * 3 / 2);
     leader.check()?;
     drop(all);
+    leader.resign().await?;
     pool.close().await;
-    Ok(leader.resign().await?)
+    Ok(())
+}
+
+/// `#[sqlx::test]` closes the pool and then drops the database, while a coordinator may still exist.
+#[tokio::test]
+async fn closing_the_pool_closes_our_connections_but_does_not_end_the_leadership() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    postgres.sql(0, "CREATE DATABASE app").await?;
+    let url = format!("postgres://postgres@{}/app", postgres.endpoints()[0]);
+    let pool = PgPool::connect(&url).await?;
+    let coordinator = on(pool.clone(), LONG).await?;
+    let leader = lead(&coordinator, "e").await?;
+    pool.close().await;
+    let connections = "SELECT count(*) FROM pg_stat_activity WHERE datname = 'app'";
+    shows(&postgres, connections, "0").await?;
+    let error = coordinator.candidates("e").await.unwrap_err();
+    ensure!(error.is_retryable() && error.to_string().contains("pool is closed"), "{error}");
+
+    let other_pool = PgPool::connect(&url).await?;
+    let other = on(other_pool.clone(), LONG).await?;
+    Campaign::queued(&other, "e").await?.waits_behind(&leader, ttl() / 3).await?;
+    leader.check()?;
+    other_pool.close().await;
+    shows(&postgres, connections, "0").await?;
+    postgres.sql(0, "DROP DATABASE app").await.map(drop)
 }
 
 /// No poll falls into the test, so each handover needs the notification.
