@@ -12,10 +12,9 @@ use election_core::{
 };
 
 use crate::cells::{ElectionCell, Entry, Saved};
-use crate::election::{Candidacy, Edit, Watch};
+use crate::election::{Candidacy, Edit, Watch, Watcher};
 use crate::error::error;
 use crate::observe;
-use crate::session::Session;
 
 /// A candidate's record.
 pub struct Record {
@@ -31,7 +30,7 @@ pub struct Record {
 }
 
 impl Record {
-    pub(crate) fn new(session: &Arc<Session>, name: &ElectionName, candidate: &Candidate) -> Self {
+    pub(crate) fn new(session: &Arc<Watcher>, name: &ElectionName, candidate: &Candidate) -> Self {
         let entry = Entry {
             session: session.id.clone(),
             serial: session.serials.fetch_add(1, Ordering::SeqCst),

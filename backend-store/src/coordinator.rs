@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use election_core::backend::{
     Backend, GenericCoordinator, LeaderFeed, Revoke, SessionService, Sessions, malformed_handle,
@@ -20,7 +21,10 @@ use crate::campaign::Record;
 use crate::cells::SessionId;
 use crate::config::{Config, Settings};
 use crate::connection::Connection;
+use crate::election::Watcher;
+use crate::error::{error, log_failure};
 use crate::session::{Process, Session};
+use crate::store::Version;
 use crate::{meta, observe, poller};
 
 /// The coordinator on a [`Store`](crate::Store) of your own: `StoreCoordinator::connect(Config::new(open))`.
@@ -40,7 +44,7 @@ impl<C> fmt::Debug for Driver<C> {
 
 impl<C: Settings> Driver<C> {
     /// Returns the session for an observer, which must learn of an outage within the timeout.
-    async fn observing(&self, sessions: &Sessions<Self>) -> Result<Arc<Session>> {
+    async fn observing(&self, sessions: &Sessions<Self>) -> Result<Arc<Watcher>> {
         let session = timeout(self.options().timeout, sessions.current(Operation::Observe)).await;
         session.map_err(|_| Error::new(Kind::Unavailable, Operation::Observe))?
     }
@@ -49,35 +53,65 @@ impl<C: Settings> Driver<C> {
 impl<C: Settings> SessionService for Driver<C> {
     const BACKEND: &'static str = C::BACKEND;
 
-    type Session = Session;
+    type Session = Watcher;
 
-    async fn open(&self) -> Result<Session> {
-        Session::open(self.process.clone()).await
+    async fn open(&self) -> Result<Watcher> {
+        let (session, created) = Session::create(self.process.clone()).await?;
+        let session = Watcher::new(session);
+        if let Err(error) = prepare(&session, created).await {
+            // If this fails too, another process deletes it after its TTL.
+            let _ = session.process.connection.delete(&session.id.key()).await;
+            return Err(error);
+        }
+        session.process.connection.has_worked.store(true, Ordering::SeqCst);
+        Ok(session)
     }
 
-    async fn renew(&self, session: &Session) -> Result<()> {
-        session.renew().await.map_err(|error| error.with_backend(C::BACKEND).during(Operation::Renew))
+    async fn renew(&self, session: &Watcher) -> Result<()> {
+        let stuck_since = session.elections().iter().filter_map(|election| election.stuck_since()).min();
+        let renewed = session.renew(stuck_since).await;
+        renewed.map_err(|error| error.with_backend(C::BACKEND).during(Operation::Renew))
     }
 
-    async fn watch(&self, session: &Arc<Session>) {
+    async fn watch(&self, session: &Arc<Watcher>) {
         poller::run(session).await;
     }
 
-    async fn close(&self, session: Arc<Session>) -> Result<()> {
-        session.close().await
+    /// Deletes the session's cell. Its records then count for nothing, and their next reader removes them.
+    async fn close(&self, session: Arc<Watcher>) -> Result<()> {
+        self.process.connection.delete(&session.id.key()).await?;
+        if let Err(error) = meta::save(&session).await {
+            log_failure("cannot store the timers for the next process", &error);
+        }
+        Ok(())
     }
 
-    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+    async fn revoke(&self, _: &Watcher, handle: &str) -> Result<()> {
         self.process.connection.end_if_exists(handle).await
     }
 
-    fn id(session: &Session) -> String {
+    fn id(session: &Watcher) -> String {
         session.id.as_str().into()
     }
 
-    fn handle(session: &Session) -> String {
+    fn handle(session: &Watcher) -> String {
         Self::id(session)
     }
+}
+
+/// Checks the store with a new session, and reads the state that the session starts from.
+async fn prepare(session: &Watcher, created: Version) -> Result<()> {
+    let version = if session.is_first { session.probe(created).await? } else { created };
+    let listing = session.retry().run(|| poller::poll(session)).await?;
+    if listing.get(&session.id.key()) != Some(&version) {
+        // A session that has ended meanwhile says nothing about the store.
+        session.retry().run(|| session.write()).await?;
+        let why = "the store's listing lacks a cell that was just written, or has another version of it: use a \
+                   store whose listings are consistent, without a cache in front of it";
+        // Settings that have worked are not at fault.
+        return Err(error(if session.is_first { Kind::InvalidConfig } else { Kind::Unavailable }, why));
+    }
+    session.retry().run(|| meta::load(session)).await
 }
 
 impl<C: Settings> Backend for Driver<C> {
@@ -97,7 +131,7 @@ impl<C: Settings> Backend for Driver<C> {
 
     async fn record(
         self: &Arc<Self>,
-        session: &Arc<Session>,
+        session: &Arc<Watcher>,
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Record> {

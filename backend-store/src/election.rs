@@ -1,39 +1,95 @@
 //! [`Election`]: this process's copy of an election's cell, and the one way to change that cell.
+//! A [`Watcher`] holds the copies that belong to one session.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use election_core::backend::{Mailbox, Mutex, depose, random};
-use election_core::{Backoff, ElectionName, Error, Kind, LeadershipHandle, Result, clock};
+use election_core::backend::{Mailbox, Mutex, SessionState, depose, random};
+use election_core::{Backoff, ElectionName, Error, Kind, Leader, LeadershipHandle, Loss, Result, clock};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use crate::cells::{ELECTION, ElectionCell, Entry};
+use crate::cells::{ELECTION, ElectionCell, Entry, SessionId};
 use crate::error::{error, log_failure};
 use crate::session::{IN_FLIGHT, Session};
 use crate::store::{Change, Version};
 
-/// The elections that a session uses at present, by their keys.
-#[derive(Default)]
-pub(crate) struct Elections(Mutex<HashMap<String, Weak<Watch>>>);
+/// A session together with the elections that it watches. This is the type that core knows as the session.
+pub struct Watcher {
+    session: Session,
+    /// The elections that the session uses at present, by their keys.
+    watches: Mutex<HashMap<String, Weak<Watch>>>,
+    /// What listings have found in the elections, so that the next one reads only those that have changed.
+    pub(crate) summaries: Mutex<HashMap<String, (Version, Summary)>>,
+}
 
-impl Elections {
-    pub(crate) fn find(&self, key: &str) -> Option<Arc<Watch>> {
-        self.0.lock().get(key)?.upgrade()
+#[derive(Clone, Default)]
+pub(crate) struct Summary {
+    pub(crate) leader: Option<(SessionId, Leader)>,
+    pub(crate) has_checkpoint: bool,
+}
+
+impl Watcher {
+    pub(crate) fn new(session: Session) -> Self {
+        Self { session, watches: Mutex::default(), summaries: Mutex::default() }
     }
 
-    pub(crate) fn all(&self) -> Vec<Arc<Watch>> {
-        let mut all = self.0.lock();
+    pub(crate) fn election(&self, key: &str) -> Option<Arc<Watch>> {
+        self.watches.lock().get(key)?.upgrade()
+    }
+
+    pub(crate) fn elections(&self) -> Vec<Arc<Watch>> {
+        let mut all = self.watches.lock();
         all.retain(|_, watch| watch.strong_count() > 0);
         all.values().filter_map(Weak::upgrade).collect()
     }
 
-    pub(crate) fn review(&self) {
-        self.all().iter().for_each(|election| election.review());
+    pub(crate) fn review_elections(&self) {
+        self.elections().iter().for_each(|election| election.review());
+    }
+
+    /// Returns whether the session of a record has ended. Call it only after that record was read.
+    pub(crate) async fn has_ended(&self, other: &SessionId) -> Result<bool> {
+        let known = if *other == self.id { Some(false) } else { self.timers.lock().has_ended(other) };
+        match known {
+            Some(has_ended) => Ok(has_ended),
+            None => self.look_up(other).await,
+        }
+    }
+
+    /// Like [`has_ended`](Self::has_ended), but always asks the store.
+    pub(crate) async fn look_up(&self, session: &SessionId) -> Result<bool> {
+        let alive = self.read_session(session).await?.filter(|(cell, _)| !cell.ended);
+        match &alive {
+            Some(_) if *session == self.id => {}
+            None if *session == self.id => self.state.end(Loss::SessionExpired),
+            Some((_, version)) => self.timers.lock().saw(session.clone(), version.clone(), self.now()),
+            None => self.saw_end(session),
+        }
+        Ok(alive.is_none())
+    }
+
+    pub(crate) fn saw_end(&self, other: &SessionId) {
+        self.timers.lock().end(other, self.now());
+        self.review_elections();
+    }
+}
+
+impl Deref for Watcher {
+    type Target = Session;
+
+    fn deref(&self) -> &Session {
+        &self.session
+    }
+}
+
+impl AsRef<Arc<SessionState>> for Watcher {
+    fn as_ref(&self) -> &Arc<SessionState> {
+        &self.session.state
     }
 }
 
@@ -44,9 +100,9 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn of(session: &Arc<Session>, name: &ElectionName) -> Arc<Self> {
+    pub(crate) fn of(session: &Arc<Watcher>, name: &ElectionName) -> Arc<Self> {
         let key = format!("{ELECTION}{name}");
-        let mut all = session.elections.0.lock();
+        let mut all = session.watches.lock();
         if let Some(watch) = all.get(&key).and_then(Weak::upgrade) {
             return watch;
         }
@@ -85,7 +141,7 @@ impl Drop for Watch {
 }
 
 pub(crate) struct Election {
-    pub(crate) session: Arc<Session>,
+    pub(crate) session: Arc<Watcher>,
     pub(crate) key: String,
     /// Held through each request for the cell, so that the copy never goes back in time.
     turn: tokio::sync::Mutex<()>,

@@ -5,55 +5,16 @@
 
 use std::time::Duration;
 
-use election_core::backend::Mutex;
-use election_core::clock::{Instant, rounded, unix_micros};
+use election_core::clock::{rounded, unix_micros};
 use election_core::{Kind, Result};
 use futures::FutureExt;
-use tokio::sync::{OnceCell, SetOnce};
 use tokio::time::{sleep, timeout};
 
 use crate::cells::{META, MetaCell, decode, encode, millis};
 use crate::error::{error, log_failure};
-use crate::session::Session;
+use crate::session::{Session, Wait};
 use crate::store::Version;
 use crate::timers::{left_ms, outlast};
-
-/// The generation of a session. No candidate is elected until it is open: by then every earlier leader has stopped.
-pub(crate) struct Generation {
-    pub(crate) name: Option<String>,
-    /// The wait for the opening, from the first read of the cell.
-    wait: Mutex<Option<Wait>>,
-    /// When it was opened, in microseconds since 1970.
-    pub(crate) opened: SetOnce<u64>,
-    /// Set once the cell is known to have this process's `max_ttl`.
-    agreed: OnceCell<()>,
-}
-
-#[derive(Clone, Copy)]
-struct Wait {
-    max_ttl: Duration,
-    ends: Instant,
-}
-
-impl Generation {
-    pub(crate) fn new(name: Option<String>) -> Self {
-        let opened = SetOnce::new_with(name.is_none().then_some(0));
-        let agreed = OnceCell::new_with(name.is_none().then_some(()));
-        Self { name, wait: Mutex::default(), opened, agreed }
-    }
-
-    pub(crate) fn is_open(&self) -> bool {
-        self.opened.initialized()
-    }
-
-    pub(crate) fn age(&self) -> Duration {
-        Duration::from_micros(self.opened.get().map_or(0, |opened| unix_micros().saturating_sub(*opened)))
-    }
-
-    fn left(&self, now: Instant) -> Duration {
-        self.wait.lock().map_or(Duration::ZERO, |wait| wait.ends.saturating_duration_since(now))
-    }
-}
 
 /// Reads the cell for a new session. The wait counts from here, so a swap of the session must have been confirmed.
 pub(crate) async fn load(session: &Session) -> Result<()> {

@@ -1,15 +1,15 @@
 //! What a process does in an election without being a candidate: it observes, lists, and sends requests to yield.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use election_core::backend::{LeaderFeed, Mutex, random};
+use election_core::backend::{LeaderFeed, random};
 use election_core::{CandidateStatus, Checkpoint, ElectionName, FencingToken, Kind, Leader, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Notify;
 
-use crate::cells::{ELECTION, ElectionCell, SessionId};
-use crate::election::{Edit, Watch};
+use crate::cells::{ELECTION, ElectionCell};
+use crate::election::{Edit, Summary, Watch, Watcher};
 use crate::error::{error, log_failure};
 use crate::meta::{check_open, until_open};
 use crate::poller::poll;
@@ -23,12 +23,12 @@ async fn read(election: &Watch) -> Result<Arc<ElectionCell>> {
     session.run(|| election.read_live()).await
 }
 
-pub(crate) async fn list(session: &Arc<Session>, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
+pub(crate) async fn list(session: &Arc<Watcher>, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
     Ok(read(&Watch::of(session, name)).await?.candidates())
 }
 
 /// Waits until the first record is of a session that has been seen alive, or there is none.
-pub(crate) async fn confirm_leader(session: &Arc<Session>, name: &ElectionName) -> Result<bool> {
+pub(crate) async fn confirm_leader(session: &Arc<Watcher>, name: &ElectionName) -> Result<bool> {
     let election = Watch::of(session, name);
     let mut copies = election.copy.subscribe();
     read(&election).await?;
@@ -52,7 +52,7 @@ pub(crate) async fn confirm_leader(session: &Arc<Session>, name: &ElectionName) 
 }
 
 /// Follows an election for as long as the session lasts.
-pub(crate) async fn follow(session: &Arc<Session>, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
+pub(crate) async fn follow(session: &Arc<Watcher>, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
     // Observers may still show a leader of the previous generation, and are told at once that it is unknown.
     if !session.is_first {
         check_open(session)?;
@@ -79,7 +79,7 @@ pub(crate) async fn follow(session: &Arc<Session>, name: &ElectionName, feed: &m
 }
 
 /// Watches a queue for as long as the session lasts.
-pub(crate) async fn watch_queue(session: &Arc<Session>, name: &ElectionName, changed: &Notify) -> Result<()> {
+pub(crate) async fn watch_queue(session: &Arc<Watcher>, name: &ElectionName, changed: &Notify) -> Result<()> {
     let election = Watch::of(session, name);
     let (mut copies, mut outages) = (election.copy.subscribe(), election.outages.subscribe());
     loop {
@@ -95,7 +95,7 @@ pub(crate) async fn watch_queue(session: &Arc<Session>, name: &ElectionName, cha
     }
 }
 
-pub(crate) async fn send(session: &Arc<Session>, name: &ElectionName, to: &str, request: &str) -> Result<()> {
+pub(crate) async fn send(session: &Arc<Watcher>, name: &ElectionName, to: &str, request: &str) -> Result<()> {
     let election = Watch::of(session, name);
     let request = (random(), request.to_owned());
     let post = |cell: &mut ElectionCell| {
@@ -112,7 +112,7 @@ pub(crate) async fn send(session: &Arc<Session>, name: &ElectionName, to: &str, 
     session.run(attempt).await
 }
 
-pub(crate) async fn checkpoint(session: &Arc<Session>, name: &ElectionName) -> Result<Checkpoint> {
+pub(crate) async fn checkpoint(session: &Arc<Watcher>, name: &ElectionName) -> Result<Checkpoint> {
     let election = Watch::of(session, name);
     Ok(checkpoint_of(session, &*session.run(|| election.read()).await?))
 }
@@ -127,7 +127,7 @@ pub(crate) fn checkpoint_of(session: &Session, cell: &ElectionCell) -> Checkpoin
     checkpoint.stale_if(*saved_in != session.generation.name).with_epoch_age(session.generation.age())
 }
 
-pub(crate) async fn remove_checkpoint(session: &Arc<Session>, name: &ElectionName) -> Result<bool> {
+pub(crate) async fn remove_checkpoint(session: &Arc<Watcher>, name: &ElectionName) -> Result<bool> {
     let election = Watch::of(session, name);
     let last_save = |cell: &ElectionCell| cell.checkpoint.as_ref().map(|saved| (saved.token, saved.sequence));
     let first_read = last_save(&*read(&election).await?);
@@ -144,17 +144,7 @@ pub(crate) async fn remove_checkpoint(session: &Arc<Session>, name: &ElectionNam
     session.run(|| election.update(remove)).await
 }
 
-/// What listings have found in the elections, so that the next one reads only those that have changed.
-#[derive(Default)]
-pub(crate) struct Summaries(Mutex<HashMap<String, (Version, Summary)>>);
-
-#[derive(Clone, Default)]
-struct Summary {
-    leader: Option<(SessionId, Leader)>,
-    has_checkpoint: bool,
-}
-
-pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+pub(crate) async fn leaders(session: &Watcher, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
     until_open(session).await?;
     let mut leaders = BTreeMap::new();
     for (name, summary) in summaries(session, prefix).await? {
@@ -167,12 +157,12 @@ pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<
     Ok(leaders)
 }
 
-pub(crate) async fn checkpoints(session: &Session) -> Result<Vec<ElectionName>> {
+pub(crate) async fn checkpoints(session: &Watcher) -> Result<Vec<ElectionName>> {
     let all = summaries(session, "").await?;
     Ok(all.into_iter().filter_map(|(name, summary)| summary.has_checkpoint.then_some(name)).collect())
 }
 
-async fn summaries(session: &Session, prefix: &str) -> Result<Vec<(ElectionName, Summary)>> {
+async fn summaries(session: &Watcher, prefix: &str) -> Result<Vec<(ElectionName, Summary)>> {
     let mut reads = Vec::new();
     for (key, version) in session.run(|| poll(session)).await? {
         let name = key.strip_prefix(ELECTION).filter(|name| name.starts_with(prefix));
@@ -183,8 +173,8 @@ async fn summaries(session: &Session, prefix: &str) -> Result<Vec<(ElectionName,
     stream::iter(reads).buffer_unordered(IN_FLIGHT).try_collect().await
 }
 
-async fn summary(session: &Session, key: String, listed: Version) -> Result<Summary> {
-    if let Some((_, known)) = session.summaries.0.lock().get(&key).filter(|(version, _)| *version == listed) {
+async fn summary(session: &Watcher, key: String, listed: Version) -> Result<Summary> {
+    if let Some((_, known)) = session.summaries.lock().get(&key).filter(|(version, _)| *version == listed) {
         return Ok(known.clone());
     }
     let Some(found) = session.run(|| session.get(&key)).await? else { return Ok(Summary::default()) };
@@ -193,6 +183,6 @@ async fn summary(session: &Session, key: String, listed: Version) -> Result<Summ
     session.process.saw_token(cell.last_token);
     let leader = cell.queue.first().and_then(|first| Some((first.session.clone(), first.leader()?)));
     let summary = Summary { leader, has_checkpoint: cell.checkpoint.is_some() };
-    session.summaries.0.lock().insert(key, (found.version, summary.clone()));
+    session.summaries.lock().insert(key, (found.version, summary.clone()));
     Ok(summary)
 }

@@ -11,13 +11,14 @@ use futures::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
 use crate::cells::{SessionCell, SessionId, encode};
+use crate::election::Watcher;
 use crate::error::{error, log_failure};
 use crate::meta;
 use crate::session::{IN_FLIGHT, Session};
 use crate::store::Version;
 
 /// Runs until the future is dropped with its session.
-pub(crate) async fn run(session: &Session) {
+pub(crate) async fn run(session: &Watcher) {
     tokio::join!(
         keep_polling(session),
         listen(session),
@@ -38,7 +39,7 @@ async fn check_address(session: &Session) {
     }
 }
 
-async fn keep_polling(session: &Session) {
+async fn keep_polling(session: &Watcher) {
     let interval = session.config().poll_interval();
     let mut backoff = Backoff::new(interval / 16, interval);
     let mut has_failed = false;
@@ -50,7 +51,7 @@ async fn keep_polling(session: &Session) {
             // One failure is no outage.
             Err(error) if has_failed => {
                 log_failure("a poll failed, retrying", error);
-                session.elections.all().iter().for_each(|election| election.report_outage(error));
+                session.elections().iter().for_each(|election| election.report_outage(error));
             }
             Err(_) => {}
         }
@@ -59,7 +60,7 @@ async fn keep_polling(session: &Session) {
 }
 
 /// Lists the store, passes on what has changed, and returns the listing.
-pub(crate) async fn poll(session: &Session) -> Result<HashMap<String, Version>> {
+pub(crate) async fn poll(session: &Watcher) -> Result<HashMap<String, Version>> {
     let listing: HashMap<_, _> = session.list().await?.into_iter().collect();
     let received = session.now();
     let mut sessions: HashMap<_, _> = listing
@@ -69,7 +70,7 @@ pub(crate) async fn poll(session: &Session) -> Result<HashMap<String, Version>> 
     let is_listed = sessions.remove(&session.id).is_some();
     session.timers.lock().listed(sessions, received);
     session.timers_changed.notify_waiters();
-    for election in session.elections.all() {
+    for election in session.elections() {
         election.announce(listing.get(&election.key));
         election.review();
     }
@@ -81,7 +82,7 @@ pub(crate) async fn poll(session: &Session) -> Result<HashMap<String, Version>> 
     Ok(listing)
 }
 
-async fn listen(session: &Session) {
+async fn listen(session: &Watcher) {
     let interval = session.config().poll_interval();
     let mut backoff = Backoff::new(interval / 16, interval);
     loop {
@@ -89,12 +90,12 @@ async fn listen(session: &Session) {
         if let Ok(link) = session.link().await {
             while let Some(change) = link.next_change().await {
                 backoff.reset();
-                if let Some(election) = session.elections.find(&change.key) {
+                if let Some(election) = session.election(&change.key) {
                     election.hint(change);
                 } else if let (Some(deleted), None) = (SessionId::of_key(&change.key), change.version) {
                     // Only a hint: the elections that have a record of it look it up.
                     session.timers.lock().forget(&deleted);
-                    session.elections.review();
+                    session.review_elections();
                     if deleted == session.id {
                         let _ = session.look_up(&deleted).await;
                     }
@@ -105,7 +106,7 @@ async fn listen(session: &Session) {
     }
 }
 
-async fn end_expired(session: &Session) {
+async fn end_expired(session: &Watcher) {
     loop {
         let changed = session.timers_changed.notified();
         let now = session.now();
@@ -126,7 +127,7 @@ async fn end_expired(session: &Session) {
 }
 
 /// Ends a session whose cell has had the version `timed` for its TTL, unless it has been renewed after all.
-async fn end(session: &Session, other: &SessionId, timed: &Version) -> Result<()> {
+async fn end(session: &Watcher, other: &SessionId, timed: &Version) -> Result<()> {
     let Some((cell, version)) = session.read_session(other).await? else {
         session.saw_end(other);
         return Ok(());

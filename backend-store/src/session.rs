@@ -1,23 +1,20 @@
-//! [`Session`]: how one is opened, renewed and closed, and the requests that are sent in its generation.
+//! [`Session`]: the session's cell and its renewals, and the requests that are sent in its [`Generation`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use election_core::backend::{Mutex, RequestLimiter, Retry, SessionState, log_due};
 use election_core::clock::{Clock, Instant, unix_micros};
 use election_core::{Kind, Loss, Operation, Result};
 use futures::future::join_all;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OnceCell, SetOnce};
 use tokio::time::sleep;
 
 use crate::cells::{SessionCell, SessionId, decode, encode};
 use crate::config::{Config, validate_max_ttl};
 use crate::connection::{Connection, Link};
-use crate::election::Elections;
-use crate::error::{error, log_failure};
-use crate::meta::{self, Generation};
-use crate::observe::Summaries;
-use crate::poller;
+use crate::error::error;
 use crate::store::{Cell, Version};
 use crate::timers::Timers;
 
@@ -61,7 +58,7 @@ impl Process {
     }
 }
 
-/// A session, and all that the process knows of the store while it lasts.
+/// A session, and the timers that it keeps for the sessions of other processes.
 pub struct Session {
     pub(crate) id: SessionId,
     pub(crate) state: Arc<SessionState>,
@@ -69,8 +66,6 @@ pub struct Session {
     pub(crate) generation: Generation,
     pub(crate) is_first: bool,
     pub(crate) serials: AtomicU64,
-    pub(crate) elections: Elections,
-    pub(crate) summaries: Summaries,
     pub(crate) timers: Mutex<Timers>,
     /// Notified after each poll, and when stored timers have been read.
     pub(crate) timers_changed: Notify,
@@ -80,14 +75,9 @@ pub struct Session {
     confirmed: Mutex<(Option<Version>, u64)>,
 }
 
-impl AsRef<Arc<SessionState>> for Session {
-    fn as_ref(&self) -> &Arc<SessionState> {
-        &self.state
-    }
-}
-
 impl Session {
-    pub(crate) async fn open(process: Arc<Process>) -> Result<Self> {
+    /// Creates a session, and returns it with the first version of its cell.
+    pub(crate) async fn create(process: Arc<Process>) -> Result<(Self, Version)> {
         let config = &process.connection.config;
         let generation = process.connection.link().await?.generation.clone();
         if generation.is_some() {
@@ -100,8 +90,6 @@ impl Session {
             generation: Generation::new(generation),
             is_first: !process.connection.has_worked.load(Ordering::SeqCst),
             serials: 0.into(),
-            elections: Elections::default(),
-            summaries: Summaries::default(),
             timers: Mutex::new(Timers::new(config.session.drift)),
             timers_changed: Notify::new(),
             polled: Mutex::new(now),
@@ -111,31 +99,11 @@ impl Session {
         // Not until the deadline, whose error would hide the store's.
         let options = &session.config().session;
         let created = Retry::within(options.timeout.min(options.ttl / 2)).run(|| session.write()).await?;
-        if let Err(error) = session.prepare(created).await {
-            // If this fails too, another process deletes it after its TTL.
-            let _ = session.process.connection.delete(&session.id.key()).await;
-            return Err(error);
-        }
-        session.process.connection.has_worked.store(true, Ordering::SeqCst);
-        Ok(session)
-    }
-
-    async fn prepare(&self, created: Version) -> Result<()> {
-        let version = if self.is_first { self.probe(created).await? } else { created };
-        let listing = self.retry().run(|| poller::poll(self)).await?;
-        if listing.get(&self.id.key()) != Some(&version) {
-            // A session that has ended meanwhile says nothing about the store.
-            self.retry().run(|| self.write()).await?;
-            let why = "the store's listing lacks a cell that was just written, or has another version of it: use a \
-                       store whose listings are consistent, without a cache in front of it";
-            // Settings that have worked are not at fault.
-            return Err(error(if self.is_first { Kind::InvalidConfig } else { Kind::Unavailable }, why));
-        }
-        self.retry().run(|| meta::load(self)).await
+        Ok((session, created))
     }
 
     /// Refuses a store that ignores conditions, or will not delete. Returns the new version of the session's cell.
-    async fn probe(&self, stale: Version) -> Result<Version> {
+    pub(crate) async fn probe(&self, stale: Version) -> Result<Version> {
         self.race().await?;
         self.race().await?;
         let version = self.retry().run(|| self.write()).await?;
@@ -171,12 +139,12 @@ impl Session {
         Ok(())
     }
 
-    pub(crate) async fn renew(&self) -> Result<()> {
+    /// Renews the session, unless its polls have failed or an election has been stuck for too long.
+    pub(crate) async fn renew(&self, stuck_since: Option<Instant>) -> Result<()> {
         let options = &self.config().session;
         // A process that can only renew neither takes its turn nor leaves, and would block its queues.
-        let stuck = self.elections.all().into_iter().filter_map(|election| election.stuck_since());
         let polled = *self.polled.lock();
-        if self.now() > stuck.fold(polled, Instant::min) + options.ttl + options.timeout {
+        if self.now() > stuck_since.unwrap_or(polled).min(polled) + options.ttl + options.timeout {
             let why = "the session is not renewed while its other requests fail: the log says why they do";
             return Err(error(Kind::Unavailable, why));
         }
@@ -184,7 +152,7 @@ impl Session {
     }
 
     /// Writes the session's cell, and moves the deadline.
-    async fn write(&self) -> Result<Version> {
+    pub(crate) async fn write(&self) -> Result<Version> {
         let key = self.id.key();
         let (mut expected, renewals) = self.confirmed.lock().clone();
         let is_starting = !self.process.connection.has_worked.load(Ordering::SeqCst);
@@ -228,41 +196,6 @@ impl Session {
             Kind::Unavailable,
             "the store reports conflicts on a cell that only this process writes: remove any cache or proxy",
         ))
-    }
-
-    /// Deletes the session's cell. Its records then count for nothing, and their next reader removes them.
-    pub(crate) async fn close(&self) -> Result<()> {
-        self.process.connection.delete(&self.id.key()).await?;
-        if let Err(error) = meta::save(self).await {
-            log_failure("cannot store the timers for the next process", &error);
-        }
-        Ok(())
-    }
-
-    /// Returns whether the session of a record has ended. Call it only after that record was read.
-    pub(crate) async fn has_ended(&self, other: &SessionId) -> Result<bool> {
-        let known = if *other == self.id { Some(false) } else { self.timers.lock().has_ended(other) };
-        match known {
-            Some(has_ended) => Ok(has_ended),
-            None => self.look_up(other).await,
-        }
-    }
-
-    /// Like [`has_ended`](Self::has_ended), but always asks the store.
-    pub(crate) async fn look_up(&self, session: &SessionId) -> Result<bool> {
-        let alive = self.read_session(session).await?.filter(|(cell, _)| !cell.ended);
-        match &alive {
-            Some(_) if *session == self.id => {}
-            None if *session == self.id => self.state.end(Loss::SessionExpired),
-            Some((_, version)) => self.timers.lock().saw(session.clone(), version.clone(), self.now()),
-            None => self.saw_end(session),
-        }
-        Ok(alive.is_none())
-    }
-
-    pub(crate) fn saw_end(&self, other: &SessionId) {
-        self.timers.lock().end(other, self.now());
-        self.elections.review();
     }
 
     pub(crate) async fn read_session(&self, session: &SessionId) -> Result<Option<(SessionCell, Version)>> {
@@ -335,5 +268,42 @@ impl Session {
 
     pub(crate) fn now(&self) -> Instant {
         self.process.clock.now()
+    }
+}
+
+/// The generation of a session. No candidate is elected until it is open: by then every earlier leader has stopped.
+pub(crate) struct Generation {
+    pub(crate) name: Option<String>,
+    /// The wait for the opening, from the first read of the cell `meta`.
+    pub(crate) wait: Mutex<Option<Wait>>,
+    /// When it was opened, in microseconds since 1970.
+    pub(crate) opened: SetOnce<u64>,
+    /// Set once the cell `meta` is known to have this process's `max_ttl`.
+    pub(crate) agreed: OnceCell<()>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Wait {
+    pub(crate) max_ttl: Duration,
+    pub(crate) ends: Instant,
+}
+
+impl Generation {
+    fn new(name: Option<String>) -> Self {
+        let opened = SetOnce::new_with(name.is_none().then_some(0));
+        let agreed = OnceCell::new_with(name.is_none().then_some(()));
+        Self { name, wait: Mutex::default(), opened, agreed }
+    }
+
+    pub(crate) fn is_open(&self) -> bool {
+        self.opened.initialized()
+    }
+
+    pub(crate) fn age(&self) -> Duration {
+        Duration::from_micros(self.opened.get().map_or(0, |opened| unix_micros().saturating_sub(*opened)))
+    }
+
+    pub(crate) fn left(&self, now: Instant) -> Duration {
+        self.wait.lock().map_or(Duration::ZERO, |wait| wait.ends.saturating_duration_since(now))
     }
 }
