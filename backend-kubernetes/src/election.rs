@@ -290,7 +290,7 @@ impl Election {
 
     /// Returns how long to wait for a holder: its TTL, and an allowance for a clock that is slower than ours.
     fn outlast(&self, lease: &ElectionLease) -> Duration {
-        lease.ttl().unwrap_or(self.timing.ttl).mul_f64(1.0 + self.timing.drift)
+        backend::outlast(lease.ttl().unwrap_or(self.timing.ttl), self.timing.drift)
     }
 }
 

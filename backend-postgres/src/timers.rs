@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use election_core::backend::{outlast, time_left};
 use election_core::clock::Instant;
 
 use crate::config::millis;
@@ -19,7 +20,6 @@ pub(crate) struct Timers {
     sessions: HashMap<i64, Timer>,
 }
 
-#[derive(Clone, Copy)]
 struct Timer {
     renewals: i64,
     expires: Instant,
@@ -28,14 +28,15 @@ struct Timer {
 impl Timers {
     /// `closed_for_ms` is from a response that has just been received.
     pub(crate) fn new(drift: f64, closed_for_ms: Option<u64>) -> Self {
-        let opens_epoch_at = closed_for_ms.map(|left_ms| Instant::now() + outlast(left_ms, drift));
+        let opens_epoch_at =
+            closed_for_ms.map(|ms| Instant::now() + outlast(Duration::from_millis(ms), drift));
         Self { drift, opens_epoch_at, sessions: HashMap::new() }
     }
 
     /// Notes a session's counter and what was left of its TTL in a response. Returns when it expires with that counter.
     pub(crate) fn time(&mut self, session: i64, renewals: i64, left_ms: u64, received: Instant) -> Instant {
         let running = self.sessions.get(&session).filter(|timer| timer.renewals == renewals);
-        let latest = received + outlast(left_ms, self.drift);
+        let latest = received + outlast(Duration::from_millis(left_ms), self.drift);
         let expires = running.map_or(latest, |timer| timer.expires.min(latest));
         self.sessions.insert(session, Timer { renewals, expires });
         expires
@@ -48,8 +49,7 @@ impl Timers {
     /// Returns the call of `save_timers` for the timers that still run, if any does.
     pub(crate) fn save(&self, epoch: i64) -> Option<String> {
         let now = Instant::now();
-        // The reverse of `outlast`: the next process allows for the drift of its own clock.
-        let left_ms = |at: Instant| millis(at.saturating_duration_since(now).div_f64(1.0 + self.drift));
+        let left_ms = |at: Instant| millis(time_left(at, now, self.drift));
         let running: Vec<_> = self.sessions.iter().filter(|(_, timer)| timer.expires > now).collect();
         if running.is_empty() && self.opens_epoch_at.is_none() {
             return None;
@@ -63,11 +63,6 @@ impl Timers {
              ARRAY{sessions:?}::bigint[], ARRAY{counters:?}::bigint[], ARRAY{left:?}::bigint[])"
         ))
     }
-}
-
-/// Returns how long to wait, on our clock, until that much time has certainly passed.
-fn outlast(milliseconds: u64, drift: f64) -> Duration {
-    Duration::from_millis(milliseconds).mul_f64(1.0 + drift)
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use election_core::backend::{outlast, time_left};
 use election_core::clock::{rounded, unix_micros};
 use election_core::{Kind, Result};
 use futures::FutureExt;
@@ -14,7 +15,6 @@ use crate::cells::{META, MetaCell, decode, encode, millis};
 use crate::error::{error, log_failure};
 use crate::session::{Session, Wait};
 use crate::store::Version;
-use crate::timers::{left_ms, outlast};
 
 /// Reads the cell for a new session. The wait counts from here, so a swap of the session must have been confirmed.
 pub(crate) async fn load(session: &Session) -> Result<()> {
@@ -139,7 +139,7 @@ async fn read(session: &Session) -> Result<(MetaCell, Option<Version>)> {
 async fn write(session: &Session, mut meta: MetaCell, expected: Option<Version>) -> Result<bool> {
     let (generation, config, now) = (&session.generation, session.config(), session.now());
     let wait = generation.wait.lock().expect("the cell was read");
-    let left_ms = left_ms(wait.ends, now, config.session.drift);
+    let left_ms = millis(time_left(wait.ends, now, config.session.drift));
     let waited_ms = millis(wait.max_ttl).saturating_sub(left_ms);
     if waited_ms > meta.waited_ms {
         (meta.waited_ms, meta.waited_until) = (waited_ms, unix_micros());

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
+use election_core::backend::{outlast, time_left};
 use election_core::clock::Instant;
 
 use crate::cells::{SessionId, StoredTimers, millis};
@@ -84,7 +85,8 @@ impl Timers {
     pub(crate) fn store(&self, now: Instant) -> StoredTimers {
         let suspect = |(session, timer): (&SessionId, &Timer)| {
             let is_overdue = timer.expires < now + session.ttl() / 2;
-            let stored = (timer.version.as_str().to_owned(), left_ms(timer.expires, now, self.drift));
+            let stored =
+                (timer.version.as_str().to_owned(), millis(time_left(timer.expires, now, self.drift)));
             (is_overdue || !timer.was_seen_alive).then(|| (session.clone(), stored))
         };
         self.running.iter().filter_map(suspect).collect()
@@ -101,14 +103,4 @@ impl Timers {
             }
         }
     }
-}
-
-/// Returns how long to wait, on our clock, until that much time has certainly passed.
-pub(crate) fn outlast(time: Duration, drift: f64) -> Duration {
-    time.mul_f64(1.0 + drift)
-}
-
-/// The reverse of [`outlast`]: the next process allows for the drift of its own clock.
-pub(crate) fn left_ms(until: Instant, now: Instant, drift: f64) -> u32 {
-    millis(until.saturating_duration_since(now).div_f64(1.0 + drift))
 }

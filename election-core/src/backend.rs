@@ -19,6 +19,7 @@
 //! - [`Retry`] and [`ServerList`]: when and where to repeat a request.
 //! - [`until_address_moves`]: detects a migration to another server.
 //! - [`RequestLimiter`]: bounds the requests in flight, so that campaigns cannot starve renewals.
+//! - [`outlast`] and [`time_left`]: the allowance for clock drift when waiting for another session to expire.
 //! - [`about`] and [`at_most`]: sleeps that cost fewer wake-ups.
 //! - [`log_due`] and [`log_waiting`]: rate-limited logging.
 //! - [`record_id`] and [`check_record_format`]: versioning of record names, for rolling upgrades.
@@ -41,6 +42,7 @@ mod campaign;
 mod candidacy;
 mod coordinator;
 mod credentials;
+mod drift;
 mod feed;
 mod grant;
 mod limiter;
@@ -76,6 +78,7 @@ pub use coordinator::{GenericCoordinator, session_timing};
 #[cfg(feature = "tls")]
 pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};
+pub use drift::{outlast, time_left};
 pub use feed::{LeaderFeed, ReadTicket};
 pub use limiter::{RequestLimiter, RequestPermit};
 pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
