@@ -28,9 +28,8 @@ struct Timer {
 impl Timers {
     /// `closed_for_ms` is from a response that has just been received.
     pub(crate) fn new(drift: f64, closed_for_ms: Option<u64>) -> Self {
-        let opens_epoch_at =
-            closed_for_ms.map(|ms| Instant::now() + outlast(Duration::from_millis(ms), drift));
-        Self { drift, opens_epoch_at, sessions: HashMap::new() }
+        let wait = closed_for_ms.map(|left_ms| outlast(Duration::from_millis(left_ms), drift));
+        Self { drift, opens_epoch_at: wait.map(|wait| Instant::now() + wait), sessions: HashMap::new() }
     }
 
     /// Notes a session's counter and what was left of its TTL in a response. Returns when it expires with that counter.

@@ -47,8 +47,7 @@ pub async fn check(config: impl Settings) -> Result<()> {
         test.races().await?;
         test.long_listing().await
     };
-    let checked = checked.await;
-    checked.and(test.deletions().await)
+    checked.await.and(test.deletions().await)
 }
 
 struct Test {

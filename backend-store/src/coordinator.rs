@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use election_core::backend::{
     Backend, GenericCoordinator, LeaderFeed, Revoke, SessionService, Sessions, malformed_handle,
 };
+use election_core::clock::rounded;
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Error, Kind, Leader, Operation, Result,
     SessionOptions,
@@ -111,7 +112,15 @@ async fn prepare(session: &Watcher, created: Version) -> Result<()> {
         // Settings that have worked are not at fault.
         return Err(error(if session.is_first { Kind::InvalidConfig } else { Kind::Unavailable }, why));
     }
-    session.retry().run(|| meta::load(session)).await
+    // The wait for the opening counts from this read, so a swap of the session must have been confirmed.
+    session.retry().run(|| meta::read(session)).await?;
+    if !session.generation.is_open() {
+        tracing::warn!(
+            wait = ?rounded(session.generation.left(session.now())),
+            "the store is new, or may have lost data: no leader is elected until max_ttl has passed"
+        );
+    }
+    Ok(())
 }
 
 impl<C: Settings> Backend for Driver<C> {

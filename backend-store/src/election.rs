@@ -1,5 +1,4 @@
-//! [`Election`]: this process's copy of an election's cell, and the one way to change that cell.
-//! A [`Watcher`] holds the copies that belong to one session.
+//! [`Election`]: a [`Watcher`]'s copy of an election's cell, and the one way to change that cell.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use election_core::backend::{outlast, time_left};
-use election_core::clock::{rounded, unix_micros};
+use election_core::clock::unix_micros;
 use election_core::{Kind, Result};
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
@@ -15,18 +15,6 @@ use crate::cells::{META, MetaCell, decode, encode, millis};
 use crate::error::{error, log_failure};
 use crate::session::{Session, Wait};
 use crate::store::Version;
-
-/// Reads the cell for a new session. The wait counts from here, so a swap of the session must have been confirmed.
-pub(crate) async fn load(session: &Session) -> Result<()> {
-    read(session).await?;
-    if !session.generation.is_open() {
-        tracing::warn!(
-            wait = ?rounded(session.generation.left(session.now())),
-            "the store is new, or may have lost data: no leader is elected until max_ttl has passed"
-        );
-    }
-    Ok(())
-}
 
 /// Stores the waits that are under way, if there are any, and opens the generation if that is due.
 pub(crate) async fn save(session: &Session) -> Result<()> {
@@ -102,7 +90,7 @@ pub(crate) fn check_open(session: &Session) -> Result<()> {
 }
 
 /// Takes over what other processes have stored, and returns the cell as it applies to this generation.
-async fn read(session: &Session) -> Result<(MetaCell, Option<Version>)> {
+pub(crate) async fn read(session: &Session) -> Result<(MetaCell, Option<Version>)> {
     let (generation, config) = (&session.generation, session.config());
     let (mut meta, version) = match session.get(META).await? {
         Some(cell) => (decode(META, &cell.value)?, Some(cell.version)),

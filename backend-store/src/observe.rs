@@ -18,9 +18,8 @@ use crate::store::Version;
 
 /// Reads an election of an open generation.
 async fn read(election: &Watch) -> Result<Arc<ElectionCell>> {
-    let session = &election.session;
-    until_open(session).await?;
-    session.run(|| election.read_live()).await
+    until_open(&election.session).await?;
+    election.session.run(|| election.read_live()).await
 }
 
 pub(crate) async fn list(session: &Arc<Watcher>, name: &ElectionName) -> Result<Vec<CandidateStatus>> {

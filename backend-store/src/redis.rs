@@ -146,11 +146,8 @@ impl Server {
             )));
         }
         if self.config.db != 0 {
-            cmd("SELECT")
-                .arg(self.config.db)
-                .exec_async(connection)
-                .await
-                .map_err(|cause| self.explain_command(cause))?;
+            let selected = cmd("SELECT").arg(self.config.db).exec_async(connection).await;
+            selected.map_err(|cause| self.explain_command(cause))?;
         }
         Ok(())
     }
@@ -247,13 +244,8 @@ impl Redis {
     async fn call<T: FromRedisValue>(&self, operation: &str, arguments: &[&[u8]]) -> Result<T, StoreError> {
         let run = |command, script: &str| {
             let mut request = cmd(command);
-            request
-                .arg(script)
-                .arg(1)
-                .arg(&self.server.config.root)
-                .arg(operation)
-                .arg(&self.generation)
-                .arg(arguments);
+            request.arg(script).arg(1).arg(&self.server.config.root);
+            request.arg(operation).arg(&self.generation).arg(arguments);
             async move { request.query_async::<Value>(&mut self.connection.clone()).await }
         };
         let answer = match run("EVALSHA", &HASH).await {

@@ -85,8 +85,7 @@ impl Timers {
     pub(crate) fn store(&self, now: Instant) -> StoredTimers {
         let suspect = |(session, timer): (&SessionId, &Timer)| {
             let is_overdue = timer.expires < now + session.ttl() / 2;
-            let stored =
-                (timer.version.as_str().to_owned(), millis(time_left(timer.expires, now, self.drift)));
+            let stored = (timer.version.as_str().into(), millis(time_left(timer.expires, now, self.drift)));
             (is_overdue || !timer.was_seen_alive).then(|| (session.clone(), stored))
         };
         self.running.iter().filter_map(suspect).collect()
