@@ -18,13 +18,14 @@
 //! // The value is the address at which clients and other processes can reach this process.
 //! let me = Candidate::default().with_value("10.0.0.7:8080")?;
 //! // No pause is needed, because the layer holds a guard for each request.
-//! let worker = coordinator.spawn_flag_with("billing", me, Duration::ZERO)?;
+//! let worker = coordinator.worker("billing").candidate(me).flag_pause(Duration::ZERO).spawn_flag()?;
 //! let layer = LeaderLayer::new(coordinator.elector("billing")?, NotLeader::Redirect);
 //! let app = Router::new().route("/charge", post(charge).route_layer(layer));
 //!
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
-//! axum::serve(listener, app).with_graceful_shutdown(worker.stopping()).await?;
+//! axum::serve(listener, app).with_graceful_shutdown(worker.stopping_on_signal()).await?;
 //! worker.shutdown().await?;
+//! coordinator.close().await?;
 //! # Ok(()) }
 //! ```
 
@@ -51,7 +52,7 @@ use tower_layer::Layer;
 
 use self::body::Abortable;
 use crate::{
-    Elector, Error, Kind, Leader, LeaderEvent, LeaderStatus, LeadershipGuard, LeadershipHandle, Loss,
+    Elector, Error, ErrorKind, Leader, LeaderEvent, LeaderStatus, LeadershipGuard, LeadershipHandle, Loss,
 };
 
 /// How a process that is not the leader handles a request.
@@ -97,7 +98,7 @@ pub enum NotLeader {
 /// streamed body, such as server-sent events, ends with an error, which closes the client's connection.
 ///
 /// The layer cannot close an upgraded connection, such as a WebSocket. Move the guard into its task, and end that when
-/// [`lost`](crate::LeadershipHandle::lost) returns. The guide's page on routing shows how.
+/// [`cancelled`](crate::LeadershipHandle::cancelled) returns. The guide's page on routing shows how.
 #[derive(Clone)]
 pub struct LeaderLayer {
     status: LeaderStatus,
@@ -203,9 +204,8 @@ async fn respond_as_leader(
 
 /// Waits until a request has to end: `drain` after the leader was told to stop, or when the leadership has ended.
 async fn drained(leadership: LeadershipHandle, drain: Duration) -> Loss {
-    let loss = leadership.lost().await;
-    if tokio::time::timeout(drain, leadership.claim().lost()).await.is_err() && log_due("drain time is over")
-    {
+    let loss = leadership.cancelled().await;
+    if tokio::time::timeout(drain, leadership.ended()).await.is_err() && log_due("drain time is over") {
         tracing::warn!(
             election = %leadership.election(), ?drain,
             "ending the requests that are still in progress, to resign. LeaderLayer::with_drain gives them longer"
@@ -301,7 +301,7 @@ async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>
                 Ok(LeaderEvent::Disconnected { .. }) => {}
                 Err(error) if error.is_retryable() => break,
                 Err(error) => {
-                    if error.kind() != Kind::Closed {
+                    if error.kind() != ErrorKind::Closed {
                         tracing::warn!(%election, %error, "stopped observing the leader");
                     }
                     route.send_replace(None);

@@ -7,8 +7,9 @@
 //! async fn run() -> election::Result<()> {
 //!     let coordinator = election::connect("etcd://127.0.0.1:2379").await?;
 //!     let worker = coordinator.spawn("billing", work)?;
-//!     worker.stopping().await; // or pass it to your server's graceful shutdown
-//!     worker.shutdown().await
+//!     worker.stopping_on_signal().await; // or pass it to your server's graceful shutdown
+//!     worker.shutdown().await?;
+//!     coordinator.close().await
 //! }
 //!
 //! async fn work(leadership: LeadershipHandle) -> election::Result<()> {
@@ -25,7 +26,7 @@
 //! - A [`Worker`] runs your work, or raises a flag, whenever this process is the leader.
 //! - [`LeadershipHandle::check`] tells whether it still is, and returns the token for [`fencing`].
 //! - [`Elector::observe`] tells any process which candidate leads.
-//! - [`CoordinatorExt`] runs your work once per tick of a schedule, or for each shard that this process owns.
+//! - `schedule` (a feature) runs your work once per tick of a schedule.
 //! - [`shards`] spreads many leaderships evenly over the processes.
 //! - [`Checkpoint`] is a value that a leader saves for its successors.
 //! - [`Coordinator::transfer`] moves the leadership to another candidate.
@@ -74,16 +75,27 @@ pub mod clock {
     pub use election_core::clock::{BootClock, Clock, Instant, ManualClock, TokioClock};
 }
 
-pub use election_core::backend::{GenericCoordinator, Revoker};
-#[cfg(feature = "schedule")]
-pub use election_core::schedule;
-pub use election_core::session_file::SessionFile;
+/// The settings that the `Config` of every backend has.
+pub mod config {
+    pub use election_core::{Credential, SessionOptions, Timing, TlsOptions};
+}
+
+/// Details of an [`Error`], and the errors that a leader's work may return.
+pub mod error {
+    pub use election_core::{BoxError, Operation};
+}
+
+/// For a supervisor that ends the sessions of dead processes. See [`revoker`].
+pub mod revoke {
+    pub use election_core::backend::Revoker;
+    pub use election_core::session_file::SessionFile;
+}
+
 pub use election_core::{
-    BoxError, Candidate, CandidateId, CandidateLists, CandidateStatus, Checkpoint, Coordinator,
-    CoordinatorExt, Credential, ElectionName, Elector, ElectorExt, Error, FencingToken, Health, Kind, Leader,
-    LeaderEvent, LeaderEvents, LeaderStatus, Leadership, LeadershipGuard, LeadershipHandle, Loss,
-    MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES, Operation, Result, SessionOptions, StepDown,
-    StopReason, Timing, TlsOptions, Worker, WorkerStatus, memory, shards, shutdown_signal,
+    Candidate, CandidateId, CandidateStatus, Checkpoint, Coordinator, ElectionName, Elector, ElectorExt,
+    Error, ErrorKind, FencingToken, Health, Leader, LeaderEvent, LeaderEvents, LeaderStatus, Leadership,
+    LeadershipGuard, LeadershipHandle, Loss, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES, Result,
+    StepDown, StopReason, Worker, WorkerBuilder, memory, shutdown_signal,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;
@@ -95,6 +107,9 @@ pub use election_paxos as paxos;
 pub use election_postgres as postgres;
 #[cfg(feature = "raft")]
 pub use election_raft as raft;
+#[cfg(feature = "schedule")]
+pub use election_recipes::schedule;
+pub use election_recipes::shards;
 #[cfg(feature = "store")]
 pub use election_store as store;
 #[cfg(feature = "redis")]
@@ -123,36 +138,36 @@ pub use pages::guide;
 /// TLS also needs [a provider](crate#features), and `kubernetes://` always does. Without one, `postgres://` connects in
 /// plain text unless its `sslmode` requires TLS.
 ///
-/// All but `memory://` accept all parameters of [`SessionOptions`], such as `ttl=5s`. A backend's own parameters are
+/// All but `memory://` accept all parameters of [`SessionOptions`](config::SessionOptions), such as `ttl=5s`. A backend's own parameters are
 /// documented on its `Config`: `postgres::Config`, `etcd::Config` and so on. Use that type to read the settings with
-/// serde, to supply a [`Credential`] from memory or a callback, or to use your own client; then call
-/// [`GenericCoordinator::connect`].
+/// serde, to supply a [`Credential`](config::Credential) from memory or a callback, or to use your own client; then call
+/// [`Coordinator::connect`].
 ///
 /// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
-/// and keeps retrying. Until it connects, campaigns fail with [`Kind::Unavailable`], which a [`Worker`] retries.
+/// and keeps retrying. Until it connects, campaigns fail with [`ErrorKind::Unavailable`], which a [`Worker`] retries.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`] if the scheme is unknown, its feature is disabled, TLS has no provider, a parameter is
-/// invalid, or the servers do not belong to one cluster. [`Kind::PermissionDenied`] if the service rejects the
+/// [`ErrorKind::InvalidConfig`] if the scheme is unknown, its feature is disabled, TLS has no provider, a parameter is
+/// invalid, or the servers do not belong to one cluster. [`ErrorKind::PermissionDenied`] if the service rejects the
 /// credentials.
 ///
 /// # Cancel safety
 /// Cancel safe: a session that was being opened expires with its TTL.
 #[cfg(not(test))]
-pub async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
+pub async fn connect(url: &str) -> Result<Coordinator> {
     (scheme::backend_of(url)?.connect)(url).await
 }
 
-/// Returns a [`Revoker`] for the service at `url`. This is for a supervisor of your own, in place of `elect revoke`. It
-/// reads the [session files](SessionFile) with `election_core::session_file`.
+/// Returns a [`Revoker`](revoke::Revoker) for the service at `url`. This is for a supervisor of your own, in place of `elect revoke`. It
+/// reads the [session files](revoke::SessionFile) with `election_core::session_file`.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`] if `url` is invalid. It does not wait for the service.
+/// [`ErrorKind::InvalidConfig`] if `url` is invalid. It does not wait for the service.
 ///
 /// # Cancel safety
 /// Cancel safe: it changes nothing.
 #[cfg(not(test))]
-pub async fn revoker(url: &str) -> Result<Revoker> {
+pub async fn revoker(url: &str) -> Result<revoke::Revoker> {
     (scheme::backend_of(url)?.revoker)(url).await
 }
 

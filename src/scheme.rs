@@ -2,9 +2,8 @@
 
 use std::pin::Pin;
 use std::str::FromStr;
-use std::sync::Arc;
 
-use election_core::backend::{Backend, GenericCoordinator, Revoker};
+use election_core::backend::{BackendConfig, ErrorExt, Revoker};
 use election_core::{Coordinator, Error, Result};
 
 /// Every scheme, and the feature that it needs. `memory` is always enabled.
@@ -37,24 +36,24 @@ pub(crate) fn backend_of(url: &str) -> Result<Functions> {
     };
     let enabled: &[(&str, Functions)] = &[
         #[cfg(feature = "postgres")]
-        ("postgres", Functions::of::<election_postgres::Postgres>()),
+        ("postgres", Functions::of::<election_postgres::Config>()),
         #[cfg(feature = "kubernetes")]
-        ("kubernetes", Functions::of::<election_kubernetes::Kubernetes>()),
+        ("kubernetes", Functions::of::<election_kubernetes::Config>()),
         #[cfg(feature = "etcd")]
-        ("etcd", Functions::of::<election_etcd::Etcd>()),
+        ("etcd", Functions::of::<election_etcd::Config>()),
         #[cfg(feature = "zk")]
-        ("zk", Functions::of::<election_zk::Zk>()),
+        ("zk", Functions::of::<election_zk::Config>()),
         #[cfg(feature = "zk-tls-aws-lc-rs")]
-        ("zk-tls-aws-lc-rs", Functions::of::<election_zk::Zk>()),
+        ("zk-tls-aws-lc-rs", Functions::of::<election_zk::Config>()),
         #[cfg(feature = "raft")]
-        ("raft", Functions::of::<election_raft::Raft>()),
+        ("raft", Functions::of::<election_raft::Config>()),
         #[cfg(feature = "paxos")]
-        ("paxos", Functions::of::<election_paxos::Paxos>()),
+        ("paxos", Functions::of::<election_paxos::Config>()),
         #[cfg(feature = "redis")]
-        ("redis", Functions::of::<election_store::Driver<election_store::redis::Config>>()),
+        ("redis", Functions::of::<election_store::redis::Config>()),
         #[cfg(feature = "s3")]
-        ("s3", Functions::of::<election_store::Driver<election_store::s3::Config>>()),
-        ("memory", Functions::of::<election_core::memory::Memory>()),
+        ("s3", Functions::of::<election_store::s3::Config>()),
+        ("memory", Functions::of::<election_core::memory::Service>()),
     ];
     enabled.iter().find(|(name, _)| *name == feature).map(|(_, functions)| *functions).ok_or_else(|| {
         Error::invalid_config(format!(
@@ -70,15 +69,15 @@ type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 /// What the facade does with a backend's URL.
 #[derive(Clone, Copy)]
 pub(crate) struct Functions {
-    pub(crate) connect: fn(&str) -> Call<'_, Arc<dyn Coordinator>>,
+    pub(crate) connect: fn(&str) -> Call<'_, Coordinator>,
     pub(crate) revoker: fn(&str) -> Call<'_, Revoker>,
 }
 
 impl Functions {
-    fn of<B: Backend<Config: FromStr<Err = Error>>>() -> Self {
+    fn of<C: BackendConfig + FromStr<Err = Error>>() -> Self {
         Self {
-            connect: |url| Box::pin(async { Ok(GenericCoordinator::<B>::connect(url.parse()?).await? as _) }),
-            revoker: |url| Box::pin(async { GenericCoordinator::<B>::revoker(url.parse()?).await }),
+            connect: |url| Box::pin(async { Coordinator::connect(url.parse::<C>()?).await }),
+            revoker: |url| Box::pin(async { Revoker::new(url.parse::<C>()?).await }),
         }
     }
 }

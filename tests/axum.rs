@@ -15,8 +15,10 @@ use axum::extract::{Query, State};
 use axum::routing::{get, post};
 use axum::{Extension, Router};
 use election::axum::{LeaderLayer, NotLeader};
-use election::memory::{MemoryCoordinator, Service};
-use election::{Candidate, Coordinator, Elector, ElectorExt, Leadership, LeadershipGuard, LeadershipHandle};
+use election::memory::Service;
+use election::{
+    Candidate, Coordinator, Elector, Leadership, LeadershipGuard, LeadershipHandle, WorkerBuilder, memory,
+};
 use futures::{StreamExt, stream};
 use reqwest::{Client, Response, StatusCode, redirect};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -29,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A web service that campaigns for leadership.
 struct Process {
-    coordinator: Arc<MemoryCoordinator>,
+    coordinator: Coordinator,
     address: SocketAddr,
     worker: JoinHandle<election::Result<()>>,
     shutdown: oneshot::Sender<()>,
@@ -96,14 +98,14 @@ async fn campaign(
     elector: Arc<dyn Elector>,
     id: &str,
     address: SocketAddr,
-    shutdown: impl Future + Send,
+    shutdown: impl Future + Send + 'static,
 ) -> election::Result<()> {
     let me = Candidate::new(id)?.with_value(address.to_string())?;
     let work = async |leadership: LeadershipHandle| {
-        leadership.lost().await;
+        leadership.cancelled().await;
         Ok::<_, election::Error>(())
     };
-    elector.lead_until(shutdown, me, work).await
+    WorkerBuilder::new(elector).candidate(me).stop_on(shutdown).run(work).await
 }
 
 async fn serve(listener: TcpListener, service: &Service, id: &'static str, not_leader: NotLeader) -> Process {
@@ -319,7 +321,7 @@ async fn request_in_flight(leader: &Process) -> JoinHandle<Response> {
 async fn the_handler_is_dropped_when_the_leadership_is_lost() {
     let (leader, _other) = leader_and(NotLeader::Refuse).await;
     let request = request_in_flight(&leader).await;
-    assert!(leader.coordinator.expire());
+    assert!(memory::expire(&leader.coordinator));
     let response = request.await.unwrap();
     assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
     assert!(!response.headers().contains_key("retry-after"), "it may have been partly processed");
@@ -388,7 +390,7 @@ async fn streams_and_sockets_end_with_the_leadership() {
         if is_transfer {
             other.coordinator.transfer("e", Some("b"), TIMEOUT).await.unwrap();
         } else {
-            assert!(leader.coordinator.expire());
+            assert!(memory::expire(&leader.coordinator));
         }
         for stream in streams {
             assert!(

@@ -1,12 +1,14 @@
 //! The schemes of `connect`. As unit tests, they would compile every backend a second time.
 
-use election::{Candidate, Kind, Result, connect};
+use std::time::Duration;
+
+use election::{ErrorKind, Result, connect};
 
 #[tokio::test]
 async fn an_unknown_scheme_is_rejected_with_the_known_ones() {
     for url in ["consul://h", "billing", "", "://", "http://user:secret@h", "user:secret@h?ca=file:///ca"] {
         let error = connect(url).await.unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         let text = error.to_string();
         assert!(text.contains("expected postgres://, postgresql://, kubernetes://, etcd://"), "{text}");
         assert!(!text.contains("secret"), "{text}");
@@ -18,7 +20,7 @@ async fn an_unknown_scheme_is_rejected_with_the_known_ones() {
 async fn raft_requires_tls_or_an_explicit_opt_out() {
     for (url, says) in [("rafts://h1:1", "ca is missing"), ("raft://h1:1", "plaintext=yes")] {
         let error = connect(url).await.unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(error.to_string().contains(says), "{error}");
     }
 }
@@ -28,7 +30,7 @@ async fn raft_requires_tls_or_an_explicit_opt_out() {
 async fn paxos_requires_tls_or_an_explicit_opt_out() {
     for (url, says) in [("paxos+tls://h1:1", "paxos+tls:// needs ca"), ("paxos://h1:1", "plaintext=yes")] {
         let error = connect(url).await.unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(error.to_string().contains(says), "{error}");
     }
 }
@@ -53,15 +55,14 @@ async fn redis_and_s3_reach_their_backend_or_name_their_feature() {
     let s3 = if cfg!(feature = "s3") { "the bucket is missing" } else { "--features s3" };
     for (url, says) in [("redis://h1,h2", redis), ("rediss://h1,h2", redis), ("s3://", s3)] {
         let error = connect(url).await.unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(error.to_string().contains(says), "{error}");
     }
 }
 
 #[tokio::test]
 async fn memory_needs_no_feature() -> Result<()> {
-    let mut worker =
-        connect("memory://").await?.spawn_flag_with("e", Candidate::default(), Default::default())?;
-    assert_eq!(worker.changed().await, Some(true));
+    let worker = connect("memory://").await?.worker("e").flag_pause(Duration::ZERO).spawn_flag()?;
+    assert_eq!(worker.status().changed().await, Some(true));
     worker.shutdown().await
 }

@@ -5,9 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use election::{Candidate, Coordinator, CoordinatorExt, ElectorExt, FencingToken, LeadershipHandle};
-use election_paxos::PaxosCoordinator;
-use election_raft::RaftCoordinator;
+use election::shards::ShardGroup;
+use election::{Candidate, Coordinator, FencingToken, LeadershipHandle};
 use futures::FutureExt;
 use futures::future::try_join_all;
 use tokio::sync::{Notify, watch};
@@ -24,7 +23,7 @@ fn addresses(count: usize) -> Result<Vec<String>> {
 }
 
 /// Each member leads once, and the group is closed. Returns the last token.
-async fn each_leads_in_turn(members: Vec<Arc<impl Coordinator>>) -> Result<FencingToken> {
+async fn each_leads_in_turn(members: Vec<Coordinator>) -> Result<FencingToken> {
     let mut last = FencingToken::new(0);
     for member in &members {
         let elector = member.elector("billing")?;
@@ -52,7 +51,7 @@ async fn a_raft_group_elects_and_starts_again_from_its_disks() -> Result<()> {
     let addresses = addresses(3)?.join(",");
     let start = async |node: u64| -> Result<_> {
         let url = format!("raft://{addresses}?node={node}&data={}/{node}", data.path().display());
-        Ok(RaftCoordinator::connect(url.parse()?).await?)
+        Ok(Coordinator::connect(url.parse::<election_raft::Config>()?).await?)
     };
     let run = async || each_leads_in_turn(try_join_all((1..=3).map(&start)).await?).await;
     let before = timeout(PATIENCE, run()).await??;
@@ -61,18 +60,22 @@ async fn a_raft_group_elects_and_starts_again_from_its_disks() -> Result<()> {
     Ok(())
 }
 
+/// Starts the member `node` of the Paxos group with the addresses in `list`.
+async fn paxos_member(list: &str, node: usize) -> Result<Coordinator> {
+    let config: election_paxos::Config = format!("paxos://{list}?node={node}").parse()?;
+    Ok(Coordinator::connect(config).await?)
+}
+
 #[tokio::test]
 async fn a_paxos_group_elects() -> Result<()> {
     let addresses = addresses(3)?.join(",");
-    let start = async |node: u64| -> Result<_> {
-        Ok(PaxosCoordinator::connect(format!("paxos://{addresses}?node={node}").parse()?).await?)
-    };
+    let start = |node| paxos_member(&addresses, node);
     let run = async { each_leads_in_turn(try_join_all((1..=3).map(&start)).await?).await };
     timeout(PATIENCE, run).await?.map(drop)
 }
 
 /// All members are told to stop at one instant. The first one's work saves only after the others had time to leave.
-async fn the_slowest_saves(members: Vec<Arc<dyn Coordinator>>, is_sharded: bool) -> Result<()> {
+async fn the_slowest_saves(members: Vec<Coordinator>, is_sharded: bool) -> Result<()> {
     let working = Arc::new(Notify::new());
     let others_left = Arc::new(Notify::new());
     let (report, saved) = watch::channel(None);
@@ -82,20 +85,25 @@ async fn the_slowest_saves(members: Vec<Arc<dyn Coordinator>>, is_sharded: bool)
         let (working, others_left, report) = shared.clone();
         async move {
             working.notify_one();
-            leadership.lost().await;
+            leadership.cancelled().await;
             timeout(Duration::from_secs(1), others_left.notified()).await.ok();
             report.send_replace(Some(leadership.save_checkpoint("last").await));
             Ok::<(), election::Error>(())
         }
     };
+    let worker = if is_sharded {
+        let group = ShardGroup::new(&members[0], "billing", 1)?.with_settling_time(Duration::from_secs(1));
+        group.spawn(move |_, leadership| work(leadership))?
+    } else {
+        members[0].spawn("billing", work)?
+    };
+    // With three members, only `close` tells the worker to stop.
     let slowest = async {
-        let candidate = Candidate::new("slowest")?;
+        shutdown.clone().await;
         if is_sharded {
-            let group = members[0].shard_group("billing", 1)?.with_settling_time(Duration::from_secs(1));
-            group.lead_until(shutdown.clone(), candidate, move |_, leadership| work(leadership)).await?;
-        } else {
-            members[0].elector("billing")?.lead_until(shutdown.clone(), candidate, work).await?;
+            members[0].close().await?;
         }
+        worker.shutdown().await?;
         members[0].close().await
     };
     let others = async {
@@ -110,9 +118,7 @@ async fn the_slowest_saves(members: Vec<Arc<dyn Coordinator>>, is_sharded: bool)
 }
 
 /// `start` gets a group's addresses and a member's id, and returns when that member is ready.
-async fn groups_stop_together(
-    start: impl AsyncFn(String, usize) -> Result<Arc<dyn Coordinator>>,
-) -> Result<()> {
+async fn groups_stop_together(start: impl AsyncFn(String, usize) -> Result<Coordinator>) -> Result<()> {
     let mut free = addresses(10)?;
     let start = &start;
     let groups = [(2, false), (3, true), (5, false)].map(|(size, is_sharded): (usize, bool)| {
@@ -128,26 +134,26 @@ async fn groups_stop_together(
 #[tokio::test]
 async fn raft_members_that_stop_together_keep_the_quorum() -> Result<()> {
     let data = tempfile::tempdir()?;
-    let start = async |list: String, node: usize| -> Result<Arc<dyn Coordinator>> {
+    let start = async |list: String, node: usize| -> Result<Coordinator> {
         let size = list.split(',').count();
         let url = format!("raft://{list}?node={node}&data={}/{node}-of-{size}", data.path().display());
-        let member = RaftCoordinator::connect(url.parse()?).await?;
-        while !member.backend().is_ready().await {
+        let member = Coordinator::connect(url.parse::<election_raft::Config>()?).await?;
+        while !member.backend::<election_raft::Raft>().expect("a Raft member").is_ready().await {
             sleep(Duration::from_millis(50)).await;
         }
-        Ok(member as Arc<dyn Coordinator>)
+        Ok(member)
     };
     groups_stop_together(start).await
 }
 
 #[tokio::test]
 async fn paxos_members_that_stop_together_keep_the_quorum() -> Result<()> {
-    let start = async |list: String, node: usize| -> Result<Arc<dyn Coordinator>> {
-        let member = PaxosCoordinator::connect(format!("paxos://{list}?node={node}").parse()?).await?;
-        while !member.backend().is_ready().await {
+    let start = async |list: String, node: usize| -> Result<Coordinator> {
+        let member = paxos_member(&list, node).await?;
+        while !member.backend::<election_paxos::Paxos>().expect("a Paxos member").is_ready().await {
             sleep(Duration::from_millis(50)).await;
         }
-        Ok(member as Arc<dyn Coordinator>)
+        Ok(member)
     };
     groups_stop_together(start).await
 }

@@ -5,7 +5,7 @@
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use election::Kind;
+use election::ErrorKind;
 use rustls::crypto::{CryptoProvider, KeyProvider};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::SigningKey;
@@ -53,7 +53,7 @@ async fn no_backend_installs_a_provider_and_each_uses_the_installed_one() -> any
         if scheme == "zks" {
             let error = connected.unwrap_err();
             assert!(
-                error.kind() == Kind::InvalidConfig && error.to_string().contains("install_default"),
+                error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("install_default"),
                 "{error}"
             );
         } else {

@@ -12,7 +12,7 @@ use crate::own_record_watch::OwnRecordWatch;
 use crate::servers::{Servers, Timeouts};
 use crate::watch::Watches;
 
-/// The backend of an [`EtcdCoordinator`](crate::EtcdCoordinator).
+/// The backend of an [`Coordinator`](election_core::Coordinator).
 pub struct Etcd {
     pub(crate) servers: Arc<Servers>,
     pub(crate) config: Config,

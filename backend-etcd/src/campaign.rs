@@ -15,9 +15,12 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, log_due, log_waiting};
+use election_core::backend::{
+    CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, log_due, log_waiting,
+};
 use election_core::{
-    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
+    Result,
 };
 use etcd_client::GetOptions;
 use tokio::sync::mpsc;
@@ -110,7 +113,7 @@ impl OwnKey {
             let records = std::slice::from_ref(record);
             move_all(&self.etcd.servers, self.session.attempt(), records, self.hold_lease()).await?;
             if record.is_gone() {
-                return Err(error::new(Kind::SessionLost, Operation::Campaign));
+                return Err(error::new(ErrorKind::SessionLost, Operation::Campaign));
             }
         }
         self.attempts.lock().held = Vec::new();
@@ -163,18 +166,18 @@ impl CandidateRecord for OwnKey {
             Err(error) => error,
         };
         match error.kind() {
-            Kind::Unavailable | Kind::Timeout => {
+            ErrorKind::Unavailable | ErrorKind::Timeout => {
                 self.attempts.lock().create_uncertain = true;
                 return Continue(servers.retries_exhausted(error, timeouts.total));
             }
             // The lease is gone. If a renewal has replaced it, retry with the new one; otherwise it expired, or an
             // administrator revoked it.
-            Kind::SessionLost if self.session.lease().0 != lease => return Continue(error),
-            Kind::SessionLost => {
+            ErrorKind::SessionLost if self.session.lease().0 != lease => return Continue(error),
+            ErrorKind::SessionLost => {
                 self.session.state.end(Loss::SessionExpired);
             }
             // After a malformed response, the request may still have been applied.
-            Kind::Unexpected => self.attempts.lock().create_uncertain = true,
+            ErrorKind::Unexpected => self.attempts.lock().create_uncertain = true,
             _ => {}
         }
         Break(Err(error::advise_grant("readwrite", &String::from_utf8_lossy(&prefix))(error)))
@@ -244,7 +247,7 @@ impl CandidateRecord for OwnKey {
             }
             // The key is missing, but an earlier delete or revocation of ours may be the cause.
             Ok(deleted) if delete_uncertain || !deleted.once || may_be_revoked() => Break(Ok(())),
-            Ok(_) => Break(Err(error::new(Kind::NotLeader, Operation::Resign)
+            Ok(_) => Break(Err(error::new(ErrorKind::NotLeader, Operation::Resign)
                 .with_message("the record was already deleted: another candidate may have led since"))),
             Err(error) if error.is_retryable() => {
                 self.attempts.lock().delete_uncertain = true;
@@ -422,7 +425,7 @@ fn deletion_revision(changes: &[Change], key: &[u8], created: i64) -> Option<i64
 
 fn record_lost(record: &Record) -> Error {
     record.mark_gone();
-    error::new(Kind::SessionLost, Operation::Campaign)
+    error::new(ErrorKind::SessionLost, Operation::Campaign)
         .with_message("the candidate's record was deleted while it waited: campaign again")
 }
 
@@ -444,7 +447,7 @@ mod tests {
         for own in [6, 7, 8] {
             let error =
                 predecessor_deletion(&[deleted("a", 7), deleted("b", own)], &ahead, &record).unwrap_err();
-            assert_eq!(error.kind(), Kind::SessionLost, "{own}");
+            assert_eq!(error.kind(), ErrorKind::SessionLost, "{own}");
         }
     }
 

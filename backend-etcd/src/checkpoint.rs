@@ -11,14 +11,14 @@
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 
 use bytes::Bytes;
-use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
+use election_core::backend::ErrorExt;
+use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, Txn, TxnOp};
 
 use crate::backend::Etcd;
-use crate::error;
 use crate::record::{self, Record};
-use crate::requests;
 use crate::servers::{header, malformed};
+use crate::{error, requests};
 
 const OPERATION: Operation = Operation::Checkpoint;
 
@@ -38,7 +38,7 @@ fn decode(stored: &[u8]) -> Option<Checkpoint> {
 }
 
 fn unreadable(key: &str) -> Error {
-    error::new(Kind::Unexpected, OPERATION).with_message(format!(
+    error::new(ErrorKind::Unexpected, OPERATION).with_message(format!(
         "{key} does not begin with the line token=N,sequence=N, so another program has written it: restore it, or \
          delete it (etcdctl del {key})"
     ))
@@ -128,9 +128,9 @@ impl CheckpointAccess {
             if !requests::is_record(own.kvs().first(), record.created) {
                 record.mark_gone();
                 return Err(if once {
-                    error::new(Kind::NotLeader, OPERATION)
+                    error::new(ErrorKind::NotLeader, OPERATION)
                 } else {
-                    error::new(Kind::Timeout, OPERATION).with_message(
+                    error::new(ErrorKind::Timeout, OPERATION).with_message(
                         "the record is gone, and an earlier attempt got no response: it may have been saved",
                     )
                 });

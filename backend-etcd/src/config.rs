@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::url::{Syntax, Url};
+use election_core::backend::{ErrorExt, SessionOptionsExt, TimingExt, TlsOptionsExt};
 use election_core::{Credential, Error, Result, SessionOptions, Timing, TlsOptions};
 use etcd_client::Client;
 use serde::{Deserialize, Deserializer};
@@ -15,7 +16,7 @@ use crate::error::BACKEND;
 pub(crate) const SYNTAX: Syntax =
     Syntax::new(BACKEND, &["etcd"]).with_tls_scheme("etcds").with_default_port(2379).with_login();
 
-/// The settings of an [`EtcdCoordinator`](crate::EtcdCoordinator). Parse them from a URL, deserialise them from a URL
+/// The settings of an [`Coordinator`](election_core::Coordinator). Parse them from a URL, deserialise them from a URL
 /// or a map of its parameters, or set the fields of `Config::default()`.
 ///
 /// `etcd://user:password@h1:2379,h2:2379?ttl=5s`, or `etcds://` for TLS
@@ -134,7 +135,7 @@ impl Config {
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         let Self { root, user, .. } = self;
         self.servers.iter().try_for_each(|server| SYNTAX.address(server).map(drop))?;

@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::Secrets;
+use election_core::backend::{ErrorExt, Secrets};
 use election_core::{Error, Result};
 use etcd_client::{Channel, Client, ConnectOptions, Error as EtcdError};
 use hyper_util::client::legacy::connect::HttpConnector;

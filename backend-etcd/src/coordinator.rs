@@ -1,10 +1,12 @@
-//! [`EtcdCoordinator`]: core's coordinator on this backend.
+//! [`Coordinator`]: core's coordinator on this backend.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Mutex, Revoke, Sessions};
+use election_core::backend::{
+    Backend, BackendConfig, LeaderFeed, Mutex, Revoke, SessionOptionsExt, Sessions,
+};
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
 };
@@ -22,8 +24,9 @@ use crate::session::Session;
 use crate::watch::Watches;
 use crate::{checkpoint, compaction, listing, mailbox};
 
-/// The coordinator on etcd: `EtcdCoordinator::connect(config)`.
-pub type EtcdCoordinator = GenericCoordinator<Etcd>;
+impl BackendConfig for Config {
+    type Backend = Etcd;
+}
 
 impl Backend for Etcd {
     type Config = Config;

@@ -7,8 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Credentials, Mutex, Secrets, runtime};
-use election_core::{Error, Kind, Operation, Result};
+use election_core::backend::{Credentials, ErrorExt, Mutex, Secrets, runtime};
+use election_core::{Error, ErrorKind, Operation, Result};
 use etcd_client::{Client, Error as EtcdError};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
@@ -103,9 +103,9 @@ impl Endpoint {
                 return Err(error);
             }
             let current = self.connect();
-            if error.kind() == Kind::PermissionDenied && !Arc::ptr_eq(&client, &current.await?) {
+            if error.kind() == ErrorKind::PermissionDenied && !Arc::ptr_eq(&client, &current.await?) {
                 let why = format!("{} refused credentials that have been replaced since", self.name);
-                return Err(error::new(Kind::Unavailable, operation).with_source(why));
+                return Err(error::new(ErrorKind::Unavailable, operation).with_source(why));
             }
             Err(error)
         };
@@ -153,7 +153,7 @@ impl Endpoint {
             timeout(CONNECT_TIMEOUT, endpoint.update()).await.unwrap_or_else(|_| Err(endpoint.silence()))
         });
         let handle = task.abort_handle();
-        let stopped = |why| Err(error::new(Kind::Unavailable, Operation::Connect).with_source(why));
+        let stopped = |why| Err(error::new(ErrorKind::Unavailable, Operation::Connect).with_source(why));
         let connecting = task.map(move |connected| connected.unwrap_or_else(stopped)).boxed().shared();
         state.connecting = Some((connecting.clone(), handle));
         connecting
@@ -176,6 +176,7 @@ impl Endpoint {
     }
 
     fn silence(&self) -> Error {
-        error::new(Kind::Timeout, Operation::Connect).with_source(format!("{} did not answer", self.name))
+        error::new(ErrorKind::Timeout, Operation::Connect)
+            .with_source(format!("{} did not answer", self.name))
     }
 }

@@ -2,7 +2,8 @@
 
 use std::error::Error as StdError;
 
-use election_core::{Error, Kind, Operation};
+use election_core::backend::ErrorExt;
+use election_core::{Error, ErrorKind, Operation};
 use etcd_client::Error as EtcdError;
 use tonic::{Code, Status};
 
@@ -10,7 +11,7 @@ use tonic::{Code, Status};
 pub(crate) const BACKEND: &str = "etcd";
 
 /// Creates an error tagged with this backend.
-pub(crate) fn new(kind: Kind, operation: Operation) -> Error {
+pub(crate) fn new(kind: ErrorKind, operation: Operation) -> Error {
     Error::new(kind, operation).with_backend(BACKEND)
 }
 
@@ -49,7 +50,9 @@ pub(crate) fn has_advice(error: &Error) -> bool {
 /// retryable and has advice.
 pub(crate) fn most_relevant(before: Option<Error>, now: Error) -> Error {
     match before {
-        Some(before) if now.kind() == Kind::Timeout && before.is_retryable() && has_advice(&before) => before,
+        Some(before) if now.kind() == ErrorKind::Timeout && before.is_retryable() && has_advice(&before) => {
+            before
+        }
         _ => now,
     }
 }
@@ -83,7 +86,7 @@ pub(crate) fn advise_grant(access: &str, prefix: &str) -> impl Fn(Error) -> Erro
 /// Whether the request itself caused the error, so that every server would return it.
 pub(crate) fn is_request_error(error: &Error) -> bool {
     let caused_by_request =
-        matches!(error.kind(), Kind::SessionLost | Kind::InvalidConfig) && !is_tls_failure(error);
+        matches!(error.kind(), ErrorKind::SessionLost | ErrorKind::InvalidConfig) && !is_tls_failure(error);
     caused_by_request || is_key_forbidden(error) || is_response_too_large(error)
 }
 
@@ -113,19 +116,21 @@ fn is_stale_auth_revision(message: &str) -> bool {
     message.contains("revision of auth store is old") || message.contains("auth: revision in header is old")
 }
 
-fn kind_of(error: &EtcdError) -> Kind {
+fn kind_of(error: &EtcdError) -> ErrorKind {
     match error {
-        EtcdError::InvalidArgs(_) | EtcdError::InvalidUri(_) => Kind::InvalidConfig,
-        EtcdError::IoError(_) | EtcdError::EndpointError(_) | EtcdError::WatchError(_) => Kind::Unavailable,
+        EtcdError::InvalidArgs(_) | EtcdError::InvalidUri(_) => ErrorKind::InvalidConfig,
+        EtcdError::IoError(_) | EtcdError::EndpointError(_) | EtcdError::WatchError(_) => {
+            ErrorKind::Unavailable
+        }
         EtcdError::TransportError(error) => transport_kind(&chain(error)),
         EtcdError::GRpcStatus(status) => status_kind(status),
         // "lease not found": the first response on a keep-alive stream had a TTL of zero.
-        EtcdError::LeaseKeepAliveError(_) => Kind::SessionLost,
+        EtcdError::LeaseKeepAliveError(_) => ErrorKind::SessionLost,
         EtcdError::Utf8Error(_)
         | EtcdError::ElectError(_)
         | EtcdError::InvalidMetadataValue(_)
         | EtcdError::EndpointsNotManaged
-        | EtcdError::Internal(_) => Kind::Unexpected,
+        | EtcdError::Internal(_) => ErrorKind::Unexpected,
     }
 }
 
@@ -140,32 +145,34 @@ const TRANSIENT: [&str; 5] = [
     "not capable",
 ];
 
-fn status_kind(status: &Status) -> Kind {
+fn status_kind(status: &Status) -> ErrorKind {
     let message = status.message();
     match status.code() {
-        _ if TRANSIENT.iter().any(|words| message.contains(words)) => Kind::Unavailable,
+        _ if TRANSIENT.iter().any(|words| message.contains(words)) => ErrorKind::Unavailable,
         // An HTTP proxy or some other server responded. etcd may come back, or another endpoint may work.
-        _ if message.contains(NOT_GRPC) => Kind::Unavailable,
-        Code::DeadlineExceeded | Code::Cancelled => Kind::Timeout,
-        Code::Unauthenticated | Code::PermissionDenied => Kind::PermissionDenied,
-        Code::InvalidArgument if is_stale_auth_revision(message) => Kind::Unavailable,
+        _ if message.contains(NOT_GRPC) => ErrorKind::Unavailable,
+        Code::DeadlineExceeded | Code::Cancelled => ErrorKind::Timeout,
+        Code::Unauthenticated | Code::PermissionDenied => ErrorKind::PermissionDenied,
+        Code::InvalidArgument if is_stale_auth_revision(message) => ErrorKind::Unavailable,
         Code::InvalidArgument if message.contains("auth") || message.contains("user name is empty") => {
-            Kind::PermissionDenied
+            ErrorKind::PermissionDenied
         }
         Code::InvalidArgument
             if message.contains("request is too large") || message.contains("too many operations") =>
         {
-            Kind::InvalidConfig
+            ErrorKind::InvalidConfig
         }
-        Code::FailedPrecondition if message.contains("authentication is not enabled") => Kind::InvalidConfig,
-        Code::NotFound if message.contains("lease not found") => Kind::SessionLost,
+        Code::FailedPrecondition if message.contains("authentication is not enabled") => {
+            ErrorKind::InvalidConfig
+        }
+        Code::NotFound if message.contains("lease not found") => ErrorKind::SessionLost,
         // etcd rejected the request as invalid.
         Code::Ok
         | Code::InvalidArgument
         | Code::NotFound
         | Code::AlreadyExists
         | Code::FailedPrecondition
-        | Code::OutOfRange => Kind::Unexpected,
+        | Code::OutOfRange => ErrorKind::Unexpected,
         // A server-side problem that may be temporary: a full disk, corrupt data, a broken connection.
         Code::Unavailable
         | Code::Unknown
@@ -181,12 +188,12 @@ fn status_kind(status: &Status) -> Kind {
 const NOT_GRPC: &str = "grpc-status header missing";
 
 /// A rejected certificate is fatal; any other connection failure is retryable.
-fn transport_kind(text: &str) -> Kind {
-    tls_advice(text).map_or(Kind::Unavailable, |(kind, _)| kind)
+fn transport_kind(text: &str) -> ErrorKind {
+    tls_advice(text).map_or(ErrorKind::Unavailable, |(kind, _)| kind)
 }
 
 /// Classifies a TLS failure and says how to fix it. It is retryable if the fix needs no change of our settings.
-fn tls_advice(text: &str) -> Option<(Kind, &'static str)> {
+fn tls_advice(text: &str) -> Option<(ErrorKind, &'static str)> {
     let says = |words: &[&str]| words.iter().any(|words| text.contains(words));
     if says(&[
         "certificate: Expired",
@@ -196,14 +203,14 @@ fn tls_advice(text: &str) -> Option<(Kind, &'static str)> {
     ]) {
         let advice =
             "the server's certificate has expired or is not valid yet: renew it, or set this machine's clock";
-        Some((Kind::Unavailable, advice))
+        Some((ErrorKind::Unavailable, advice))
     } else if says(&["CertificateExpired"]) {
-        Some((Kind::PermissionDenied, "the server says that our certificate has expired: renew cert="))
+        Some((ErrorKind::PermissionDenied, "the server says that our certificate has expired: renew cert="))
     } else if says(&["invalid peer certificate", "received fatal alert", "certificate required"]) {
         let advice = "TLS was refused: check ca=, cert=, key= and domain= against the server's certificate";
-        Some((Kind::PermissionDenied, advice))
+        Some((ErrorKind::PermissionDenied, advice))
     } else if says(&["InvalidContentType"]) {
-        Some((Kind::InvalidConfig, "the server does not use TLS: give etcd:// instead of etcds://"))
+        Some((ErrorKind::InvalidConfig, "the server does not use TLS: give etcd:// instead of etcds://"))
     } else {
         None
     }
@@ -295,61 +302,67 @@ mod tests {
     fn etcd_errors_map_to_error_kinds() {
         let status = |code, message: &str| EtcdError::GRpcStatus(Status::new(code, message));
         let table = [
-            (status(Code::Unavailable, "etcdserver: no leader"), Kind::Unavailable),
-            (status(Code::Unavailable, "etcdserver: request timed out"), Kind::Unavailable),
-            (status(Code::DeadlineExceeded, ""), Kind::Timeout),
-            (status(Code::Cancelled, "Timeout expired"), Kind::Timeout),
-            (status(Code::PermissionDenied, "etcdserver: permission denied"), Kind::PermissionDenied),
-            (status(Code::Unauthenticated, "etcdserver: invalid auth token"), Kind::PermissionDenied),
+            (status(Code::Unavailable, "etcdserver: no leader"), ErrorKind::Unavailable),
+            (status(Code::Unavailable, "etcdserver: request timed out"), ErrorKind::Unavailable),
+            (status(Code::DeadlineExceeded, ""), ErrorKind::Timeout),
+            (status(Code::Cancelled, "Timeout expired"), ErrorKind::Timeout),
+            (status(Code::PermissionDenied, "etcdserver: permission denied"), ErrorKind::PermissionDenied),
+            (status(Code::Unauthenticated, "etcdserver: invalid auth token"), ErrorKind::PermissionDenied),
             (
                 status(
                     Code::InvalidArgument,
                     "etcdserver: authentication failed, invalid user ID or password",
                 ),
-                Kind::PermissionDenied,
+                ErrorKind::PermissionDenied,
             ),
-            (status(Code::InvalidArgument, "etcdserver: user name is empty"), Kind::PermissionDenied),
-            (status(Code::InvalidArgument, "etcdserver: request is too large"), Kind::InvalidConfig),
+            (status(Code::InvalidArgument, "etcdserver: user name is empty"), ErrorKind::PermissionDenied),
+            (status(Code::InvalidArgument, "etcdserver: request is too large"), ErrorKind::InvalidConfig),
             (
                 status(Code::InvalidArgument, "etcdserver: too many operations in txn request"),
-                Kind::InvalidConfig,
+                ErrorKind::InvalidConfig,
             ),
             (
                 status(Code::FailedPrecondition, "etcdserver: authentication is not enabled"),
-                Kind::InvalidConfig,
+                ErrorKind::InvalidConfig,
             ),
-            (status(Code::NotFound, "etcdserver: requested lease not found"), Kind::SessionLost),
-            (status(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"), Kind::Unavailable),
-            (status(Code::Unknown, "etcdserver: too many requests"), Kind::Unavailable),
+            (status(Code::NotFound, "etcdserver: requested lease not found"), ErrorKind::SessionLost),
+            (
+                status(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded"),
+                ErrorKind::Unavailable,
+            ),
+            (status(Code::Unknown, "etcdserver: too many requests"), ErrorKind::Unavailable),
             (
                 status(Code::FailedPrecondition, "etcdserver: rpc not supported for learner"),
-                Kind::Unavailable,
+                ErrorKind::Unavailable,
             ),
-            (status(Code::Internal, "h2 protocol error: error reading a body"), Kind::Unavailable),
-            (status(Code::Unknown, "raft proposal dropped"), Kind::Unavailable),
-            (status(Code::Unknown, "raft: stopped"), Kind::Unavailable),
-            (status(Code::Unknown, "auth: revision in header is old"), Kind::Unavailable),
-            (status(Code::InvalidArgument, "etcdserver: revision of auth store is old"), Kind::Unavailable),
-            (status(Code::Unknown, "something new"), Kind::Unavailable),
-            (status(Code::Unimplemented, "unknown service etcdserverpb.KV"), Kind::Unavailable),
-            (status(Code::DataLoss, "etcdserver: corrupt cluster"), Kind::Unavailable),
+            (status(Code::Internal, "h2 protocol error: error reading a body"), ErrorKind::Unavailable),
+            (status(Code::Unknown, "raft proposal dropped"), ErrorKind::Unavailable),
+            (status(Code::Unknown, "raft: stopped"), ErrorKind::Unavailable),
+            (status(Code::Unknown, "auth: revision in header is old"), ErrorKind::Unavailable),
+            (
+                status(Code::InvalidArgument, "etcdserver: revision of auth store is old"),
+                ErrorKind::Unavailable,
+            ),
+            (status(Code::Unknown, "something new"), ErrorKind::Unavailable),
+            (status(Code::Unimplemented, "unknown service etcdserverpb.KV"), ErrorKind::Unavailable),
+            (status(Code::DataLoss, "etcdserver: corrupt cluster"), ErrorKind::Unavailable),
             (
                 status(
                     Code::PermissionDenied,
                     "grpc-status header missing, mapped from HTTP status code 403",
                 ),
-                Kind::Unavailable,
+                ErrorKind::Unavailable,
             ),
-            (status(Code::InvalidArgument, "etcdserver: key is not provided"), Kind::Unexpected),
-            (status(Code::OutOfRange, "mvcc: required revision has been compacted"), Kind::Unexpected),
-            (EtcdError::InvalidArgs("empty endpoints".into()), Kind::InvalidConfig),
-            (EtcdError::IoError(std::io::Error::other("reset")), Kind::Unavailable),
-            (EtcdError::WatchError("closed".into()), Kind::Unavailable),
-            (EtcdError::EndpointError("gone".into()), Kind::Unavailable),
-            (EtcdError::LeaseKeepAliveError("lease not found".into()), Kind::SessionLost),
-            (EtcdError::ElectError("never used".into()), Kind::Unexpected),
-            (EtcdError::EndpointsNotManaged, Kind::Unexpected),
-            (EtcdError::Internal("defect".into()), Kind::Unexpected),
+            (status(Code::InvalidArgument, "etcdserver: key is not provided"), ErrorKind::Unexpected),
+            (status(Code::OutOfRange, "mvcc: required revision has been compacted"), ErrorKind::Unexpected),
+            (EtcdError::InvalidArgs("empty endpoints".into()), ErrorKind::InvalidConfig),
+            (EtcdError::IoError(std::io::Error::other("reset")), ErrorKind::Unavailable),
+            (EtcdError::WatchError("closed".into()), ErrorKind::Unavailable),
+            (EtcdError::EndpointError("gone".into()), ErrorKind::Unavailable),
+            (EtcdError::LeaseKeepAliveError("lease not found".into()), ErrorKind::SessionLost),
+            (EtcdError::ElectError("never used".into()), ErrorKind::Unexpected),
+            (EtcdError::EndpointsNotManaged, ErrorKind::Unexpected),
+            (EtcdError::Internal("defect".into()), ErrorKind::Unexpected),
         ];
         for (error, kind) in table {
             let text = error.to_string();
@@ -363,7 +376,7 @@ mod tests {
     fn a_rejected_certificate_is_not_retryable() {
         let status = Status::new(Code::Unavailable, "invalid peer certificate: UnknownIssuer");
         let error = from_etcd(EtcdError::GRpcStatus(status), Operation::Connect);
-        assert_eq!(error.kind(), Kind::PermissionDenied);
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied);
         assert!(error.to_string().contains("check ca="), "{error}");
         assert!(error.source().is_none(), "the cause would be printed twice: {error:?}");
     }
@@ -389,9 +402,9 @@ mod tests {
         };
         let after = |before| most_relevant(Some(before), error(Code::Cancelled, "Timeout expired")).kind();
         let full = error(Code::ResourceExhausted, "etcdserver: mvcc: database space exceeded");
-        assert_eq!(after(full), Kind::Unavailable);
+        assert_eq!(after(full), ErrorKind::Unavailable);
         // Reporting the fatal error would end `lead` permanently.
         let refused = error(Code::Unavailable, "invalid peer certificate: UnknownIssuer");
-        assert_eq!(after(refused), Kind::Timeout);
+        assert_eq!(after(refused), ErrorKind::Timeout);
     }
 }

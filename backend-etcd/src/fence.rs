@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use election_core::backend::leader_record;
-use election_core::{ElectionName, Kind, LeadershipHandle, Operation, Result};
+use election_core::backend::{ErrorExt, leader_record};
+use election_core::{ElectionName, ErrorKind, LeadershipHandle, Operation, Result};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
 use crate::backend::Etcd;
@@ -35,7 +35,7 @@ impl RecordFence {
     /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the leadership has ended; a request to stop does not count. [`Kind::InvalidConfig`] if it
+    /// [`ErrorKind::NotLeader`] if the leadership has ended; a request to stop does not count. [`ErrorKind::InvalidConfig`] if it
     /// was not won on etcd.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let own = leader_record::<Etcd>(leadership)?;
@@ -63,7 +63,7 @@ impl RecordFence {
     /// `mod_revision`.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] if the record no longer exists: nothing was written. `Unavailable` or `Timeout`: the
+    /// [`ErrorKind::NotLeader`] if the record no longer exists: nothing was written. `Unavailable` or `Timeout`: the
     /// outcome is unknown, for example because a response was lost and the record was deleted before the retry.
     ///
     /// # Cancel safety
@@ -76,9 +76,9 @@ impl RecordFence {
         };
         let error = match requests::txn_counted(&self.servers, Operation::Fence, self.timeouts, txn).await {
             Ok((response, _)) if response.succeeded() => return Ok(response),
-            Ok((_, true)) => gone(Kind::NotLeader, ": nothing was written"),
+            Ok((_, true)) => gone(ErrorKind::NotLeader, ": nothing was written"),
             Ok(_) => {
-                gone(Kind::Timeout, ", and an earlier attempt got no response: it may have been written")
+                gone(ErrorKind::Timeout, ", and an earlier attempt got no response: it may have been written")
             }
             Err(error) => error,
         };

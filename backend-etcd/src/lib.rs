@@ -39,18 +39,20 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::LeadershipHandle;
-//! use election_etcd::EtcdCoordinator;
+//! use election_core::{Coordinator, LeadershipHandle};
+//! use election_etcd::Config;
 //!
-//! let coordinator = EtcdCoordinator::connect("etcd://h1:2379,h2:2379,h3:2379?ttl=5s".parse()?).await?;
+//! let config: Config = "etcd://h1:2379,h2:2379,h3:2379?ttl=5s".parse()?;
+//! let coordinator = Coordinator::connect(config).await?;
 //! let work = |leadership: LeadershipHandle| async move {
 //!     println!("leading with token {}", leadership.token()); // your work goes here
-//!     leadership.lost().await; // also completes at a shutdown
+//!     leadership.cancelled().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
 //! let worker = coordinator.spawn("billing", work)?;
-//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-//! worker.shutdown().await
+//! worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await?;
+//! coordinator.close().await
 //! # }
 //! ```
 
@@ -79,6 +81,5 @@ mod watch;
 
 pub use backend::Etcd;
 pub use config::Config;
-pub use coordinator::EtcdCoordinator;
 pub use etcd_client;
 pub use fence::RecordFence;

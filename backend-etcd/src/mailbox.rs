@@ -7,7 +7,7 @@ use std::convert::Infallible;
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 
-use election_core::{Kind, Operation, Result};
+use election_core::{ErrorKind, Operation, Result};
 use etcd_client::{GetOptions, PutOptions, Txn, TxnOp};
 use tokio::sync::mpsc;
 
@@ -104,7 +104,8 @@ pub(crate) async fn receive(
                         &key,
                         GetOptions::new(),
                     );
-                    let is_denied = read.await.is_err_and(|error| error.kind() == Kind::PermissionDenied);
+                    let is_denied =
+                        read.await.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
                     if is_denied && !etcd.is_mailbox_denied.swap(true, Relaxed) {
                         tracing::warn!(
                             %error,

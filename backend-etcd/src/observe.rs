@@ -8,20 +8,21 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{LeaderFeed, Sessions};
+use election_core::backend::{ErrorExt, LeaderFeed, Sessions};
 use election_core::clock::{BootClock, Clock, Instant};
-use election_core::{Backoff, CandidateStatus, ElectionName, FencingToken, Kind, Leader, Operation, Result};
+use election_core::{
+    Backoff, CandidateStatus, ElectionName, ErrorKind, FencingToken, Leader, Operation, Result,
+};
 use etcd_client::{GetOptions, KeyValue, SortOrder, SortTarget, Txn, TxnOp};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, sleep_until};
 
 use crate::backend::Etcd;
-use crate::error;
 use crate::mailbox::MailboxName;
-use crate::record;
 use crate::requests::{self, VALUES_PER_READ};
 use crate::servers::{self, Timeouts};
 use crate::watch::{Change, KeyRange, Put, WatchEvent, WatchSpec};
+use crate::{error, record};
 
 /// Interruptions shorter than this, such as a failover to another server, are hidden from observers.
 const DISCONNECT_GRACE: Duration = Duration::from_millis(250);
@@ -261,7 +262,7 @@ impl<'a> ElectionWatcher<'a> {
             requests::get(&self.etcd.servers, operation, self.once(), &key, GetOptions::new()).await?;
         // If the key was recreated meanwhile, it is now at the back of the queue.
         let kv = read.take_kvs().pop().filter(|kv| kv.create_revision() == created).ok_or_else(|| {
-            error::new(Kind::Unavailable, operation)
+            error::new(ErrorKind::Unavailable, operation)
                 .with_message("the leader's record was deleted before it could be read")
         })?;
         let value = Bytes::copy_from_slice(kv.value());

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, log_due};
+use election_core::backend::{ErrorExt, Mutex, log_due};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 

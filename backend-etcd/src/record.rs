@@ -198,7 +198,7 @@ mod tests {
     use std::time::Duration;
 
     use election_core::memory::Service;
-    use election_core::{Candidate, Coordinator, Leadership};
+    use election_core::{Candidate, Leadership};
 
     use super::*;
 

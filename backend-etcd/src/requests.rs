@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use election_core::backend::Retry;
-use election_core::{Kind, Operation, Result};
+use election_core::backend::{ErrorExt, Retry};
+use election_core::{ErrorKind, Operation, Result};
 use etcd_client::{
     Compare, CompareOp, GetOptions, GetResponse, KeyValue, LeaseGrantResponse, PutOptions, SortOrder,
     SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
@@ -276,7 +276,7 @@ pub(crate) async fn set_value(
         let found = ranges.first().ok_or_else(|| malformed(Operation::SetValue))?.kvs().first();
         let Some(found) = found.filter(|found| is_record(Some(found), record.created)) else {
             record.mark_gone();
-            return Err(error::new(Kind::NotLeader, Operation::SetValue));
+            return Err(error::new(ErrorKind::NotLeader, Operation::SetValue));
         };
         // A renewal rewrote the record, or an attempt whose response was lost was applied.
         record.set_modified(found.mod_revision());
@@ -390,7 +390,7 @@ async fn revoke(servers: &Servers, timeouts: Timeouts, id: i64) -> Result<()> {
         })
         .await;
     match response {
-        Err(error) if error.kind() == Kind::SessionLost => Ok(()),
+        Err(error) if error.kind() == ErrorKind::SessionLost => Ok(()),
         response => response.map(drop),
     }
 }
@@ -446,7 +446,7 @@ pub(crate) fn ranges(response: &TxnResponse) -> Vec<GetResponse> {
 }
 
 pub(crate) fn stale(operation: Operation) -> election_core::Error {
-    error::new(Kind::Unavailable, operation).with_message(
+    error::new(ErrorKind::Unavailable, operation).with_message(
         "the cluster answers with a state older than one already seen: was it restored from a backup?",
     )
 }

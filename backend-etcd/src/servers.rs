@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{RequestLimiter, Retry, ServerList, log_due};
+use election_core::backend::{ErrorExt, RequestLimiter, Retry, ServerList, log_due};
 use election_core::clock::rounded;
-use election_core::{Backoff, Error, Kind, Operation, Result};
+use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
     Client, DeleteResponse, Error as EtcdError, GetResponse, LeaseGrantResponse, LeaseRevokeResponse,
     LeaseTimeToLiveResponse, ResponseHeader, TxnResponse,
@@ -219,7 +219,7 @@ impl Servers {
         let refused = logins
             .await
             .into_iter()
-            .any(|login| login.is_err_and(|error| error.kind() == Kind::PermissionDenied));
+            .any(|login| login.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied));
         *refreshed = Some((Instant::now(), !refused));
         !refused
     }
@@ -230,7 +230,7 @@ impl Servers {
             return error;
         }
         let what = match error.kind() {
-            Kind::Timeout => "answered",
+            ErrorKind::Timeout => "answered",
             _ => "could serve the request",
         };
         error.with_message(format!(
@@ -287,7 +287,8 @@ pub(crate) fn header(header: Option<&ResponseHeader>, operation: Operation) -> R
 }
 
 pub(crate) fn malformed(operation: Operation) -> election_core::Error {
-    error::new(Kind::Unexpected, operation).with_message("the response is incomplete: is the server etcd v3?")
+    error::new(ErrorKind::Unexpected, operation)
+        .with_message("the response is incomplete: is the server etcd v3?")
 }
 
 /// The timeout for comparing servers. It is long, so that a paused server is compared as soon as it resumes.
@@ -336,7 +337,7 @@ impl ClusterId {
     /// An error if the servers belong to different clusters. None of them may be used then.
     pub(crate) fn conflict(&self, operation: Operation) -> Option<Error> {
         let conflict = self.known.borrow().conflict.clone()?;
-        Some(error::new(Kind::InvalidConfig, operation).with_message(&*conflict))
+        Some(error::new(ErrorKind::InvalidConfig, operation).with_message(&*conflict))
     }
 
     /// Waits until the servers turn out to be several clusters, or a cluster other than `id`. An `id` of 0 matches
@@ -347,7 +348,7 @@ impl ClusterId {
         // Cannot fail: `self` owns the sender.
         let _ = known.wait_for(lost).await;
         self.conflict(operation).unwrap_or_else(|| {
-            error::new(Kind::Unavailable, operation).with_message(format!(
+            error::new(ErrorKind::Unavailable, operation).with_message(format!(
                 "cluster {id:x} was replaced by cluster {:x}: its elections are gone, and tokens may start lower",
                 self.get()
             ))
@@ -388,7 +389,7 @@ impl Servers {
             return Ok(());
         }
         self.cluster.mismatch.notify_one();
-        Err(error::new(Kind::Unavailable, operation).with_message(format!(
+        Err(error::new(ErrorKind::Unavailable, operation).with_message(format!(
             "{} belongs to cluster {id:x}, and others of {self} to cluster {known:x}: give the servers of one cluster",
             self.name(index)
         )))
@@ -490,7 +491,7 @@ impl Servers {
         }
         // If `other` does not know the lease either, it has expired, and the test is inconclusive.
         if !self.revoke_at(other.index, lease).await? {
-            return Err(error::new(Kind::Timeout, Operation::Connect));
+            return Err(error::new(ErrorKind::Timeout, Operation::Connect));
         }
         Ok(Some(format!(
             "{} and {} are two clusters, though both have the id {id:x}: one is a copy of the other, or both were set up with \
@@ -516,7 +517,7 @@ impl Servers {
             async move { client.revoke(lease).await }
         });
         match revoked.await {
-            Err(error) if error.kind() == Kind::SessionLost => Ok(false),
+            Err(error) if error.kind() == ErrorKind::SessionLost => Ok(false),
             revoked => revoked.map(|_| true),
         }
     }

@@ -21,10 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, Retry, Revoke, SessionService, SessionState, log_due};
+use election_core::backend::{ErrorExt, Mutex, Retry, Revoke, SessionService, SessionState, log_due};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::session_file::SessionFile;
-use election_core::{CandidateId, ElectionName, Error, Kind, Loss, Operation, Result};
+use election_core::{CandidateId, ElectionName, Error, ErrorKind, Loss, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -140,7 +140,7 @@ impl SessionService for Etcd {
     /// Permissions are granted for each key, so only a refusal of the password or of a certificate counts.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
         error::is_tls_failure(error)
-            || error.kind() == Kind::PermissionDenied && !error::is_key_forbidden(error)
+            || error.kind() == ErrorKind::PermissionDenied && !error::is_key_forbidden(error)
     }
 
     async fn stop(&self) {
@@ -410,7 +410,7 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
                 tracing::warn!(%error, records = unmoved.len(), "moving records to a new lease failed, trying again");
             }
             state.valid().map_err(|loss| loss.during(Operation::Renew))?;
-            if error.kind() == Kind::SessionLost {
+            if error.kind() == ErrorKind::SessionLost {
                 // The new lease is already gone. The next renewal grants another.
                 return Err(error);
             }
@@ -462,7 +462,7 @@ pub(crate) async fn move_all(
         match running.next().await {
             None => return outcome,
             // The servers were started with a lower --max-txn-ops.
-            Some((batch, Err(error))) if error.kind() == Kind::InvalidConfig && batch.len() > 1 => {
+            Some((batch, Err(error))) if error.kind() == ErrorKind::InvalidConfig && batch.len() > 1 => {
                 let half = batch.len() / 2;
                 servers.batch.fetch_min(half, Relaxed);
                 batches.extend(batch.chunks(half));

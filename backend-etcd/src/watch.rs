@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::at_most;
-use election_core::{Backoff, Error, Kind, Operation, Result};
+use election_core::backend::{ErrorExt, at_most};
+use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
     Error as EtcdError, EventType, KeyValue, WatchFilterType, WatchOptions, WatchRequestSender,
     WatchResponse, WatchResponseStream,
@@ -235,7 +235,9 @@ impl Task {
                 let server = self.servers.preferred();
                 let opened = self.open(server).await;
                 refusals[server] = match &opened {
-                    Err(error) if error.kind() == Kind::PermissionDenied || error::is_tls_failure(error) => {
+                    Err(error)
+                        if error.kind() == ErrorKind::PermissionDenied || error::is_tls_failure(error) =>
+                    {
                         refusals[server] + 1
                     }
                     Err(_) => {
@@ -468,7 +470,7 @@ impl Task {
             }
             return Ok(());
         }
-        Err(error::new(Kind::Unavailable, Operation::Observe).with_message(reason.to_owned()))
+        Err(error::new(ErrorKind::Unavailable, Operation::Observe).with_message(reason.to_owned()))
     }
 
     /// Handles denied watches. Refreshes the auth tokens, which may be stale, and ends the watches that were denied
@@ -489,7 +491,7 @@ impl Task {
                 again = Some(reason);
             }
         }
-        let error = |reason| error::new(Kind::PermissionDenied, Operation::Observe).with_message(reason);
+        let error = |reason| error::new(ErrorKind::PermissionDenied, Operation::Observe).with_message(reason);
         again.map_or(Ok(()), |reason: String| Err(error(reason)))
     }
 
@@ -508,14 +510,14 @@ impl Task {
     fn reject_server_ids(&mut self) -> Error {
         let reason = "the server assigns its own watch ids, as `etcd grpc-proxy` and etcd before 3.4 do: \
                       connect directly to etcd 3.4 or later";
-        let error = error::new(Kind::InvalidConfig, Operation::Observe).with_message(reason);
+        let error = error::new(ErrorKind::InvalidConfig, Operation::Observe).with_message(reason);
         self.refuse_all(&error);
         error
     }
 }
 
 fn denied(reason: String) -> WatchEvent {
-    WatchEvent::Refused(error::new(Kind::PermissionDenied, Operation::Observe).with_source(reason))
+    WatchEvent::Refused(error::new(ErrorKind::PermissionDenied, Operation::Observe).with_source(reason))
 }
 
 /// The outcome of a successful step of the task.
@@ -567,7 +569,7 @@ impl Stream {
     fn heartbeat(&self, every: Duration) -> Result<()> {
         // Allow two, because from 3.4.25 and 3.5.8 on, servers do not answer while a watcher is catching up.
         if self.last_response.elapsed() > every * 2 + every / 2 {
-            return Err(error::new(Kind::Timeout, Operation::Observe));
+            return Err(error::new(ErrorKind::Timeout, Operation::Observe));
         }
         self.request(Request::Progress);
         Ok(())

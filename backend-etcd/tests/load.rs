@@ -8,7 +8,7 @@ mod support;
 use std::time::Duration;
 
 use anyhow::Result;
-use election_core::{Coordinator, ElectorExt, LeadershipHandle};
+use election_core::{ElectorExt, LeadershipHandle};
 use futures::StreamExt;
 use futures::stream;
 use testkit::etcd::{Etcd, EtcdOptions};
@@ -95,7 +95,7 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
             loop {
                 let work = async |leadership: LeadershipHandle| {
                     let _ = sender.send(true);
-                    leadership.lost().await
+                    leadership.cancelled().await
                 };
                 let ended = elector.lead(candidate("w-1"), work).await;
                 if ended.is_err_and(|error| !error.is_retryable()) {

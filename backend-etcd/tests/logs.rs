@@ -5,21 +5,27 @@ use std::time::Duration;
 
 use anyhow::Result;
 use election_core::{Candidate, Coordinator, ElectorExt};
-use election_etcd::EtcdCoordinator;
+use election_etcd::Config;
 use futures::future::try_join_all;
 use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::log;
 use testkit::need::{self, Tool};
 
+/// Starts servers, and records the log. Returns `None` if etcd is not installed.
+async fn start_with(options: EtcdOptions) -> Result<Option<Etcd>> {
+    log::record();
+    Ok(if need::has(Tool::Etcd) { Some(Etcd::start(options).await?) } else { None })
+}
+
+async fn connect(etcd: &Etcd, parameters: &str) -> Result<Coordinator> {
+    let config: Config = format!("etcd://{}?{parameters}", etcd.authority()).parse()?;
+    Ok(Coordinator::connect(config).await?)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_candidate_logs_its_predecessor() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log::record();
-    let etcd = Etcd::single().await?;
-    let coordinator =
-        EtcdCoordinator::connect(format!("etcd://{}?ttl=60s", etcd.authority()).parse()?).await?;
+    let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
+    let coordinator = connect(&etcd, "ttl=60s").await?;
     let elector = coordinator.elector("visible")?;
     let leadership = elector.campaign(Candidate::new("the-first")?).await?;
     let waiting = tokio::spawn(async move { elector.campaign(Candidate::new("the-second")?).await });
@@ -31,13 +37,8 @@ async fn a_waiting_candidate_logs_its_predecessor() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ttl_raised_by_the_server_is_logged() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log::record();
-    let etcd = Etcd::single().await?;
-    let _coordinator =
-        EtcdCoordinator::connect(format!("etcd://{}?ttl=1s", etcd.authority()).parse()?).await?;
+    let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
+    let _coordinator = connect(&etcd, "ttl=1s").await?;
     let granted = format!("granted={:?}", etcd.options().minimum_ttl());
     log::line(&["WARN", "raised the TTL", "wanted=1s", &granted]).await?;
     Ok(())
@@ -45,14 +46,9 @@ async fn a_ttl_raised_by_the_server_is_logged() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_key_is_logged() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log::record();
-    let etcd = Etcd::single().await?;
+    let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
     etcd.admin().await?.put("/election/configured/config", b"x").await?;
-    let coordinator =
-        EtcdCoordinator::connect(format!("etcd://{}?ttl=60s", etcd.authority()).parse()?).await?;
+    let coordinator = connect(&etcd, "ttl=60s").await?;
     let _leadership = coordinator.elector("configured")?.campaign(Candidate::new("w-1")?).await?;
     log::line(&["WARN", "/election/configured/config", "not a candidate key"]).await?;
     Ok(())
@@ -61,11 +57,8 @@ async fn a_foreign_key_is_logged() -> Result<()> {
 /// One candidate writes a revision every 2 s, so 7,200 revisions look like four hours of history.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log::record();
-    let etcd = Etcd::start(EtcdOptions::new().flag("--quota-backend-bytes=33554432")).await?;
+    let options = EtcdOptions::new().flag("--quota-backend-bytes=33554432");
+    let Some(etcd) = start_with(options).await? else { return Ok(()) };
     etcd.admin().await?.add_user("app", "secret", "/election/billing/").await?;
     etcd.admin().await?.enable_auth("secret").await?;
     let admin = etcd.admin_as("root", "secret").await?;
@@ -78,7 +71,7 @@ async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<
             let keys: Vec<_> = (0..100).map(|key| format!("{stage}/{batch}/{key}")).collect();
             try_join_all(keys.iter().map(|key| admin.put(key, &[0; 500]))).await?;
         }
-        let coordinator = EtcdCoordinator::connect(url.parse()?).await?;
+        let coordinator = Coordinator::connect(url.parse::<Config>()?).await?;
         let leadership = coordinator.elector("billing")?.campaign(Candidate::new("w-1")?).await?;
         let warning = coordinator.service_warning("billing").await?;
         assert_eq!(warning.is_some(), warns, "{stage}: {warning:?}");
@@ -94,14 +87,9 @@ async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<
 /// One test, because the warning is logged only once a minute.
 #[test]
 fn work_that_blocks_is_logged_but_a_synchronous_program_is_not() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log::record();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let etcd = runtime.block_on(Etcd::single())?;
-    let url = format!("etcd://{}?ttl=60s", etcd.authority());
-    let coordinator = runtime.block_on(EtcdCoordinator::connect(url.parse()?))?;
+    let Some(etcd) = runtime.block_on(start_with(EtcdOptions::new()))? else { return Ok(()) };
+    let coordinator = runtime.block_on(connect(&etcd, "ttl=60s"))?;
     let elector = coordinator.elector("blocking")?;
     let warning = ["WARN", "the runtime was busy for"];
 

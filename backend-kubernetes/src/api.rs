@@ -5,9 +5,9 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use election_core::backend::url::encode;
-use election_core::backend::{Mutex, Retry};
+use election_core::backend::{ErrorExt, Mutex, Retry};
 use election_core::clock::rounded;
-use election_core::{Kind, Result};
+use election_core::{ErrorKind, Result};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, future};
 use http::Method;
@@ -133,7 +133,7 @@ impl Api {
     /// Sends a request. `action` describes it in errors.
     pub(crate) async fn send<T: DeserializeOwned>(&self, action: &str, request: Request) -> Result<T> {
         let response = self.send_unless(&[], action, request).await?;
-        response.ok_or_else(|| error(Kind::Unexpected, format!("cannot {action}: no response")))
+        response.ok_or_else(|| error(ErrorKind::Unexpected, format!("cannot {action}: no response")))
     }
 
     /// Like `send`, but returns `None` for these statuses.
@@ -182,7 +182,10 @@ impl Api {
             Ok(Ok(response)) if response.status().is_success() => Ok(()),
             _ => {
                 self.connection.replace(generation);
-                Err(error(Kind::Unavailable, "the API server refuses the request, and /readyz is not ok"))
+                Err(error(
+                    ErrorKind::Unavailable,
+                    "the API server refuses the request, and /readyz is not ok",
+                ))
             }
         }
     }
@@ -222,7 +225,10 @@ impl Api {
             Err(_) => {
                 self.connection.replace(generation);
                 let why = format!("no response within {:?}", rounded(self.timeout));
-                return Err(error(Kind::Timeout, format!("cannot {action}: {why}: check the API server")));
+                return Err(error(
+                    ErrorKind::Timeout,
+                    format!("cannot {action}: {why}: check the API server"),
+                ));
             }
         };
         if cause.is_unauthenticated() {
@@ -283,7 +289,7 @@ pub(crate) fn retry(limit: Duration) -> Retry {
 pub(crate) fn revision(version: Option<&str>) -> Result<u64> {
     version.and_then(|version| version.parse().ok()).ok_or_else(|| {
         error(
-            Kind::Unexpected,
+            ErrorKind::Unexpected,
             format!("the resourceVersion {version:?} is not a number, so it cannot be a token"),
         )
     })

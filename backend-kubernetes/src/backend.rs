@@ -15,7 +15,7 @@ use crate::pod_label::LeaderLabel;
 use crate::rights::Rights;
 use crate::watch::Elections;
 
-/// The backend of a [`KubernetesCoordinator`](crate::KubernetesCoordinator).
+/// The backend of a [`Coordinator`](election_core::Coordinator).
 pub struct Kubernetes {
     pub(crate) api: Api,
     pub(crate) options: SessionOptions,

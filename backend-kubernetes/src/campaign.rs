@@ -5,10 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, log_waiting};
+use election_core::backend::{
+    CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, log_waiting,
+};
 use election_core::clock::Instant;
 use election_core::{
-    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
+    Result,
 };
 use tokio::task::JoinSet;
 
@@ -112,7 +115,7 @@ impl CandidateRecord for Contender {
                     "the value has {} bytes, but a waiting candidate can set at most {MAX_QUEUED_VALUE_BYTES}: shorten it",
                     value.len()
                 );
-                return Err(error(Kind::InvalidConfig, why));
+                return Err(error(ErrorKind::InvalidConfig, why));
             }
             let set = lease.edit(&self.record.key(), |record| record.value = Some(ByteString(value.to_vec())))?;
             // For the claim, and for a join that still waits for `not_before`.
@@ -120,7 +123,7 @@ impl CandidateRecord for Contender {
             Ok(set)
         });
         if set.await?.is_none() && has_joined {
-            return Err(Error::new(Kind::NotLeader, Operation::SetValue));
+            return Err(Error::new(ErrorKind::NotLeader, Operation::SetValue));
         }
         Ok(())
     }
@@ -137,7 +140,7 @@ impl CandidateRecord for Contender {
             Ok(leads.then(|| lease.save_checkpoint(token, sequence, &value)))
         });
         let saved = self.backend.limited(save).await?;
-        let ((), sent) = saved.ok_or_else(|| Error::new(Kind::NotLeader, Operation::Checkpoint))?;
+        let ((), sent) = saved.ok_or_else(|| Error::new(ErrorKind::NotLeader, Operation::Checkpoint))?;
         self.pacer.saved(burst, sent);
         Ok(())
     }
@@ -172,7 +175,7 @@ impl CandidateRecord for Contender {
             let _ = session_leases::delete_value(&backend.api, record).await;
         }
         election.delete_if_unused(None).await;
-        let gone = || error(Kind::NotLeader, "the record was already gone");
+        let gone = || error(ErrorKind::NotLeader, "the record was already gone");
         ControlFlow::Break(if self.removed.load(Ordering::SeqCst) { Ok(()) } else { Err(gone()) })
     }
 

@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
-use election_core::backend::Mutex;
+use election_core::backend::{ErrorExt, Mutex};
 use election_core::clock::Instant;
-use election_core::{Checkpoint, ElectionName, Error, Kind, Operation, Result};
+use election_core::{Checkpoint, ElectionName, Error, ErrorKind, Operation, Result};
 
 use crate::backend::Kubernetes;
 use crate::clock::sleep_until;
@@ -78,7 +78,7 @@ pub(crate) async fn remove(backend: &Kubernetes, name: &ElectionName) -> Result<
              remove their records and the checkpoint with `kubectl delete lease {}`",
             election.name
         );
-        return Err(Error::new(Kind::Refused, Operation::Checkpoint).with_message(why));
+        return Err(Error::new(ErrorKind::Refused, Operation::Checkpoint).with_message(why));
     }
     // The last leader of a retired election may have crashed. It stays the holder, so see whether it renews.
     if lease.holder.is_some() && confirm_leader(backend, name).await? {

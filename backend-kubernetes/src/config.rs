@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use election_core::backend::url::{Syntax, Url};
+use election_core::backend::{SessionOptionsExt, TimingExt, TlsOptionsExt};
 use election_core::{BoxError, Credential, Error, Result, SessionOptions, Timing, TlsOptions};
 use serde::{Deserialize, Deserializer};
 
@@ -16,7 +17,7 @@ use crate::names::is_object_name;
 
 const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(443);
 
-/// The settings of a [`KubernetesCoordinator`](crate::KubernetesCoordinator). Parse them from a URL, deserialise them
+/// The settings of a [`Coordinator`](election_core::Coordinator). Parse them from a URL, deserialise them
 /// from a URL or a map of its parameters, or set the fields of `Config::default()`.
 ///
 /// In a pod, `kubernetes://` is a complete URL. Elsewhere it uses the kubeconfig that `kubectl` would use. That needs the
@@ -47,6 +48,11 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// Credentials can rotate. When a connection fails or the server rejects them, all are read again, and so is the
 /// kubeconfig. The process stays with the context, the server and the namespace that it started with: if the kubeconfig
 /// names others by then, or cannot be read, that is only logged.
+///
+/// # Connecting
+/// Connecting writes nothing. It checks the rights, and fails with
+/// [`PermissionDenied`](election_core::ErrorKind::PermissionDenied), naming the missing verbs, if they do not even allow
+/// observing. The session's id is part of `holderIdentity`; a coordinator without candidates may have no session.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -147,14 +153,15 @@ impl Config {
     ///
     /// ```no_run
     /// # async fn connect() -> Result<(), election_core::BoxError> {
-    /// use election_kubernetes::{Config, KubernetesCoordinator};
+    /// use election_core::Coordinator;
+    /// use election_kubernetes::Config;
     ///
     /// let cluster = kube::Config::infer().await?;
     /// let namespace = cluster.default_namespace.clone();
     /// let open = move || kube::Client::try_from(cluster.clone());
     /// let config = Config::default()
     ///     .with_client(&namespace, open, async |client, request| client.send(request.map(Into::into)).await);
-    /// let coordinator = KubernetesCoordinator::connect(config).await?;
+    /// let coordinator = Coordinator::connect(config).await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -187,7 +194,7 @@ impl Config {
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         if self.servers.iter().any(|server| SYNTAX.address(server).is_err()) {
             return Err(invalid_server());

@@ -6,9 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, log_due};
+use election_core::backend::{ErrorExt, Mutex, log_due};
 use election_core::clock::rounded;
-use election_core::{Error, Kind, Result};
+use election_core::{Error, ErrorKind, Result};
 use futures::future::{BoxFuture, FutureExt, Shared};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -135,7 +135,7 @@ impl Connection {
                 .await
                 .map_err(|_| late(self.timeout))??,
         };
-        let kind = if generation == 0 { Kind::InvalidConfig } else { Kind::Unavailable };
+        let kind = if generation == 0 { ErrorKind::InvalidConfig } else { ErrorKind::Unavailable };
         let opened = spawn_blocking(move || opener.open()).await;
         let client = opened.unwrap_or_else(|cause| Err(cause.to_string())).map_err(|why| error(kind, why))?;
         let mut state = self.state.lock();
@@ -148,7 +148,7 @@ impl Connection {
 
 fn late(limit: Duration) -> Error {
     error(
-        Kind::Timeout,
+        ErrorKind::Timeout,
         format!("no credentials within {:?}: check their callback or plugin", rounded(limit)),
     )
 }

@@ -1,9 +1,9 @@
-//! [`KubernetesCoordinator`]: core's coordinator on this backend.
+//! [`Coordinator`]: core's coordinator on this backend.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, RequestLimiter, Revoke, Sessions};
+use election_core::backend::{Backend, BackendConfig, LeaderFeed, RequestLimiter, Revoke, Sessions};
 use election_core::clock::Instant;
 use election_core::{Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Result, SessionOptions};
 use tokio::sync::Notify;
@@ -23,19 +23,16 @@ use crate::{checkpoint, mailbox, observe};
 /// How many requests other than renewals are in flight at most.
 const IN_FLIGHT: usize = 16;
 
-/// The coordinator on the Leases of one namespace: `KubernetesCoordinator::connect(config)`.
-///
-/// Connecting writes nothing. It checks the rights, and fails with
-/// [`PermissionDenied`](election_core::Kind::PermissionDenied), naming the missing verbs, if they do not even allow
-/// observing. The session's id is part of `holderIdentity`; a coordinator without candidates may have no session.
-pub type KubernetesCoordinator = GenericCoordinator<Kubernetes>;
+impl BackendConfig for Config {
+    type Backend = Kubernetes;
+}
 
 impl Backend for Kubernetes {
     type Config = Config;
     type Record = Contender;
 
     /// Each Lease is renewed on its own.
-    const SHARD_LIMIT: u32 = 64;
+    const MAX_LEADERSHIPS: u32 = 64;
     const MAX_WAITING_VALUE_BYTES: usize = crate::session_leases::MAX_QUEUED_VALUE_BYTES;
 
     async fn new(config: Config) -> Result<Self> {

@@ -4,9 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use election_core::backend;
 use election_core::clock::Instant;
-use election_core::{Backoff, Result, Timing};
+use election_core::{Backoff, Result, Timing, backend};
 use futures::{StreamExt, stream};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};

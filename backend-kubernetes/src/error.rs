@@ -3,7 +3,8 @@
 use std::error::Error as StdError;
 use std::iter::successors;
 
-use election_core::{BoxError, Error, Kind, Operation};
+use election_core::backend::ErrorExt;
+use election_core::{BoxError, Error, ErrorKind, Operation};
 
 pub(crate) const BACKEND: &str = "kubernetes";
 
@@ -12,7 +13,7 @@ pub(crate) const NO_CREDENTIAL: &str = "the kubeconfig's credential plugin print
 /// How rustls and OpenSSL reject a server's certificate. The application's client may use either.
 const UNTRUSTED: [&str; 2] = ["invalid peer certificate", "certificate verify failed"];
 
-pub(crate) fn error(kind: Kind, message: impl Into<String>) -> Error {
+pub(crate) fn error(kind: ErrorKind, message: impl Into<String>) -> Error {
     Error::new(kind, Operation::Connect).with_message(message)
 }
 
@@ -24,29 +25,34 @@ pub(crate) fn invalid(message: impl Into<String>) -> Error {
 pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
     let is_over_quota = code == 403 && message.contains(" quota: ");
     let (kind, advice) = match code {
-        401 => (Kind::PermissionDenied, "the credentials were rejected: check the token or the kubeconfig"),
+        401 => {
+            (ErrorKind::PermissionDenied, "the credentials were rejected: check the token or the kubeconfig")
+        }
         403 if is_over_quota => (
-            Kind::Unavailable,
+            ErrorKind::Unavailable,
             "the namespace's quota has no room: raise count/leases.coordination.k8s.io in its ResourceQuota",
         ),
         // Only the authorizers speak of the user.
         403 if !message.contains("User \"") => {
-            (Kind::PermissionDenied, "an admission policy forbids it, or the namespace is being deleted")
+            (ErrorKind::PermissionDenied, "an admission policy forbids it, or the namespace is being deleted")
         }
         403 => (
-            Kind::PermissionDenied,
+            ErrorKind::PermissionDenied,
             "forbidden: bind this user to a Role that grants this verb on the whole resource",
         ),
-        404 => (Kind::InvalidConfig, "not found: check that the namespace exists"),
-        400 | 413 | 422 => (Kind::InvalidConfig, "the API server or an admission policy rejected the object"),
-        408 | 504 => (Kind::Timeout, "the API server timed out: check its etcd"),
-        429 => {
-            (Kind::Unavailable, "the API server is overloaded: give these requests a higher priority level")
+        404 => (ErrorKind::InvalidConfig, "not found: check that the namespace exists"),
+        400 | 413 | 422 => {
+            (ErrorKind::InvalidConfig, "the API server or an admission policy rejected the object")
         }
+        408 | 504 => (ErrorKind::Timeout, "the API server timed out: check its etcd"),
+        429 => (
+            ErrorKind::Unavailable,
+            "the API server is overloaded: give these requests a higher priority level",
+        ),
         409 | 410 | 500.. => {
-            (Kind::Unavailable, "the API server failed: check that it and its etcd are healthy")
+            (ErrorKind::Unavailable, "the API server failed: check that it and its etcd are healthy")
         }
-        _ => (Kind::Unexpected, "unexpected status: check that the address is that of an API server"),
+        _ => (ErrorKind::Unexpected, "unexpected status: check that the address is that of an API server"),
     };
     let message = message.trim().chars().take(500).collect();
     error(kind, format!("cannot {action}: {advice}")).with_source(Status { code, message, is_over_quota })
@@ -95,23 +101,24 @@ impl Failure {
     pub(crate) fn during(&self, action: &str) -> Error {
         let (kind, advice, cause) = match self {
             Self::Status { code, message } => return from_status(action, *code, message),
-            Self::Malformed(cause) => (Kind::Unexpected, "a malformed request", cause),
+            Self::Malformed(cause) => (ErrorKind::Unexpected, "a malformed request", cause),
             Self::Foreign(cause) => {
                 let advice =
                     "the response is not an API server's: check the address, and the gateway in front of it";
                 let source = ForeignResponse(with_causes(&**cause));
-                return error(Kind::Unavailable, format!("cannot {action}: {advice}")).with_source(source);
+                return error(ErrorKind::Unavailable, format!("cannot {action}: {advice}"))
+                    .with_source(source);
             }
             Self::NoResponse(cause) if plugin_failure(&**cause).is_some() => {
-                (Kind::Unavailable, "there are no credentials", cause)
+                (ErrorKind::Unavailable, "there are no credentials", cause)
             }
             Self::NoResponse(cause) if self.is_unauthenticated() => (
-                Kind::PermissionDenied,
+                ErrorKind::PermissionDenied,
                 "the API server's certificate is not trusted: check ca or the kubeconfig, or restart if with_client has an older one",
                 cause,
             ),
             Self::NoResponse(cause) => {
-                (Kind::Unavailable, "the API server is unreachable: check that it is running", cause)
+                (ErrorKind::Unavailable, "the API server is unreachable: check that it is running", cause)
             }
         };
         error(kind, format!("cannot {action}: {advice}")).with_source(with_causes(&**cause))
@@ -130,7 +137,7 @@ impl Failure {
 
 /// Returns whether an attempt is repeated. A refusal is: a token may be about to be rotated, or a Role to be bound.
 pub(crate) fn is_transient(error: &Error) -> bool {
-    matches!(error.kind(), Kind::Unavailable | Kind::Timeout | Kind::PermissionDenied)
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::PermissionDenied)
 }
 
 pub(crate) fn is_over_quota(error: &Error) -> bool {

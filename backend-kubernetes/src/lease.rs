@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use election_core::{Checkpoint, ElectionName, FencingToken, Kind, Result};
+use election_core::{Checkpoint, ElectionName, ErrorKind, FencingToken, Result};
 use serde::{Deserialize, Serialize};
 
 use crate::api::revision;
@@ -237,7 +237,7 @@ impl ElectionLease {
         if self.queue_bytes > MAX_QUEUE_BYTES {
             let waiting = self.queue.len();
             return Err(error(
-                Kind::Unavailable,
+                ErrorKind::Unavailable,
                 format!(
                     "the queue is full: {waiting} candidates would exceed its {MAX_QUEUE_BYTES} bytes. Run fewer, or \
                      give them smaller values"
@@ -333,7 +333,7 @@ impl ElectionLease {
                     "the annotation {CHECKPOINT} of the Lease {lease} is damaged: restore it, or remove it with \
                      `kubectl annotate lease {lease} {CHECKPOINT}-`"
                 );
-                Err(error(Kind::Unexpected, why))
+                Err(error(ErrorKind::Unexpected, why))
             }
         }
     }

@@ -15,18 +15,20 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::LeadershipHandle;
-//! use election_kubernetes::KubernetesCoordinator;
+//! use election_core::{Coordinator, LeadershipHandle};
+//! use election_kubernetes::Config;
 //!
-//! let coordinator = KubernetesCoordinator::connect("kubernetes://?namespace=jobs&ttl=15s".parse()?).await?;
+//! let config: Config = "kubernetes://?namespace=jobs&ttl=15s".parse()?;
+//! let coordinator = Coordinator::connect(config).await?;
 //! let work = |leadership: LeadershipHandle| async move {
 //!     println!("leading with token {}", leadership.token()); // your work goes here
-//!     leadership.lost().await; // also completes at a shutdown
+//!     leadership.cancelled().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
 //! let worker = coordinator.spawn("billing", work)?;
-//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-//! worker.shutdown().await
+//! worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await?;
+//! coordinator.close().await
 //! # }
 //! ```
 //!
@@ -161,5 +163,4 @@ mod watch;
 
 pub use backend::Kubernetes;
 pub use config::Config;
-pub use coordinator::KubernetesCoordinator;
 pub use names::lease_name;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::log_due;
-use election_core::{ElectionName, Kind, LeadershipHandle, Result};
+use election_core::backend::{ErrorExt, log_due};
+use election_core::{ElectionName, ErrorKind, LeadershipHandle, Result};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use serde::de::IgnoredAny;
 use serde_json::json;
@@ -63,7 +63,7 @@ impl LeaderLabel {
             if is_last {
                 return;
             }
-            let _ = timeout(self.period, leadership.lost()).await;
+            let _ = timeout(self.period, leadership.ended()).await;
         }
     }
 
@@ -101,7 +101,7 @@ impl LeaderLabel {
         }
         if leads() && !labelled.contains(&self.pod) && !self.set(&self.pod, key, Some("true")).await? {
             let why = format!("there is no pod {} in namespace {}: correct pod=", self.pod, self.namespace);
-            return Err(error(Kind::InvalidConfig, why));
+            return Err(error(ErrorKind::InvalidConfig, why));
         }
         Ok(())
     }

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use election_core::{Kind, Result};
+use election_core::backend::ErrorExt;
+use election_core::{ErrorKind, Result};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
@@ -130,5 +131,8 @@ fn refuse(missing: &[Missing]) -> Result<()> {
         return Ok(());
     }
     let rules = rules.join(" and ");
-    Err(error(Kind::PermissionDenied, format!("rights are missing: bind this user to a Role with {rules}")))
+    Err(error(
+        ErrorKind::PermissionDenied,
+        format!("rights are missing: bind this user to a Role with {rules}"),
+    ))
 }

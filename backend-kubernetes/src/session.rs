@@ -12,9 +12,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use election_core::backend::{Mutex, Revoke, SessionService, SessionState, depose, log_due, random};
+use election_core::backend::{
+    ErrorExt, Mutex, Revoke, SessionService, SessionState, depose, log_due, random,
+};
 use election_core::clock::{BootClock, Instant};
-use election_core::{Candidate, Error, Kind, LeadershipHandle, Operation, Result};
+use election_core::{Candidate, Error, ErrorKind, LeadershipHandle, Operation, Result};
 use futures::future::join;
 
 use crate::api::{Api, retry};
@@ -235,7 +237,9 @@ impl SessionService for Kubernetes {
     /// A namespace that has disappeared is probably being restored.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
         match error.kind() {
-            Kind::PermissionDenied => self.rights.are_complete() || error.operation() == Operation::Observe,
+            ErrorKind::PermissionDenied => {
+                self.rights.are_complete() || error.operation() == Operation::Observe
+            }
             _ => is_namespace_missing(error) && self.api.has_written(),
         }
     }

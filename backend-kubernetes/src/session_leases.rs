@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use election_core::Result;
-use election_core::backend::log_due;
+use election_core::backend::{ErrorExt, log_due};
 use tokio::time::sleep;
 
 use crate::api::{Api, Selector};

@@ -10,7 +10,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::log_due;
+use election_core::backend::{ErrorExt, log_due};
 use election_core::clock::Instant;
 use election_core::{Error, Result};
 use tokio::time::sleep;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Mutex, log_due};
+use election_core::backend::{ErrorExt, Mutex, log_due};
 use election_core::clock::Instant;
 use election_core::{Backoff, ElectionName, Error, Result, Timing};
 use futures::StreamExt;

@@ -69,7 +69,7 @@ spec:
                 matchLabels: { app: billing }
       containers:
         - name: billing
-          # Your service. It connects to ELECTION_URL, and answers /ready with coordinator.backend().is_ready().
+          # Your service. It connects to ELECTION_URL, and answers /ready with is_ready() of coordinator.backend::<Paxos>().
           image: registry.example.org/billing:1.0
           env:
             - name: NODE

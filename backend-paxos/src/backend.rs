@@ -1,7 +1,7 @@
 //! [`Paxos`]: the client side from `election-embedded`, plus this process's member if it has one.
 
 use election_core::Result;
-use election_core::backend::GenericCoordinator;
+use election_core::backend::BackendConfig;
 use election_embedded::Embedded;
 use election_embedded::config::Group;
 use election_embedded::elector::{GroupConfig, LocalMember};
@@ -11,14 +11,12 @@ use futures::FutureExt;
 use crate::config::{BACKEND, Config};
 use crate::member::Member;
 
-/// The coordinator on an embedded Paxos group, as a member of it or as a client: `PaxosCoordinator::connect(config)`.
-///
-/// A client waits for its first session. A member starts as [`Member::start`] describes, without waiting for the
-/// others, so start them in any order. A new group serves [`MAX_TTL`](crate::MAX_TTL) after a majority has started. The
-/// member stops when the coordinator closes.
-pub type PaxosCoordinator = GenericCoordinator<Paxos>;
+impl BackendConfig for Config {
+    type Backend = Paxos;
+}
 
-/// The backend of a [`PaxosCoordinator`]. It tells whether this process's member is ready, or has failed.
+/// The backend that [`Coordinator::backend`](election_core::Coordinator::backend) returns. It tells whether this process's
+/// member is ready, or has failed.
 pub type Paxos = Embedded<Config>;
 
 #[doc(hidden)]

@@ -4,6 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use election_core::backend::url::Url;
+use election_core::backend::{ErrorExt, SessionOptionsExt};
 use election_core::{Error, Result, SessionOptions, TlsOptions};
 use election_embedded::admin::{Admin, admin};
 use election_embedded::config::{Group, Schemes, node_parameter};
@@ -47,6 +48,11 @@ pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 /// assert_eq!(config.node.unwrap().id, 1);
 /// # Ok::<(), election_core::Error>(())
 /// ```
+///
+/// # Connecting
+/// A client waits for its first session. A member starts as [`Member::start`] describes, without waiting for the
+/// others, so start them in any order. A new group serves [`MAX_TTL`] after a majority has started. The
+/// member stops when the coordinator closes.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -197,7 +203,7 @@ impl Config {
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
-    /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig); the message names the field, its value, the
+    /// [`ErrorKind::InvalidConfig`](election_core::ErrorKind::InvalidConfig); the message names the field, its value, the
     /// limit and what to do.
     pub fn validate(&self) -> Result<()> {
         let Self { heartbeat, session: SessionOptions { ttl, .. }, .. } = *self;

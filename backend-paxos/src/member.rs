@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use election_core::backend::about;
+use election_core::backend::{ErrorExt, about};
 use election_core::clock::Instant;
-use election_core::{Error, Kind, Operation, Result};
+use election_core::{Error, ErrorKind, Operation, Result};
 use election_embedded::host::{MemberRuntime, host};
 use election_embedded::network::{LocalNode, Security, warn_while_slow};
 use election_embedded::server::{ConnectionLimiter, ConnectionLimits, ServerContext, serve};
@@ -26,7 +26,7 @@ const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A member of the group that does not campaign: it only votes, holds the state and answers requests.
 ///
-/// In a process that also campaigns, use [`PaxosCoordinator`](crate::PaxosCoordinator), which embeds a member. Dropping
+/// In a process that also campaigns, use [`Coordinator`](election_core::Coordinator), which embeds a member. Dropping
 /// the member stops it. If it was the proposer, another one takes over as soon as the connections close.
 pub struct Member {
     pub(crate) service: Arc<PaxosService>,
@@ -60,7 +60,7 @@ impl Member {
     pub(crate) async fn start_with(config: Config, own: NodeConfig, security: Security) -> Result<Self> {
         let failed = |error: std::io::Error| {
             let why = format!("cannot start the member: {error}");
-            Error::new(Kind::Unavailable, Operation::Connect).with_backend(BACKEND).with_message(why)
+            Error::new(ErrorKind::Unavailable, Operation::Connect).with_backend(BACKEND).with_message(why)
         };
         let runtime = host().member_runtime("paxos").map_err(failed)?;
         let stop = CancellationToken::new();

@@ -7,7 +7,7 @@ use election_core::backend::Mutex;
 
 use crate::database::Database;
 
-/// The backend of a [`PostgresCoordinator`](crate::PostgresCoordinator).
+/// The backend of a [`Coordinator`](election_core::Coordinator).
 #[derive(Debug)]
 pub struct Postgres {
     pub(crate) database: Arc<Database>,

@@ -6,9 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter, log_waiting};
+use election_core::backend::{CandidateRecord, ErrorExt, Joined, Mailbox, RequestLimiter, log_waiting};
 use election_core::{
-    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
+    Result,
 };
 use tokio::sync::watch;
 
@@ -123,7 +124,7 @@ impl CandidateRecord for Record {
         let version = self.version.fetch_add(1, Ordering::SeqCst) + 1;
         let arguments = format!("{}, {version}, {}", self.serial, bytea(&value));
         let exists: bool = Row::only(self.session.call(Operation::SetValue, "set_value", &arguments).await?)?;
-        if exists { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::SetValue)) }
+        if exists { Ok(()) } else { Err(Error::new(ErrorKind::NotLeader, Operation::SetValue)) }
     }
 
     async fn load_checkpoint(&self) -> Result<Checkpoint> {
@@ -148,15 +149,15 @@ impl CandidateRecord for Record {
         let arguments = format!("{}, {}", self.serial, self.join_pending.load(Ordering::SeqCst));
         let response = self.session.call(Operation::Resign, "withdraw", &arguments).await;
         let error = |kind, message| Error::new(kind, Operation::Resign).with_message(message);
-        let gone = || error(Kind::NotLeader, "the record was already gone");
+        let gone = || error(ErrorKind::NotLeader, "the record was already gone");
         match response.and_then(Row::only::<String>).as_deref() {
             Ok("fenced") => ControlFlow::Continue(error(
-                Kind::Timeout,
+                ErrorKind::Timeout,
                 "a fenced transaction is still open: the next leader is elected when it ends, or has been ended",
             )),
             Ok("absent") if !is_retry => ControlFlow::Break(Err(gone())),
             Ok(_) => ControlFlow::Break(Ok(())),
-            Err(error) if error.kind() == Kind::SessionLost => ControlFlow::Break(Err(gone())),
+            Err(error) if error.kind() == ErrorKind::SessionLost => ControlFlow::Break(Err(gone())),
             Err(error) => ControlFlow::Continue(error.clone()),
         }
     }

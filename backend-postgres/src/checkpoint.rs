@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
+use election_core::backend::ErrorExt;
+use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 
 use crate::observe;
 use crate::row::{Row, bytea, columns, from_hex, literal, required};
@@ -37,7 +38,7 @@ pub(crate) async fn save(
         return Ok(());
     }
     let why = "an open transaction holds the checkpoint's row: commit it or roll it back, and save again";
-    Err(Error::new(Kind::Timeout, OPERATION).with_message(why))
+    Err(Error::new(ErrorKind::Timeout, OPERATION).with_message(why))
 }
 
 pub(crate) async fn read(session: &Session, election: &ElectionName) -> Result<Checkpoint> {

@@ -5,7 +5,7 @@ mod url;
 
 use std::time::Duration;
 
-use election_core::backend::check_range;
+use election_core::backend::{SessionOptionsExt, TimingExt, check_range};
 #[cfg(feature = "url")]
 use election_core::{Credential, TlsOptions};
 use election_core::{Result, SessionOptions, Timing};
@@ -13,7 +13,7 @@ use election_core::{Result, SessionOptions, Timing};
 use crate::adapter::{Adapter, SharedAdapter};
 use crate::error::invalid;
 
-/// The settings of a [`PostgresCoordinator`](crate::PostgresCoordinator). Parse them from a URL, deserialise them from
+/// The settings of a [`Coordinator`](election_core::Coordinator). Parse them from a URL, deserialise them from
 /// a URL or a map of its parameters, or set the fields of `Config::default()`. URLs need the feature `url`, which is
 /// `postgres` in `election`. Without it, give the application's [client](Self::with_client).
 ///
@@ -77,16 +77,20 @@ use crate::error::invalid;
 /// # A password from a callback
 ///
 /// ```no_run
-/// use election_core::Credential;
-/// use election_postgres::{Config, PostgresCoordinator};
+/// use election_core::{Coordinator, Credential};
+/// use election_postgres::Config;
 /// # async fn issue_token() -> std::io::Result<String> { Ok(String::new()) }
 /// # async fn connect() -> election_core::Result<()> {
 ///
 /// let mut config: Config = "postgres://app@db/shop?ca=ca.pem".parse()?;
 /// config.password = Some(Credential::callback(issue_token));
-/// let coordinator = PostgresCoordinator::connect(config).await?;
+/// let coordinator = Coordinator::connect(config).await?;
 /// # Ok(()) }
 /// ```
+///
+/// # Connecting
+/// The coordinator has two connections, one for renewals and one for the rest, and briefly opens a third to [check the
+/// address](Config::check_address).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -171,11 +175,12 @@ impl Config {
     /// ```no_run
     /// # #[cfg(feature = "sqlx")]
     /// # async fn connect(pool: sqlx::PgPool) -> election_core::Result<()> {
-    /// use election_postgres::{Config, PostgresCoordinator};
+    /// use election_core::Coordinator;
+    /// use election_postgres::Config;
     ///
     /// let mut config = Config::default().with_client(pool.clone());
     /// config.create = true;
-    /// let coordinator = PostgresCoordinator::connect(config).await?;
+    /// let coordinator = Coordinator::connect(config).await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -193,7 +198,7 @@ impl Config {
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         let ttl = self.session.ttl;
         #[cfg(feature = "url")]

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use election_core::backend::url::Address;
-use election_core::backend::{ServerList, log_due};
+use election_core::backend::{ErrorExt, ServerList, log_due};
 use election_core::{BoxError, Error, Operation, Result};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Mutex;

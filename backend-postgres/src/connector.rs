@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use election_core::backend::url::Address;
-use election_core::backend::{Credentials, crypto_provider};
+use election_core::backend::{Credentials, ErrorExt, crypto_provider};
 use election_core::{BoxError, Error, Operation, Result};
 use tokio::net::lookup_host;
 use tokio_postgres::config::{ChannelBinding, SslMode, SslNegotiation, TargetSessionAttrs};

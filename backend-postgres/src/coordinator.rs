@@ -1,9 +1,9 @@
-//! [`PostgresCoordinator`]: core's coordinator on this backend.
+//! [`Coordinator`]: core's coordinator on this backend.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Revoke, Sessions};
+use election_core::backend::{Backend, BackendConfig, LeaderFeed, Revoke, Sessions};
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
 };
@@ -16,11 +16,9 @@ use crate::database::Database;
 use crate::session_row::Session;
 use crate::{checkpoint, mailbox, observe};
 
-/// The coordinator on PostgreSQL: `PostgresCoordinator::connect(config)`.
-///
-/// It has two connections, one for renewals and one for the rest, and briefly opens a third to [check the
-/// address](Config::check_address).
-pub type PostgresCoordinator = GenericCoordinator<Postgres>;
+impl BackendConfig for Config {
+    type Backend = Postgres;
+}
 
 impl Backend for Postgres {
     type Config = Config;

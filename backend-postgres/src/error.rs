@@ -4,8 +4,8 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::iter::successors;
 
-use election_core::backend::log_due;
-use election_core::{BoxError, Error, Kind, Operation};
+use election_core::backend::{ErrorExt, log_due};
+use election_core::{BoxError, Error, ErrorKind, Operation};
 
 pub(crate) const BACKEND: &str = "postgres";
 
@@ -16,7 +16,7 @@ const NOT_LEADER: &str = "EL003";
 pub(crate) const REJECTED_SETTING: &str = "EL004";
 const NOT_OWNER: &str = "EL007";
 const SUPERSEDED: &str = "EL008";
-const RECORD_OF_JOB: &str = "EL009";
+const MANAGED_CHECKPOINT: &str = "EL009";
 pub(crate) const LATER_EPOCH: &str = "EL010";
 
 const DENIED: &str = "42501";
@@ -51,17 +51,17 @@ pub(crate) const OF_POOLER: &str = "08P01";
 const POOLER_LOGIN: &str = "check the credentials and the pooler's users";
 
 /// Parts of its messages, which are not translated. The first row that matches counts. Other errors pass by themselves.
-const POOLER: &[(&str, Kind, &str)] = &[
+const POOLER: &[(&str, ErrorKind, &str)] = &[
     // It may quote a refusal, but is about the pooler's own login.
-    ("server login", Kind::Unavailable, "check that the pooler can log in to the primary"),
-    ("authentication failed", Kind::PermissionDenied, POOLER_LOGIN),
-    ("login rejected", Kind::PermissionDenied, POOLER_LOGIN),
-    ("no such user", Kind::PermissionDenied, POOLER_LOGIN),
-    ("SSL required", Kind::PermissionDenied, "give sslmode=require or a stronger mode"),
-    ("no such database", Kind::InvalidConfig, "check the name of the database"),
+    ("server login", ErrorKind::Unavailable, "check that the pooler can log in to the primary"),
+    ("authentication failed", ErrorKind::PermissionDenied, POOLER_LOGIN),
+    ("login rejected", ErrorKind::PermissionDenied, POOLER_LOGIN),
+    ("no such user", ErrorKind::PermissionDenied, POOLER_LOGIN),
+    ("SSL required", ErrorKind::PermissionDenied, "give sslmode=require or a stronger mode"),
+    ("no such database", ErrorKind::InvalidConfig, "check the name of the database"),
     (
         "unsupported startup parameter",
-        Kind::InvalidConfig,
+        ErrorKind::InvalidConfig,
         "remove options from the URL, and unset PGOPTIONS",
     ),
 ];
@@ -168,7 +168,7 @@ pub(crate) fn message_with_code<'a>(error: &'a Error, codes: &[&str]) -> Option<
 
 /// A former primary may accept connections and answer reads, so a connection is replaced after any of these.
 pub(crate) fn is_connection_useless(error: &Error) -> bool {
-    matches!(error.kind(), Kind::Unavailable | Kind::Timeout)
+    matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
 }
 
 pub(crate) fn log_pooler() {
@@ -207,11 +207,11 @@ pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
     let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);
     let is_login = error.to_string() == "authentication error" || cause.contains("password missing");
     let (kind, advice) = if is_login || cause.contains("certificate") {
-        (Kind::PermissionDenied, "check the credentials and the certificates")
+        (ErrorKind::PermissionDenied, "check the credentials and the certificates")
     } else if cause.contains("does not support TLS") {
-        (Kind::Unavailable, "turn it on in the server, or give sslmode=prefer")
+        (ErrorKind::Unavailable, "turn it on in the server, or give sslmode=prefer")
     } else {
-        (Kind::Unavailable, "check that the primary is running and reachable")
+        (ErrorKind::Unavailable, "check that the primary is running and reachable")
     };
     Error::new(kind, operation)
         .with_backend(BACKEND)
@@ -219,13 +219,13 @@ pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
         .with_source(error)
 }
 
-fn classify_pooler(code: &str, message: &str) -> Option<(Kind, &'static str)> {
+fn classify_pooler(code: &str, message: &str) -> Option<(ErrorKind, &'static str)> {
     let (_, kind, advice) = POOLER.iter().find(|(text, ..)| code == OF_POOLER && message.contains(text))?;
     Some((*kind, advice))
 }
 
 /// `insufficient_privilege` has several remedies. In another language than English, the general one is given.
-fn classify_denial(code: &str, message: &str) -> Option<(Kind, &'static str)> {
+fn classify_denial(code: &str, message: &str) -> Option<(ErrorKind, &'static str)> {
     let advice = match code {
         DENIED if message.contains("row-level security") => {
             "a role must see all candidates: run ALTER TABLE … DISABLE ROW LEVEL SECURITY on the schema's tables, or use \
@@ -236,61 +236,70 @@ fn classify_denial(code: &str, message: &str) -> Option<(Kind, &'static str)> {
         }
         _ => return None,
     };
-    Some((Kind::PermissionDenied, advice))
+    Some((ErrorKind::PermissionDenied, advice))
 }
 
-fn classify(code: &str) -> (Kind, &'static str) {
+fn classify(code: &str) -> (ErrorKind, &'static str) {
     match (code, code.get(..2).unwrap_or_default()) {
-        (SESSION_ENDED | LATER_EPOCH, _) => (Kind::SessionLost, "campaign again"),
+        (SESSION_ENDED | LATER_EPOCH, _) => (ErrorKind::SessionLost, "campaign again"),
         (EARLIER_EPOCH, _) => {
-            (Kind::Unavailable, "it is a former primary, an unrelated server, or was restored")
+            (ErrorKind::Unavailable, "it is a former primary, an unrelated server, or was restored")
         }
-        (NOT_LEADER, _) => (Kind::NotLeader, "roll back, stop the work, and campaign again"),
-        (SUPERSEDED, _) => (Kind::Refused, "a later save has committed: roll back, and go on from that one"),
-        (RECORD_OF_JOB, _) => (Kind::Refused, "roll back, and give this work an election of its own"),
+        (NOT_LEADER, _) => (ErrorKind::NotLeader, "roll back, stop the work, and campaign again"),
+        (SUPERSEDED, _) => {
+            (ErrorKind::Refused, "a later save has committed: roll back, and go on from that one")
+        }
+        (MANAGED_CHECKPOINT, _) => {
+            (ErrorKind::Refused, "roll back, and give this work an election of its own")
+        }
         (REJECTED_SETTING, _) => (
-            Kind::InvalidConfig,
+            ErrorKind::InvalidConfig,
             "use the version of the library that created the schema; or stop all processes and give them a new schema, \
              where tokens start again and there are no checkpoints",
         ),
         // Retryable: the next connection may be clean.
         (FOREIGN_TRANSACTION, _) => {
-            (Kind::Unavailable, "the adapter must not return a connection that is in a transaction")
+            (ErrorKind::Unavailable, "the adapter must not return a connection that is in a transaction")
         }
         _ if NO_SCHEMA.contains(&code) => (
-            Kind::InvalidConfig,
+            ErrorKind::InvalidConfig,
             "on first use, start a process with create=yes in its URL or `create = true` in its Config, or apply Config::migration; if a restore is under \
              way, wait for it; if a table was dropped, restore it from a backup",
         ),
         // A table or function of the same name exists, or lacks a column.
         ("42P07" | "42723" | "42703", _) => (
-            Kind::InvalidConfig,
+            ErrorKind::InvalidConfig,
             "the schema holds other objects, or only a part of ours: choose another one, or drop it while no process runs",
         ),
-        ("26000" | "42P05", _) => (Kind::InvalidConfig, MIXED_UP),
-        ("0A000", _) => (Kind::InvalidConfig, "this server lacks a feature of PostgreSQL: use another one"),
-        ("3D000", _) => (Kind::InvalidConfig, "check the name of the database"),
-        (NOT_OWNER, _) => (Kind::PermissionDenied, "start a process with create=yes as that role"),
+        ("26000" | "42P05", _) => (ErrorKind::InvalidConfig, MIXED_UP),
+        ("0A000", _) => {
+            (ErrorKind::InvalidConfig, "this server lacks a feature of PostgreSQL: use another one")
+        }
+        ("3D000", _) => (ErrorKind::InvalidConfig, "check the name of the database"),
+        (NOT_OWNER, _) => (ErrorKind::PermissionDenied, "start a process with create=yes as that role"),
         (DENIED, _) => (
-            Kind::PermissionDenied,
+            ErrorKind::PermissionDenied,
             "check the role's grants: it needs USAGE on the schema and its sequences, and \
              SELECT, INSERT, UPDATE, DELETE ON ALL TABLES and EXECUTE ON ALL ROUTINES in it",
         ),
-        (_, "28") => (Kind::PermissionDenied, "check the credentials and the role's grants"),
+        (_, "28") => (ErrorKind::PermissionDenied, "check the credentials and the role's grants"),
         ("55P03", _) => (
-            Kind::Timeout,
+            ErrorKind::Timeout,
             "retry; if it lasts, the schema's function foreign_lockers() lists who may hold the lock",
         ),
         // A cancelled statement, a deadlock or a serialization failure.
-        ("57014", _) | (_, "40") => (Kind::Timeout, "retry"),
-        ("25P03", _) => (Kind::Unavailable, "a fence limits idle time to `ttl`: pause outside transactions"),
-        ("53300", _) => {
-            (Kind::Unavailable, "raise the limit on connections: each process needs two, and briefly a third")
+        ("57014", _) | (_, "40") => (ErrorKind::Timeout, "retry"),
+        ("25P03", _) => {
+            (ErrorKind::Unavailable, "a fence limits idle time to `ttl`: pause outside transactions")
         }
-        (_, "53" | "54") => (Kind::Unavailable, "free that resource on the server, or raise its limit"),
+        ("53300", _) => (
+            ErrorKind::Unavailable,
+            "raise the limit on connections: each process needs two, and briefly a third",
+        ),
+        (_, "53" | "54") => (ErrorKind::Unavailable, "free that resource on the server, or raise its limit"),
         // Connections, a read-only server, a standby, a shutdown, I/O.
-        (_, "08" | "25" | "55" | "57" | "58") => (Kind::Unavailable, "retry on a running primary"),
-        _ => (Kind::Unexpected, "see the server's log"),
+        (_, "08" | "25" | "55" | "57" | "58") => (ErrorKind::Unavailable, "retry on a running primary"),
+        _ => (ErrorKind::Unexpected, "see the server's log"),
     }
 }
 
@@ -301,16 +310,19 @@ mod tests {
     #[test]
     fn every_class_of_sqlstate_has_its_kind() {
         for (kind, codes) in [
-            (Kind::SessionLost, &["EL001", "EL010"][..]),
-            (Kind::NotLeader, &["EL003"]),
-            (Kind::Refused, &["EL008", "EL009"]),
-            (Kind::InvalidConfig, &["EL004", "3F000", "42883", "42P01", "P0002", "3D000"]),
-            (Kind::InvalidConfig, &["42P07", "42723", "42703", "0A000", "26000", "42P05"]),
-            (Kind::Unavailable, &["53100", "54000"]),
-            (Kind::PermissionDenied, &["EL007", "42501", "28P01", "28000"]),
-            (Kind::Timeout, &["55P03", "57014", "40001", "40P01"]),
-            (Kind::Unavailable, &["EL002", "2D000", "08P01", "25006", "53300", "55000", "57P01", "57P03"]),
-            (Kind::Unexpected, &["XX000", "22003", ""]),
+            (ErrorKind::SessionLost, &["EL001", "EL010"][..]),
+            (ErrorKind::NotLeader, &["EL003"]),
+            (ErrorKind::Refused, &["EL008", "EL009"]),
+            (ErrorKind::InvalidConfig, &["EL004", "3F000", "42883", "42P01", "P0002", "3D000"]),
+            (ErrorKind::InvalidConfig, &["42P07", "42723", "42703", "0A000", "26000", "42P05"]),
+            (ErrorKind::Unavailable, &["53100", "54000"]),
+            (ErrorKind::PermissionDenied, &["EL007", "42501", "28P01", "28000"]),
+            (ErrorKind::Timeout, &["55P03", "57014", "40001", "40P01"]),
+            (
+                ErrorKind::Unavailable,
+                &["EL002", "2D000", "08P01", "25006", "53300", "55000", "57P01", "57P03"],
+            ),
+            (ErrorKind::Unexpected, &["XX000", "22003", ""]),
         ] {
             codes.iter().for_each(|code| assert_eq!(classify(code).0, kind, "{code}"));
         }
@@ -324,7 +336,7 @@ mod tests {
             "server conn crashed?",
             "server login has been failing, cached error: SASL authentication failed",
         ] {
-            assert_eq!(kinds(message), [Kind::Unavailable; 2], "{message}");
+            assert_eq!(kinds(message), [ErrorKind::Unavailable; 2], "{message}");
         }
     }
 
@@ -333,7 +345,7 @@ mod tests {
         for message in
             ["SASL authentication failed", "\"trust\" authentication failed", "unix socket login rejected"]
         {
-            assert_eq!(kinds(message), [Kind::PermissionDenied; 2], "{message}");
+            assert_eq!(kinds(message), [ErrorKind::PermissionDenied; 2], "{message}");
         }
     }
 
@@ -349,7 +361,7 @@ mod tests {
     }
 
     /// From a client that shows the SQLSTATE, and from one that hides it.
-    fn kinds(message: &str) -> [Kind; 2] {
+    fn kinds(message: &str) -> [ErrorKind; 2] {
         [format!("SQLSTATE 08P01: {message}"), message.into()]
             .map(|text| from_client(text.into(), Operation::Connect).kind())
     }

@@ -1,6 +1,6 @@
 //! [`RecordFence`]: makes a transaction and the election of the next leader exclude each other.
 
-use election_core::backend::{leader_record, log_due, next_save};
+use election_core::backend::{ErrorExt, leader_record, log_due, next_save};
 use election_core::{BoxError, LeadershipHandle, Operation, Result};
 
 use crate::backend::Postgres;
@@ -53,8 +53,8 @@ impl RecordFence {
     /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended; a request to stop does not count.
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if it was not won on PostgreSQL.
+    /// [`NotLeader`](election_core::ErrorKind::NotLeader) if the leadership has ended; a request to stop does not count.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if it was not won on PostgreSQL.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let record = leader_record::<Postgres>(leadership)?;
         record.session.fence_created.notify_one();
@@ -83,8 +83,8 @@ impl RecordFence {
     /// execute [`sql`](Self::sql).
     ///
     /// # Errors
-    /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended. Above READ COMMITTED that can also
-    /// show as a serialization failure, which is a [`Timeout`](election_core::Kind::Timeout).
+    /// [`NotLeader`](election_core::ErrorKind::NotLeader) if the leadership has ended. Above READ COMMITTED that can also
+    /// show as a serialization failure, which is a [`Timeout`](election_core::ErrorKind::Timeout).
     ///
     /// # Cancel safety
     /// If the future is dropped, roll the transaction back.
@@ -115,7 +115,7 @@ impl RecordFence {
     ///
     /// # Errors
     /// As [`lock`](Self::lock) and [`save_checkpoint_sql`](Self::save_checkpoint_sql).
-    /// [`Refused`](election_core::Kind::Refused) if a later save of this leadership has committed, which aborts the transaction.
+    /// [`Refused`](election_core::ErrorKind::Refused) if a later save of this leadership has committed, which aborts the transaction.
     ///
     /// # Cancel safety
     /// As [`lock`](Self::lock).
@@ -129,8 +129,8 @@ impl RecordFence {
     /// in the election of a scheduled job.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if the value has more than 4 KiB, and
-    /// [`NotLeader`](election_core::Kind::NotLeader) if the leadership has ended. These errors do not come from the
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the value has more than 4 KiB, and
+    /// [`NotLeader`](election_core::ErrorKind::NotLeader) if the leadership has ended. These errors do not come from the
     /// database and so do not abort the transaction: roll it back yourself.
     pub fn save_checkpoint_sql(&self, value: &[u8]) -> Result<String> {
         let Self { leadership, schema, .. } = self;

@@ -16,19 +16,20 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::LeadershipHandle;
-//! use election_postgres::PostgresCoordinator;
+//! use election_core::{Coordinator, LeadershipHandle};
+//! use election_postgres::Config;
 //!
-//! let config = "postgres://app:secret@h1,h2/shop?ttl=5s&create=yes".parse()?;
-//! let coordinator = PostgresCoordinator::connect(config).await?;
+//! let config: Config = "postgres://app:secret@h1,h2/shop?ttl=5s&create=yes".parse()?;
+//! let coordinator = Coordinator::connect(config).await?;
 //! let work = |leadership: LeadershipHandle| async move {
 //!     println!("leading with token {}", leadership.token()); // your work goes here
-//!     leadership.lost().await; // also completes at a shutdown
+//!     leadership.cancelled().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
 //! let worker = coordinator.spawn("billing", work)?;
-//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-//! worker.shutdown().await
+//! worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await?;
+//! coordinator.close().await
 //! # }
 //! ```
 //!
@@ -142,7 +143,6 @@ mod watches;
 pub use adapter::Adapter;
 pub use backend::Postgres;
 pub use config::Config;
-pub use coordinator::PostgresCoordinator;
 pub use fence::{RecordFence, Transaction};
 #[cfg(feature = "tokio-postgres")]
 pub use tokio_postgres;

@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{LeaderFeed, Sessions};
+use election_core::backend::{ErrorExt, LeaderFeed, Sessions};
 use election_core::clock::Instant;
-use election_core::{CandidateStatus, ElectionName, Error, FencingToken, Kind, Leader, Operation, Result};
+use election_core::{
+    CandidateStatus, ElectionName, Error, ErrorKind, FencingToken, Leader, Operation, Result,
+};
 use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
@@ -64,7 +66,7 @@ async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -
         }
         if is_closed && Instant::now() >= gives_up_at {
             let why = "the leader is unknown until max_ttl has passed since the failover";
-            return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
+            return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(why));
         }
         let is_overdue = rows.first().is_some_and(|(row, _)| row.is_overdue == Some(true));
         if !is_closed && (!is_overdue || matches!(scope, Scope::Leaders)) {
@@ -178,7 +180,7 @@ pub(crate) async fn follow(
         let ticket = feed.begin_read();
         let (leader, status) = match leader(&session, election, patience).await {
             // Not an outage, unless the next session cannot be opened.
-            Err(error) if error.kind() == Kind::SessionLost => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::SessionLost => return Ok(()),
             read => read?,
         };
         feed.publish_read(ticket, leader)?;
@@ -208,7 +210,7 @@ pub(crate) async fn watch_queue(
             _ = polls.changed() => {
                 if *polls.borrow() == Status::Unreachable {
                     let why = "the queue cannot be polled: the log says why";
-                    return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message(why));
+                    return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(why));
                 }
             }
         }
@@ -217,5 +219,5 @@ pub(crate) async fn watch_queue(
 
 async fn current(sessions: &Sessions<Postgres>, patience: Duration) -> Result<Arc<Session>> {
     let session = timeout(patience, sessions.current(Operation::Observe)).await;
-    session.map_err(|_| Error::new(Kind::Unavailable, Operation::Observe))?
+    session.map_err(|_| Error::new(ErrorKind::Unavailable, Operation::Observe))?
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use election_core::backend::{about, log_due};
+use election_core::backend::{ErrorExt, about, log_due};
 use election_core::clock::Instant;
 use election_core::{Backoff, Error, Loss, Operation, Result};
 use futures::{StreamExt, TryStreamExt, stream};

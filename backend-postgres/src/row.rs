@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 
-use election_core::{Error, Kind, Operation, Result};
+use election_core::backend::ErrorExt;
+use election_core::{Error, ErrorKind, Operation, Result};
 
 /// The columns of a row that have not been decoded yet.
 pub(crate) struct Row(VecDeque<Option<String>>);
@@ -119,7 +120,7 @@ pub(crate) fn literal(number: Option<impl ToString>) -> String {
 }
 
 fn malformed() -> Error {
-    Error::new(Kind::Unexpected, Operation::Observe)
+    Error::new(ErrorKind::Unexpected, Operation::Observe)
         .with_message("a function of the schema returned an unexpected result: to restore the functions, drop the one named \
          prepare, and start a process with create=yes as the schema's owner")
 }

@@ -689,8 +689,9 @@ BEGIN
     PERFORM @schema@.fence(_election, _token);
     -- The library checks its own requests, which alone may repeat.
     IF NOT _may_repeat AND EXISTS (SELECT FROM @schema@.checkpoints c WHERE c.election = _election
-                                   AND encode(substr(c.value, 1, 16), 'escape') ~ '^schedule/[0-9]+ [{]') THEN
-        RAISE 'the checkpoint of the election % is the record of a scheduled job', _election USING ERRCODE = 'EL009';
+                                   AND substr(c.value, 1, 16) = 'election-recipe='::bytea) THEN
+        RAISE 'the checkpoint of the election % is managed by a recipe, such as a scheduled job', _election
+        USING ERRCODE = 'EL009';
     END IF;
     -- A crash begins no epoch, so it would lose the save without a sign.
     IF current_setting('synchronous_commit') = 'off' THEN PERFORM set_config('synchronous_commit', 'on', true); END IF;

@@ -29,10 +29,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_core::backend::{
-    Answered, Mutex, Revoke, SessionService, SessionState, random, until_address_moves,
+    Answered, ErrorExt, Mutex, Revoke, SessionService, SessionState, random, until_address_moves,
 };
 use election_core::clock::{BootClock, Instant};
-use election_core::{Error, Kind, Loss, Operation, Result, Timing};
+use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 
 use crate::backend::Postgres;
 use crate::config::millis;
@@ -211,14 +211,14 @@ impl SessionService for Postgres {
         // A process that can only renew neither removes its rows nor learns that it leads, and would block its queues.
         if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + patience {
             let why = "the session is not renewed while its polls fail: the log says why they do";
-            return Err(Error::new(Kind::Unavailable, Operation::Renew)
+            return Err(Error::new(ErrorKind::Unavailable, Operation::Renew)
                 .with_backend(BACKEND)
                 .with_message(why));
         }
         match session.call(Operation::Renew, "renew", "").await {
             // Fails only if the session has already ended.
             Ok(_) => drop(session.state.prove(sent)),
-            Err(error) if error.kind() == Kind::SessionLost => {}
+            Err(error) if error.kind() == ErrorKind::SessionLost => {}
             Err(error) => return Err(error),
         }
         Ok(())
@@ -239,7 +239,7 @@ impl SessionService for Postgres {
     /// A restore drops the schema or the database, and creates it again. A pooler that is being reconfigured may not
     /// know the database.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
-        error.kind() == Kind::PermissionDenied || is_missing(error) || has_code(error, &[OF_POOLER])
+        error.kind() == ErrorKind::PermissionDenied || is_missing(error) || has_code(error, &[OF_POOLER])
     }
 
     fn id(session: &Session) -> String {

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Mutex, SessionState};
-use election_core::{Error, Kind, Loss, Operation, Result};
+use election_core::backend::{ErrorExt, Mutex, SessionState};
+use election_core::{Error, ErrorKind, Loss, Operation, Result};
 use tokio::sync::Notify;
 
 use crate::backend::Known;
@@ -96,7 +96,7 @@ impl Session {
                 self.state.end(Loss::SessionExpired);
             } else if has_code(error, &[LATER_EPOCH]) {
                 self.state.end(Loss::Replaced);
-            } else if error.kind() == Kind::SessionLost {
+            } else if error.kind() == ErrorKind::SessionLost {
                 self.state.end(Loss::SessionExpired);
             }
         })

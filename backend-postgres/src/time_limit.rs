@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use election_core::backend::ErrorExt;
 use election_core::clock::rounded;
-use election_core::{BoxError, Error, Kind, Operation, Result};
+use election_core::{BoxError, Error, ErrorKind, Operation, Result};
 use tokio::time::{Instant, timeout_at};
 
 use crate::error::from_client;
@@ -27,7 +28,7 @@ impl TimeLimit {
     }
 
     pub(crate) fn exceeded(self) -> Error {
-        Error::new(Kind::Timeout, self.operation).with_message(format!(
+        Error::new(ErrorKind::Timeout, self.operation).with_message(format!(
             "no answer within {:?}: check that the primary and its synchronous standbys are reachable, and that no other \
              program holds a lock in the elections' schema; if they are only slow, raise {}",
             rounded(self.timeout),

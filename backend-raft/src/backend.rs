@@ -1,7 +1,7 @@
 //! [`Raft`]: the client side from `election-embedded`, plus this process's member if it has one.
 
 use election_core::Result;
-use election_core::backend::GenericCoordinator;
+use election_core::backend::BackendConfig;
 use election_embedded::Embedded;
 use election_embedded::config::Group;
 use election_embedded::elector::{GroupConfig, LocalMember};
@@ -11,15 +11,12 @@ use futures::FutureExt;
 use crate::config::{BACKEND, Config};
 use crate::node::supervisor::Supervisor;
 
-/// The coordinator on an embedded Raft group, as a member of it or as a client: `RaftCoordinator::connect(config)`.
-///
-/// A client waits for its first session. A member does not wait for the others, so start them in any order. If its name
-/// does not resolve, its address is not assigned or its port is in use, it logs why and keeps trying. Connecting fails
-/// with `InvalidConfig` if the data directory belongs to another group or member, and with `PermissionDenied` if the
-/// process may not read it. The member stops when the coordinator closes.
-pub type RaftCoordinator = GenericCoordinator<Raft>;
+impl BackendConfig for Config {
+    type Backend = Raft;
+}
 
-/// The backend of a [`RaftCoordinator`]. It tells whether this process's member is ready, or has failed.
+/// The backend that [`Coordinator::backend`](election_core::Coordinator::backend) returns. It tells whether this process's
+/// member is ready, or has failed.
 pub type Raft = Embedded<Config>;
 
 #[doc(hidden)]

@@ -9,6 +9,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use election_core::backend::url::Url;
+use election_core::backend::{ErrorExt, SessionOptionsExt};
 use election_core::{Error, Result, SessionOptions, Timing, TlsOptions};
 use election_embedded::admin::{Admin, admin};
 use election_embedded::config::{Group, Schemes, node_parameter};
@@ -48,6 +49,12 @@ const MAX_ELECTION: Duration = Duration::from_secs(3600);
 /// assert_eq!(config.node.unwrap().id, 1);
 /// # Ok::<(), election_core::Error>(())
 /// ```
+///
+/// # Connecting
+/// A client waits for its first session. A member does not wait for the others, so start them in any order. If its name
+/// does not resolve, its address is not assigned or its port is in use, it logs why and keeps trying. Connecting fails
+/// with `InvalidConfig` if the data directory belongs to another group or member, and with `PermissionDenied` if the
+/// process may not read it. The member stops when the coordinator closes.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -326,7 +333,7 @@ impl Config {
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
-    /// [`Kind::InvalidConfig`](election_core::Kind::InvalidConfig); the message names the field, its value, the
+    /// [`ErrorKind::InvalidConfig`](election_core::ErrorKind::InvalidConfig); the message names the field, its value, the
     /// limit and what to do.
     pub fn validate(&self) -> Result<()> {
         self.validate_node()?;

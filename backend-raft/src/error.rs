@@ -3,7 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
-use election_core::{Error, Kind, Operation};
+use election_core::backend::ErrorExt;
+use election_core::{Error, ErrorKind, Operation};
 use election_embedded::config::ListenError;
 use election_embedded::network::HandshakeError;
 use openraft::errors::Fatal;
@@ -95,30 +96,30 @@ impl NodeError {
         }
     }
 
-    pub(crate) fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> ErrorKind {
         match self {
             Self::Listen(_)
             | Self::Refused { .. }
             | Self::Removed { .. }
             | Self::List { .. }
-            | Self::NotAdmitted { .. } => Kind::InvalidConfig,
+            | Self::NotAdmitted { .. } => ErrorKind::InvalidConfig,
             Self::Store(error) => match &**error {
                 StoreError::OtherCluster { .. }
                 | StoreError::OtherNode { .. }
-                | StoreError::Format { .. } => Kind::InvalidConfig,
+                | StoreError::Format { .. } => ErrorKind::InvalidConfig,
                 StoreError::InUse { .. } | StoreError::DiskFull { .. } | StoreError::Gone { .. } => {
-                    Kind::Unavailable
+                    ErrorKind::Unavailable
                 }
                 StoreError::Io { error, .. } if error.kind() == io::ErrorKind::PermissionDenied => {
-                    Kind::PermissionDenied
+                    ErrorKind::PermissionDenied
                 }
                 StoreError::Damaged { .. }
                 | StoreError::Lost { .. }
                 | StoreError::Diverged { .. }
-                | StoreError::Io { .. } => Kind::Unexpected,
+                | StoreError::Io { .. } => ErrorKind::Unexpected,
             },
-            Self::Diverged { .. } => Kind::Unexpected,
-            Self::DiskFull { .. } | Self::Disk { .. } | Self::Stopped { .. } => Kind::Unavailable,
+            Self::Diverged { .. } => ErrorKind::Unexpected,
+            Self::DiskFull { .. } | Self::Disk { .. } | Self::Stopped { .. } => ErrorKind::Unavailable,
         }
     }
 }
@@ -141,59 +142,67 @@ mod tests {
         for (error, expected, says) in [
             (
                 NodeError::Listen(ListenError { address: "h:1".into(), error: "in use".into() }),
-                Kind::InvalidConfig,
+                ErrorKind::InvalidConfig,
                 "listen on h:1",
             ),
-            (store(StoreError::InUse { path: path.clone() }), Kind::Unavailable, "give this node its own"),
+            (
+                store(StoreError::InUse { path: path.clone() }),
+                ErrorKind::Unavailable,
+                "give this node its own",
+            ),
             (
                 store(StoreError::OtherCluster {
                     path: path.clone(),
                     found: "a".into(),
                     expected: "b".into(),
                 }),
-                Kind::InvalidConfig,
+                ErrorKind::InvalidConfig,
                 "belongs to cluster",
             ),
             (
                 store(StoreError::OtherNode { path: path.clone(), found: 1, expected: 2 }),
-                Kind::InvalidConfig,
+                ErrorKind::InvalidConfig,
                 "belongs to node 1",
             ),
             (
                 store(StoreError::Format { path: path.clone(), found: 9, expected: 1 }),
-                Kind::InvalidConfig,
+                ErrorKind::InvalidConfig,
                 "run the version that wrote it",
             ),
             (
                 store(StoreError::DiskFull { path: path.clone(), error: io(io::ErrorKind::StorageFull) }),
-                Kind::Unavailable,
+                ErrorKind::Unavailable,
                 "free some space",
             ),
             (
                 store(StoreError::Io { path: path.clone(), error: io(io::ErrorKind::PermissionDenied) }),
-                Kind::PermissionDenied,
+                ErrorKind::PermissionDenied,
                 "/data",
             ),
             (
                 store(StoreError::Damaged { path: path.clone(), why: "x".into() }),
-                Kind::Unexpected,
+                ErrorKind::Unexpected,
                 "under a new id",
             ),
             (
                 store(StoreError::Lost { path: path.clone(), commits: 1 }),
-                Kind::Unexpected,
+                ErrorKind::Unexpected,
                 "1 acknowledged commits are missing",
             ),
-            (store(StoreError::Gone { path: path.clone() }), Kind::Unavailable, "mount its volume again"),
-            (store(StoreError::Io { path, error: io(io::ErrorKind::Other) }), Kind::Unexpected, "/data"),
+            (
+                store(StoreError::Gone { path: path.clone() }),
+                ErrorKind::Unavailable,
+                "mount its volume again",
+            ),
+            (store(StoreError::Io { path, error: io(io::ErrorKind::Other) }), ErrorKind::Unexpected, "/data"),
             (
                 NodeError::Refused { by: 2, refused: HandshakeError::Incarnation { id: 1 } },
-                Kind::InvalidConfig,
+                ErrorKind::InvalidConfig,
                 "must join under a new id",
             ),
-            (NodeError::DiskFull { why: "x".into() }, Kind::Unavailable, "free some space"),
-            (NodeError::Disk { why: "x".into() }, Kind::Unavailable, "repair it"),
-            (NodeError::stopped("x"), Kind::Unavailable, "has stopped"),
+            (NodeError::DiskFull { why: "x".into() }, ErrorKind::Unavailable, "free some space"),
+            (NodeError::Disk { why: "x".into() }, ErrorKind::Unavailable, "repair it"),
+            (NodeError::stopped("x"), ErrorKind::Unavailable, "has stopped"),
         ] {
             let ours = Error::from(error);
             assert_eq!(ours.kind(), expected, "{ours}");

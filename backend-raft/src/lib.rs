@@ -17,20 +17,22 @@
 //!
 //! ```no_run
 //! # async fn doc() -> election_core::Result<()> {
-//! use election_core::LeadershipHandle;
+//! use election_core::{Coordinator, LeadershipHandle};
+//! use election_raft::Config;
 //!
 //! // Members differ only in `node`, `data` and the certificate. Without `node` and `data` the process is a client.
 //! let url = "rafts://h1:7001,h2:7001,h3:7001?node=1&data=/var/lib/billing\
 //!            &ca=/etc/billing/ca.pem&cert=/etc/billing/node-1.pem&key=/etc/billing/node-1.key";
-//! let coordinator = election_raft::RaftCoordinator::connect(url.parse()?).await?;
+//! let coordinator = Coordinator::connect(url.parse::<Config>()?).await?;
 //! let work = |leadership: LeadershipHandle| async move {
 //!     println!("leading with token {}", leadership.token()); // your work goes here
-//!     leadership.lost().await; // also completes at a shutdown
+//!     leadership.cancelled().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
 //! let worker = coordinator.spawn("billing", work)?;
-//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-//! worker.shutdown().await
+//! worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await?;
+//! coordinator.close().await
 //! # }
 //! ```
 
@@ -50,7 +52,7 @@ mod store;
 mod tests;
 mod types;
 
-pub use backend::{Raft, RaftCoordinator};
+pub use backend::Raft;
 pub use config::{Config, Join, NodeConfig, Profile, RaftTiming};
 pub use election_embedded::{
     Admin, CandidateRecord, ElectionStatus, Embedded, GroupStatus, MemberStatus, Progress, Role,

@@ -7,7 +7,7 @@ use crate::node::Node;
 
 /// A member of the group that does not campaign: it only votes, stores the state and answers requests.
 ///
-/// In a process that also campaigns, use [`RaftCoordinator`](crate::RaftCoordinator), which embeds a member. Dropping
+/// In a process that also campaigns, use [`Coordinator`](election_core::Coordinator), which embeds a member. Dropping
 /// the member stops it at once, as a crash would; [`shutdown`](Self::shutdown) transfers the Raft leadership first.
 pub struct Member(Node);
 

@@ -5,6 +5,7 @@ mod endpoint;
 
 use std::time::Duration;
 
+use election_core::backend::ErrorExt;
 use election_core::{Error, Result};
 use election_embedded::metrics;
 pub(crate) use election_embedded::metrics::{

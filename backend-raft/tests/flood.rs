@@ -11,10 +11,9 @@ use std::time::Duration;
 
 use common::raw_client::{self, Hello, Request, Sender, Up};
 use common::workloads::MonitoredLeadership;
-use common::{Cluster, WithTtl, proc_field, secured, soon};
+use common::{Cluster, WithTtl, eventually, proc_field, secured, soon, win_at_once};
 
 use election_core::{Candidate, Coordinator, Elector};
-use election_raft::RaftCoordinator;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -62,11 +61,7 @@ async fn requests(to: String, target: u64, first: u64, answers: Arc<AtomicUsize>
         }
     };
     let reading = async {
-        while let Ok(length) = read.read_u32().await {
-            let mut frame = vec![0; length as usize];
-            if read.read_exact(&mut frame).await.is_err() {
-                return;
-            }
+        while let Ok(frame) = raw_client::read_frame(&mut read).await {
             answers.fetch_add(1, Ordering::Relaxed);
             // The encoding of `Outcome::Refused(Refusal::ClientSessions)`.
             if frame.ends_with(&[7, 5]) {
@@ -102,17 +97,10 @@ async fn a_flood_from_one_host_leaves_the_elections_of_the_others_alone() {
     flood.spawn(connections(to.clone(), &[0xff; 16], garbled.clone()));
     // Meanwhile another client leads and resigns, and a new one connects.
     neighbour.assert_progress(FLOOD).await;
-    let late =
-        soon("a newcomer", RaftCoordinator::connect(cluster.client_config().with_ttl(TTL))).await.unwrap();
-    let won =
-        soon("won", late.elector("late").unwrap().campaign(Candidate::new("late").unwrap())).await.unwrap();
+    let late = soon("a newcomer", Coordinator::connect(cluster.client_config().with_ttl(TTL))).await.unwrap();
+    let won = win_at_once(&late, "late", "late").await;
     won.check().unwrap();
-    soon("a session to be refused", async {
-        while limited.load(Ordering::Relaxed) == 0 {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
+    eventually("a session to be refused", async || (limited.load(Ordering::Relaxed) > 0).then_some(())).await;
     flood.shutdown().await;
 
     let counts = counts.map(|count| count.load(Ordering::SeqCst));
@@ -273,7 +261,7 @@ async fn a_flood_of_campaigns_leaves_the_elections_of_the_others_alone() {
     // A separate certificate makes it a separate client.
     let files = cluster.authority().client("greedy", "election");
     let greedy = secured(cluster.client_config(), &files).with_ttl(TTL);
-    let greedy = soon("a client", RaftCoordinator::connect(greedy)).await.unwrap();
+    let greedy = soon("a client", Coordinator::connect(greedy)).await.unwrap();
 
     let (mut flood, terms) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
     for index in 0..CAMPAIGNS {
@@ -290,8 +278,7 @@ async fn a_flood_of_campaigns_leaves_the_elections_of_the_others_alone() {
         });
     }
     neighbour.assert_progress(TTL).await;
-    let wanted = neighbour.client.elector("wanted").unwrap();
-    soon("its turn", wanted.campaign(Candidate::new("n").unwrap())).await.unwrap().check().unwrap();
+    win_at_once(&neighbour.client, "wanted", "n").await.check().unwrap();
     flood.shutdown().await;
     assert!(terms.load(Ordering::Relaxed) > CAMPAIGNS, "not exercised: the flood was too weak");
     steady.assert_held(&cluster).await;
@@ -304,7 +291,7 @@ async fn term(elector: &dyn Elector) {
 
 /// A well-behaved client that leads and resigns in a loop, and knows its rate without a flood.
 struct Neighbour {
-    client: Arc<RaftCoordinator>,
+    client: Coordinator,
     baseline: f64,
 }
 

@@ -12,7 +12,7 @@ use common::admin::admin;
 use common::{Cluster, WithTtl, candidate, elapsed, soon};
 use election_core::clock::Instant;
 use election_core::{Coordinator, Elector, ElectorExt, LeaderEvent};
-use election_raft::{Config, RaftCoordinator};
+use election_raft::Config;
 use futures::StreamExt;
 use tokio::sync::{Mutex, watch};
 use tokio::task::JoinSet;
@@ -71,7 +71,7 @@ async fn lead(elector: Arc<dyn Elector>, counts: Arc<Counts>, stop: watch::Recei
     }
 }
 
-async fn lead_many(cluster: &mut Cluster, process: Arc<RaftCoordinator>) {
+async fn lead_many(cluster: &mut Cluster, process: Coordinator) {
     let electors: Vec<_> = (0..ELECTIONS).map(|i| process.elector(&format!("burst-{i}")).unwrap()).collect();
     let (counts, (stop, stopped)) = (Arc::new(Counts::default()), watch::channel(false));
     let mut all = JoinSet::new();
@@ -123,6 +123,6 @@ async fn a_member_leads_ten_thousand_elections_at_once() {
     let mut cluster = Cluster::prepare("profile=wan");
     (2..=3).for_each(|id| cluster.start_node(id));
     let config = cluster.url(1, &cluster.data(1)).parse::<Config>().unwrap().with_ttl(TTL);
-    let member = soon("a member", RaftCoordinator::connect(config)).await.unwrap();
+    let member = soon("a member", Coordinator::connect(config)).await.unwrap();
     lead_many(&mut cluster, member).await;
 }

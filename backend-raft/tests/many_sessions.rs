@@ -9,14 +9,13 @@
 mod common;
 
 use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
-use common::{Cluster, PATIENCE, elapsed, env_or, soon};
+use common::{Cluster, PATIENCE, elapsed, env_or, soon, win_at_once};
 
 use election_core::clock::Instant;
-use election_core::{Candidate, Coordinator, Leadership};
-use election_raft::{Config, RaftCoordinator};
+use election_core::{Coordinator, Leadership};
+use election_raft::Config;
 use futures::{StreamExt, stream};
 use testkit::process::LineProcess;
 
@@ -82,14 +81,13 @@ async fn a_process_of_clients() {
         async move {
             let mut config = url.parse::<Config>().unwrap();
             config.session.timeout = Duration::from_secs(30);
-            let client = soon("a session", RaftCoordinator::connect(config)).await.unwrap();
+            let client = soon("a session", Coordinator::connect(config)).await.unwrap();
             let name = format!("many-{}-{i}", std::process::id());
-            let elector = client.elector(&name).unwrap();
-            let leadership = soon("to lead", elector.campaign(Candidate::new(&name).unwrap())).await.unwrap();
+            let leadership = win_at_once(&client, &name, &name).await;
             (client, leadership)
         }
     };
-    let held: Vec<(Arc<RaftCoordinator>, Leadership)> =
+    let held: Vec<(Coordinator, Leadership)> =
         stream::iter((0..share).map(open)).buffer_unordered(AT_ONCE).collect().await;
     let opened = elapsed(begun);
     println!("\nheld {share}");

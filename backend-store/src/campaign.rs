@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::Bytes;
 use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter, log_waiting};
 use election_core::{
-    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
+    Result,
 };
 
 use crate::cells::{ElectionCell, Entry, Saved};
@@ -99,7 +100,7 @@ impl CandidateRecord for Record {
 
     async fn join(&self) -> ControlFlow<Result<Joined<()>>, Error> {
         match self.enqueue().await {
-            Err(error) if matches!(error.kind(), Kind::Unavailable | Kind::Timeout) => {
+            Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) => {
                 ControlFlow::Continue(error)
             }
             joined => ControlFlow::Break(joined),
@@ -177,7 +178,7 @@ impl CandidateRecord for Record {
                 removed = self.election.update(remove) => removed,
             };
             match removed {
-                Err(error) if error.kind() != Kind::SessionLost => {
+                Err(error) if error.kind() != ErrorKind::SessionLost => {
                     self.election.failed(&error);
                     return ControlFlow::Continue(error);
                 }
@@ -193,5 +194,5 @@ impl CandidateRecord for Record {
 }
 
 fn gone() -> Error {
-    error(Kind::NotLeader, "the record is gone: stop the work; campaign again to lead")
+    error(ErrorKind::NotLeader, "the record is gone: stop the work; campaign again to lead")
 }

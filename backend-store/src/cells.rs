@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use election_core::backend::random;
-use election_core::{CandidateStatus, Error, FencingToken, Kind, Leader, Result, Timing};
+use election_core::{CandidateStatus, Error, ErrorKind, FencingToken, Leader, Result, Timing};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 
@@ -178,7 +178,7 @@ impl ElectionCell {
              values, or run fewer",
             self.queue.len()
         );
-        Err(error(Kind::Refused, why))
+        Err(error(ErrorKind::Refused, why))
     }
 
     pub(crate) fn place(&self, session: &SessionId, serial: u64) -> Option<usize> {
@@ -235,7 +235,7 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T> 
     match serde_json::from_slice::<Line>(line).map_err(invalid)?.format {
         FORMAT => serde_json::from_slice(line).map_err(invalid),
         format => Err(error(
-            Kind::Unexpected,
+            ErrorKind::Unexpected,
             format!(
                 "the cell {key:?} has format {format}, and this build knows {FORMAT}: upgrade this process"
             ),
@@ -253,5 +253,5 @@ fn unreadable(key: &str, why: &str) -> Error {
          the processes that use the cell, and delete it"
     );
     // Retryable, because it may be a gateway's page.
-    error(Kind::Unavailable, why)
+    error(ErrorKind::Unavailable, why)
 }

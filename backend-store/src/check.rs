@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use election_core::backend::{Mutex, random};
-use election_core::{Kind, Result};
+use election_core::{ErrorKind, Result};
 use futures::future::{join_all, try_join_all};
 
 use crate::cells::MAX_CELL_BYTES;
@@ -24,7 +24,7 @@ const MANY: usize = 1100;
 /// them. It cannot find out whether a restart or a failover loses writes.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`], naming the rule that is broken; or the error of a request.
+/// [`ErrorKind::InvalidConfig`], naming the rule that is broken; or the error of a request.
 ///
 /// # Cancel safety
 /// Dropping the future leaves its cells behind. Elections ignore them.
@@ -211,5 +211,5 @@ fn require(holds: bool, rule: &str) -> Result<()> {
 }
 
 fn broken(rule: &str) -> election_core::Error {
-    error(Kind::InvalidConfig, format!("the store breaks its contract: {rule}"))
+    error(ErrorKind::InvalidConfig, format!("the store breaks its contract: {rule}"))
 }

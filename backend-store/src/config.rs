@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{check_range, try_runtime};
+use election_core::backend::{ErrorExt, SessionOptionsExt, TimingExt, check_range, try_runtime};
 use election_core::clock::{BootClock, Clock};
 use election_core::{Error, Result, SessionOptions, Timing};
 use futures::future::{BoxFuture, FutureExt};
@@ -19,7 +19,7 @@ pub(crate) const MAX_TTL: Duration = Duration::from_secs(15);
 
 type Open = dyn Fn() -> BoxFuture<'static, Result<Box<dyn Store>, StoreError>> + Send + Sync;
 
-/// The settings of a [`StoreCoordinator`](crate::StoreCoordinator).
+/// The settings of a [`Coordinator`](election_core::Coordinator).
 #[derive(Clone)]
 pub struct Config {
     /// The TTL, 10 s by default; the timeout, 4 s; and the other settings that all backends have.

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Answered, Mutex, Retry};
+use election_core::backend::{Answered, ErrorExt, Mutex, Retry};
 use election_core::clock::rounded;
-use election_core::{Error, Kind, Result};
+use election_core::{Error, ErrorKind, Result};
 use futures::future::{BoxFuture, FutureExt, Shared};
 use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::SetOnce;
@@ -151,7 +151,9 @@ impl Link {
 /// Settings that have worked are not at fault: the store is in a passing state, as in a failover.
 fn retry_if_passing(cause: Error, has_worked: &AtomicBool) -> Error {
     match cause.kind() {
-        Kind::InvalidConfig if has_worked.load(Ordering::SeqCst) => error(Kind::Unavailable, cause.reason()),
+        ErrorKind::InvalidConfig if has_worked.load(Ordering::SeqCst) => {
+            error(ErrorKind::Unavailable, cause.reason())
+        }
         _ => cause,
     }
 }
@@ -163,9 +165,9 @@ pub(crate) async fn within<T>(
 ) -> Result<T> {
     match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
         Ok(Ok(answer)) => answer.map_err(|StoreError(error)| error),
-        Ok(Err(_)) => Err(error(Kind::Unexpected, "the store's adapter has panicked")),
+        Ok(Err(_)) => Err(error(ErrorKind::Unexpected, "the store's adapter has panicked")),
         Err(_) => Err(error(
-            Kind::Timeout,
+            ErrorKind::Timeout,
             format!(
                 "no answer within {:?}: check that the store is reachable; if it is only slow, raise timeout and ttl",
                 rounded(limit)
@@ -189,7 +191,7 @@ impl Generations {
         self.latest.clone_from(generation);
         if self.has_returned {
             return Err(error(
-                Kind::InvalidConfig,
+                ErrorKind::InvalidConfig,
                 "the store has gone back to data that it had replaced, so there may be two leaders: make sure that its \
                  address leads to only one primary, and restart this process",
             ));

@@ -1,4 +1,4 @@
-//! [`StoreCoordinator`]: core's coordinator on a store.
+//! [`Coordinator`]: core's coordinator on a store.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use election_core::backend::{
-    Backend, GenericCoordinator, LeaderFeed, Revoke, SessionService, Sessions, malformed_handle,
+    Backend, BackendConfig, ErrorExt, LeaderFeed, Revoke, SessionService, Sessions, malformed_handle,
 };
 use election_core::clock::rounded;
 use election_core::{
-    Candidate, CandidateStatus, Checkpoint, ElectionName, Error, Kind, Leader, Operation, Result,
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Error, ErrorKind, Leader, Operation, Result,
     SessionOptions,
 };
 use tokio::runtime::Handle;
@@ -28,8 +28,9 @@ use crate::session::{Process, Session};
 use crate::store::Version;
 use crate::{meta, observe, poller};
 
-/// The coordinator on a [`Store`](crate::Store) of your own: `StoreCoordinator::connect(Config::new(open))`.
-pub type StoreCoordinator = GenericCoordinator<Driver<Config>>;
+impl BackendConfig for Config {
+    type Backend = Driver<Self>;
+}
 
 /// The backend on every store. `C` is the `Config` of one kind of store.
 pub struct Driver<C> {
@@ -47,7 +48,7 @@ impl<C: Settings> Driver<C> {
     /// Returns the session for an observer, which must learn of an outage within the timeout.
     async fn observing(&self, sessions: &Sessions<Self>) -> Result<Arc<Watcher>> {
         let session = timeout(self.options().timeout, sessions.current(Operation::Observe)).await;
-        session.map_err(|_| Error::new(Kind::Unavailable, Operation::Observe))?
+        session.map_err(|_| Error::new(ErrorKind::Unavailable, Operation::Observe))?
     }
 }
 
@@ -110,7 +111,10 @@ async fn prepare(session: &Watcher, created: Version) -> Result<()> {
         let why = "the store's listing lacks a cell that was just written, or has another version of it: use a \
                    store whose listings are consistent, without a cache in front of it";
         // Settings that have worked are not at fault.
-        return Err(error(if session.is_first { Kind::InvalidConfig } else { Kind::Unavailable }, why));
+        return Err(error(
+            if session.is_first { ErrorKind::InvalidConfig } else { ErrorKind::Unavailable },
+            why,
+        ));
     }
     // The wait for the opening counts from this read, so a swap of the session must have been confirmed.
     session.retry().run(|| meta::read(session)).await?;

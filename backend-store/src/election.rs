@@ -5,8 +5,8 @@ use std::ops::Deref;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use election_core::backend::{Mailbox, Mutex, SessionState, depose, random};
-use election_core::{Backoff, ElectionName, Error, Kind, Leader, LeadershipHandle, Loss, Result, clock};
+use election_core::backend::{ErrorExt, Mailbox, Mutex, SessionState, depose, random};
+use election_core::{Backoff, ElectionName, Error, ErrorKind, Leader, LeadershipHandle, Loss, Result, clock};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -232,7 +232,7 @@ impl Election {
             if Instant::now() >= gives_up {
                 let why =
                     "other processes keep changing the election: if hundreds start at once, raise timeout";
-                return Err(error(Kind::Unavailable, why));
+                return Err(error(ErrorKind::Unavailable, why));
             }
             // The first conflict may only mean that the copy was old.
             if let Some(backoff) = &mut backoff {

@@ -50,7 +50,7 @@ pub use async_trait::async_trait;
 pub use cells::MAX_CELL_BYTES;
 pub use check::check;
 pub use config::Config;
-pub use coordinator::{Driver, StoreCoordinator};
+pub use coordinator::Driver;
 pub use error::StoreError;
 #[cfg(feature = "object-store")]
 pub use objects::Objects;

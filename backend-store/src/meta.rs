@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use election_core::backend::{outlast, time_left};
 use election_core::clock::unix_micros;
-use election_core::{Kind, Result};
+use election_core::{ErrorKind, Result};
 use futures::FutureExt;
 use tokio::time::{sleep, timeout};
 
@@ -41,12 +41,11 @@ pub(crate) async fn check_max_ttl(session: &Session) -> Result<()> {
                      `election`)",
                     Duration::from_millis(stored.into())
                 );
-                Err(error(Kind::InvalidConfig, why))
+                Err(error(ErrorKind::InvalidConfig, why))
             }
-            None => write(session, meta, version)
-                .await?
-                .then_some(())
-                .ok_or_else(|| error(Kind::Unavailable, "other processes keep changing the cell \"meta\"")),
+            None => write(session, meta, version).await?.then_some(()).ok_or_else(|| {
+                error(ErrorKind::Unavailable, "other processes keep changing the cell \"meta\"")
+            }),
         }
     };
     session.generation.agreed.get_or_try_init(|| session.run(attempt)).await.copied()
@@ -86,7 +85,7 @@ pub(crate) fn check_open(session: &Session) -> Result<()> {
     let max_ttl = session.generation.wait.lock().map_or(session.config().max_ttl, |wait| wait.max_ttl);
     let why =
         format!("the store may have lost data: the leader is unknown for max_ttl, which is {max_ttl:?}");
-    Err(error(Kind::Unavailable, why))
+    Err(error(ErrorKind::Unavailable, why))
 }
 
 /// Takes over what other processes have stored, and returns the cell as it applies to this generation.

@@ -13,7 +13,8 @@ use crate::{Cell, Store, StoreError, Version};
 /// The [`Store`] on an `ObjectStore` of object_store 0.14 that has conditional writes. Its local file system has none.
 ///
 /// ```
-/// use election_store::{Config, Objects, StoreCoordinator};
+/// use election_core::Coordinator;
+/// use election_store::{Config, Objects};
 /// # #[tokio::main] async fn main() -> election_core::Result<()> {
 /// # let memory = std::sync::Arc::new(object_store::memory::InMemory::new());
 /// # let build_client = move || object_store::Result::<_>::Ok(memory.clone());
@@ -22,7 +23,7 @@ use crate::{Cell, Store, StoreError, Version};
 ///     let client = build_client(); // such as AmazonS3Builder::from_env().with_bucket_name("data").build()
 ///     async { Ok(Objects::new(client?, "billing")) }
 /// });
-/// let coordinator = StoreCoordinator::connect(config).await?;
+/// let coordinator = Coordinator::connect(config).await?;
 /// # assert!(coordinator.session_id().is_some());
 /// # Ok(()) }
 /// ```

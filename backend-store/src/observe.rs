@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use election_core::backend::{LeaderFeed, random};
-use election_core::{CandidateStatus, Checkpoint, ElectionName, FencingToken, Kind, Leader, Result};
+use election_core::{CandidateStatus, Checkpoint, ElectionName, ErrorKind, FencingToken, Leader, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Notify;
 
@@ -62,7 +62,7 @@ pub(crate) async fn follow(session: &Arc<Watcher>, name: &ElectionName, feed: &m
         let ticket = feed.begin_read();
         match read(&election).await {
             // Not an outage, unless the next session cannot be opened.
-            Err(error) if error.kind() == Kind::SessionLost => return Ok(()),
+            Err(error) if error.kind() == ErrorKind::SessionLost => return Ok(()),
             read => feed.publish_read(ticket, read?.leader())?,
         }
         loop {
@@ -70,7 +70,7 @@ pub(crate) async fn follow(session: &Arc<Watcher>, name: &ElectionName, feed: &m
                 biased;
                 _ = session.state.ended() => return Ok(()),
                 () = feed.read_requested() => break,
-                _ = outages.changed() => return Err(error(Kind::Unavailable, &*outages.borrow())),
+                _ = outages.changed() => return Err(error(ErrorKind::Unavailable, &*outages.borrow())),
                 _ = copies.changed() => feed.publish(election.cell().leader())?,
             }
         }
@@ -88,7 +88,7 @@ pub(crate) async fn watch_queue(session: &Arc<Watcher>, name: &ElectionName, cha
         tokio::select! {
             biased;
             _ = session.state.ended() => return Ok(()),
-            _ = outages.changed() => return Err(error(Kind::Unavailable, &*outages.borrow())),
+            _ = outages.changed() => return Err(error(ErrorKind::Unavailable, &*outages.borrow())),
             _ = copies.wait_for(|(cell, _)| cell.candidates() != known) => {}
         }
     }

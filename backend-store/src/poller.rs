@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 
 use election_core::backend::{about, until_address_moves};
-use election_core::{Backoff, Kind, Loss, Result};
+use election_core::{Backoff, ErrorKind, Loss, Result};
 use futures::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
 
@@ -139,7 +139,7 @@ async fn end(session: &Watcher, other: &SessionId, timed: &Version) -> Result<()
     // A deletion has no condition. This swap makes sure that no renewal has come in between.
     let ended = encode(&SessionCell { ended: true, ..cell });
     if !cell.ended && session.swap(&other.key(), Some(&version), ended).await?.is_none() {
-        return Err(error(Kind::Unavailable, "its cell keeps changing"));
+        return Err(error(ErrorKind::Unavailable, "its cell keeps changing"));
     }
     tracing::debug!(session = other.as_str(), "another process's session has expired");
     session.saw_end(other);

@@ -21,8 +21,7 @@ use std::sync::{Arc, LazyLock};
 use std::{io, net::SocketAddr, time::Duration};
 
 use async_trait::async_trait;
-use election_core::backend::url::Address;
-use election_core::backend::{Credentials, GenericCoordinator, log_due, random};
+use election_core::backend::{BackendConfig, Credentials, log_due, random, url::Address};
 use futures::future::{ready, select_ok};
 use futures::stream::{self, BoxStream, StreamExt};
 use redis::aio::MultiplexedConnection;
@@ -39,13 +38,12 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::error::StoreError;
-use crate::{Cell, Change, Driver, Store, Version};
+use crate::{Cell, Change, Driver, Store, Version, error::StoreError};
 pub use config::Config;
 
-/// The coordinator on Redis or Valkey: `RedisCoordinator::connect(config)`. It has one connection, and briefly opens a
-/// second to [check the address](Config::check_address).
-pub type RedisCoordinator = GenericCoordinator<Driver<Config>>;
+impl BackendConfig for Config {
+    type Backend = Driver<Self>;
+}
 
 const SCRIPT: &str = include_str!("redis/cells.lua");
 static HASH: LazyLock<String> = LazyLock::new(|| Sha1::from(SCRIPT).digest().to_string());

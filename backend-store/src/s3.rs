@@ -12,7 +12,7 @@ mod tests;
 
 use std::sync::{Arc, OnceLock};
 
-use election_core::backend::{Credentials, GenericCoordinator};
+use election_core::backend::{BackendConfig, Credentials};
 use election_core::{Credential, Result};
 use object_store::aws::{AmazonS3Builder, AwsCredentialProvider};
 use object_store::path::Path;
@@ -22,8 +22,9 @@ use crate::{Driver, Objects, StoreError};
 pub use config::Config;
 use environment::{LastCredential, variable};
 
-/// The coordinator on S3: `S3Coordinator::connect(config)`.
-pub type S3Coordinator = GenericCoordinator<Driver<Config>>;
+impl BackendConfig for Config {
+    type Backend = Driver<Self>;
+}
 
 impl Settings for Config {
     const BACKEND: &'static str = "s3";

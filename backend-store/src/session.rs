@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use election_core::backend::{Mutex, RequestLimiter, Retry, SessionState, log_due};
 use election_core::clock::{Clock, Instant, unix_micros};
-use election_core::{Kind, Loss, Operation, Result};
+use election_core::{ErrorKind, Loss, Operation, Result};
 use futures::future::join_all;
 use tokio::sync::{Notify, OnceCell, SetOnce};
 use tokio::time::sleep;
@@ -117,7 +117,7 @@ impl Session {
                     "the store has overwritten a cell although the write expected {what}, so every candidate could \
                      lead: use a store, or a version of it, that has conditional writes"
                 );
-                return Err(error(Kind::InvalidConfig, why));
+                return Err(error(ErrorKind::InvalidConfig, why));
             }
         }
         self.process.connection.delete("probe").await?;
@@ -133,7 +133,7 @@ impl Session {
         if winners.len() > 1 && self.state.valid().is_ok() {
             let why = "the store has accepted two writes from one version, so two candidates could lead: use a store, \
                        or a version of it, whose conditional writes are atomic";
-            return Err(error(Kind::InvalidConfig, why));
+            return Err(error(ErrorKind::InvalidConfig, why));
         }
         self.confirmed.lock().0 = winners.pop().or(expected);
         Ok(())
@@ -146,7 +146,7 @@ impl Session {
         let polled = *self.polled.lock();
         if self.now() > stuck_since.unwrap_or(polled).min(polled) + options.ttl + options.timeout {
             let why = "the session is not renewed while its other requests fail: the log says why they do";
-            return Err(error(Kind::Unavailable, why));
+            return Err(error(ErrorKind::Unavailable, why));
         }
         self.write().await.map(drop)
     }
@@ -190,10 +190,10 @@ impl Session {
             let why = "the store rejects conditional writes although their condition holds (some versions of Ceph \
                        reject every quoted ETag in `If-Match`): remove any cache or proxy, upgrade the store, or use \
                        another store";
-            return Err(error(Kind::InvalidConfig, why));
+            return Err(error(ErrorKind::InvalidConfig, why));
         }
         Err(error(
-            Kind::Unavailable,
+            ErrorKind::Unavailable,
             "the store reports conflicts on a cell that only this process writes: remove any cache or proxy",
         ))
     }
@@ -207,13 +207,16 @@ impl Session {
     pub(crate) async fn link(&self) -> Result<Arc<Link>> {
         let link = self.process.connection.link().await;
         let link = link.inspect_err(|error| {
-            if error.kind() == Kind::InvalidConfig {
+            if error.kind() == ErrorKind::InvalidConfig {
                 self.state.end(Loss::SessionExpired);
             }
         })?;
         if link.generation != self.generation.name {
             self.state.end(Loss::Replaced);
-            return Err(error(Kind::SessionLost, "the store may have lost data, which ends all sessions"));
+            return Err(error(
+                ErrorKind::SessionLost,
+                "the store may have lost data, which ends all sessions",
+            ));
         }
         Ok(link)
     }

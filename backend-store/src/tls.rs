@@ -1,6 +1,6 @@
 //! TLS for the stores that have a URL.
 
-use election_core::backend::{Secrets, crypto_provider};
+use election_core::backend::{ErrorExt, Secrets, crypto_provider};
 use election_core::{Error, Result};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 

@@ -9,7 +9,7 @@ use tokio::sync::Mutex;
 use crate::config::Config;
 use crate::connect::SessionFactory;
 
-/// The backend of a [`ZkCoordinator`](crate::ZkCoordinator).
+/// The backend of a [`Coordinator`](election_core::Coordinator).
 pub struct Zk {
     pub(crate) config: Arc<Config>,
     /// Locked while a session is being opened, and then by `watch` for as long as that session lasts.

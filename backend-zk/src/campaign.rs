@@ -6,9 +6,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, depose, log_waiting};
+use election_core::backend::{
+    CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, depose, log_waiting,
+};
 use election_core::{
-    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
+    Result,
 };
 use futures::FutureExt;
 use futures::future::{OptionFuture, join};
@@ -134,7 +137,7 @@ impl Record {
     /// The session, for a load or a save. Requests on one that has ended would keep it open, and its records with it.
     async fn leading_session(&self) -> Result<Arc<Session>> {
         let session = self.session.upgrade().filter(|session| session.state.valid().is_ok());
-        let session = session.ok_or_else(|| Error::new(Kind::NotLeader, Operation::Checkpoint))?;
+        let session = session.ok_or_else(|| Error::new(ErrorKind::NotLeader, Operation::Checkpoint))?;
         session.yield_to_renewal().await;
         Ok(session)
     }
@@ -181,7 +184,7 @@ impl CandidateRecord for Record {
                 return ControlFlow::Continue(ClientError(Operation::Campaign, error).into());
             }
             Ok(Err(error)) => {
-                if kind(&error) == Kind::SessionLost {
+                if kind(&error) == ErrorKind::SessionLost {
                     session.state.end(Loss::SessionExpired);
                 }
                 Err(ClientError(Operation::Campaign, error).into())
@@ -211,7 +214,7 @@ impl CandidateRecord for Record {
 
     async fn save_checkpoint(&self, token: FencingToken, _sequence: u64, value: Bytes) -> Result<()> {
         let session = self.leading_session().await?;
-        let own = self.own().ok_or_else(|| Error::new(Kind::NotLeader, Operation::Checkpoint))?;
+        let own = self.own().ok_or_else(|| Error::new(ErrorKind::NotLeader, Operation::Checkpoint))?;
         self.checkpoint_node(&session).save(&own.path, &self.checkpoint, token, &value).await
     }
 
@@ -232,7 +235,7 @@ impl CandidateRecord for Record {
         };
         match written {
             Ok(_) => Ok(()),
-            Err(zk::Error::NoNode) => Err(Error::new(Kind::NotLeader, Operation::SetValue)),
+            Err(zk::Error::NoNode) => Err(Error::new(ErrorKind::NotLeader, Operation::SetValue)),
             Err(error) => Err(ClientError(Operation::SetValue, error).into()),
         }
     }
@@ -242,7 +245,7 @@ impl CandidateRecord for Record {
         let Some(session) = self.session.upgrade() else { return ControlFlow::Break(Ok(())) };
         session.yield_to_renewal().await;
         let error = match self.try_remove(&session).await {
-            Err(error) if kind(&error) != Kind::SessionLost => error,
+            Err(error) if kind(&error) != ErrorKind::SessionLost => error,
             _ => return ControlFlow::Break(Ok(())),
         };
         if is_transient(&error) {
@@ -274,7 +277,7 @@ impl CandidateRecord for Record {
 /// Whether this error guarantees that the create had no effect.
 fn had_no_effect(error: &zk::Error) -> bool {
     match kind(error) {
-        Kind::SessionLost | Kind::PermissionDenied | Kind::InvalidConfig => true,
+        ErrorKind::SessionLost | ErrorKind::PermissionDenied | ErrorKind::InvalidConfig => true,
         _ => matches!(
             error,
             zk::Error::NoNode | zk::Error::Throttled | zk::Error::NotReadOnly | zk::Error::QuotaExceeded
@@ -436,7 +439,7 @@ async fn wait_for_deletion(
         };
         let (Some(mine), Some((token, watcher))) = (watch.as_mut(), watcher) else {
             // The connection was lost. The client queues the next request until it has reconnected.
-            retry.after(Error::new(Kind::Unavailable, Operation::Campaign)).await?;
+            retry.after(Error::new(ErrorKind::Unavailable, Operation::Campaign)).await?;
             continue;
         };
         let changed = async {
@@ -472,12 +475,12 @@ fn session_ended() -> Error {
 }
 
 fn record_lost() -> Error {
-    Error::new(Kind::SessionLost, Operation::Campaign)
+    Error::new(ErrorKind::SessionLost, Operation::Campaign)
         .with_message("the record of this candidacy was deleted while it waited: campaign again")
 }
 
 fn sequence_exhausted(election: &str) -> Error {
-    Error::new(Kind::InvalidConfig, Operation::Campaign).with_message(format!(
+    Error::new(ErrorKind::InvalidConfig, Operation::Campaign).with_message(format!(
         "2³¹ candidates have joined this election, and its sequence counter is exhausted: delete the znode \
          {election} while it has no candidates, and campaign again"
     ))
@@ -548,7 +551,6 @@ async fn watch_own(
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use anyhow::Context;
-    use election_core::Coordinator;
     use election_core::backend::leader_record;
     use testkit::need::{self, Tool};
     use testkit::zk::Zk;
@@ -562,8 +564,10 @@ mod tests {
             return Ok(());
         }
         let server = Zk::single().await?;
-        let coordinator =
-            crate::ZkCoordinator::connect(format!("zk://{}?ttl=40s", server.authority()).parse()?).await?;
+        let coordinator = election_core::Coordinator::connect(
+            format!("zk://{}?ttl=40s", server.authority()).parse::<Config>()?,
+        )
+        .await?;
         let leadership = coordinator.elector("e")?.campaign(Candidate::new("a")?).await?;
         let session = leader_record::<crate::Zk>(&leadership)?.session.upgrade().context("no session")?;
         let mut permits = Vec::new();

@@ -5,8 +5,8 @@
 
 use std::sync::OnceLock;
 
-use election_core::backend::Mutex;
-use election_core::{Checkpoint, ElectionName, Error, FencingToken, Kind, Operation, Result};
+use election_core::backend::{ErrorExt, Mutex};
+use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 use zookeeper_client as zk;
 
 use crate::error::ClientError;
@@ -74,7 +74,7 @@ impl<'a> CheckpointNode<'a> {
                     return Ok(());
                 }
                 Err(CheckFailed { source: zk::Error::NoNode }) => {
-                    return Err(Error::new(Kind::NotLeader, Operation::Checkpoint));
+                    return Err(Error::new(ErrorKind::NotLeader, Operation::Checkpoint));
                 }
                 Err(OperationFailed { source: zk::Error::NoNode, .. }) if version.is_none() => {
                     self.create_parent().await.map_err(|error| self.failed(error))?;
@@ -224,15 +224,15 @@ fn decode(path: &str, data: &[u8]) -> Result<Checkpoint> {
             ),
             _ => format!("{path} does not begin with the line `{FORMAT} TOKEN`: correct or delete the znode"),
         };
-        Error::new(Kind::Unexpected, Operation::Checkpoint).with_message(why)
+        Error::new(ErrorKind::Unexpected, Operation::Checkpoint).with_message(why)
     })
 }
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use anyhow::Context;
+    use election_core::Candidate;
     use election_core::backend::leader_record;
-    use election_core::{Candidate, Coordinator};
     use testkit::need::{self, Tool};
     use testkit::zk::Zk;
 
@@ -244,8 +244,10 @@ mod tests {
             return Ok(());
         }
         let server = Zk::single().await?;
-        let coordinator =
-            crate::ZkCoordinator::connect(format!("zk://{}?ttl=40s", server.authority()).parse()?).await?;
+        let coordinator = election_core::Coordinator::connect(
+            format!("zk://{}?ttl=40s", server.authority()).parse::<crate::Config>()?,
+        )
+        .await?;
         let leadership = coordinator.elector("e")?.campaign(Candidate::new("a")?).await?;
         let record = leader_record::<crate::Zk>(&leadership)?;
         let session = record.session.upgrade().context("no session")?;
@@ -287,7 +289,7 @@ mod tests {
         assert_eq!(decode("/c", b"1 7 later\na\nb").unwrap(), saved);
         assert_eq!(decode("/c", b"").unwrap(), Checkpoint::default());
         for data in ["2 7\na", "1\na", "1 7", "by hand"] {
-            assert_eq!(decode("/c", data.as_bytes()).unwrap_err().kind(), Kind::Unexpected, "{data}");
+            assert_eq!(decode("/c", data.as_bytes()).unwrap_err().kind(), ErrorKind::Unexpected, "{data}");
         }
         let error = decode("/c", b"2 7\na").unwrap_err().to_string();
         assert!(error.contains("has format 2, and this version reads format 1: upgrade"), "{error}");

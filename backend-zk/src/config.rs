@@ -5,11 +5,11 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::Mutex;
 use election_core::backend::url::{Syntax, Url};
+use election_core::backend::{ErrorExt, Mutex, SessionOptionsExt, TimingExt, TlsOptionsExt};
 use election_core::clock::rounded;
 use election_core::{
-    Credential, ElectionName, Error, Kind, Operation, Result, SessionOptions, Timing, TlsOptions,
+    Credential, ElectionName, Error, ErrorKind, Operation, Result, SessionOptions, Timing, TlsOptions,
 };
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -21,7 +21,7 @@ use crate::error::{BACKEND, invalid};
 pub(crate) const SYNTAX: Syntax =
     Syntax::new(BACKEND, &["zk"]).with_tls_scheme("zks").with_default_port(2181).with_login();
 
-/// The settings of a [`ZkCoordinator`](crate::ZkCoordinator). Parse them from a URL, deserialise them from a URL or a
+/// The settings of a [`Coordinator`](election_core::Coordinator). Parse them from a URL, deserialise them from a URL or a
 /// map of its parameters, or set the fields of `Config::default()`.
 ///
 /// `zk://user:password@h1:2181,h2:2181?ttl=6s`, or with TLS `zks://h1:2281,h2:2281?ca=ca.pem`
@@ -35,6 +35,10 @@ pub(crate) const SYNTAX: Syntax =
 /// | `root=/election` | [`root`](Self::root) | `/election` |
 ///
 /// For SASL or a chroot, open the clients yourself: see [`with_clients`](Self::with_clients).
+///
+/// # Connecting
+/// Only its own client can close a ZooKeeper session, so a [`Revoker`](election_core::backend::Revoker) deletes the
+/// session's records instead. Finding them takes one read for each election and each candidate under the root.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -51,7 +55,7 @@ pub struct Config {
     /// one. So before you change it, add the new identity to the ACLs of the root, of `<root>/.sessions`, of the
     /// elections, and of `<root>/.checkpoints` and its children. Then restart all processes together: a campaign behind
     /// a record of the other identity fails with
-    /// [`PermissionDenied`](election_core::Kind::PermissionDenied).
+    /// [`PermissionDenied`](election_core::ErrorKind::PermissionDenied).
     pub password: Option<Credential>,
     /// If set, TLS is required, and the servers' certificates and names are verified. It needs the feature `tls-aws-lc-rs`
     /// of this crate, which is `zk-tls-aws-lc-rs` in `election`. List each server by its own name.
@@ -158,7 +162,7 @@ impl Config {
     /// Uses one client that the application has connected. The servers are then not used, and [`user`](Self::user) only
     /// selects the ACL. Prefer [`with_clients`](Self::with_clients), because with a single client:
     ///
-    /// - Once its session has ended, campaigns fail with [`Closed`](election_core::Kind::Closed).
+    /// - Once its session has ended, campaigns fail with [`Closed`](election_core::ErrorKind::Closed).
     /// - It is unknown when its session was last renewed, so it can lead only after two renewals, which take a third of
     ///   the session timeout.
     /// - It runs on the runtime that connected it, so blocking all threads of that runtime stops the renewals.
@@ -202,7 +206,7 @@ impl Config {
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         self.servers.iter().try_for_each(|server| SYNTAX.address(server).map(drop))?;
         validate_root(&self.root)?;
@@ -258,7 +262,7 @@ impl Config {
 
     /// The error for a request that timed out.
     pub(crate) fn unanswered(&self, operation: Operation) -> Error {
-        Error::new(Kind::Unavailable, operation).with_message(format!(
+        Error::new(ErrorKind::Unavailable, operation).with_message(format!(
             "no server of {} answered within {:?}: check that ZooKeeper runs and has a quorum, then retry",
             self.server_list(),
             rounded(self.session.timeout)

@@ -4,9 +4,9 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Credentials, log_due};
+use election_core::backend::{Credentials, ErrorExt, TimingExt, log_due};
 use election_core::clock::{BootClock, Clock, rounded};
-use election_core::{Backoff, Error, Kind, Operation, Result};
+use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use futures::future::join_all;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use zookeeper_client as zk;
@@ -73,7 +73,7 @@ impl SessionFactory {
     pub(crate) async fn connector(&self) -> Result<Arc<Connector>> {
         let limit = self.config.session.timeout;
         timeout(limit, self.credentials.load()).await.map_err(|_| {
-            Error::new(Kind::Unavailable, Operation::Connect)
+            Error::new(ErrorKind::Unavailable, Operation::Connect)
                 .with_message(format!("the credentials were not read within {limit:?}: check their source"))
         })?
     }
@@ -194,7 +194,7 @@ impl SessionFactory {
             is_away.then_some(server)
         });
         match join_all(away).await.into_iter().flatten().next() {
-            Some(away) => Error::new(Kind::Unavailable, Operation::Connect).with_message(format!(
+            Some(away) => Error::new(ErrorKind::Unavailable, Operation::Connect).with_message(format!(
                 "{away} does not answer, and another server refuses: {}",
                 refusal.reason()
             )),
@@ -206,7 +206,7 @@ impl SessionFactory {
     async fn adopt(&mut self) -> Result<Session> {
         let config = &self.config;
         let client = self.provided.clone().filter(|client| !client.state().is_terminated());
-        let client = client.ok_or_else(|| Error::new(Kind::Closed, Operation::Connect))?;
+        let client = client.ok_or_else(|| Error::new(ErrorKind::Closed, Operation::Connect))?;
         // Adopting takes two renewals, which may exceed the connect timeout, so allow a session timeout on top.
         let bound = config.session.timeout + client.session_timeout();
         let adopted = timeout(bound, Session::adopt(client, config)).await;

@@ -1,12 +1,14 @@
-//! [`ZkCoordinator`]: core's coordinator on this backend.
+//! [`Coordinator`]: core's coordinator on this backend.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use election_core::backend::{Backend, GenericCoordinator, LeaderFeed, Revoke, SessionService, Sessions};
+use election_core::backend::{
+    Backend, BackendConfig, ErrorExt, LeaderFeed, Revoke, SessionService, Sessions,
+};
 use election_core::{
-    Candidate, CandidateStatus, Checkpoint, ElectionName, Error, Kind, Leader, Loss, Operation, Result,
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Error, ErrorKind, Leader, Loss, Operation, Result,
     SessionOptions,
 };
 use tokio::sync::{Mutex, Notify};
@@ -23,11 +25,9 @@ use crate::revoker::{Revoker, delete_records, parse};
 use crate::session::{self, Session, request_retry};
 use crate::{listing, mailbox, observe};
 
-/// The coordinator on ZooKeeper: `ZkCoordinator::connect(config)`.
-///
-/// Only its own client can close a ZooKeeper session, so a [`revoker`](GenericCoordinator::revoker) deletes the
-/// session's records instead. Finding them takes one read for each election and each candidate under the root.
-pub type ZkCoordinator = GenericCoordinator<Zk>;
+impl BackendConfig for Config {
+    type Backend = Zk;
+}
 
 impl Zk {
     /// Repeats `attempt` on the current session, until the timeout.
@@ -171,13 +171,13 @@ impl SessionService for Zk {
     async fn open(&self) -> Result<Session> {
         let opened = self.factory.lock().await.open().await;
         let again = self.attempted.swap(true, Ordering::SeqCst);
-        let is_permanent = |error: &Error| error.kind() == Kind::InvalidConfig || requires_tls(error);
+        let is_permanent = |error: &Error| error.kind() == ErrorKind::InvalidConfig || requires_tls(error);
         self.outage_is_permanent.store(opened.as_ref().is_err_and(is_permanent), Ordering::SeqCst);
         match opened {
             // The first attempt did not reject our settings, so the servers must have changed since. They may change
             // back, so make the error retryable.
             Err(error) if again && is_permanent(&error) => {
-                Err(Error::new(Kind::Unavailable, Operation::Connect).with_message(error.reason()))
+                Err(Error::new(ErrorKind::Unavailable, Operation::Connect).with_message(error.reason()))
             }
             opened => opened,
         }
@@ -204,7 +204,7 @@ impl SessionService for Zk {
 
     /// Each znode has its own ACL, so only a refusal of a new session counts.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
-        error.kind() == Kind::PermissionDenied && error.operation() == Operation::Connect
+        error.kind() == ErrorKind::PermissionDenied && error.operation() == Operation::Connect
     }
 
     /// Drops a provided client that was never adopted.

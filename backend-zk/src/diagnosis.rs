@@ -3,8 +3,9 @@
 use std::time::Duration;
 use std::{fmt, io};
 
+use election_core::backend::ErrorExt;
 use election_core::clock::rounded;
-use election_core::{Error, Kind, Operation};
+use election_core::{Error, ErrorKind, Operation};
 use futures::future::join_all;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, lookup_host};
@@ -96,10 +97,13 @@ pub(crate) async fn connect_timeout_error(
         refusal: error.filter(|error| !all_refuse && !error.is_retryable()),
     };
     let (kind, summary) = if all_refuse {
-        (Kind::PermissionDenied, "TLS fails with every server, so check ca, cert and key".to_owned())
+        (ErrorKind::PermissionDenied, "TLS fails with every server, so check ca, cert and key".to_owned())
     } else {
         let servers = config.server_list();
-        (Kind::Unavailable, format!("no server of {servers} opened a session within {:?}", rounded(limit)))
+        (
+            ErrorKind::Unavailable,
+            format!("no server of {servers} opened a session within {:?}", rounded(limit)),
+        )
     };
     let message = format!("{summary}: {}", lines.join("; "));
     Error::new(kind, Operation::Connect).with_message(message).with_source(diagnosis)

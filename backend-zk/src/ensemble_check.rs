@@ -39,7 +39,7 @@ impl EnsembleCheck {
     /// Checks a new session against the servers that respond quickly. After a conflict, all servers must confirm it.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig) if a server does not know the session.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if a server does not know the session.
     pub(crate) async fn verify(&mut self, connector: Arc<Connector>, session: &Session) -> Result<()> {
         self.connector = Some(connector.clone());
         self.member = None;

@@ -1,6 +1,7 @@
 //! Classifies ZooKeeper's errors and converts them to [`Error`].
 
-use election_core::{Error, Kind, Operation};
+use election_core::backend::ErrorExt;
+use election_core::{Error, ErrorKind, Operation};
 use zookeeper_client as zk;
 
 /// The name of this backend in errors and in [`Coordinator::backend_name`](election_core::Coordinator::backend_name).
@@ -45,23 +46,25 @@ impl From<ClientError> for Error {
 }
 
 /// Classifies a client error.
-pub(crate) fn kind(error: &zk::Error) -> Kind {
+pub(crate) fn kind(error: &zk::Error) -> ErrorKind {
     use zk::Error as E;
     match error {
         // A connection problem. A request in flight may or may not have been applied.
-        E::NoHosts | E::ConnectionLoss | E::Throttled | E::NotReadOnly | E::Custom(_) => Kind::Unavailable,
+        E::NoHosts | E::ConnectionLoss | E::Throttled | E::NotReadOnly | E::Custom(_) => {
+            ErrorKind::Unavailable
+        }
         // A problem with one server or a proxy. The next connection may work.
         E::UnmarshalError { .. }
         | E::UnexpectedError(_)
         | E::UnexpectedErrorCode(_)
-        | E::MarshallingError => Kind::Unavailable,
+        | E::MarshallingError => ErrorKind::Unavailable,
         // Quota is freed when other candidates leave.
-        E::QuotaExceeded => Kind::Unavailable,
-        E::Timeout => Kind::Timeout,
+        E::QuotaExceeded => ErrorKind::Unavailable,
+        E::Timeout => ErrorKind::Timeout,
         // We close a client only after its session has ended.
-        E::SessionExpired | E::SessionMoved | E::ClientClosed => Kind::SessionLost,
-        E::NoAuth | E::AuthFailed => Kind::PermissionDenied,
-        E::BadArguments(_) | E::InvalidAcl | E::NoChildrenForEphemerals => Kind::InvalidConfig,
+        E::SessionExpired | E::SessionMoved | E::ClientClosed => ErrorKind::SessionLost,
+        E::NoAuth | E::AuthFailed => ErrorKind::PermissionDenied,
+        E::BadArguments(_) | E::InvalidAcl | E::NoChildrenForEphemerals => ErrorKind::InvalidConfig,
         E::NoNode
         | E::NodeExists
         | E::NotEmpty
@@ -69,15 +72,15 @@ pub(crate) fn kind(error: &zk::Error) -> Kind {
         | E::NoWatcher
         | E::Unimplemented
         | E::ReconfigDisabled
-        | E::RuntimeInconsistent => Kind::Unexpected,
+        | E::RuntimeInconsistent => ErrorKind::Unexpected,
         // The client's enum is non-exhaustive.
-        _ => Kind::Unexpected,
+        _ => ErrorKind::Unexpected,
     }
 }
 
 /// Whether to retry the request on the same session once the client has reconnected.
 pub(crate) fn is_transient(error: &zk::Error) -> bool {
-    matches!(kind(error), Kind::Unavailable | Kind::Timeout) && *error != zk::Error::QuotaExceeded
+    matches!(kind(error), ErrorKind::Unavailable | ErrorKind::Timeout) && *error != zk::Error::QuotaExceeded
 }
 
 #[cfg(test)]
@@ -88,32 +91,32 @@ mod tests {
     fn every_error_of_the_client_has_a_kind() {
         use zk::Error as E;
         let table = [
-            (E::NoHosts, Kind::Unavailable),
-            (E::ConnectionLoss, Kind::Unavailable),
-            (E::Throttled, Kind::Unavailable),
-            (E::NotReadOnly, Kind::Unavailable),
-            (E::Timeout, Kind::Timeout),
-            (E::SessionExpired, Kind::SessionLost),
-            (E::SessionMoved, Kind::SessionLost),
-            (E::ClientClosed, Kind::SessionLost),
-            (E::NoAuth, Kind::PermissionDenied),
-            (E::AuthFailed, Kind::PermissionDenied),
-            (E::QuotaExceeded, Kind::Unavailable),
-            (E::BadArguments(&"path"), Kind::InvalidConfig),
-            (E::InvalidAcl, Kind::InvalidConfig),
-            (E::NoChildrenForEphemerals, Kind::InvalidConfig),
-            (E::UnmarshalError { entity: "stat", reason: &"short" }, Kind::Unavailable),
-            (E::UnexpectedError("odd".into()), Kind::Unavailable),
-            (E::UnexpectedErrorCode(-42), Kind::Unavailable),
-            (E::NoNode, Kind::Unexpected),
-            (E::NodeExists, Kind::Unexpected),
-            (E::NotEmpty, Kind::Unexpected),
-            (E::BadVersion, Kind::Unexpected),
-            (E::NoWatcher, Kind::Unexpected),
-            (E::MarshallingError, Kind::Unavailable),
-            (E::Unimplemented, Kind::Unexpected),
-            (E::ReconfigDisabled, Kind::Unexpected),
-            (E::RuntimeInconsistent, Kind::Unexpected),
+            (E::NoHosts, ErrorKind::Unavailable),
+            (E::ConnectionLoss, ErrorKind::Unavailable),
+            (E::Throttled, ErrorKind::Unavailable),
+            (E::NotReadOnly, ErrorKind::Unavailable),
+            (E::Timeout, ErrorKind::Timeout),
+            (E::SessionExpired, ErrorKind::SessionLost),
+            (E::SessionMoved, ErrorKind::SessionLost),
+            (E::ClientClosed, ErrorKind::SessionLost),
+            (E::NoAuth, ErrorKind::PermissionDenied),
+            (E::AuthFailed, ErrorKind::PermissionDenied),
+            (E::QuotaExceeded, ErrorKind::Unavailable),
+            (E::BadArguments(&"path"), ErrorKind::InvalidConfig),
+            (E::InvalidAcl, ErrorKind::InvalidConfig),
+            (E::NoChildrenForEphemerals, ErrorKind::InvalidConfig),
+            (E::UnmarshalError { entity: "stat", reason: &"short" }, ErrorKind::Unavailable),
+            (E::UnexpectedError("odd".into()), ErrorKind::Unavailable),
+            (E::UnexpectedErrorCode(-42), ErrorKind::Unavailable),
+            (E::NoNode, ErrorKind::Unexpected),
+            (E::NodeExists, ErrorKind::Unexpected),
+            (E::NotEmpty, ErrorKind::Unexpected),
+            (E::BadVersion, ErrorKind::Unexpected),
+            (E::NoWatcher, ErrorKind::Unexpected),
+            (E::MarshallingError, ErrorKind::Unavailable),
+            (E::Unimplemented, ErrorKind::Unexpected),
+            (E::ReconfigDisabled, ErrorKind::Unexpected),
+            (E::RuntimeInconsistent, ErrorKind::Unexpected),
         ];
         for (error, expected) in table {
             let text = format!("{error:?}");

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use election_core::backend::leader_record;
-use election_core::{ElectionName, Error, Kind, LeadershipHandle, Operation, Result};
+use election_core::backend::{ErrorExt, leader_record};
+use election_core::{ElectionName, Error, ErrorKind, LeadershipHandle, Operation, Result};
 use tokio::time::timeout;
 use zookeeper_client as zk;
 
@@ -42,8 +42,8 @@ impl RecordFence {
     /// Creates the fence of a leadership. It sends no request.
     ///
     /// # Errors
-    /// [`NotLeader`](Kind::NotLeader) if the leadership has ended; a request to stop does not count.
-    /// [`InvalidConfig`](Kind::InvalidConfig) if it was not won on ZooKeeper.
+    /// [`NotLeader`](ErrorKind::NotLeader) if the leadership has ended; a request to stop does not count.
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if it was not won on ZooKeeper.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let record = leader_record::<Zk>(leadership)?;
         Ok(Self {
@@ -57,8 +57,8 @@ impl RecordFence {
     /// Atomically commits the operations that `add` adds, if the record still exists.
     ///
     /// # Errors
-    /// [`NotLeader`](Kind::NotLeader) if the record is gone or its session has ended: nothing was written.
-    /// [`Timeout`](Kind::Timeout) or [`Unavailable`](Kind::Unavailable): the outcome is unknown. Any other kind: an
+    /// [`NotLeader`](ErrorKind::NotLeader) if the record is gone or its session has ended: nothing was written.
+    /// [`Timeout`](ErrorKind::Timeout) or [`Unavailable`](ErrorKind::Unavailable): the outcome is unknown. Any other kind: an
     /// operation was rejected, and nothing was written.
     ///
     /// # Cancel safety
@@ -72,12 +72,12 @@ impl RecordFence {
         let failed = |error| Error::from(ClientError(Operation::Fence, error)).with_election(&self.election);
         // Writes on an ended session would keep it open, and its records with it.
         let session = self.session.upgrade().filter(|session| session.state.valid().is_ok());
-        let session = session.ok_or_else(|| error(Kind::NotLeader))?;
+        let session = session.ok_or_else(|| error(ErrorKind::NotLeader))?;
         let mut writer = session.client.new_check_writer(&self.path, None).map_err(failed)?;
         add(&mut writer).map_err(failed)?;
         match timeout(self.timeout, writer.commit()).await {
             Ok(Ok(results)) => Ok(results),
-            Ok(Err(zk::CheckWriteError::CheckFailed { .. })) => Err(error(Kind::NotLeader)),
+            Ok(Err(zk::CheckWriteError::CheckFailed { .. })) => Err(error(ErrorKind::NotLeader)),
             Ok(Err(zk::CheckWriteError::OperationFailed { index, source })) => {
                 let why = format!("operation {index} was refused, and nothing was written");
                 Err(failed(source).with_message(why))
@@ -87,7 +87,7 @@ impl RecordFence {
                 let error = failed(source);
                 Err(if is_unknown { error.with_message(UNKNOWN) } else { error })
             }
-            Err(_) => Err(error(Kind::Timeout).with_message(UNKNOWN)),
+            Err(_) => Err(error(ErrorKind::Timeout).with_message(UNKNOWN)),
         }
     }
 

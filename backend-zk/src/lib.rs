@@ -26,18 +26,20 @@
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
-//! use election_core::LeadershipHandle;
-//! use election_zk::ZkCoordinator;
+//! use election_core::{Coordinator, LeadershipHandle};
+//! use election_zk::Config;
 //!
-//! let coordinator = ZkCoordinator::connect("zk://h1:2181,h2:2181,h3:2181?ttl=6s".parse()?).await?;
+//! let config: Config = "zk://h1:2181,h2:2181,h3:2181?ttl=6s".parse()?;
+//! let coordinator = Coordinator::connect(config).await?;
 //! let work = |leadership: LeadershipHandle| async move {
 //!     println!("leading with token {}", leadership.token()); // your work goes here
-//!     leadership.lost().await; // also completes at a shutdown
+//!     leadership.cancelled().await; // also completes at a shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
 //! let worker = coordinator.spawn("billing", work)?;
-//! worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-//! worker.shutdown().await
+//! worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+//! worker.shutdown().await?;
+//! coordinator.close().await
 //! # }
 //! ```
 //!
@@ -55,7 +57,7 @@
 //! When a session ends, the servers delete all its records in one transaction that lists their paths. A transaction
 //! larger than `jute.maxbuffer` can take the ensemble down permanently (ZOOKEEPER-4306). So the record paths of one
 //! coordinator are limited to 1,000,000 bytes, enough for about 10,000 elections with typical names. Beyond that,
-//! campaigns fail with [`InvalidConfig`](election_core::Kind::InvalidConfig): use another coordinator for the
+//! campaigns fail with [`InvalidConfig`](election_core::ErrorKind::InvalidConfig): use another coordinator for the
 //! remaining elections. If `jute.maxbuffer` is below its default of 1 MiB, the safe limit is lower.
 //!
 //! A session can hold the watches of about 500 waiting candidates. Any others poll their queue three times per
@@ -104,6 +106,5 @@ mod znode_name;
 
 pub use backend::Zk;
 pub use config::Config;
-pub use coordinator::ZkCoordinator;
 pub use fence::RecordFence;
 pub use zookeeper_client;

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use election_core::backend::RequestLimiter;
-use election_core::{CandidateStatus, ElectionName, Error, FencingToken, Kind, Leader, Operation, Result};
+use election_core::backend::{ErrorExt, RequestLimiter};
+use election_core::{
+    CandidateStatus, ElectionName, Error, ErrorKind, FencingToken, Leader, Operation, Result,
+};
 use futures::{StreamExt, stream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -40,7 +42,7 @@ pub(crate) async fn queue(session: &Session, path: &str) -> Result<Vec<Candidate
         }
     }
     if gone && candidates.is_empty() {
-        Err(Error::new(Kind::Unavailable, Operation::Observe))
+        Err(Error::new(ErrorKind::Unavailable, Operation::Observe))
     } else {
         Ok(candidates)
     }
@@ -136,7 +138,7 @@ pub(crate) async fn leaders(
                 None => {
                     let path = format!("{root}/{election}");
                     match request_retry().run(|| queue(session, &path)).await {
-                        Err(error) if error.kind() == Kind::PermissionDenied => continue,
+                        Err(error) if error.kind() == ErrorKind::PermissionDenied => continue,
                         read => read?.into_iter().next(),
                     }
                 }

@@ -9,9 +9,9 @@ use std::collections::HashSet;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
-use election_core::backend::{LeaderFeed, ReadTicket, Sessions};
+use election_core::backend::{ErrorExt, LeaderFeed, ReadTicket, Sessions};
 use election_core::clock::{BootClock, Clock};
-use election_core::{Backoff, Error, FencingToken, Kind, Leader, Operation, Result};
+use election_core::{Backoff, Error, ErrorKind, FencingToken, Leader, Operation, Result};
 use futures::FutureExt;
 use futures::future::join;
 use tokio::time::{interval, sleep};
@@ -39,7 +39,7 @@ pub(crate) async fn follow(
         found = sessions.current(Operation::Observe) => found,
         // A new observer gets `Disconnected` at once instead of waiting.
         () = feed.read_requested() => {
-            return Err(Error::new(Kind::Unavailable, Operation::Observe).with_message("no session is open"));
+            return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message("no session is open"));
         }
     };
     let is_permanent = backend.outage_is_permanent.load(Ordering::SeqCst);

@@ -13,8 +13,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use election_core::backend::{Mailbox, Mutex};
-use election_core::{Error, Kind, Operation, Result};
+use election_core::backend::{ErrorExt, Mailbox, Mutex};
+use election_core::{Error, ErrorKind, Operation, Result};
 use rand::seq::IteratorRandom;
 
 use crate::znode_name::{self, Guid};
@@ -101,7 +101,7 @@ impl Drop for Registration {
 }
 
 fn limit_exceeded() -> Error {
-    Error::new(Kind::InvalidConfig, Operation::Campaign).with_message(format!(
+    Error::new(ErrorKind::InvalidConfig, Operation::Campaign).with_message(format!(
         "this coordinator's record paths exceed {MAX_PATH_BYTES} bytes, so closing its session could crash the \
          servers: use another coordinator for some of the elections, or shorter names"
     ))

@@ -5,9 +5,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, RequestLimiter, RequestPermit, Retry, SessionState};
+use election_core::backend::{ErrorExt, Mutex, RequestLimiter, RequestPermit, Retry, SessionState};
 use election_core::clock::{BootClock, Clock, Instant};
-use election_core::{Error, Kind, Loss, Operation, Result, Timing};
+use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 use futures::FutureExt;
 use tokio::sync::watch;
 use tokio::time::{interval, sleep};
@@ -15,10 +15,9 @@ use zookeeper_client as zk;
 
 use crate::config::Config;
 use crate::error::{ClientError, kind};
-use crate::mailbox;
 use crate::own_records::OwnRecords;
 use crate::watch_budget::WatchBudget;
-use crate::znode_name;
+use crate::{mailbox, znode_name};
 
 /// Renews the session, and proves the renewal before this one.
 pub(crate) async fn renew(session: &Session) -> Result<()> {
@@ -29,7 +28,7 @@ pub(crate) async fn renew(session: &Session) -> Result<()> {
         sleep(earliest.saturating_duration_since(session.state.clock().now())).await;
     }
     let committed = session.renew().await.map_err(|error| {
-        if kind(&error) == Kind::SessionLost {
+        if kind(&error) == ErrorKind::SessionLost {
             session.state.end(Loss::SessionExpired);
         }
         Error::from(ClientError(Operation::Renew, error))
@@ -81,7 +80,7 @@ pub(crate) async fn close(session: Arc<Session>) -> Result<()> {
     if confirmed || state == zk::SessionState::Closed {
         return Ok(());
     }
-    Err(Error::new(Kind::Unavailable, Operation::Close).with_message(
+    Err(Error::new(ErrorKind::Unavailable, Operation::Close).with_message(
         "no server has confirmed the end of the session: its records expire one timeout after the servers are back",
     ))
 }
@@ -391,8 +390,8 @@ pub(crate) fn request_retry() -> Retry {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use anyhow::Context;
+    use election_core::Candidate;
     use election_core::backend::leader_record;
-    use election_core::{Candidate, Coordinator};
     use testkit::need::{self, Tool};
     use testkit::proxy::Proxy;
     use testkit::zk::Zk;
@@ -441,8 +440,10 @@ mod tests {
         }
         let server = Zk::single().await?;
         let proxy = Proxy::to(&server.endpoints()[0]).await?;
-        let coordinator =
-            crate::ZkCoordinator::connect(format!("zk://{}?ttl=20s", proxy.endpoint()).parse()?).await?;
+        let coordinator = election_core::Coordinator::connect(
+            format!("zk://{}?ttl=20s", proxy.endpoint()).parse::<Config>()?,
+        )
+        .await?;
         let leadership = coordinator.elector("e")?.campaign(Candidate::new("held")?).await?;
         let session = leader_record::<crate::Zk>(&leadership)?.session.upgrade().context("no session")?;
         let stale = "/election/e/_c_c8f31b9b-9c6d-4d0f-8d55-0e5d1c6f3a11-stray-latch-";

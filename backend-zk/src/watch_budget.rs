@@ -11,8 +11,8 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-use election_core::backend::{Mutex, depose};
-use election_core::{Error, Kind, LeadershipHandle, Operation, Result};
+use election_core::backend::{ErrorExt, Mutex, depose};
+use election_core::{Error, ErrorKind, LeadershipHandle, Operation, Result};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use zookeeper_client as zk;
@@ -85,7 +85,7 @@ impl WatchBudget {
     /// `InvalidConfig` if the session has too many watches.
     pub(crate) fn for_observers(&self, path: &str) -> Result<WatchPermit> {
         self.permit_below(path, OBSERVER_LIMIT).ok_or_else(|| {
-            Error::new(Kind::InvalidConfig, Operation::Observe).with_message(format!(
+            Error::new(ErrorKind::InvalidConfig, Operation::Observe).with_message(format!(
                 "this coordinator's watched paths exceed {OBSERVER_LIMIT} bytes, which could not be restored after a \
                  reconnect: use another coordinator for some of the elections, or shorter names"
             ))

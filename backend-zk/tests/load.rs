@@ -6,12 +6,11 @@ mod common;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use common::{campaign, candidate, connect, elector, single, within};
-use election_core::{Coordinator, ElectorExt, Kind, LeadershipHandle, Loss};
+use common::{campaign, candidate, connect, elector, proxied, single, within};
+use election_core::{Coordinator, ElectorExt, ErrorKind, Leadership, LeadershipHandle, Loss};
 use futures::StreamExt;
 use futures::stream::iter;
-use testkit::need::{self, Tool};
-use testkit::zk::Zk;
+use testkit::zk::{Zk, ZkAdmin};
 use tokio::time::{Instant, timeout};
 
 /// The number of packets that the server has received.
@@ -21,22 +20,28 @@ async fn received(zk: &Zk) -> u64 {
     line.split_whitespace().last().unwrap().parse().unwrap()
 }
 
+/// Wins all these elections, 64 at a time.
+async fn lead_all(coordinator: &Coordinator, elections: &[String], id: &str) -> Vec<Leadership> {
+    let electors = elections.iter().map(|election| elector(coordinator, election));
+    let campaigns = electors.map(|elector| async move { campaign(&elector, id).await });
+    iter(campaigns).buffer_unordered(64).collect().await
+}
+
+/// Deletes the record of the one among `leaders` that leads `election`, and checks that it notices.
+async fn depose(admin: &ZkAdmin, leaders: &[Leadership], election: &str) {
+    let record = admin.records(&format!("{}/{election}", common::ROOT)).await.unwrap().remove(0);
+    assert!(admin.delete(&record.key).await.unwrap());
+    let deposed = leaders.iter().find(|leader| leader.election().as_str() == election).unwrap();
+    assert_eq!(within("the loss", deposed.ended()).await, Loss::Deposed);
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_elections_share_one_session_and_its_renewals() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let began = Instant::now();
-    let leaders: Vec<_> = iter(0..1000)
-        .map(|i| {
-            let elector = elector(&coordinator, &format!("many-{i}"));
-            async move { campaign(&elector, "a").await }
-        })
-        .buffer_unordered(64)
-        .collect()
-        .await;
+    let names: Vec<_> = (0..1000).map(|i| format!("many-{i}")).collect();
+    let leaders = lead_all(&coordinator, &names, "a").await;
     println!("1000 elections won in {:?}", began.elapsed());
     tokio::time::sleep(Duration::from_millis(500)).await;
     let before = received(&zk).await;
@@ -55,23 +60,17 @@ async fn a_thousand_elections_share_one_session_and_its_renewals() {
     // Two requests, and two for each 128 elections. The slack is for pings and renewals.
     assert!(packets <= 18 + 20, "TIMING: {packets} packets to list the leaders");
     let admin = zk.admin().await.unwrap();
-    let record = admin.records(&format!("{}/many-17", common::ROOT)).await.unwrap().remove(0);
-    assert!(admin.delete(&record.key).await.unwrap());
-    let deposed = leaders.iter().find(|leader| leader.election().as_str() == "many-17").unwrap();
-    assert_eq!(within("the loss", deposed.lost()).await, Loss::Deposed);
+    depose(&admin, &leaders, "many-17").await;
     let began = Instant::now();
     let resigned = iter(leaders).map(|leader| leader.resign()).buffer_unordered(64).collect::<Vec<_>>().await;
     println!("999 resigned in {:?}", began.elapsed());
     let refused = resigned.iter().filter_map(|outcome| outcome.as_ref().err()).map(|error| error.kind());
-    assert_eq!(refused.collect::<Vec<_>>(), [Kind::NotLeader]);
+    assert_eq!(refused.collect::<Vec<_>>(), [ErrorKind::NotLeader]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_is_one_request_and_a_resign_is_another() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "cycle");
     campaign(&elector, "warm-up").await.resign().await.unwrap();
@@ -95,10 +94,7 @@ async fn a_campaign_is_one_request_and_a_resign_is_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_save_is_one_request() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&coordinator, "saved"), "a").await;
     leader.save_checkpoint("warm-up").await.unwrap();
@@ -114,10 +110,7 @@ async fn a_save_is_one_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_in_a_queue_costs_two_requests_however_long_it_is() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let admin = zk.admin().await.unwrap();
     let elector = elector(&coordinator, "queue");
@@ -144,10 +137,7 @@ async fn a_handover_in_a_queue_costs_two_requests_however_long_it_is() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_to_the_only_waiter_is_one_request() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let admin = zk.admin().await.unwrap();
     let mut pairs = Vec::new();
@@ -173,10 +163,7 @@ async fn a_handover_to_the_only_waiter_is_one_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_observers_cost_one_request_per_change() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let observing = connect(&zk.authority(), 20_000).await;
     let watched = elector(&observing, "watched");
@@ -204,20 +191,10 @@ async fn a_hundred_observers_cost_one_request_per_change() {
 /// After a reconnect, zookeeper-client restores watches in frames of 128 KiB, and fails if it needs two.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_thousand_elections_outlive_a_reset_connection() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
-    let proxy = testkit::proxy::Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let coordinator = connect(&proxy.endpoint(), 12_000).await;
-    let leaders: Vec<_> = iter(0..2000)
-        .map(|i| {
-            let elector = elector(&coordinator, &format!("reset-{i}"));
-            async move { campaign(&elector, "candidate-with-a-name-of-usual-length").await }
-        })
-        .buffer_unordered(64)
-        .collect()
-        .await;
+    let Some(zk) = single().await else { return };
+    let (proxy, coordinator) = proxied(&zk, 12_000).await;
+    let names: Vec<_> = (0..2000).map(|i| format!("reset-{i}")).collect();
+    let leaders = lead_all(&coordinator, &names, "candidate-with-a-name-of-usual-length").await;
     tokio::time::sleep(Duration::from_millis(500)).await;
     proxy.cut().await.unwrap();
     proxy.heal().await.unwrap();
@@ -228,34 +205,20 @@ async fn two_thousand_elections_outlive_a_reset_connection() {
     // Deletions are still detected, by a watch or by polling.
     let admin = zk.admin().await.unwrap();
     for name in ["reset-3", "reset-1990"] {
-        let record = admin.records(&format!("{}/{name}", common::ROOT)).await.unwrap().remove(0);
-        assert!(admin.delete(&record.key).await.unwrap());
-        let deposed = leaders.iter().find(|leader| leader.election().as_str() == name).unwrap();
-        assert_eq!(within("the loss", deposed.lost()).await, Loss::Deposed);
+        depose(&admin, &leaders, name).await;
     }
     assert_eq!(leaders.iter().filter(|leader| leader.check().is_ok()).count(), 1998);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waiters_beyond_the_watch_budget_are_elected() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
-    let proxy = testkit::proxy::Proxy::to(&zk.endpoints()[0]).await.unwrap();
+    let Some(zk) = single().await else { return };
     // The session timeout is longer than 400 campaigns take on a busy machine.
     let first = connect(&zk.authority(), 20_000).await;
-    let second = connect(&proxy.endpoint(), 20_000).await;
+    let (proxy, second) = proxied(&zk, 20_000).await;
     // Each waiter needs two watches of about 200 bytes, so the budget covers about 200 waiters.
     let names: Vec<String> = (0..400).map(|i| format!("{i:0128}")).collect();
-    let leaders: Vec<_> = iter(&names)
-        .map(|name| {
-            let elector = elector(&first, name);
-            async move { campaign(&elector, "a").await }
-        })
-        .buffer_unordered(64)
-        .collect()
-        .await;
+    let leaders = lead_all(&first, &names, "a").await;
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     for name in &names {
         let elector = elector(&second, name);
@@ -300,10 +263,7 @@ async fn thousands_of_concurrent_campaigns_all_win() {
     const ELECTIONS: usize = 4_000;
     /// It normally takes seconds, but longer on a busy machine.
     const TIMEOUT: Duration = Duration::from_secs(120);
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 10_000).await;
     let (lead, mut leading) = tokio::sync::watch::channel(0);
     let lead = std::sync::Arc::new(lead);
@@ -319,11 +279,11 @@ async fn thousands_of_concurrent_campaigns_all_win() {
                 let work = async |leadership: LeadershipHandle| {
                     wins.fetch_add(1, Relaxed);
                     lead.send_modify(|leading| *leading += 1);
-                    leadership.lost().await
+                    leadership.cancelled().await
                 };
                 let lost = elector.lead(candidate("a"), work).await;
                 lead.send_modify(|leading| *leading -= 1);
-                assert!(lost.is_err_and(|error| error.kind() == Kind::SessionLost));
+                assert!(lost.is_err_and(|error| error.kind() == ErrorKind::SessionLost));
             }
         });
     }

@@ -19,7 +19,7 @@ fn throughput(criterion: &mut Criterion) {
                 group.bench_function(BenchmarkId::new(backend.name(), candidates), |bencher| {
                     let coordinator = block_on(backend.warm_servers().local());
                     bencher
-                        .iter_custom(|iters| block_on(campaign_and_resign(&*coordinator, candidates, iters)));
+                        .iter_custom(|iters| block_on(campaign_and_resign(&coordinator, candidates, iters)));
                 });
             }
         }

@@ -55,19 +55,19 @@ async fn dispatch(args: &Args, output: &Output) -> Result<()> {
     }
     let coordinator = connect::connect(args).await?;
     let done = match args.verb {
-        Verb::Cycle => cycle::run(&*coordinator, args, output).await,
-        Verb::Observer => observer::run(&*coordinator, args, input, output).await,
-        Verb::Herd => herd::run(&*coordinator, args, input, output).await,
-        Verb::Idle => idle::run(&*coordinator, args, input, output).await,
+        Verb::Cycle => cycle::run(&coordinator, args, output).await,
+        Verb::Observer => observer::run(&coordinator, args, input, output).await,
+        Verb::Herd => herd::run(&coordinator, args, input, output).await,
+        Verb::Idle => idle::run(&coordinator, args, input, output).await,
         Verb::Shards => shards::run(coordinator.clone(), args, input, output).await,
         Verb::Candidate => unreachable!("handled above: it accepts commands before it is connected"),
     };
-    close(&*coordinator).await;
+    close(&coordinator).await;
     done
 }
 
 /// Closes the coordinator, removing its records. A failure is only logged, because the records expire with the TTL.
-async fn close(coordinator: &dyn Coordinator) {
+async fn close(coordinator: &Coordinator) {
     if let Err(error) = coordinator.close().await {
         eprintln!("driver: {error}");
     }

@@ -1,7 +1,7 @@
 //! [`Driver`]: a child process that speaks the `driver` line protocol, such as a candidate, a Raft member or a
 //! competitor.
 
-use std::{env, ops::Deref, path::Path, process::Command, time::Duration};
+use std::{env, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -23,7 +23,7 @@ pub fn bind_to_parent() {
 }
 
 /// A running driver, killed when dropped.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Driver(LineProcess);
 
 impl Driver {
@@ -103,13 +103,5 @@ impl Driver {
     pub async fn end(mut self) -> Result<()> {
         self.0.end_input();
         self.0.ended(TIMEOUT).await
-    }
-}
-
-impl Deref for Driver {
-    type Target = LineProcess;
-
-    fn deref(&self) -> &LineProcess {
-        &self.0
     }
 }

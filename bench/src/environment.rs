@@ -11,10 +11,7 @@ mod setting;
 use std::{
     path::{Path, PathBuf},
     process::Command,
-    sync::{
-        Arc,
-        atomic::{AtomicU32, Ordering},
-    },
+    sync::atomic::{AtomicU32, Ordering},
     time::Duration,
 };
 
@@ -65,7 +62,7 @@ pub struct Environment {
     /// The calls of [`shift_poll_phase`](Self::shift_poll_phase).
     shifts: AtomicU32,
     // Fields drop in order: the coordinator before the servers.
-    local: OnceCell<Arc<dyn Coordinator>>,
+    local: OnceCell<Coordinator>,
     servers: Running,
     _latency: Latency,
 }
@@ -230,7 +227,7 @@ impl Environment {
     ///
     /// # Errors
     /// When it cannot connect.
-    pub async fn local(&self) -> Result<Arc<dyn Coordinator>> {
+    pub async fn local(&self) -> Result<Coordinator> {
         let connect = || async {
             match &self.servers {
                 Running::Raft(group) if self.setting.is_embedded() => group.embed(&self.driver).await,
@@ -279,7 +276,7 @@ impl Environment {
     ///
     /// # Errors
     /// When it cannot connect.
-    pub async fn remote(&self) -> Result<Arc<dyn Coordinator>> {
+    pub async fn remote(&self) -> Result<Coordinator> {
         match &self.servers {
             Running::Memory(service) => Ok(service.connect()),
             _ => Ok(election::connect(&self.url()?).await?),

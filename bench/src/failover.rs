@@ -1,6 +1,6 @@
 //! [`Candidates`]: candidate processes whose leader is made to fail, to time the failover.
 
-use std::{collections::VecDeque, fmt, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use futures::future::{select_all, try_join_all};
@@ -18,18 +18,23 @@ pub const GOLDEN: f64 = 0.618_033_988_75;
 const ATTEMPTS: u32 = 10;
 
 /// What happens to the leader's process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Fault {
     /// SIGKILL: the kernel closes its connections. In an embedded group, the process is a follower.
+    #[display("crash")]
     Crash,
     /// SIGKILL, together with the servers' own leader. In an embedded group, they are the same process.
+    #[display("crash with the consensus leader")]
     CrashWithConsensusLeader,
     /// SIGSTOP: its connections stay open but silent, as when its machine dies.
+    #[display("pause")]
     Pause,
     /// Its links drop every byte in both directions, through a proxy. A member of an embedded group is cut off by
     /// firewall rules instead; the milliseconds needed to install them are included in the time.
+    #[display("cut link")]
     Cut,
     /// It resigns, closes its session and ends.
+    #[display("clean exit")]
     Exit,
 }
 
@@ -37,18 +42,6 @@ impl Fault {
     /// All of them.
     pub const ALL: [Self; 5] =
         [Self::Crash, Self::CrashWithConsensusLeader, Self::Exit, Self::Pause, Self::Cut];
-}
-
-impl fmt::Display for Fault {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Crash => "crash",
-            Self::CrashWithConsensusLeader => "crash with the consensus leader",
-            Self::Pause => "pause",
-            Self::Cut => "cut link",
-            Self::Exit => "clean exit",
-        })
-    }
 }
 
 /// The candidate processes: the leader first, then those that wait.

@@ -119,8 +119,8 @@ pub struct Round {
 
 /// Two coordinators that live for the whole run.
 pub struct Sessions {
-    local: Arc<dyn Coordinator>,
-    remote: Arc<dyn Coordinator>,
+    local: Coordinator,
+    remote: Coordinator,
 }
 
 impl Sessions {
@@ -142,7 +142,7 @@ impl Sessions {
     /// When the service fails, or the process does not become idle.
     pub async fn round(&self, environment: &Environment, load: Load) -> Result<Round> {
         let rest = at_rest().await?;
-        let leaderships = win(&*self.local, load).await?;
+        let leaderships = win(&self.local, load).await?;
         let held = at_rest().await?;
         // Half of the candidates are elected and resign; the others are cancelled.
         let resigning = self.queue(0..load.waiters / 2)?;
@@ -206,7 +206,7 @@ fn name(i: usize) -> String {
     format!("soak-{i}")
 }
 
-async fn win(coordinator: &dyn Coordinator, load: Load) -> Result<Vec<Leadership>> {
+async fn win(coordinator: &Coordinator, load: Load) -> Result<Vec<Leadership>> {
     let campaign = async |i| {
         let elector: Arc<dyn Elector> = coordinator.elector(&name(i))?;
         elector.campaign(Candidate::new("leader")?).await

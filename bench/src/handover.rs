@@ -43,7 +43,7 @@ impl Pair {
     ///
     /// # Errors
     /// If connecting or a campaign fails.
-    pub async fn connect(environment: &Environment) -> Result<(Self, Arc<dyn Coordinator>)> {
+    pub async fn connect(environment: &Environment) -> Result<(Self, Coordinator)> {
         let (local, remote) = (environment.local().await?, environment.remote().await?);
         let election = format!("{PREFIX}.handover");
         Ok((Self::start([local.elector(&election)?, remote.elector(&election)?]).await?, remote))
@@ -54,7 +54,7 @@ impl Pair {
     /// # Errors
     /// If a request fails.
     pub async fn settle_and_hand_over(&mut self, environment: &Environment) -> Result<Duration> {
-        wait_for_queue(&*environment.local().await?, self.electors[0].election().as_str(), 2).await?;
+        wait_for_queue(&environment.local().await?, self.electors[0].election().as_str(), 2).await?;
         // After its record appears, the follower needs another round trip or two to watch the leader.
         let queued_for = (clock::since(self.queued) * 3).max(Duration::from_millis(30));
         environment.shift_poll_phase().await;
@@ -114,7 +114,7 @@ impl Pair {
 ///
 /// # Errors
 /// If a request fails, or a minute passes.
-pub async fn wait_for_queue(coordinator: &dyn Coordinator, election: &str, count: usize) -> Result<()> {
+pub async fn wait_for_queue(coordinator: &Coordinator, election: &str, count: usize) -> Result<()> {
     let queued = || async { Ok((coordinator.candidates(election).await?.len() == count).then_some(())) };
     testkit::until(format!("{count} candidates in {election}"), testkit::READY_WITHIN, queued).await
 }

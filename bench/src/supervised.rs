@@ -1,6 +1,6 @@
 //! [`Supervised`]: two candidates under `elect`, whose leader is killed, to time a failover that does not wait for the TTL.
 
-use std::{fmt, path::PathBuf, process::Command, sync::Arc, time::Duration};
+use std::{path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use election::Coordinator;
@@ -18,22 +18,15 @@ const SETTLE: Duration = Duration::from_millis(100);
 const TELL_PID: [&str; 4] = ["sh", "-c", r#"echo $$; exec "$@""#, "sh"];
 
 /// What ends the session of the process that is killed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Supervisor {
     /// `elect run`, whose COMMAND is killed. The time ends when the next COMMAND, a shell, has printed a line.
+    #[display("crash under elect run")]
     Run,
     /// `elect revoke FILE -- SERVICE`, around a `driver`. The time ends when the next `driver` has
     /// printed that it leads.
+    #[display("crash under elect revoke")]
     Revoke,
-}
-
-impl fmt::Display for Supervisor {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Run => "crash under elect run",
-            Self::Revoke => "crash under elect revoke",
-        })
-    }
 }
 
 /// The leader. On embedded Raft the candidates are clients, so the Raft leader survives.
@@ -41,7 +34,7 @@ pub struct Supervised {
     leader: Option<Candidate>,
     supervisor: Supervisor,
     elect: PathBuf,
-    local: Arc<dyn Coordinator>,
+    local: Coordinator,
 }
 
 struct Candidate {
@@ -71,7 +64,7 @@ impl Supervised {
     /// If no candidate takes over, or one does before the kill.
     pub async fn failover(&mut self, environment: &Environment) -> Result<Duration> {
         let mut next = self.candidate(environment).await?;
-        wait_for_queue(&*self.local, ELECTION, 2).await?;
+        wait_for_queue(&self.local, ELECTION, 2).await?;
         tokio::time::sleep(SETTLE).await;
         environment.shift_poll_phase().await;
         let leader = self.leader.take().context("no leader")?;

@@ -14,7 +14,7 @@ use crate::{PREFIX, clock};
 /// # Errors
 /// If a campaign or a resignation fails.
 pub async fn campaign_and_resign(
-    coordinator: &dyn Coordinator,
+    coordinator: &Coordinator,
     candidates: usize,
     iters: u64,
 ) -> Result<Duration> {

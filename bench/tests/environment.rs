@@ -53,7 +53,7 @@ async fn client_links_and_server_links_are_delayed() {
         let setting = Setting { dedicated: true, delayed: true, tuning: None, ..Setting::new(backend, 3) };
         let environment = start(setting).await;
         for _ in 0..30 {
-            let time = campaign_and_resign(&*environment.local().await.unwrap(), 1, 1).await.unwrap();
+            let time = campaign_and_resign(&environment.local().await.unwrap(), 1, 1).await.unwrap();
             assert!(time.as_millis() >= 32, "{backend}: {time:?}");
         }
     }
@@ -64,7 +64,7 @@ async fn cost_of_ten_cycles(setting: Setting) -> Counters {
     let environment = start(setting.with_long_ttl()).await;
     let coordinator = environment.local().await.unwrap();
     let before = environment.counters().await.unwrap();
-    campaign_and_resign(&*coordinator, 1, 10).await.unwrap();
+    campaign_and_resign(&coordinator, 1, 10).await.unwrap();
     environment.counters().await.unwrap() - before
 }
 

@@ -26,7 +26,7 @@ async fn a_run_leaves_no_candidate_and_no_setting_behind() -> Result<()> {
         let (mut pair, second_session) = Pair::connect(&cluster).await?;
         pair.settle_and_hand_over(&cluster).await?;
         second_session.close().await?;
-        campaign_and_resign(&*cluster.local().await?, 2, 1).await?;
+        campaign_and_resign(&cluster.local().await?, 2, 1).await?;
         let inspector = cluster.remote().await?;
         cluster.close().await?;
 

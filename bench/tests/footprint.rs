@@ -57,7 +57,7 @@ fn raft_holds_elections_in_two_kibibytes_each_and_leaks_nothing() {
 }
 
 /// Holds the elections and resigns them. Concurrency is low, because connections keep buffers for their peak load.
-async fn hold(coordinator: &dyn Coordinator, elections: usize) {
+async fn hold(coordinator: &Coordinator, elections: usize) {
     let win = async |i| {
         coordinator.elector(&format!("held-{i}"))?.campaign(Candidate::new("leader").unwrap()).await
     };
@@ -79,9 +79,9 @@ fn etcd_frees_the_memory_of_resigned_elections() {
         let setting = Setting::new(Backend::Etcd, 1).with_long_ttl();
         let environment = Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap();
         let coordinator = environment.local().await.unwrap();
-        hold(&*coordinator, 500).await;
+        hold(&coordinator, 500).await;
         let before = Footprint::now().unwrap().heap;
-        hold(&*coordinator, 5000).await;
+        hold(&coordinator, 5000).await;
         let kept = (Footprint::now().unwrap().heap - before) / 5000;
         // Keeping the watches in a hash map, which never shrinks, would alone cost 170 bytes per election.
         assert!(kept < 100, "{kept} B for each election that was held");

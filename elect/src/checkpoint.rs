@@ -55,12 +55,12 @@ impl Checkpoint {
             "only the leader saves: use --save without ELECTION, inside the COMMAND of `elect run` or `elect cron`"
         );
         let coordinator = global.connect(Role::Observer).await?;
-        let done = self.administer(&*coordinator, election.as_str(), global).await;
+        let done = self.administer(&coordinator, election.as_str(), global).await;
         coordinator.close().await.ok();
         done.map(|()| exit::SUCCESS)
     }
 
-    async fn administer(&self, coordinator: &dyn Coordinator, election: &str, global: &Global) -> Result<()> {
+    async fn administer(&self, coordinator: &Coordinator, election: &str, global: &Global) -> Result<()> {
         if (self.remove || self.rewind)
             && coordinator.checkpoint(election).await.is_ok_and(|checkpoint| checkpoint.token.is_none())
         {

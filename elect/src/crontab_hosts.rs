@@ -75,7 +75,7 @@ impl Hosts {
     ///
     /// The status of every job depends on the queue, and the values can be large, so a result is reused for a moment. A
     /// process has only one coordinator.
-    pub(crate) async fn read(coordinator: &dyn Coordinator, election: &str) -> election::Result<Self> {
+    pub(crate) async fn read(coordinator: &Coordinator, election: &str) -> election::Result<Self> {
         const MAX_AGE: Duration = Duration::from_millis(500);
         static RECENT: Mutex<BTreeMap<String, (Instant, Hosts)>> = Mutex::const_new(BTreeMap::new());
         let mut recent = RECENT.lock().await;
@@ -105,7 +105,7 @@ impl Hosts {
 }
 
 /// As [`Coordinator::elections`], and with the jobs that a host has, but which have no record.
-pub(crate) async fn elections(coordinator: &dyn Coordinator) -> election::Result<BTreeSet<ElectionName>> {
+pub(crate) async fn elections(coordinator: &Coordinator) -> election::Result<BTreeSet<ElectionName>> {
     let mut all = BTreeSet::new();
     for election in coordinator.elections().await? {
         if election.as_str().ends_with(SUFFIX) {

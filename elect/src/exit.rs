@@ -36,7 +36,7 @@ Otherwise the code is COMMAND's own, or 128 plus the number of the signal that e
 pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<election::Error>() {
         Some(error) if error.is_retryable() => TRY_AGAIN,
-        Some(error) if error.kind() == election::Kind::Refused => NO,
+        Some(error) if error.kind() == election::ErrorKind::Refused => NO,
         _ => FAILED,
     }
 }

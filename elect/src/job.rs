@@ -8,9 +8,10 @@ use std::{env, time::Duration};
 use anyhow::{Result, anyhow, bail};
 use clap::{Args, value_parser};
 use election::{
-    Coordinator, CoordinatorExt, Kind,
-    schedule::{self, Backoff, Once, Rerun, Schedule, Tick},
+    Coordinator, ErrorKind,
+    schedule::{self, Backoff, Manual, Once, Remedy, Schedule, Tick},
 };
+use election_core::backend::ErrorExt;
 use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
@@ -182,12 +183,19 @@ impl Job {
             (Finish::Stopped(code), Ok(())) if one_shot.is_none() => code,
             (_, Ok(())) => exit::SUCCESS,
             (Finish::Stopped(code), Err(error))
-                if matches!(error.kind(), Kind::Closed | Kind::SessionLost) =>
+                if matches!(error.kind(), ErrorKind::Closed | ErrorKind::SessionLost) =>
             {
                 code
             }
-            (finish, Err(error)) if error.kind() == Kind::Refused => {
-                output::error(&anyhow!("{}: {}", self.program.election, error.reason()), global.json);
+            (finish, Err(error)) if error.kind() == ErrorKind::Refused => {
+                let election = &self.program.election;
+                let how = match error.downcast_ref() {
+                    Some(Remedy::Rerun(tick)) => format!(" (--rerun {tick})"),
+                    Some(Remedy::ForcedRerun(tick)) => format!(" (--rerun {tick} --force)"),
+                    Some(Remedy::Rewind) => format!(" (`elect checkpoint --rewind {election}`)"),
+                    _ => String::new(),
+                };
+                output::error(&anyhow!("{election}: {}{how}", error.reason()), global.json);
                 match finish {
                     Finish::Stopped(code) | Finish::Done(Some(code)) => code,
                     Finish::Done(None) => exit::NO,
@@ -198,10 +206,10 @@ impl Job {
         Ok(signals.finish(code))
     }
 
-    pub(crate) fn scheduler(&self, coordinator: &dyn Coordinator) -> election::Result<schedule::Job> {
+    pub(crate) fn scheduler(&self, coordinator: &Coordinator) -> election::Result<schedule::Job> {
         use schedule::Job;
         let options = self.options;
-        let mut job = coordinator.job(self.program.election.as_str(), self.schedule.clone())?;
+        let mut job = Job::new(coordinator, self.program.election.as_str(), self.schedule.clone())?;
         // Only the supervisor stops COMMAND, and it drains it too.
         job = job.with_drain(Duration::ZERO).with_grace(Duration::MAX);
         job = options.timeout.into_iter().fold(job, Job::with_timeout);
@@ -225,18 +233,18 @@ impl Job {
         let job = tokio::select! {
             biased;
             () = supervisor.closed() => return Err(election::Loss::Closed.into()),
-            coordinator = session.connect(&self.program.election) => self.scheduler(&**coordinator?)?,
+            coordinator = session.connect() => self.scheduler(coordinator?)?,
         };
-        let (election, candidate) = (self.program.election.as_str(), session.candidate.clone());
-        let (shutdown, work) = (supervisor.closed(), |run| Attempt::hand_over(run, &supervisor));
+        let job = job.candidate(session.candidate.clone()).stop_on(Attempt::refused(&supervisor));
+        let (election, work) = (self.program.election.as_str(), |run| Attempt::hand_over(run, &supervisor));
         match goal {
             Goal::Every => {
-                let (id, schedule) = (candidate.id().as_str(), self.schedule.to_string());
+                let (id, schedule) = (session.candidate.id().as_str(), self.schedule.to_string());
                 tracing::info!(event = "waiting", election, id, schedule, "waiting for a tick");
-                job.lead_until(shutdown, candidate, work).await
+                job.run(work).await
             }
             Goal::Due => {
-                if let Once::AlreadyDone(tick) = job.run_once(shutdown, candidate, work).await?
+                if let Once::AlreadyDone(tick) = job.run_once(work).await?
                     && (session.is_verbose || is_read_by_a_person())
                 {
                     let next = self.schedule.next_after(tick.time()).map(|next| self.schedule.in_zone(next));
@@ -252,12 +260,12 @@ impl Job {
             }
             Goal::Again { tick, force } => {
                 tracing::info!(event = "waiting", election, %tick, "waiting for a turn to run the tick again");
-                let rerun = if force { Rerun::of(tick).force() } else { Rerun::of(tick) };
-                job.rerun(rerun, shutdown, candidate, work).await
+                let rerun = if force { Manual::ForcedRerun(tick) } else { Manual::Rerun(tick) };
+                job.run_manually(rerun, work).await
             }
             Goal::Now => {
                 tracing::info!(event = "waiting", election, "waiting for a turn to run the job");
-                job.run_now(shutdown, candidate, work).await
+                job.run_manually(Manual::Now, work).await
             }
         }
     }
@@ -314,7 +322,13 @@ impl Attempt {
             return outcome;
         }
         // Returning only after the stop makes it count as interrupted, and not as failed.
-        bail!(run.leadership().lost().await)
+        bail!(run.leadership().cancelled().await)
+    }
+
+    /// Completes when the supervisor takes no more attempts.
+    pub(crate) fn refused(supervisor: &mpsc::UnboundedSender<Self>) -> impl Future<Output = ()> + use<> {
+        let supervisor = supervisor.clone();
+        async move { supervisor.closed().await }
     }
 
     /// Waits for one that can start. `None` when the scheduler has returned.

@@ -1,7 +1,5 @@
 //! `elect observe`.
 
-use std::sync::Arc;
-
 use anyhow::Result;
 use clap::Args;
 use election::{Coordinator, ElectionName};
@@ -51,11 +49,7 @@ impl Observe {
     }
 }
 
-async fn print_changes(
-    coordinator: &Arc<dyn Coordinator>,
-    election: &ElectionName,
-    json: bool,
-) -> Result<()> {
+async fn print_changes(coordinator: &Coordinator, election: &ElectionName, json: bool) -> Result<()> {
     let elector = coordinator.elector(election.as_str())?;
     let mut states = state::follow(elector.clone());
     let mut last = None;

@@ -1,6 +1,6 @@
 //! The options that several commands share.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -46,7 +46,7 @@ impl Global {
     }
 
     /// Succeeds even if the service is unreachable: see [`election::connect`].
-    pub(crate) async fn connect(&self, role: Role) -> Result<Arc<dyn Coordinator>> {
+    pub(crate) async fn connect(&self, role: Role) -> Result<Coordinator> {
         let url = match role {
             Role::Candidate => self.url()?.to_owned(),
             Role::Observer => for_observer(self.url()?),
@@ -58,7 +58,7 @@ impl Global {
     pub(crate) async fn until_shutdown(
         &self,
         role: Role,
-        work: impl AsyncFnOnce(&Arc<dyn Coordinator>, Shutdown) -> Result<()>,
+        work: impl AsyncFnOnce(&Coordinator, Shutdown) -> Result<()>,
     ) -> Result<()> {
         let shutdown = election::shutdown_signal().boxed().shared();
         let coordinator = tokio::select! {

@@ -5,8 +5,10 @@ use std::{sync::OnceLock, time::Duration};
 use anyhow::{Result, bail};
 use clap::Args;
 use election::{Coordinator, Leadership, clock::Instant};
-use election_core::Backoff;
-use election_core::backend::log_due;
+use election_core::{
+    Backoff,
+    backend::{ErrorExt, log_due},
+};
 use futures::{TryFutureExt, future::OptionFuture};
 use tokio::time::sleep;
 
@@ -120,7 +122,7 @@ impl Run {
     /// Connects and campaigns.
     async fn wait_for_turn(&self, session: &Session<'_>) -> Result<Turn> {
         let give_up_at = self.wait.map(|wait| Instant::now() + wait);
-        let coordinator = &**session.connect(&self.supervision.election).await?;
+        let coordinator = session.connect().await?;
         let election = self.supervision.election.as_str();
         let id = session.candidate.id().as_str();
         if session.is_verbose {
@@ -163,7 +165,7 @@ impl Run {
     }
 
     /// Campaigns until this process leads with enough time left to start COMMAND.
-    async fn campaign(&self, coordinator: &dyn Coordinator, session: &Session<'_>) -> Result<Turn> {
+    async fn campaign(&self, coordinator: &Coordinator, session: &Session<'_>) -> Result<Turn> {
         let elector = coordinator.elector(self.supervision.election.as_str())?;
         let mut backoff = Backoff::default();
         loop {
@@ -185,7 +187,7 @@ impl Run {
     }
 
     /// Returns the id of the candidate that keeps this one from leading. Runs beside the campaign.
-    async fn other_leader(&self, coordinator: &dyn Coordinator, own: &str) -> Result<String> {
+    async fn other_leader(&self, coordinator: &Coordinator, own: &str) -> Result<String> {
         let leader = async || {
             let mut backoff = Backoff::default();
             loop {
@@ -206,9 +208,10 @@ impl Run {
         match leader().await? {
             Some(other) => Ok(other),
             None => bail!(
-                election::Error::new(election::Kind::Timeout, election::Operation::Campaign).with_message(
-                    "the election has no leader, and the campaign did not succeed within --wait"
-                )
+                election::Error::new(election::ErrorKind::Timeout, election::error::Operation::Campaign)
+                    .with_message(
+                        "the election has no leader, and the campaign did not succeed within --wait"
+                    )
             ),
         }
     }

@@ -76,7 +76,7 @@ impl Serve {
         tracing::info!("listening on http://{}", listener.local_addr()?);
         let served = watch::Sender::new(trackers.clone());
         tokio::spawn(connections::serve(listener, http::routes(served.subscribe(), metrics)));
-        let work = async |coordinator: &Arc<dyn Coordinator>, shutdown: Shutdown| {
+        let work = async |coordinator: &Coordinator, shutdown: Shutdown| {
             if !trackers.is_empty() {
                 return run_all(&trackers, coordinator, self.refresh, shutdown).await;
             }
@@ -93,7 +93,7 @@ impl Serve {
 /// Runs the trackers until `shutdown`, or until all have failed.
 async fn run_all(
     trackers: &[Arc<Tracker>],
-    coordinator: &Arc<dyn Coordinator>,
+    coordinator: &Coordinator,
     refresh: Duration,
     shutdown: Shutdown,
 ) -> Result<()> {
@@ -138,7 +138,7 @@ async fn keep_up(metrics: PrometheusHandle) -> Infallible {
 
 #[cfg(test)]
 mod tests {
-    use election::{Candidate, Kind, memory::Service};
+    use election::{Candidate, ErrorKind, memory::Service};
     use futures::StreamExt;
     use tokio::sync::oneshot;
 
@@ -148,8 +148,7 @@ mod tests {
     async fn a_loss_during_the_shutdown_is_an_error_also_with_several_elections() -> Result<()> {
         let ttl = Duration::from_secs(5);
         let service = Service::builder().ttl(ttl).build()?;
-        let memory = service.connect();
-        let coordinator: Arc<dyn Coordinator> = memory.clone();
+        let coordinator = service.connect();
         let leader = Arc::new(Tracker::new("a".parse()?, Some(Candidate::new("own")?), ttl));
         let trackers = [leader.clone(), Arc::new(Tracker::new("b".parse()?, None, ttl))];
         let (stop, stopped) = oneshot::channel::<()>();
@@ -163,12 +162,12 @@ mod tests {
             while leader.obstacle() != Some("shutting down") {
                 updates.next().await;
             }
-            assert!(memory.expire());
+            assert!(election::memory::expire(&coordinator));
         };
         let shutdown = stopped.map(drop).boxed().shared();
         let (served, ()) = tokio::join!(run_all(&trackers, &coordinator, ttl, shutdown), lose);
         let error = served.err().context("the loss is not reported")?;
-        assert_eq!(error.downcast::<election::Error>()?.kind(), Kind::SessionLost);
+        assert_eq!(error.downcast::<election::Error>()?.kind(), ErrorKind::SessionLost);
         Ok(())
     }
 }

@@ -1,9 +1,7 @@
 //! [`Shares`]: a shard group as one entry, as `status` and `serve` report it.
 
-use std::sync::Arc;
-
 use election::{
-    Coordinator, CoordinatorExt,
+    Coordinator,
     shards::{MemberState, ShardGroup},
 };
 use serde::Serialize;
@@ -64,10 +62,10 @@ impl Shares {
 /// `None` also if `name` is too long for a group, or the group's checkpoint may not be read: an ordinary election needs
 /// neither. Fails only with retryable errors.
 pub(crate) async fn find_group(
-    coordinator: &Arc<dyn Coordinator>,
+    coordinator: &Coordinator,
     name: &str,
 ) -> election::Result<Option<ShardGroup>> {
-    match coordinator.find_shard_group(name).await {
+    match ShardGroup::find(coordinator, name).await {
         Err(error) if !error.is_retryable() => {
             tracing::debug!(%error, name, "not shown as a shard group");
             Ok(None)

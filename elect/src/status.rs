@@ -1,6 +1,6 @@
 //! `elect status`.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::Result;
 use clap::Args;
@@ -88,7 +88,7 @@ impl Status {
         let coordinator = global.connect(Role::Observer).await?;
         let is_listing = self.elections.is_empty();
         let listed = if is_listing || self.elections.iter().any(|name| name.as_str().ends_with(SUFFIX)) {
-            crontab_hosts::elections(&*coordinator).await?
+            crontab_hosts::elections(&coordinator).await?
         } else {
             BTreeSet::new()
         };
@@ -102,11 +102,11 @@ impl Status {
             let groups =
                 read_groups(&coordinator, names.clone().filter_map(group_of).collect(), is_listing).await?;
             let others = names.filter(|name| !groups.iter().any(|group| group.handle.has_election(name)));
-            (read_elections(&*coordinator, others.collect(), is_listing, self.start_delay).await?, groups)
+            (read_elections(&coordinator, others.collect(), is_listing, self.start_delay).await?, groups)
         } else {
             // As in `elect serve`, a name stands for a group only while the election of that name has no candidate.
             let mut reports =
-                read_elections(&*coordinator, names.collect(), is_listing, self.start_delay).await?;
+                read_elections(&coordinator, names.collect(), is_listing, self.start_delay).await?;
             let unused =
                 reports.iter().filter(|report| report.queue.is_empty()).map(|report| report.election);
             let groups = read_groups(&coordinator, unused.collect(), is_listing).await?;
@@ -173,7 +173,7 @@ fn if_readable<T>(read: election::Result<T>, is_listing: bool) -> election::Resu
 }
 
 async fn read_elections<'a>(
-    coordinator: &dyn Coordinator,
+    coordinator: &Coordinator,
     names: Vec<&'a str>,
     is_listing: bool,
     start_delay: Duration,
@@ -195,7 +195,7 @@ async fn read_elections<'a>(
 
 /// Skips the names that are not those of shard groups.
 async fn read_groups(
-    coordinator: &Arc<dyn Coordinator>,
+    coordinator: &Coordinator,
     names: BTreeSet<&str>,
     is_listing: bool,
 ) -> Result<Vec<GroupReport>> {

@@ -3,10 +3,10 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use election::{
-    Coordinator, Kind,
+    Coordinator, ErrorKind,
     schedule::{Counts, Gap, LastRun, Outcome, Schedule, State, Tick, WallClock, report},
 };
-use election_core::backend::log_due;
+use election_core::backend::{ErrorExt, log_due};
 use serde::Serialize;
 
 use crate::crontab_hosts::{Hosts, hosts_of, lists};
@@ -146,7 +146,7 @@ impl Ticks {
     ///
     /// `start_delay` is how late a timer may start a job whose processes do not stay between ticks.
     pub(crate) async fn read(
-        coordinator: &dyn Coordinator,
+        coordinator: &Coordinator,
         election: &str,
         start_delay: Duration,
     ) -> election::Result<Option<Self>> {
@@ -157,7 +157,7 @@ impl Ticks {
                 return Ok(Some(Self { problem: Some(error.reason()), ..Self::default() }));
             }
             Err(error) if !error.is_retryable() => {
-                if error.kind() != Kind::Refused && log_due("the checkpoint cannot be read") {
+                if error.kind() != ErrorKind::Refused && log_due("the checkpoint cannot be read") {
                     tracing::warn!(%error, "the ticks of scheduled jobs are not shown");
                 }
                 return Ok(None);

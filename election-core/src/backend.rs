@@ -1,9 +1,10 @@
 //! What a backend implements, and the parts that it uses. `docs/backends.md` in the repository walks through one.
 //!
 //! **This module is outside semantic versioning**: it may change in any release, so a backend depends on one exact version
-//! of this crate. Applications need nothing from it but [`GenericCoordinator`], which the facade exports.
+//! of this crate. Applications need nothing from it.
 //!
-//! [`GenericCoordinator`] is the [`Coordinator`](crate::Coordinator) on every backend. It needs three traits:
+//! One implementation of [`Coordinator`](crate::Coordinator) serves every backend. A backend names its settings with
+//! [`BackendConfig`], and implements three traits:
 //!
 //! | a backend implements | the coordinator adds |
 //! | --- | --- |
@@ -24,25 +25,16 @@
 //! - [`log_due`] and [`log_waiting`]: rate-limited logging.
 //! - [`record_id`] and [`check_record_format`]: versioning of record names, for rolling upgrades.
 //!
-//! The users' types have some methods that only backends need. They are outside semantic versioning too, and are documented
-//! only in the source:
-//!
-//! | type | hidden methods |
-//! | --- | --- |
-//! | [`Error`](crate::Error) | `new`, `invalid_config`, `with_backend`, `with_election`, `with_message`, `with_source`, `during`, `reason` |
-//! | [`Loss`](crate::Loss) | `during` |
-//! | [`Timing`](crate::Timing) | `for_ttl`, `with_drift`, `needed`, `validate` |
-//! | [`SessionOptions`](crate::SessionOptions) | `new`, `adjust`, `validate`, `session_file` |
-//! | [`TlsOptions`](crate::TlsOptions) | `validate`, `validate_identity` |
-//! | [`Candidate`](crate::Candidate), [`CandidateStatus`](crate::CandidateStatus) | `attributes`, `with_key` |
-//! | [`Checkpoint`](crate::Checkpoint) | `with_epoch_age` |
+//! [`ErrorExt`], [`TimingExt`], [`SessionOptionsExt`] and [`TlsOptionsExt`] add to the users' types what only backends need.
+//! Four single methods are hidden instead, and documented in the source: `Loss::during`, `Candidate::attributes`,
+//! `CandidateStatus::with_key` and `Checkpoint::with_epoch_age`.
 
 mod address_check;
 mod campaign;
 mod candidacy;
-mod coordinator;
 mod credentials;
 mod drift;
+pub(crate) mod driver;
 mod feed;
 mod grant;
 mod limiter;
@@ -55,7 +47,7 @@ mod retry;
 mod revoker;
 mod service;
 mod session;
-mod shared;
+pub(crate) mod shared;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -63,18 +55,20 @@ mod transfer;
 pub mod url;
 mod yielding;
 
-pub use crate::deadline::SessionState;
+pub use crate::error::ErrorExt;
 pub use crate::leadership::{depose, next_save, until_renewed};
-pub use crate::log_throttle::{log_due, log_waiting};
-pub use crate::mutex::Mutex;
-pub use crate::random::random;
-pub use crate::runtime::{runtime, try_runtime};
-pub use crate::session_options::check_range;
-pub use crate::shutdown::{ShutdownNotice, Shutdowns};
-pub use crate::timer_slots::{about, at_most, one_thread};
+pub use crate::session::credential::TlsOptionsExt;
+pub use crate::session::deadline::SessionState;
+pub use crate::session::options::{SessionOptionsExt, check_range};
+pub use crate::session::shutdowns::{ShutdownNotice, Shutdowns};
+pub use crate::session::timing::TimingExt;
+pub use crate::util::log_throttle::{log_due, log_waiting};
+pub use crate::util::mutex::Mutex;
+pub use crate::util::random::random;
+pub use crate::util::runtime::{runtime, try_runtime};
+pub use crate::util::timer_slots::{about, at_most, one_thread};
 pub use address_check::{Answered, until_address_moves};
 pub use candidacy::leader_record;
-pub use coordinator::{GenericCoordinator, session_timing};
 #[cfg(feature = "tls")]
 pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};
@@ -85,5 +79,5 @@ pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
 pub use record_name::{check_record_format, record_id};
 pub use retry::{Retry, ServerList};
 pub use revoker::{Revoke, Revoker};
-pub use service::{Backend, CandidateRecord, Joined};
+pub use service::{Backend, BackendConfig, CandidateRecord, Joined};
 pub use session::{SessionService, Sessions, malformed_handle};

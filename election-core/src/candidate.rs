@@ -1,5 +1,7 @@
 //! [`Candidate`] and the validated names: [`ElectionName`] and [`CandidateId`].
 
+pub(crate) mod health;
+
 use std::borrow::Borrow;
 use std::fmt;
 use std::hash::{Hash, Hasher};
@@ -11,10 +13,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::sync::watch;
 
-use crate::candidacy_tracker::CandidacyTracker;
-use crate::error::{Error, Kind, Operation};
-use crate::health::Health;
-use crate::random::random;
+use crate::candidate::health::Health;
+use crate::error::{Error, ErrorExt, ErrorKind, Operation};
+use crate::util::random::random;
 
 /// The maximum length of an [`ElectionName`] or [`CandidateId`], in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
@@ -27,7 +28,7 @@ fn is_allowed(c: char) -> bool {
 }
 
 fn check_name(field: &str, name: &str) -> Result<(), Error> {
-    let invalid = |why: String| Error::new(Kind::InvalidConfig, Operation::Configure).with_message(why);
+    let invalid = |why: String| Error::new(ErrorKind::InvalidConfig, Operation::Configure).with_message(why);
     if name.is_empty() {
         return Err(invalid(format!("{field} is empty: use 1 to {MAX_NAME_BYTES} bytes of [A-Za-z0-9._-]")));
     }
@@ -57,7 +58,7 @@ macro_rules! name_type {
             /// Validates a name.
             ///
             /// # Errors
-            /// [`Kind::InvalidConfig`] if it is empty, longer than [`MAX_NAME_BYTES`], starts with `.` or
+            /// [`ErrorKind::InvalidConfig`] if it is empty, longer than [`MAX_NAME_BYTES`], starts with `.` or
             /// contains anything but `[A-Za-z0-9._-]`.
             pub fn new(name: impl AsRef<str>) -> Result<Self, Error> {
                 check_name($field, name.as_ref())?;
@@ -185,8 +186,8 @@ struct Preferences {
     preempt_after: Option<Duration>,
     health: Option<Health>,
     is_unyielding: bool,
+    is_managed: bool,
     values: Option<watch::Receiver<Bytes>>,
-    tracker: Option<CandidacyTracker>,
 }
 
 /// This process, with an empty value. The id is the host's name, the process id and six random hexadecimal digits, as in
@@ -234,7 +235,7 @@ impl Candidate {
     /// Creates a candidate with an empty value.
     ///
     /// # Errors
-    /// [`Kind::InvalidConfig`] if the id is invalid (see [`CandidateId::new`]).
+    /// [`ErrorKind::InvalidConfig`] if the id is invalid (see [`CandidateId::new`]).
     pub fn new(id: impl AsRef<str>) -> Result<Self, Error> {
         CandidateId::new(id).map(Self::from)
     }
@@ -242,11 +243,11 @@ impl Candidate {
     /// Sets the value that observers see while this candidate leads.
     ///
     /// # Errors
-    /// [`Kind::InvalidConfig`] if the value has more than [`MAX_VALUE_BYTES`].
+    /// [`ErrorKind::InvalidConfig`] if the value has more than [`MAX_VALUE_BYTES`].
     pub fn with_value(mut self, value: impl Into<Bytes>) -> Result<Self, Error> {
         let value = value.into();
         if value.len() > MAX_VALUE_BYTES {
-            return Err(Error::new(Kind::InvalidConfig, Operation::Configure).with_message(format!(
+            return Err(Error::new(ErrorKind::InvalidConfig, Operation::Configure).with_message(format!(
                 "the value of candidate {:?} has {} bytes, the limit is {MAX_VALUE_BYTES}: \
                  store it elsewhere and announce its address",
                 self.id,
@@ -290,67 +291,12 @@ impl Candidate {
         self
     }
 
-    /// No other candidate passes or preempts it, and it preempts none.
-    #[cfg(feature = "schedule")]
-    pub(crate) fn with_top_priority(mut self) -> Self {
-        self.preferences_mut().preempt_after = None;
-        self.with_priority(u64::MAX)
-    }
-
-    /// Makes it ignore requests to yield.
-    pub(crate) fn unyielding(mut self) -> Self {
-        self.preferences_mut().is_unyielding = true;
-        self
-    }
-
-    /// While it waits, its record follows `values`, each of at most [`MAX_VALUE_BYTES`].
-    pub(crate) fn with_values(mut self, values: watch::Receiver<Bytes>) -> Self {
-        self.preferences_mut().values = Some(values);
-        self
-    }
-
-    /// Its campaigns report to `tracker`.
-    pub(crate) fn with_tracker(mut self, tracker: CandidacyTracker) -> Self {
-        self.preferences_mut().tracker = Some(tracker);
-        self
-    }
-
-    pub(crate) fn take_tracker(&mut self) -> Option<CandidacyTracker> {
-        self.preferences.as_ref()?.tracker.as_ref()?;
-        self.preferences_mut().tracker.take()
-    }
-
-    /// Returns a candidate with another id and without preferences, which keeps this one's value and tracker.
-    pub(crate) fn alias(&self, id: CandidateId) -> Self {
-        let alias = Self { id, value: self.value.clone(), preferences: None };
-        match self.clone().take_tracker() {
-            Some(tracker) => alias.with_tracker(tracker),
-            None => alias,
-        }
-    }
-
     fn preferences_mut(&mut self) -> &mut Preferences {
         Arc::make_mut(self.preferences.get_or_insert_default())
     }
 
     pub(crate) fn values(&self) -> Option<watch::Receiver<Bytes>> {
         self.preferences.as_ref()?.values.clone()
-    }
-
-    pub(crate) fn health(&self) -> Option<&Health> {
-        self.preferences.as_ref()?.health.as_ref()
-    }
-
-    /// Waits until it is unfit, and returns the reason.
-    pub(crate) async fn unfit(&self) -> String {
-        match self.health() {
-            Some(health) => health.unfit().await,
-            None => std::future::pending().await,
-        }
-    }
-
-    pub(crate) fn preempt_after(&self) -> Option<Duration> {
-        self.preferences.as_ref()?.preempt_after
     }
 
     /// Returns the candidate's [priority](Self::with_priority).
@@ -370,6 +316,7 @@ impl Candidate {
             (own.priority > 0).then(|| format!("priority={}", own.priority)),
             own.preempt_after.map(|_| "preempts".into()),
             own.is_unyielding.then(|| "unyielding".into()),
+            own.is_managed.then(|| "managed".into()),
         ];
         attributes.into_iter().flatten().collect::<Vec<_>>().join(",")
     }
@@ -384,6 +331,86 @@ impl Candidate {
     #[must_use]
     pub fn value(&self) -> &Bytes {
         &self.value
+    }
+}
+
+/// The settings of a [`Candidate`] that only recipes use.
+pub trait CandidateExt {
+    /// Gives the candidate a priority that no other passes or preempts. It preempts no leader itself.
+    #[must_use]
+    fn with_top_priority(self) -> Self;
+
+    /// Makes the candidate ignore all requests to yield, including those for a turn.
+    #[must_use]
+    fn unyielding(self) -> Self;
+
+    /// Marks the candidate as one that only its recipe moves. A transfer is refused while it leads.
+    #[must_use]
+    fn managed(self) -> Self;
+
+    /// Makes the record follow `values` while the candidate waits. Each value has at most [`MAX_VALUE_BYTES`].
+    #[must_use]
+    fn with_values(self, values: watch::Receiver<Bytes>) -> Self;
+
+    /// Returns what was passed to [`Candidate::with_health`].
+    fn health(&self) -> Option<&Health>;
+
+    /// Returns what was passed to [`Candidate::with_preemption`].
+    fn preempt_after(&self) -> Option<Duration>;
+
+    /// Waits until the candidate is fit, and its hold-down time has passed.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    fn fit(&self) -> impl Future<Output = ()> + Send;
+
+    /// Waits until the candidate is unfit, and returns the reason.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    fn unfit(&self) -> impl Future<Output = String> + Send;
+}
+
+impl CandidateExt for Candidate {
+    fn with_top_priority(mut self) -> Self {
+        self.preferences_mut().preempt_after = None;
+        self.with_priority(u64::MAX)
+    }
+
+    fn unyielding(mut self) -> Self {
+        self.preferences_mut().is_unyielding = true;
+        self
+    }
+
+    fn managed(mut self) -> Self {
+        self.preferences_mut().is_managed = true;
+        self
+    }
+
+    fn with_values(mut self, values: watch::Receiver<Bytes>) -> Self {
+        self.preferences_mut().values = Some(values);
+        self
+    }
+
+    fn health(&self) -> Option<&Health> {
+        self.preferences.as_ref()?.health.as_ref()
+    }
+
+    fn preempt_after(&self) -> Option<Duration> {
+        self.preferences.as_ref()?.preempt_after
+    }
+
+    async fn fit(&self) {
+        if let Some(health) = self.health() {
+            health.fit().await;
+        }
+    }
+
+    async fn unfit(&self) -> String {
+        match self.health() {
+            Some(health) => health.unfit().await,
+            None => std::future::pending().await,
+        }
     }
 }
 

@@ -4,11 +4,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 
 /// The maximum size of a checkpoint's value, in bytes (4 KiB).
 pub const MAX_CHECKPOINT_BYTES: usize = 4096;
+
+/// Begins a checkpoint that a recipe manages, and is followed by the recipe's name in ASCII letters.
+///
+/// [`save_checkpoint`](crate::LeadershipHandle::save_checkpoint) refuses to overwrite such a checkpoint. The recipe saves it
+/// with [`save_managed_checkpoint`](crate::recipe::LeadershipExt::save_managed_checkpoint).
+pub const MANAGED_CHECKPOINT: &str = "election-recipe=";
 
 /// A small value that an election's leader saves for its successors, such as how far its work has got.
 ///
@@ -46,11 +52,16 @@ pub struct Checkpoint {
 }
 
 impl Checkpoint {
-    /// If this is the record of a scheduled job, the version of its format.
-    pub(crate) fn schedule_format(&self) -> Option<u16> {
-        let (version, _) =
-            self.value.strip_prefix(b"schedule/")?.utf8_chunks().next()?.valid().split_once(" {")?;
-        version.parse().ok()
+    /// Returns the name of the recipe that [manages](MANAGED_CHECKPOINT) this checkpoint, if any.
+    pub(crate) fn recipe(&self) -> Option<String> {
+        let rest = self.value.strip_prefix(MANAGED_CHECKPOINT.as_bytes())?;
+        Some(
+            rest.iter()
+                .take(32)
+                .take_while(|byte| byte.is_ascii_alphabetic())
+                .map(|byte| char::from(*byte))
+                .collect(),
+        )
     }
 
     /// Creates a saved checkpoint, for backends and tests. The default is one that was never saved.
@@ -79,7 +90,7 @@ pub(crate) fn check_size(value: &[u8]) -> Result<()> {
     if value.len() <= MAX_CHECKPOINT_BYTES {
         return Ok(());
     }
-    Err(Error::new(Kind::InvalidConfig, Operation::Checkpoint).with_message(format!(
+    Err(Error::new(ErrorKind::InvalidConfig, Operation::Checkpoint).with_message(format!(
         "the value has {} bytes, the limit is {MAX_CHECKPOINT_BYTES}, and the checkpoint is unchanged: store the data \
          elsewhere and save its address",
         value.len()

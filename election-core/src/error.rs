@@ -1,4 +1,4 @@
-//! The [`Error`] type of all backends, with its [`Kind`] and the [`Operation`] that failed.
+//! The [`Error`] type of all backends, with its [`ErrorKind`] and the [`Operation`] that failed.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -11,10 +11,10 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// Why an operation failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum Kind {
+pub enum ErrorKind {
     /// The coordination service cannot be reached, or has no quorum. Retryable.
     Unavailable,
-    /// The service did not answer in time, or a job has run out of time. The operation may or may not have taken
+    /// The service did not answer in time. The operation may or may not have taken
     /// effect. Retryable.
     Timeout,
     /// The session or the candidate's own record is gone. Retryable: campaign again.
@@ -38,7 +38,7 @@ pub enum Kind {
     Unexpected,
 }
 
-impl Kind {
+impl ErrorKind {
     /// Returns `true` if the same call may succeed later without a change of configuration.
     #[must_use]
     pub const fn is_retryable(self) -> bool {
@@ -69,7 +69,7 @@ impl Kind {
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unavailable => "unavailable",
@@ -147,7 +147,7 @@ pub struct Error(Box<Inner>);
 
 #[derive(Clone)]
 struct Inner {
-    kind: Kind,
+    kind: ErrorKind,
     operation: Operation,
     backend: Option<&'static str>,
     election: Option<Arc<str>>,
@@ -156,62 +156,7 @@ struct Inner {
 }
 
 impl Error {
-    /// Creates an error with the default message of its kind.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn new(kind: Kind, operation: Operation) -> Self {
-        let inner = Inner { kind, operation, backend: None, election: None, message: None, source: None };
-        Self(Box::new(inner))
-    }
-
-    /// Shorthand for [`Kind::InvalidConfig`] in [`Operation::Configure`].
-    #[doc(hidden)]
-    #[must_use]
-    pub fn invalid_config(message: impl Into<String>) -> Self {
-        Self::new(Kind::InvalidConfig, Operation::Configure).with_message(message)
-    }
-
-    /// Sets the name of the backend.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_backend(mut self, backend: &'static str) -> Self {
-        self.0.backend = Some(backend);
-        self
-    }
-
-    /// Sets the election.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_election(mut self, election: impl AsRef<str>) -> Self {
-        self.0.election = Some(election.as_ref().into());
-        self
-    }
-
-    /// Replaces the default message. State what went wrong, the limit if there is one, and the remedy.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_message(mut self, message: impl Into<String>) -> Self {
-        self.0.message = Some(message.into());
-        self
-    }
-
-    /// Sets the underlying error, which must not contain secrets.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        self.0.source = Some(source.into().into());
-        self
-    }
-
-    /// Replaces the operation.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn during(mut self, operation: Operation) -> Self {
-        self.0.operation = operation;
-        self
-    }
-
-    pub(crate) fn with_kind(mut self, kind: Kind) -> Self {
+    pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {
         self.0.kind = kind;
         self
     }
@@ -223,7 +168,7 @@ impl Error {
 
     /// Returns why the operation failed.
     #[must_use]
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ErrorKind {
         self.0.kind
     }
 
@@ -254,17 +199,85 @@ impl Error {
         })
     }
 
-    /// Returns `true` if the same call may succeed later. See [`Kind::is_retryable`].
+    /// Returns `true` if the same call may succeed later. See [`ErrorKind::is_retryable`].
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         self.0.kind.is_retryable()
     }
+}
+
+/// How backends and recipes create an [`Error`].
+pub trait ErrorExt: Sized {
+    /// Creates an error with the default message of its kind.
+    #[must_use]
+    fn new(kind: ErrorKind, operation: Operation) -> Self;
+
+    /// Shorthand for [`ErrorKind::InvalidConfig`] in [`Operation::Configure`].
+    #[must_use]
+    fn invalid_config(message: impl Into<String>) -> Self;
+
+    /// Sets the name of the backend.
+    #[must_use]
+    fn with_backend(self, backend: &'static str) -> Self;
+
+    /// Sets the election.
+    #[must_use]
+    fn with_election(self, election: impl AsRef<str>) -> Self;
+
+    /// Replaces the default message. State what went wrong, the limit if there is one, and the remedy.
+    #[must_use]
+    fn with_message(self, message: impl Into<String>) -> Self;
+
+    /// Sets the underlying error, which must not contain secrets.
+    #[must_use]
+    fn with_source(self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self;
+
+    /// Replaces the operation.
+    #[must_use]
+    fn during(self, operation: Operation) -> Self;
 
     /// Returns the message and the source on one line, without backend, operation, election and kind. Use it to quote
     /// this error in the message of another.
-    #[doc(hidden)]
     #[must_use]
-    pub fn reason(&self) -> String {
+    fn reason(&self) -> String;
+}
+
+impl ErrorExt for Error {
+    fn new(kind: ErrorKind, operation: Operation) -> Self {
+        let inner = Inner { kind, operation, backend: None, election: None, message: None, source: None };
+        Self(Box::new(inner))
+    }
+
+    fn invalid_config(message: impl Into<String>) -> Self {
+        Self::new(ErrorKind::InvalidConfig, Operation::Configure).with_message(message)
+    }
+
+    fn with_backend(mut self, backend: &'static str) -> Self {
+        self.0.backend = Some(backend);
+        self
+    }
+
+    fn with_election(mut self, election: impl AsRef<str>) -> Self {
+        self.0.election = Some(election.as_ref().into());
+        self
+    }
+
+    fn with_message(mut self, message: impl Into<String>) -> Self {
+        self.0.message = Some(message.into());
+        self
+    }
+
+    fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        self.0.source = Some(source.into().into());
+        self
+    }
+
+    fn during(mut self, operation: Operation) -> Self {
+        self.0.operation = operation;
+        self
+    }
+
+    fn reason(&self) -> String {
         let message = self.0.message.as_deref().unwrap_or_else(|| self.0.kind.advice());
         match self.causes().next().map(one_line).filter(|cause| !message.contains(cause)) {
             Some(cause) => format!("{message} ({cause})"),

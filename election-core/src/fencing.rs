@@ -11,7 +11,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::candidate::ElectionName;
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 
 /// A number that strictly increases from one leadership of an election to the next.
 ///
@@ -75,7 +75,7 @@ pub struct Fenced {
 
 impl From<Fenced> for Error {
     fn from(fenced: Fenced) -> Self {
-        Self::new(Kind::NotLeader, Operation::Fence)
+        Self::new(ErrorKind::NotLeader, Operation::Fence)
             .with_message("a newer leader has written: roll back and stop")
             .with_source(fenced)
     }
@@ -120,7 +120,7 @@ impl MemoryFence {
     /// same leader.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`] with [`Fenced`] as its cause if a higher token has been seen: do not write, and stop.
+    /// [`ErrorKind::NotLeader`] with [`Fenced`] as its cause if a higher token has been seen: do not write, and stop.
     pub fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
         match self.highest.get_mut(election) {
             // `<`, not `!=`: a successor's token also differs from the stored one.

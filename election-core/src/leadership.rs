@@ -4,8 +4,14 @@
 //! of work to end, while the claim lasts. Only the clones of one handle share that.
 
 mod claim;
+pub(crate) mod ext;
+pub(crate) mod guard;
 mod handle;
+pub(crate) mod leader;
+pub(crate) mod registry;
 mod requests;
+pub(crate) mod status;
+pub(crate) mod tracker;
 mod watchdog;
 
 use std::fmt;
@@ -19,9 +25,9 @@ pub use requests::next_save;
 use requests::not_leader;
 
 use crate::candidate::{Candidate, ElectionName};
-use crate::deadline::{Loss, SessionState};
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
+use crate::session::deadline::{Loss, SessionState};
 
 /// The result of a successful campaign. Its owner leads as long as [`check`](LeadershipHandle::check) succeeds.
 ///
@@ -69,7 +75,7 @@ impl Leadership {
     /// [`ElectorExt::lead`](crate::ElectorExt::lead) does both in the right order.
     ///
     /// # Errors
-    /// [`Kind::NotLeader`], with the [`Loss`] as its cause, if the leadership had already ended; a successor's record is
+    /// [`ErrorKind::NotLeader`], with the [`Loss`] as its cause, if the leadership had already ended; a successor's record is
     /// never touched. Any other error means that the service did not confirm the removal of the record. It is then
     /// removed in the background, at the latest when the session expires.
     ///
@@ -88,7 +94,7 @@ impl Leadership {
         }
         match removed {
             Some(outcome) => outcome.await.unwrap_or_else(|_| {
-                Err(Error::new(Kind::Unavailable, Operation::Resign).with_election(self.election()).with_message(
+                Err(Error::new(ErrorKind::Unavailable, Operation::Resign).with_election(self.election()).with_message(
                     "the coordinator stopped before the service confirmed; the record expires with the TTL",
                 ))
             }),

@@ -16,71 +16,51 @@
 //! | loss | the reason a leadership ended | [`Loss`] |
 //! | checkpoint | a value that leaders save for their successors | [`Checkpoint`] |
 //! | step down | to stop the work and resign, when asked to | [`StepDown`] |
-//! | shard group | elections whose leaders are spread evenly over the processes | [`shards::ShardGroup`] |
 //! | leader event | a change of leader, as seen by an observer | [`LeaderEvent`] |
 //!
-//! This crate does no network I/O. [`backend`] has the building blocks for backends, and [`memory`] is an in-memory
-//! backend for tests and for a single instance.
+//! Those types are what an application holds. Two modules are for code that extends the library, and are outside
+//! semantic versioning: [`backend`] is what a backend implements, and [`recipe`] is what `election-recipes` builds on.
+//!
+//! This crate does no network I/O. [`memory`] is an in-memory backend for tests and for a single instance.
 
 pub mod backend;
-mod backoff;
-mod candidacy_tracker;
 mod candidate;
 mod checkpoint;
 pub mod clock;
-#[cfg(feature = "conformance")]
-pub mod conformance;
-mod coordinator_ext;
-mod credential;
-mod deadline;
+mod coordinator;
 mod elector;
-mod elector_ext;
 mod error;
-mod failure;
 pub mod fencing;
-mod health;
-mod leader;
-mod leader_status;
 mod leadership;
-mod log_throttle;
 pub mod memory;
-mod mutex;
-mod query;
-mod random;
-mod runtime;
-#[cfg(feature = "schedule")]
-pub mod schedule;
-pub mod session_file;
-mod session_options;
-pub mod shards;
-mod shutdown;
+pub mod recipe;
+mod session;
 mod stop_reason;
 #[cfg(test)]
-mod test_log;
-#[cfg(test)]
 mod tests;
-mod timer_slots;
-mod timing;
+mod util;
 mod worker;
 
-pub use backoff::Backoff;
+pub use candidate::health::Health;
 pub use candidate::{Candidate, CandidateId, ElectionName, MAX_NAME_BYTES, MAX_VALUE_BYTES};
 pub use checkpoint::{Checkpoint, MAX_CHECKPOINT_BYTES};
-pub use coordinator_ext::CoordinatorExt;
-pub use credential::{Credential, TlsOptions};
-pub use deadline::Loss;
-pub use elector::{CandidateLists, CandidateStatus, Coordinator, Elector, LeaderEvent, LeaderEvents};
-pub use elector_ext::ElectorExt;
-pub use error::{Error, Kind, Operation, Result};
-pub use failure::BoxError;
+pub use coordinator::Coordinator;
+pub use elector::{CandidateStatus, Elector, LeaderEvent, LeaderEvents};
+pub use error::{Error, ErrorKind, Operation, Result};
 pub use fencing::FencingToken;
-pub use health::Health;
-pub use leader::Leader;
-pub use leader_status::{LeaderStatus, LeadershipGuard};
+pub use leadership::guard::LeadershipGuard;
+pub use leadership::leader::Leader;
+pub use leadership::status::LeaderStatus;
 pub use leadership::{Leadership, LeadershipHandle};
-pub use session_options::SessionOptions;
-pub use shutdown::shutdown_signal;
+pub use session::credential::{Credential, TlsOptions};
+pub use session::deadline::Loss;
+pub use session::file as session_file;
+pub use session::options::SessionOptions;
+pub use session::timing::Timing;
 pub use stop_reason::{StepDown, StopReason};
-pub use timing::Timing;
+pub use util::backoff::Backoff;
+pub use worker::builder::WorkerBuilder;
+pub use worker::elector_ext::ElectorExt;
+pub use worker::failure::BoxError;
 pub use worker::handle::Worker;
-pub use worker::status::WorkerStatus;
+pub use worker::signals::shutdown_signal;

@@ -2,20 +2,20 @@
 //!
 //! Use it to test your application without a server. It is also the reference model that the other backends are
 //! compared with. It implements the whole contract, in real time (the default) or in tokio's paused time
-//! ([`TokioClock`](crate::clock::TokioClock)). [`Service`] and [`MemoryCoordinator`] have methods that inject faults,
+//! ([`TokioClock`](crate::clock::TokioClock)). The methods of [`Service`] and the functions of this module inject faults,
 //! and the service asserts its invariants after every change.
 //!
 //! | term | in this backend |
 //! | --- | --- |
 //! | coordination service | [`Service`], shared by its clones |
-//! | coordinator | [`MemoryCoordinator`]: a simulated process, with a connection that can be cut |
+//! | coordinator | a simulated process, with a connection that can be cut |
 //! | session | an entry with an expiry time, which renewals extend |
 //! | candidacy | a record in the election's queue, ordered by token |
 //! | fencing token | the value of a service-wide counter when the candidate joined |
 //! | proof of renewal | the response to a renewal, because there is no replica that could be stale |
 //!
 //! ```
-//! use election_core::{Candidate, Coordinator, memory};
+//! use election_core::{Candidate, memory};
 //! # tokio::runtime::Runtime::new().unwrap().block_on(async {
 //! let service = memory::Service::default();
 //! let (first, second) = (service.connect(), service.connect());
@@ -28,7 +28,7 @@
 //!
 //! # The URL
 //! `election::connect("memory://")` runs a program without a coordination service. **Every process with this URL leads**,
-//! and checkpoints and the records of jobs end with the process. `connect` logs a warning that says so.
+//! and checkpoints end with the process. `connect` logs a warning that says so.
 //!
 //! - All connections of a process to `memory://` share one service. `memory://NAME` is another one: give each test a
 //!   name of its own. These services run in real time, and last as long as the process.
@@ -48,5 +48,5 @@ mod property_tests;
 #[cfg(test)]
 mod tests;
 
-pub use coordinator::{Memory, MemoryCoordinator};
+pub use coordinator::{Memory, crash, delay_requests, expire, heal, sever};
 pub use service::{Builder, Service};

@@ -13,7 +13,7 @@ pub enum StepDown {
     Preempted,
     /// The application has said that it is [unfit](crate::Health).
     Unfit,
-    /// Another member of the shard group has less than its share of the shards, and has asked for this one.
+    /// A recipe moves the leadership to a candidate that has asked for its turn, for example to balance the load.
     Rebalanced,
 }
 

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use super::*;
+use crate::error::ErrorExt;
+use crate::session::timing::TimingExt;
 
 #[test]
 fn backoff_grows_to_the_maximum_and_resets() {
@@ -28,7 +30,7 @@ fn invalid_names_are_rejected_with_the_reason() {
         (".hidden".into(), "starts with '.'"),
     ] {
         let error = ElectionName::new(&bad).unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(error.to_string().contains(says), "{error}");
     }
 }
@@ -43,7 +45,7 @@ fn values_are_limited_to_64_kib() {
 
 #[test]
 fn display_is_one_line_that_names_everything() {
-    let error = Error::new(Kind::Unavailable, Operation::Campaign)
+    let error = Error::new(ErrorKind::Unavailable, Operation::Campaign)
         .with_backend("etcd")
         .with_election("billing")
         .with_message("no endpoint of h1:2379, h2:2379 answered within 3s: is the cluster up?")
@@ -63,8 +65,9 @@ fn a_chain_of_errors_names_each_cause_once() {
 
     let refused = || Connect(std::io::Error::other("port closed"));
     for message in ["is it up?", "port closed: is it up?", "cannot connect: is it up?"] {
-        let error =
-            Error::new(Kind::Unavailable, Operation::Connect).with_message(message).with_source(refused());
+        let error = Error::new(ErrorKind::Unavailable, Operation::Connect)
+            .with_message(message)
+            .with_source(refused());
         let chain = std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
         let report = chain.map(ToString::to_string).collect::<Vec<_>>().join(": ");
         for cause in ["cannot connect", "port closed"] {
@@ -78,7 +81,7 @@ fn a_chain_of_errors_names_each_cause_once() {
 
 #[test]
 fn an_error_without_a_message_gives_the_advice_of_its_kind() {
-    let error = Error::new(Kind::NotLeader, Operation::Resign);
+    let error = Error::new(ErrorKind::NotLeader, Operation::Resign);
     assert_eq!(error.to_string(), "resign: not the leader: stop the work; campaign again to lead");
 }
 
@@ -112,7 +115,7 @@ fn an_unsafe_timing_reports_actual_and_required_validity() {
     let mut timing = Timing::for_ttl(Duration::from_secs(3));
     timing.renew_every = Duration::from_secs(2);
     let error = timing.validate(0).unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig);
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
     let text = error.to_string();
     assert!(text.contains("= 2.94s") && text.contains("= 3.5s is needed"), "{text}");
 }

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use election_core::{Candidate, CandidateId, ElectionName, Kind, MAX_NAME_BYTES, Timing};
+use election_core::backend::TimingExt;
+use election_core::{Candidate, CandidateId, ElectionName, ErrorKind, MAX_NAME_BYTES, Timing};
 use proptest::prelude::*;
 
 /// Typical and extreme durations.
@@ -69,7 +70,7 @@ proptest! {
                 prop_assert!(!renew_every.is_zero() && !attempt_timeout.is_zero());
             }
             Err(error) => {
-                prop_assert_eq!(error.kind(), Kind::InvalidConfig);
+                prop_assert_eq!(error.kind(), ErrorKind::InvalidConfig);
                 let text = error.to_string();
                 let names_limit = |field: &str, value: String, limit: String| {
                     text.contains(&format!("{field} is {value}")) && text.contains(&limit)
@@ -101,7 +102,7 @@ proptest! {
             }
             Err(error) => {
                 prop_assert!(!sound);
-                prop_assert_eq!(error.kind(), Kind::InvalidConfig);
+                prop_assert_eq!(error.kind(), ErrorKind::InvalidConfig);
             }
         }
         prop_assert_eq!(CandidateId::new(&name).is_ok(), sound);

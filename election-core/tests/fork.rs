@@ -5,8 +5,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use election_core::memory::{MemoryCoordinator, Service};
-use election_core::{Candidate, Coordinator, ElectorExt, Kind, Leadership, Loss, Result};
+use election_core::memory::Service;
+use election_core::{Candidate, Coordinator, ErrorKind, Leadership, Loss, Result};
 use fork::{Fork, fork, waitpid};
 use tokio::runtime::Builder;
 use tokio::time::timeout;
@@ -16,13 +16,13 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     runtime.block_on(async { timeout(Duration::from_secs(20), future).await.expect("it hangs") })
 }
 
-async fn win(coordinator: &MemoryCoordinator, election: &str) -> Result<Leadership> {
+async fn win(coordinator: &Coordinator, election: &str) -> Result<Leadership> {
     coordinator.elector(election)?.campaign(Candidate::new("w-1")?).await
 }
 
-async fn in_child(inherited: &MemoryCoordinator, leadership: Leadership) {
+async fn in_child(inherited: &Coordinator, leadership: Leadership) {
     assert_eq!(leadership.check(), Err(Loss::Forked));
-    assert_eq!(leadership.resign().await.unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(leadership.resign().await.unwrap_err().kind(), ErrorKind::NotLeader);
     let errors = [
         win(inherited, "other").await.unwrap_err(),
         inherited.elector("billing").unwrap().leader().await.unwrap_err(),
@@ -31,16 +31,16 @@ async fn in_child(inherited: &MemoryCoordinator, leadership: Leadership) {
         inherited.close().await.unwrap_err(),
     ];
     for error in errors {
-        assert_eq!((error.kind(), error.downcast_ref()), (Kind::Closed, Some(&Loss::Forked)), "{error}");
+        assert_eq!((error.kind(), error.downcast_ref()), (ErrorKind::Closed, Some(&Loss::Forked)), "{error}");
     }
-    let own = MemoryCoordinator::connect(Service::default()).await.unwrap();
+    let own = Coordinator::connect(Service::default()).await.unwrap();
     win(&own, "billing").await.unwrap().check().unwrap();
 }
 
 #[test]
 fn a_child_does_not_inherit_the_leadership_and_can_connect_anew() {
     let service = Service::builder().ttl(Duration::from_secs(600)).build().unwrap();
-    let coordinator = block_on(MemoryCoordinator::connect(service)).unwrap();
+    let coordinator = block_on(Coordinator::connect(service)).unwrap();
     let leadership = block_on(win(&coordinator, "billing")).unwrap();
     match fork().unwrap() {
         Fork::Child => {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_core::backend::ErrorExt;
 use election_core::{ElectionName, Error, FencingToken, Operation, Result};
 
 use crate::config::Group;

@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::log_due;
 use election_core::backend::url::{Address, Parameter, Syntax, Url};
+use election_core::backend::{ErrorExt, SessionOptionsExt, TimingExt, log_due};
 use election_core::clock::Instant;
 use election_core::{Error, Result, SessionOptions, Timing, TlsOptions};
 

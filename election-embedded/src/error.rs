@@ -1,18 +1,19 @@
 //! Maps the errors of the network and the state machine to [`Error`].
 
-use election_core::{Error, Kind, Operation};
+use election_core::backend::ErrorExt;
+use election_core::{Error, ErrorKind, Operation};
 
 use crate::network::{CallError, ClusterError, Failure, HandshakeError, TlsError};
 use crate::state_machine::Refusal;
 
-fn kind(error: &CallError) -> Kind {
+fn kind(error: &CallError) -> ErrorKind {
     match error {
         CallError::Connection(_)
         | CallError::WrongDataDirectory(_)
         | CallError::Stalled(_)
         | CallError::ListsDiffer(_)
-        | CallError::Tls(TlsError::Clock(_)) => Kind::Unavailable,
-        CallError::Timeout(_) => Kind::Timeout,
+        | CallError::Tls(TlsError::Clock(_)) => ErrorKind::Unavailable,
+        CallError::Timeout(_) => ErrorKind::Timeout,
         CallError::Refused(
             HandshakeError::Version { .. }
             | HandshakeError::Cluster { .. }
@@ -25,14 +26,14 @@ fn kind(error: &CallError) -> Kind {
         )
         | CallError::ClusterRecreated { .. }
         | CallError::TwoClusters(_)
-        | CallError::Tls(TlsError::Plaintext) => Kind::InvalidConfig,
+        | CallError::Tls(TlsError::Plaintext) => ErrorKind::InvalidConfig,
         CallError::Refused(HandshakeError::Identity { .. })
-        | CallError::Tls(TlsError::Theirs(_) | TlsError::Ours(_)) => Kind::PermissionDenied,
+        | CallError::Tls(TlsError::Theirs(_) | TlsError::Ours(_)) => ErrorKind::PermissionDenied,
         CallError::Refused(
             HandshakeError::Unreachable { .. }
             | HandshakeError::Unavailable { .. }
             | HandshakeError::TooManyConnections { .. },
-        ) => Kind::Unavailable,
+        ) => ErrorKind::Unavailable,
         CallError::Failure(failure) => match failure {
             Failure::NotLeader { .. }
             | Failure::NoQuorum
@@ -40,19 +41,19 @@ fn kind(error: &CallError) -> Kind {
             | Failure::VotingSuspended
             | Failure::Stopped { .. }
             | Failure::LimitExceeded { .. }
-            | Failure::ChangeNotPossibleNow { .. } => Kind::Unavailable,
-            Failure::InvalidChange { .. } | Failure::Removed(_) => Kind::InvalidConfig,
-            Failure::OutcomeUnknown => Kind::Timeout,
-            Failure::Forbidden { .. } => Kind::PermissionDenied,
+            | Failure::ChangeNotPossibleNow { .. } => ErrorKind::Unavailable,
+            Failure::InvalidChange { .. } | Failure::Removed(_) => ErrorKind::InvalidConfig,
+            Failure::OutcomeUnknown => ErrorKind::Timeout,
+            Failure::Forbidden { .. } => ErrorKind::PermissionDenied,
         },
     }
 }
 
 /// Converts a failed request to the cluster.
 pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
-    let kind = if error.is_transient() { Kind::Unavailable } else { kind(&error.last) };
+    let kind = if error.is_transient() { ErrorKind::Unavailable } else { kind(&error.last) };
     let converted = Error::new(kind, operation).with_message(error.to_string());
-    if kind == Kind::PermissionDenied { converted.with_source(error.last.clone()) } else { converted }
+    if kind == ErrorKind::PermissionDenied { converted.with_source(error.last.clone()) } else { converted }
 }
 
 pub(crate) fn is_rejected_certificate(error: &Error) -> bool {
@@ -61,7 +62,7 @@ pub(crate) fn is_rejected_certificate(error: &Error) -> bool {
 
 /// Invalid arguments are `InvalidConfig`. Exceeded limits are `Unavailable`, because a retry may succeed. Those of
 /// checkpoints are `Refused`, because only an administrator makes room.
-pub(crate) fn refusal_kind(refusal: Refusal) -> Kind {
+pub(crate) fn refusal_kind(refusal: Refusal) -> ErrorKind {
     match refusal {
         Refusal::Name
         | Refusal::Value
@@ -69,7 +70,7 @@ pub(crate) fn refusal_kind(refusal: Refusal) -> Kind {
         | Refusal::IdTaken
         | Refusal::IdRemoved
         | Refusal::Attributes
-        | Refusal::Checkpoint => Kind::InvalidConfig,
+        | Refusal::Checkpoint => ErrorKind::InvalidConfig,
         Refusal::Sessions
         | Refusal::Candidacies
         | Refusal::ClientSessions
@@ -77,8 +78,8 @@ pub(crate) fn refusal_kind(refusal: Refusal) -> Kind {
         | Refusal::ClientRecords
         | Refusal::Candidates
         | Refusal::Bytes
-        | Refusal::ClientBytes => Kind::Unavailable,
-        Refusal::Checkpoints | Refusal::ClientCheckpoints => Kind::Refused,
+        | Refusal::ClientBytes => ErrorKind::Unavailable,
+        Refusal::Checkpoints | Refusal::ClientCheckpoints => ErrorKind::Refused,
     }
 }
 
@@ -89,7 +90,7 @@ pub(crate) fn refusal(refusal: Refusal, operation: Operation) -> Error {
 
 /// A response of the wrong type, which is a bug.
 pub(crate) fn unexpected(operation: Operation, what: impl std::fmt::Debug) -> Error {
-    Error::new(Kind::Unexpected, operation).with_message(format!("unexpected answer {what:?}"))
+    Error::new(ErrorKind::Unexpected, operation).with_message(format!("unexpected answer {what:?}"))
 }
 
 #[cfg(test)]
@@ -104,36 +105,36 @@ mod tests {
         let failure = |failure| CallError::Failure(failure);
         let why = String::new;
         for (error, expected) in [
-            (CallError::Connection(why()), Kind::Unavailable),
-            (CallError::Timeout(Duration::ZERO), Kind::Timeout),
-            (CallError::Stalled(Duration::ZERO), Kind::Unavailable),
-            (refused(HandshakeError::Version { theirs: 2 }), Kind::InvalidConfig),
-            (refused(HandshakeError::Cluster { theirs: why(), ours: why() }), Kind::InvalidConfig),
-            (refused(HandshakeError::Node { theirs: 1, ours: 2 }), Kind::InvalidConfig),
-            (refused(HandshakeError::Incarnation { id: 1 }), Kind::InvalidConfig),
-            (refused(HandshakeError::Removed { id: 1, free: 4 }), Kind::InvalidConfig),
-            (CallError::WrongDataDirectory(HandshakeError::Incarnation { id: 2 }), Kind::Unavailable),
-            (CallError::ClusterRecreated { before: 2, now: 1 }, Kind::InvalidConfig),
-            (CallError::TwoClusters("".into()), Kind::InvalidConfig),
-            (CallError::ListsDiffer("".into()), Kind::Unavailable),
-            (failure(Failure::ChangeNotPossibleNow { why: why() }), Kind::Unavailable),
-            (failure(Failure::InvalidChange { why: why() }), Kind::InvalidConfig),
-            (failure(Failure::Removed(HandshakeError::Removed { id: 1, free: 4 })), Kind::InvalidConfig),
-            (refused(HandshakeError::Unavailable { why: why() }), Kind::Unavailable),
-            (refused(HandshakeError::Plaintext), Kind::InvalidConfig),
-            (refused(HandshakeError::Identity { shown: why(), claimed: why() }), Kind::PermissionDenied),
-            (refused(HandshakeError::TooManyConnections { what: why() }), Kind::Unavailable),
-            (CallError::Tls(TlsError::Plaintext), Kind::InvalidConfig),
-            (CallError::Tls(TlsError::Theirs(why())), Kind::PermissionDenied),
-            (CallError::Tls(TlsError::Clock(why())), Kind::Unavailable),
-            (CallError::Tls(TlsError::Ours(why())), Kind::PermissionDenied),
-            (failure(Failure::NotLeader { leader: None }), Kind::Unavailable),
-            (failure(Failure::NoQuorum), Kind::Unavailable),
-            (failure(Failure::VotingSuspended), Kind::Unavailable),
-            (failure(Failure::Stopped { why: why() }), Kind::Unavailable),
-            (failure(Failure::OutcomeUnknown), Kind::Timeout),
-            (failure(Failure::Forbidden { why: why() }), Kind::PermissionDenied),
-            (failure(Failure::LimitExceeded { what: why() }), Kind::Unavailable),
+            (CallError::Connection(why()), ErrorKind::Unavailable),
+            (CallError::Timeout(Duration::ZERO), ErrorKind::Timeout),
+            (CallError::Stalled(Duration::ZERO), ErrorKind::Unavailable),
+            (refused(HandshakeError::Version { theirs: 2 }), ErrorKind::InvalidConfig),
+            (refused(HandshakeError::Cluster { theirs: why(), ours: why() }), ErrorKind::InvalidConfig),
+            (refused(HandshakeError::Node { theirs: 1, ours: 2 }), ErrorKind::InvalidConfig),
+            (refused(HandshakeError::Incarnation { id: 1 }), ErrorKind::InvalidConfig),
+            (refused(HandshakeError::Removed { id: 1, free: 4 }), ErrorKind::InvalidConfig),
+            (CallError::WrongDataDirectory(HandshakeError::Incarnation { id: 2 }), ErrorKind::Unavailable),
+            (CallError::ClusterRecreated { before: 2, now: 1 }, ErrorKind::InvalidConfig),
+            (CallError::TwoClusters("".into()), ErrorKind::InvalidConfig),
+            (CallError::ListsDiffer("".into()), ErrorKind::Unavailable),
+            (failure(Failure::ChangeNotPossibleNow { why: why() }), ErrorKind::Unavailable),
+            (failure(Failure::InvalidChange { why: why() }), ErrorKind::InvalidConfig),
+            (failure(Failure::Removed(HandshakeError::Removed { id: 1, free: 4 })), ErrorKind::InvalidConfig),
+            (refused(HandshakeError::Unavailable { why: why() }), ErrorKind::Unavailable),
+            (refused(HandshakeError::Plaintext), ErrorKind::InvalidConfig),
+            (refused(HandshakeError::Identity { shown: why(), claimed: why() }), ErrorKind::PermissionDenied),
+            (refused(HandshakeError::TooManyConnections { what: why() }), ErrorKind::Unavailable),
+            (CallError::Tls(TlsError::Plaintext), ErrorKind::InvalidConfig),
+            (CallError::Tls(TlsError::Theirs(why())), ErrorKind::PermissionDenied),
+            (CallError::Tls(TlsError::Clock(why())), ErrorKind::Unavailable),
+            (CallError::Tls(TlsError::Ours(why())), ErrorKind::PermissionDenied),
+            (failure(Failure::NotLeader { leader: None }), ErrorKind::Unavailable),
+            (failure(Failure::NoQuorum), ErrorKind::Unavailable),
+            (failure(Failure::VotingSuspended), ErrorKind::Unavailable),
+            (failure(Failure::Stopped { why: why() }), ErrorKind::Unavailable),
+            (failure(Failure::OutcomeUnknown), ErrorKind::Timeout),
+            (failure(Failure::Forbidden { why: why() }), ErrorKind::PermissionDenied),
+            (failure(Failure::LimitExceeded { what: why() }), ErrorKind::Unavailable),
         ] {
             assert_eq!(kind(&error), expected, "{error:?}");
         }
@@ -145,10 +146,14 @@ mod tests {
             let error = refusal(refused, Operation::Campaign);
             let (text, remedy) = match error.kind() {
                 // It may succeed once there is room.
-                Kind::Unavailable => (error.to_string(), ["close some", "withdraw some", "open another"]),
+                ErrorKind::Unavailable => {
+                    (error.to_string(), ["close some", "withdraw some", "open another"])
+                }
                 // It can never succeed.
-                Kind::InvalidConfig => (error.to_string(), ["must", "at most", "start it under a new id"]),
-                Kind::Refused => (error.to_string(), ["remove some"; 3]),
+                ErrorKind::InvalidConfig => {
+                    (error.to_string(), ["must", "at most", "start it under a new id"])
+                }
+                ErrorKind::Refused => (error.to_string(), ["remove some"; 3]),
                 other => panic!("{refused:?}: {other:?}"),
             };
             assert!(

@@ -52,10 +52,15 @@ fn successors_go_on_from_the_checkpoint(output: &str) {
     }
 }
 
+/// Runs the demo, and checks both its charges and its checkpoints.
+async fn passes_with_checkpoints(billing: &mut Command) {
+    successors_go_on_from_the_checkpoint(&every_invoice_is_charged_once(billing).await);
+}
+
 #[cfg(feature = "raft")]
 #[tokio::test]
 async fn the_fence_keeps_late_charges_out() {
-    successors_go_on_from_the_checkpoint(&every_invoice_is_charged_once(&mut billing(&[])).await);
+    passes_with_checkpoints(&mut billing(&[])).await;
     let (code, output) = run(&mut billing(&["--no-fence"])).await;
     assert_eq!(code, Some(1), "{output}");
     assert!(output.matches("is charged twice").count() == 6, "{}\n{output}", error_in(&output));
@@ -72,10 +77,7 @@ async fn on_paxos() {
 async fn on_etcd() {
     if testkit::need::has(testkit::need::Tool::Etcd) {
         let etcd = testkit::etcd::Etcd::single().await.unwrap();
-        let output =
-            every_invoice_is_charged_once(&mut billing(&[&format!("etcd://{}?ttl=2s", etcd.authority())]))
-                .await;
-        successors_go_on_from_the_checkpoint(&output);
+        passes_with_checkpoints(&mut billing(&[&format!("etcd://{}?ttl=2s", etcd.authority())])).await;
     }
 }
 
@@ -84,9 +86,7 @@ async fn on_etcd() {
 async fn on_zookeeper() {
     if testkit::need::has(testkit::need::Tool::ZooKeeper) {
         let zk = testkit::zk::Zk::single().await.unwrap();
-        let output =
-            every_invoice_is_charged_once(&mut billing(&[&format!("zk://{}?ttl=4s", zk.authority())])).await;
-        successors_go_on_from_the_checkpoint(&output);
+        passes_with_checkpoints(&mut billing(&[&format!("zk://{}?ttl=4s", zk.authority())])).await;
     }
 }
 
@@ -96,9 +96,7 @@ async fn on_postgres_with_the_row_lock() {
     if testkit::need::has(testkit::need::Tool::Postgres) {
         let postgres = testkit::postgres::Postgres::start().await.unwrap();
         let url = format!("{}?ttl=2s", postgres.url());
-        let output =
-            every_invoice_is_charged_once(billing(&["--backend", "postgres"]).env("DATABASE_URL", url)).await;
-        successors_go_on_from_the_checkpoint(&output);
+        passes_with_checkpoints(billing(&["--backend", "postgres"]).env("DATABASE_URL", url)).await;
     }
 }
 

@@ -5,7 +5,8 @@ mod clients;
 
 use std::fmt;
 
-use election_core::{ElectionName, Error, FencingToken, Kind, Operation, Result};
+use election_core::backend::ErrorExt;
+use election_core::{ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 
 /// A token fence inside one SQL transaction: the check and the writes that follow commit together or not at all.
 ///
@@ -22,11 +23,11 @@ use election_core::{ElectionName, Error, FencingToken, Kind, Operation, Result};
 /// # Postgres
 /// The fence works at every isolation level. Its row stays locked until the transaction ends, so a successor waits for
 /// a write in progress. `check_token` ends the transactions of earlier leaders once they are five seconds old, and
-/// closes their connections. If its role may not, it fails with [`Kind::Timeout`], and the cause names the server process. A
+/// closes their connections. If its role may not, it fails with [`ErrorKind::Timeout`], and the cause names the server process. A
 /// transaction that must not be ended, such as a long migration's, executes [`CHECK_TOKEN`](Self::CHECK_TOKEN) itself.
 /// `check_token` waits five seconds for such a one, and then fails in the same way.
 ///
-/// Above READ COMMITTED, the successor may get a serialization failure ([`Kind::Timeout`]) and must retry its
+/// Above READ COMMITTED, the successor may get a serialization failure ([`ErrorKind::Timeout`]) and must retry its
 /// transaction.
 ///
 /// # MySQL
@@ -57,7 +58,7 @@ impl SqlFence<()> {
     /// transaction, if a higher token has been seen. Execute it first in the transaction.
     ///
     /// # Errors
-    /// [`Kind::InvalidConfig`] if the token does not fit into a `BIGINT`.
+    /// [`ErrorKind::InvalidConfig`] if the token does not fit into a `BIGINT`.
     pub fn postgres_sql(election: &ElectionName, token: FencingToken) -> Result<String> {
         let rejected = "RAISE 'a newer leader than token % has written: roll back and stop', _token USING ERRCODE = 'EL003'";
         Ok(postgres_block(election, to_column(token)?, rejected))
@@ -94,7 +95,7 @@ impl<T> fmt::Debug for SqlFence<T> {
 /// its epoch, which forms its high bits.
 fn to_column(token: FencingToken) -> Result<i64> {
     i64::try_from(token.get()).map_err(|_| {
-        Error::new(Kind::InvalidConfig, Operation::Fence).with_message(format!(
+        Error::new(ErrorKind::InvalidConfig, Operation::Fence).with_message(format!(
             "token {token} does not fit into an SQL BIGINT (at most {}): use a smaller epoch",
             i64::MAX
         ))

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::Duration;
 
-use election_core::{ElectionName, Kind, Result};
+use election_core::{ElectionName, ErrorKind, Result};
 use proptest::prelude::*;
 use rusqlite::{Connection, TransactionBehavior};
 
@@ -82,7 +82,7 @@ fn the_largest_token_is_stored_and_one_more_is_a_clear_error() {
     let tx = connection.transaction().unwrap();
     let mut fence = SqlFence::new(&tx);
     let error = fence.check_token(&name("billing"), token(most + 1)).unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig);
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
     assert!(error.to_string().contains("does not fit"), "{error}");
     fence.check_token(&name("billing"), token(most)).unwrap();
     assert_eq!(fence.highest(&name("billing")).unwrap(), Some(token(most)));
@@ -93,7 +93,7 @@ fn a_fence_without_its_table_or_with_a_locked_database_is_an_error_and_admits_no
     let mut bare = Connection::open_in_memory().unwrap();
     let tx = bare.transaction().unwrap();
     let error = SqlFence::new(&tx).check_token(&name("billing"), token(1)).unwrap_err();
-    assert_eq!(error.kind(), Kind::Unexpected);
+    assert_eq!(error.kind(), ErrorKind::Unexpected);
     assert!(error.to_string().contains("table"), "{error}");
 
     let dir = tempfile::tempdir().unwrap();
@@ -102,7 +102,7 @@ fn a_fence_without_its_table_or_with_a_locked_database_is_an_error_and_admits_no
     other.busy_timeout(Duration::ZERO).unwrap();
     let held = holder.transaction_with_behavior(TransactionBehavior::Immediate).unwrap();
     let error = write(&mut other, 1).unwrap_err();
-    assert_eq!(error.kind(), Kind::Timeout);
+    assert_eq!(error.kind(), ErrorKind::Timeout);
     assert!(error.is_retryable());
     drop(held);
     write(&mut other, 1).unwrap();

@@ -1,7 +1,7 @@
 //! The adapter for deadpool-postgres. See `docs/guide/postgres-client.md`.
 
 use deadpool_postgres::{ClientWrapper, Pool};
-use election::{BoxError, postgres::Adapter};
+use election::{error::BoxError, postgres::Adapter};
 
 pub struct Deadpool(pub Pool);
 

@@ -1,7 +1,7 @@
 //! The adapter for diesel-async. See `docs/guide/postgres-client.md`.
 
 use diesel_async::{AsyncConnection, AsyncPgConnection, RunQueryDsl};
-use election::{BoxError, postgres::Adapter};
+use election::{error::BoxError, postgres::Adapter};
 
 pub struct Diesel(pub String); // the URL
 

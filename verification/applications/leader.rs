@@ -2,8 +2,8 @@
 
 mod adapter;
 
-use election::LeadershipHandle;
-use election::postgres::{Config, PostgresCoordinator};
+use election::postgres::Config;
+use election::{Coordinator, LeadershipHandle};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -12,10 +12,12 @@ async fn main() -> anyhow::Result<()> {
     config.create = true;
     let work = async |leadership: LeadershipHandle| {
         println!("leading with token {}", leadership.token());
-        leadership.lost().await;
+        leadership.cancelled().await;
         anyhow::Ok(())
     };
-    let worker = PostgresCoordinator::connect(config).await?.spawn("report", work)?;
-    worker.stopping().await;
-    Ok(worker.shutdown().await?)
+    let coordinator = Coordinator::connect(config).await?;
+    let worker = coordinator.spawn("report", work)?;
+    worker.stopping_on_signal().await;
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }

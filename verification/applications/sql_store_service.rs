@@ -5,8 +5,8 @@ mod adapter;
 use std::time::Duration;
 
 use anyhow::Context;
-use election::LeadershipHandle;
-use election::store::{StoreCoordinator, check};
+use election::store::check;
+use election::{Coordinator, LeadershipHandle};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -18,10 +18,11 @@ async fn main() -> anyhow::Result<()> {
         return Ok(check(adapter::config(&url)).await?); // also call this from a test of your own
     }
 
-    let coordinator = StoreCoordinator::connect(adapter::config(&url)).await?;
+    let coordinator = Coordinator::connect(adapter::config(&url)).await?;
     let worker = coordinator.spawn("report", report)?;
-    worker.stopping().await; // or pass it to your server's graceful shutdown
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // or pass it to your server's graceful shutdown
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Runs each time that this process is elected.

@@ -4,13 +4,13 @@ mod adapter;
 
 use std::collections::BTreeSet;
 use std::process::Stdio;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election::schedule::Run;
-use election::store::StoreCoordinator;
-use election::{Candidate, Coordinator, CoordinatorExt, Kind, LeadershipHandle};
+use election::revoke::Revoker;
+use election::schedule::{Job, Run};
+use election::shards::ShardGroup;
+use election::{Candidate, Coordinator, ErrorKind, LeadershipHandle};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Command;
 use tokio::sync::mpsc::unbounded_channel;
@@ -19,7 +19,7 @@ use tokio::time::{sleep, timeout};
 const PATIENCE: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);
 
-type Pair = [Arc<dyn Coordinator>; 2];
+type Pair = [Coordinator; 2];
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -30,16 +30,19 @@ async fn main() -> Result<()> {
         return hold(&url).await;
     }
 
-    assert_eq!(connect(&url).await.unwrap_err().kind(), Kind::InvalidConfig, "without the table");
+    assert_eq!(connect(&url).await.unwrap_err().kind(), ErrorKind::InvalidConfig, "without the table");
     adapter::create_table(&url).await?;
     if url.starts_with("mysql:") {
-        assert_eq!(connect(&url.replace('@', "wrong@")).await.unwrap_err().kind(), Kind::PermissionDenied);
+        assert_eq!(
+            connect(&url.replace('@', "wrong@")).await.unwrap_err().kind(),
+            ErrorKind::PermissionDenied
+        );
     }
     let pair: Pair = [connect(&url).await?, connect(&url).await?];
     timeout(PATIENCE, transfer(&pair)).await.context("the transfer")??;
     timeout(PATIENCE, job(&pair)).await.context("the job")??;
     timeout(PATIENCE, shards(&pair)).await.context("the shards")??;
-    timeout(PATIENCE, end_session(&url, &*pair[0])).await.context("the end of a session")??;
+    timeout(PATIENCE, end_session(&url, &pair[0])).await.context("the end of a session")??;
     for coordinator in pair {
         coordinator.close().await?;
     }
@@ -47,11 +50,11 @@ async fn main() -> Result<()> {
 }
 
 /// No session expires while this program waits.
-async fn connect(url: &str) -> election::Result<Arc<StoreCoordinator>> {
+async fn connect(url: &str) -> election::Result<Coordinator> {
     let mut config = adapter::config(url);
     config.session.ttl = 2 * PATIENCE;
     config.poll = Some(POLL);
-    StoreCoordinator::connect(config).await
+    Coordinator::connect(config).await
 }
 
 /// The leadership moves by a transfer, and back by a resignation. The checkpoint goes with it.
@@ -59,16 +62,19 @@ async fn transfer(pair: &Pair) -> Result<()> {
     let (elected, mut leaders) = unbounded_channel();
     let start = |index: usize, id: &'static str| {
         let elected = elected.clone();
-        pair[index].spawn_with("moved", Candidate::new(id)?, move |leadership: LeadershipHandle| {
-            let elected = elected.clone();
-            async move {
-                let loaded = leadership.load_checkpoint().await?.value;
-                leadership.save_checkpoint(id).await?;
-                elected.send((format!("{id} loads {:?}", str::from_utf8(&loaded)?), leadership.token()))?;
-                leadership.lost().await;
-                anyhow::Ok(())
-            }
-        })
+        pair[index].worker("moved").candidate(Candidate::new(id)?).spawn(
+            move |leadership: LeadershipHandle| {
+                let elected = elected.clone();
+                async move {
+                    let loaded = leadership.load_checkpoint().await?.value;
+                    leadership.save_checkpoint(id).await?;
+                    elected
+                        .send((format!("{id} loads {:?}", str::from_utf8(&loaded)?), leadership.token()))?;
+                    leadership.cancelled().await;
+                    anyhow::Ok(())
+                }
+            },
+        )
     };
     let a = start(0, "a")?;
     let first = leaders.recv().await.unwrap();
@@ -92,7 +98,7 @@ async fn job(pair: &Pair) -> Result<()> {
     for (index, coordinator) in pair.iter().enumerate() {
         let ran = ran.clone();
         let work = move |run: Run| std::future::ready(ran.send((index, run.tick().to_string())));
-        workers.push(Some(coordinator.job("job", "@every 1s".parse()?)?.spawn(work)?));
+        workers.push(Some(Job::new(coordinator, "job", "@every 1s".parse()?)?.spawn(work)?));
     }
     let mut ticks = BTreeSet::new();
     while workers.iter().any(Option::is_some) {
@@ -107,24 +113,23 @@ async fn job(pair: &Pair) -> Result<()> {
 
 async fn shards(pair: &Pair) -> Result<()> {
     let start = |index: usize| {
-        let group = pair[index].shard_group("shards", 8)?.with_settling_time(Duration::from_secs(1));
-        group.spawn_with(
-            Candidate::new(format!("member-{index}"))?,
+        let group = ShardGroup::new(&pair[index], "shards", 8)?.with_settling_time(Duration::from_secs(1));
+        group.candidate(Candidate::new(format!("member-{index}"))?).spawn(
             |_, leadership: LeadershipHandle| async move {
-                leadership.lost().await;
+                leadership.cancelled().await;
                 anyhow::Ok(())
             },
         )
     };
     let (a, b) = (start(0)?, start(1)?);
-    until_shares(&*pair[0], &[4, 4]).await?;
+    until_shares(&pair[0], &[4, 4]).await?;
     a.shutdown().await?;
-    until_shares(&*pair[0], &[8]).await?;
+    until_shares(&pair[0], &[8]).await?;
     Ok(b.shutdown().await?)
 }
 
-async fn until_shares(coordinator: &dyn Coordinator, expected: &[usize]) -> Result<()> {
-    let group = coordinator.shard_group("shards", 8)?;
+async fn until_shares(coordinator: &Coordinator, expected: &[usize]) -> Result<()> {
+    let group = ShardGroup::new(coordinator, "shards", 8)?;
     loop {
         let mut owners: Vec<String> = group.owners().await?.into_iter().flatten().map(|it| it.id).collect();
         owners.sort();
@@ -136,13 +141,13 @@ async fn until_shares(coordinator: &dyn Coordinator, expected: &[usize]) -> Resu
 }
 
 /// A killed leader is replaced before its TTL has passed.
-async fn end_session(url: &str, coordinator: &dyn Coordinator) -> Result<()> {
+async fn end_session(url: &str, coordinator: &Coordinator) -> Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     let mut leader = command.args([url, "hold"]).stdout(Stdio::piped()).kill_on_drop(true).spawn()?;
     let session = BufReader::new(leader.stdout.take().unwrap()).lines().next_line().await?;
     leader.kill().await?;
     assert_eq!(coordinator.candidates("held").await?.len(), 1);
-    StoreCoordinator::revoker(adapter::config(url)).await?.end(&session.context("it did not lead")?).await?;
+    Revoker::new(adapter::config(url)).await?.end(&session.context("it did not lead")?).await?;
     Ok(coordinator.elector("held")?.campaign(Candidate::default()).await?.resign().await?)
 }
 

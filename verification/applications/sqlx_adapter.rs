@@ -1,6 +1,6 @@
 //! The adapter for sqlx 0.8. See `docs/guide/postgres-client.md`.
 
-use election::{BoxError, postgres::Adapter};
+use election::{error::BoxError, postgres::Adapter};
 use sqlx::{ConnectOptions, Connection, Executor, PgPool, Row, postgres::PgListener};
 
 pub struct Sqlx(pub PgPool);

@@ -5,8 +5,8 @@ mod adapter;
 use std::time::Duration;
 
 use anyhow::Context;
-use election::LeadershipHandle;
-use election::postgres::{Config, PostgresCoordinator, RecordFence};
+use election::postgres::{Config, RecordFence};
+use election::{Coordinator, LeadershipHandle};
 use sqlx::{Executor, PgPool};
 
 #[tokio::main]
@@ -16,10 +16,11 @@ async fn main() -> anyhow::Result<()> {
 
     let mut config = Config::default().with_client(adapter::Sqlx(pool.clone()));
     config.create = true; // creates the schema `election` if it is missing
-    let coordinator = PostgresCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let worker = coordinator.spawn("report", move |leadership| report(pool.clone(), leadership))?;
-    worker.stopping().await; // or pass it to your server's graceful shutdown
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // or pass it to your server's graceful shutdown
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Runs each time that this process is elected.

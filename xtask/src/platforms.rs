@@ -24,7 +24,7 @@ const ALL: &str = "--workspace --exclude testkit --exclude history --exclude sim
                    --all-targets --all-features";
 
 /// The demo and `elect` with the backends that need no server or only PostgreSQL, and the crates of those.
-const UNDER_WINE: &str = "-p election -p election-core -p election-embedded -p election-raft -p election-paxos \
+const UNDER_WINE: &str = "-p election -p election-core -p election-recipes -p election-conformance -p election-embedded -p election-raft -p election-paxos \
                           -p election-postgres -p examples -p elect \
                           --no-default-features --features elect/raft,examples/paxos,examples/postgres,examples/raft";
 

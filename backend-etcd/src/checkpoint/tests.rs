@@ -65,9 +65,9 @@ async fn the_server_refuses_a_save_once_the_record_is_gone_even_if_its_key_is_re
     let Some(fixture) = Fixture::new().await else { return };
     fixture.save(1, "first").await.unwrap();
     fixture.admin.delete(RECORD).await.unwrap();
-    assert_eq!(fixture.save(2, "second").await.unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(fixture.save(2, "second").await.unwrap_err().kind(), ErrorKind::NotLeader);
     fixture.admin.put(RECORD, b"").await.unwrap();
-    assert_eq!(fixture.save(3, "third").await.unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(fixture.save(3, "third").await.unwrap_err().kind(), ErrorKind::NotLeader);
     assert_eq!(fixture.load().await.unwrap().value, "first");
 }
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use election_core::{Kind, SessionOptions};
+use election_core::backend::SessionOptionsExt;
+use election_core::{ErrorKind, SessionOptions};
 use proptest::prelude::*;
 use testkit::config_strategies::{duration, url};
 
@@ -33,14 +34,14 @@ proptest! {
                 // Three attempts to open a session fit in the timeout.
                 prop_assert!(crate::session::open_attempt_timeout(&config) * 3 <= timeout);
             }
-            Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),
+            Err(error) => prop_assert_eq!(error.kind(), ErrorKind::InvalidConfig),
         }
     }
 
     #[test]
     fn parsing_never_panics(text in url("etcds?", PARAMETERS)) {
         if let Err(error) = text.parse::<Config>() {
-            prop_assert_eq!(error.kind(), Kind::InvalidConfig);
+            prop_assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         }
     }
 

@@ -1,7 +1,6 @@
-use election_core::Kind;
+use election_core::{Coordinator, ErrorKind};
 
 use super::*;
-use crate::EtcdCoordinator;
 
 #[test]
 fn the_defaults_are_valid_and_the_ttl_is_rounded_up_to_seconds() {
@@ -98,8 +97,8 @@ async fn url_errors_name_the_problem_and_hide_the_password() {
         ("etcd://:hunter2@h", "the user name is empty"),
         ("etcd://u:hunter2@h?x=hunter2", "unknown parameter \"x\""),
     ] {
-        let error = async { EtcdCoordinator::connect(url.parse()?).await }.await.unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig, "{url}");
+        let error = async { Coordinator::connect(url.parse::<Config>()?).await }.await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{url}");
         assert!(error.to_string().starts_with("etcd: "), "{url}: {error}");
         assert!(error.to_string().contains(says), "{url}: {error}");
         assert!(!format!("{error} {error:?}").contains("hunter2"), "{error:?}");

@@ -1,6 +1,7 @@
 //! Session tests, mostly renewals that fail partway on a real server.
 
 use election_core::Timing;
+use election_core::backend::TimingExt;
 use testkit::etcd::{Etcd, EtcdAdmin};
 use testkit::need::{self, Tool};
 
@@ -142,7 +143,7 @@ async fn a_new_lease_that_is_revoked_is_replaced() {
     fixture.session.switch_lease(lease);
     fixture.admin.revoke(lease).await.unwrap();
     let error = move_all(&fixture.servers, TTL, &fixture.records, lease).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::SessionLost);
+    assert_eq!(error.kind(), ErrorKind::SessionLost);
     replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
     assert_eq!(fixture.leases_of_records().await, [fixture.session.lease().0]);
 }

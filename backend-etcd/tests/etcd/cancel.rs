@@ -1,21 +1,17 @@
 //! Dropped futures and lost responses leave no record or lease behind.
 
 use anyhow::Result;
-use election_core::Coordinator;
-use testkit::proxy::{Direction, Proxy};
+use testkit::proxy::Direction;
 
 use crate::support::{
-    LONG_TIMEOUTS, connect, connect_to, log, records, renewed, single, spawn_campaign, win, within,
+    LONG_TIMEOUTS, connect, eventually, proxied, records, renewed, single, spawn_campaign, win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     // The TTL is so long that no renewal can clean up a leaked record.
-    let url = format!("etcd://{}?ttl=300s&timeout=30s", proxy.endpoint());
-    let coordinator = connect_to(&url).await?;
+    let (proxy, coordinator) = proxied(&etcd, "ttl=300s&timeout=30s").await?;
     let elector = coordinator.elector("billing")?;
     // Drop the campaign after the record is created and before the response arrives.
     proxy.sever_one_way(Direction::ToClient);
@@ -31,10 +27,7 @@ async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Res
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let url = format!("etcd://{}?ttl=10s&timeout=2s", proxy.endpoint());
-    let coordinator = connect_to(&url).await?;
+    let (proxy, coordinator) = proxied(&etcd, "ttl=10s&timeout=2s").await?;
     // Keep the session in use: an unused one is closed, and no new one can be opened while responses are blocked.
     let _busy = win(&coordinator, "other", "w-1").await?;
     let elector = coordinator.elector("billing")?;
@@ -56,9 +49,7 @@ async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resignation_succeeds_when_its_first_response_is_lost() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let url = format!("etcd://{}?ttl=60s&timeout=30s", proxy.endpoint());
-    let coordinator = connect_to(&url).await?;
+    let (proxy, coordinator) = proxied(&etcd, "ttl=60s&timeout=30s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     proxy.sever_one_way(Direction::ToClient);
     let resigning = tokio::spawn(leadership.resign());
@@ -79,10 +70,7 @@ async fn a_dropped_coordinator_leaves_no_lease() -> Result<()> {
     leadership.check().expect("a leadership holds the session");
     drop(leadership);
     let admin = etcd.admin().await?;
-    testkit::until("no lease", crate::support::TIMEOUT, || async {
-        Ok(admin.leases().await?.is_empty().then_some(()))
-    })
-    .await?;
+    eventually("no lease", async || Ok(admin.leases().await?.is_empty())).await?;
     records(&etcd, "/election/billing/", 0).await?;
     Ok(())
 }

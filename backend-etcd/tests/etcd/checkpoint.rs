@@ -1,10 +1,10 @@
 //! The checkpoint: its requests, lost responses, and keys that other programs have written.
 
 use anyhow::Result;
-use election_core::{Checkpoint, Coordinator, Kind};
-use testkit::proxy::{Direction, Proxy};
+use election_core::{Checkpoint, ErrorKind};
+use testkit::proxy::Direction;
 
-use crate::support::{LONG_TIMEOUTS, connect, connect_to, records, single, started, win, within};
+use crate::support::{LONG_TIMEOUTS, connect, proxied, records, single, started, win, within};
 
 const KEY: &str = "/election/.checkpoints/billing";
 
@@ -35,8 +35,7 @@ async fn a_save_is_one_request_and_one_commit() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_save_whose_response_is_lost_succeeds_and_is_written_once() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let coordinator = connect_to(&format!("etcd://{}?ttl=300s&timeout=30s", proxy.endpoint())).await?;
+    let (proxy, coordinator) = proxied(&etcd, "ttl=300s&timeout=30s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     leadership.load_checkpoint().await?;
     let admin = etcd.admin().await?;
@@ -82,7 +81,7 @@ async fn an_unreadable_checkpoint_is_an_error_and_foreign_keys_do_not_prevent_it
     admin.put("/election/billing/config", b"").await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let error = coordinator.checkpoint("billing").await.unwrap_err();
-    assert!(error.kind() == Kind::Unexpected && error.to_string().contains(KEY), "{error}");
+    assert!(error.kind() == ErrorKind::Unexpected && error.to_string().contains(KEY), "{error}");
     coordinator.remove_checkpoint("billing").await?;
     assert_eq!(coordinator.checkpoint("billing").await?, Checkpoint::default());
     Ok(())

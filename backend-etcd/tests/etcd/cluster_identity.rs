@@ -5,19 +5,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use election_core::{Coordinator, Kind, Loss};
-use election_etcd::EtcdCoordinator;
+use election_core::{Coordinator, ErrorKind, Loss};
 use testkit::WorkDir;
 use testkit::etcd::{Etcd, EtcdOptions};
-use testkit::need::{self, Tool};
 use testkit::proxy::{Direction, Proxy};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::support::{
-    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, connect_to, end, event, log, loss, single, three, win,
-    within,
+    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, connect_to, end, event, loss, single, start_with,
+    three, win, within,
 };
 
 /// Two separate single-server clusters.
@@ -34,7 +32,7 @@ async fn refusal(url: &str) -> Result<election_core::Error> {
     }
 }
 
-async fn refused_campaign(coordinator: &EtcdCoordinator) -> Result<election_core::Error> {
+async fn refused_campaign(coordinator: &Coordinator) -> Result<election_core::Error> {
     let elector = coordinator.elector("billing")?;
     testkit::until("a refusal", TIMEOUT, || async {
         match elector.campaign(candidate("w-1")).await {
@@ -57,14 +55,13 @@ async fn both_refuse([one, other]: [&str; 2], parameters: &str) -> Result<()> {
 
 fn names_both(error: &election_core::Error, servers: [&str; 2]) {
     println!("{error}");
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{error}");
     assert!(servers.iter().all(|server| error.to_string().contains(server)), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_in_one_url_are_refused() -> Result<()> {
     let Some(clusters) = two().await? else { return Ok(()) };
-    log();
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
     both_refuse([&one, &other], LONG_TIMEOUTS).await?;
     let slow = Proxy::to(&other).await?;
@@ -75,7 +72,6 @@ async fn two_clusters_in_one_url_are_refused() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn clusters_that_come_up_after_connecting_are_refused() -> Result<()> {
     let Some(clusters) = two().await? else { return Ok(()) };
-    log();
     let proxies =
         [Proxy::to(&clusters[0].endpoints()[0]).await?, Proxy::to(&clusters[1].endpoints()[0]).await?];
     for proxy in &proxies {
@@ -101,23 +97,19 @@ async fn clusters_that_come_up_after_connecting_are_refused() -> Result<()> {
 /// Servers that are started with default settings on two hosts get the same cluster id.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log();
-    let start = || {
-        let options = EtcdOptions::new()
+    let options = || {
+        EtcdOptions::new()
             .flag("--initial-advertise-peer-urls=http://localhost:2380")
             .flag("--initial-cluster=n0=http://localhost:2380")
-            .flag("--initial-cluster-token=etcd-cluster");
-        Etcd::start(options)
+            .flag("--initial-cluster-token=etcd-cluster")
     };
-    let clusters = [start().await?, start().await?];
+    let Some(first) = start_with(options()).await? else { return Ok(()) };
+    let clusters = [first, Etcd::start(options()).await?];
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
     both_refuse([&one, &other], LONG_TIMEOUTS).await?;
     // One server with two addresses is one cluster.
     let twice = format!("etcd://{one},{}", one.replace("127.0.0.1", "localhost"));
-    win(&*connect_to(&twice).await?, "billing", "w-1").await?.resign().await?;
+    win(&connect_to(&twice).await?, "billing", "w-1").await?.resign().await?;
     Ok(())
 }
 
@@ -126,7 +118,6 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_another_member_is_refused() -> Result<()> {
     let Some(production) = three().await? else { return Ok(()) };
-    log();
     // While the copy starts, it connects to its former peers. If it reaches their leader, it follows it and soon dies.
     for server in 0..3 {
         production.kill(server)?;
@@ -145,7 +136,6 @@ async fn a_copy_of_another_member_is_refused() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<()> {
     let Some(clusters) = two().await? else { return Ok(()) };
-    log();
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
     let url = format!("etcd://{one},{other}?ttl=60s&timeout=6s");
     clusters[1].pause(0)?;
@@ -208,7 +198,6 @@ impl SwitchableProxy {
 #[tokio::test(flavor = "multi_thread")]
 async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()> {
     let Some([old, new]) = two().await? else { return Ok(()) };
-    log();
     let address = SwitchableProxy::of(&old.endpoints()[0]).await?;
     let coordinator = connect_to(&format!("etcd://{}?ttl=60s", address.name)).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;

@@ -1,7 +1,7 @@
 //! `etcdctl elect` and our candidates share an election.
 
 use anyhow::Result;
-use election_core::{CandidateStatus, Coordinator};
+use election_core::CandidateStatus;
 use testkit::interop::{Elect, Listen};
 use testkit::need::{self, Tool};
 

@@ -1,7 +1,6 @@
 //! The leaders of many elections, and the watch on a queue.
 
 use anyhow::{Context, Result};
-use election_core::Coordinator;
 use futures::StreamExt;
 use futures::future::try_join_all;
 

@@ -3,14 +3,12 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use election_core::{Coordinator, Kind, Loss};
+use election_core::{ErrorKind, Loss};
 use election_etcd::RecordFence;
-use testkit::proxy::{Direction, Proxy};
+use testkit::proxy::Direction;
 use tokio::time::Instant;
 
-use crate::support::{
-    LONG_TIMEOUTS, connect, connect_to, loss, records, single, spawn_campaign, win, within,
-};
+use crate::support::{LONG_TIMEOUTS, connect, loss, proxied, records, single, spawn_campaign, win, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
@@ -28,7 +26,7 @@ async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
         assert_eq!(loss(&leadership).await?, Loss::Deposed);
         println!("deposed after {:?} at the age of {age} ms", start.elapsed());
         worst = worst.max(start.elapsed());
-        assert_eq!(leadership.resign().await.unwrap_err().kind(), Kind::NotLeader);
+        assert_eq!(leadership.resign().await.unwrap_err().kind(), ErrorKind::NotLeader);
     }
     // The watch must have detected it: the next renewal is 20 s away.
     assert!(worst < Duration::from_secs(5), "TIMING: {worst:?}");
@@ -50,7 +48,7 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
     leader.resign().await?;
     for waiter in waiters {
         let error = within(waiter).await??.unwrap_err();
-        assert_eq!(error.kind(), Kind::SessionLost, "{error}");
+        assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
     }
     // The lost session is replaced.
     win(&other, "billing", "anew").await?.resign().await?;
@@ -68,7 +66,7 @@ async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()
     let key = records(&etcd, "/election/billing/", 2).await?.remove(0).key;
     etcd.admin().await?.delete(&key).await?;
     // This holds whether or not the loss has been noticed yet.
-    assert_eq!(leader.resign().await.unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(leader.resign().await.unwrap_err().kind(), ErrorKind::NotLeader);
     let next = within(waiter).await???;
     // If the old leader wrongly deleted its successor's record in the background, it would do so within this time.
     tokio::time::sleep(Duration::from_millis(100)).await;
@@ -102,8 +100,8 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     loss(&leadership).await?;
     let refused =
         fence.commit(write("three")).await.expect_err("SAFETY BROKEN: a past leader's write was accepted");
-    assert_eq!(refused.kind(), Kind::NotLeader);
-    assert_eq!(RecordFence::new(&leadership).unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(refused.kind(), ErrorKind::NotLeader);
+    assert_eq!(RecordFence::new(&leadership).unwrap_err().kind(), ErrorKind::NotLeader);
     Ok(())
 }
 
@@ -111,9 +109,7 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
 async fn a_fenced_write_with_a_lost_response_reports_an_unknown_outcome() -> Result<()> {
     use election_etcd::etcd_client::TxnOp;
     let Some(etcd) = single().await? else { return Ok(()) };
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let url = format!("etcd://{}?ttl=60s&timeout=30s", proxy.endpoint());
-    let coordinator = connect_to(&url).await?;
+    let (proxy, coordinator) = proxied(&etcd, "ttl=60s&timeout=30s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let key = records(&etcd, "/election/billing/", 1).await?.remove(0).key;
     let admin = etcd.admin().await?;
@@ -129,7 +125,7 @@ async fn a_fenced_write_with_a_lost_response_reports_an_unknown_outcome() -> Res
     let (outcome, done) = within(async { tokio::join!(fenced, meanwhile) }).await?;
     done?;
     let error = outcome.unwrap_err();
-    assert_eq!(error.kind(), Kind::Timeout, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Timeout, "{error}");
     assert!(error.to_string().contains("may have been written"), "{error}");
     Ok(())
 }

@@ -3,14 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::{Candidate, Coordinator, Kind, LeaderEvent, MAX_VALUE_BYTES};
+use election_core::{Candidate, ErrorKind, LeaderEvent, MAX_VALUE_BYTES};
 use futures::StreamExt;
-use testkit::proxy::Proxy;
 use tokio::time::Instant;
 
 use crate::support::{
-    TIMEOUT, calls, connect, connect_to, event, event_where, log, records, renewed, single, spawn_campaign,
-    started, win, within,
+    calls, connect, event, event_where, eventually, proxied, records, renewed, sees_leader, single,
+    spawn_campaign, started, win, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -33,8 +32,7 @@ async fn a_hundred_observers_cost_no_request_per_change() -> Result<()> {
         let leadership = win(&coordinator, "billing", "w-1").await?;
         let start = Instant::now();
         for events in &mut observers {
-            let seen = |event: &LeaderEvent| event.leader().is_some_and(|l| l.token == leadership.token());
-            event_where(events, seen).await?;
+            sees_leader(events, &leadership).await?;
         }
         println!("round {round}: the last of 100 observers after {:?}", start.elapsed());
         leadership.resign().await?;
@@ -65,8 +63,7 @@ async fn compaction_every_few_milliseconds_loses_nothing() -> Result<()> {
         records(&etcd, "/election/billing/", 2).await?;
         leadership.resign().await?;
         leadership = within(waiter).await???;
-        let token = leadership.token();
-        event_where(&mut events, |event| event.leader().is_some_and(|l| l.token == token)).await?;
+        sees_leader(&mut events, &leadership).await?;
     }
     compactions.abort();
     leadership.resign().await?;
@@ -77,15 +74,13 @@ async fn compaction_every_few_milliseconds_loses_nothing() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let observing = connect_to(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
+    let (proxy, observing) = proxied(&etcd, "ttl=60s").await?;
     // The TTL is so long that no renewal rewrites the record and thereby reports the missed change.
     let coordinator = connect(&etcd, "ttl=300s").await?;
     let mut leader = win(&coordinator, "billing", "w").await?;
     let mut events = observing.elector("billing")?.observe();
     for round in 0..5 {
-        let token = leader.token();
-        event_where(&mut events, |event| event.leader().is_some_and(|l| l.token == token)).await?;
+        sees_leader(&mut events, &leader).await?;
         proxy.cut().await?;
         event_where(&mut events, |event| matches!(event, LeaderEvent::Disconnected { .. })).await?;
         // After the compaction, no watch can report this change.
@@ -94,8 +89,7 @@ async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()>
         etcd.admin().await?.compact().await?;
         proxy.heal().await?;
     }
-    let token = leader.token();
-    event_where(&mut events, |event| event.leader().is_some_and(|l| l.token == token)).await?;
+    sees_leader(&mut events, &leader).await?;
     Ok(())
 }
 
@@ -173,7 +167,7 @@ async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
     assert_eq!(event(&mut events).await?.leader().unwrap().id, "first");
     // Both records are deleted in one revision.
     etcd.admin().await?.revoke(queue[0].session).await?;
-    assert_eq!(within(second).await??.unwrap_err().kind(), Kind::SessionLost);
+    assert_eq!(within(second).await??.unwrap_err().kind(), ErrorKind::SessionLost);
     let last = within(last).await???;
     assert_eq!(event(&mut events).await?.leader().unwrap().token, last.token());
     Ok(())
@@ -182,9 +176,7 @@ async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let observing = connect_to(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
+    let (proxy, observing) = proxied(&etcd, "ttl=60s").await?;
     let mut events = observing.elector("billing")?.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     let admin = etcd.admin().await?;
@@ -224,10 +216,7 @@ async fn a_renewal_that_rewrites_many_large_records_breaks_no_stream() -> Result
         let elector = elector.clone();
         tokio::spawn(async move { elector.campaign(candidate).await });
     }
-    testkit::until("all to be in the queue", TIMEOUT, || async {
-        Ok((admin.revision().await? >= joined).then_some(()))
-    })
-    .await?;
+    eventually("all to be in the queue", async || Ok(admin.revision().await? >= joined)).await?;
     let before = started(&etcd, "Watch").await?;
     renewed(&leadership).await?;
     // This event comes after all events of the renewal.

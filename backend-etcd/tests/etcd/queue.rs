@@ -4,12 +4,12 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use anyhow::Result;
-use election_core::{Coordinator, LeaderEvent};
-use testkit::proxy::{Direction, Proxy};
+use election_core::LeaderEvent;
+use testkit::proxy::Direction;
 use tokio::time::Instant;
 
 use crate::support::{
-    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, connect_to, event, records, requests, single,
+    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, event, proxied, records, requests, single,
     spawn_campaign, watches, win, within,
 };
 
@@ -75,8 +75,7 @@ async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() ->
     let Some(etcd) = single().await? else { return Ok(()) };
     let first = connect(&etcd, "ttl=60s").await?;
     // The second candidate's watch request arrives 10 ms after its join was answered.
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let second = connect_to(&format!("etcd://{}?ttl=60s", proxy.endpoint())).await?;
+    let (proxy, second) = proxied(&etcd, "ttl=60s").await?;
     proxy.delay(Direction::ToServer, Duration::from_millis(10));
     let admin = etcd.admin().await?;
     // Keep both sessions open, so that the watches on their mailboxes start, and catch up, only once.

@@ -4,13 +4,12 @@ use std::time::Duration;
 
 use anyhow::Result;
 use election_core::clock::{BootClock, Clock};
-use election_core::{Coordinator, LeaderEvent, Loss};
-use testkit::etcd::{Etcd, EtcdOptions};
-use testkit::need::{self, Tool};
+use election_core::{LeaderEvent, Loss};
+use testkit::etcd::EtcdOptions;
 
 use crate::support::{
-    connect, connect_to, cycle, event_where, log, loss, records, renewed, single, spawn_campaign, two_leases,
-    win, within,
+    connect, cycle, event_where, loss, proxied, records, renewed, single, spawn_campaign, start_with,
+    two_leases, win, win_many, within,
 };
 
 /// A grant needs a quorum. A keep-alive does not: a deposed server answers it too.
@@ -31,10 +30,7 @@ async fn a_renewal_moves_the_record_to_a_new_lease() -> Result<()> {
 async fn a_session_outlives_its_ttl() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=5s").await?;
-    let mut held = Vec::new();
-    for election in 0..5 {
-        held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
-    }
+    let mut held = win_many(&coordinator, 5).await?;
     let elector = coordinator.elector("e-0")?;
     let waiter = spawn_campaign(&elector, "waiter");
     let tokens: Vec<_> = held.iter().map(|leadership| leadership.token()).collect();
@@ -61,10 +57,7 @@ async fn a_session_outlives_its_ttl() -> Result<()> {
 async fn a_deleted_record_does_not_affect_other_elections() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=5s").await?;
-    let mut held = Vec::new();
-    for election in 0..3 {
-        held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
-    }
+    let held = win_many(&coordinator, 3).await?;
     let key = records(&etcd, "/election/e-1/", 1).await?.remove(0).key;
     etcd.admin().await?.delete(&key).await?;
     assert_eq!(loss(&held[1]).await?, Loss::Deposed);
@@ -155,12 +148,9 @@ fn work_that_blocks_every_thread_costs_no_leadership() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
     // The lease is replaced three times per second. A record that is being deleted stays on the lease that is
     // revoked.
-    let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
+    let Some(etcd) = start_with(EtcdOptions::new().fast()).await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=1s&timeout=5s").await?;
     let keep = win(&coordinator, "held", "w-1").await?;
     let end = tokio::time::Instant::now() + Duration::from_secs(4);
@@ -184,14 +174,9 @@ async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resignation_when_the_session_turns_idle_is_confirmed() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log();
     // Delay the requests, so that renewals fall due while the only record is being deleted.
-    let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
-    let proxy = testkit::proxy::Proxy::to(&etcd.endpoints()[0]).await?;
-    let coordinator = connect_to(&format!("etcd://{}?ttl=1s", proxy.endpoint())).await?;
+    let Some(etcd) = start_with(EtcdOptions::new().fast()).await? else { return Ok(()) };
+    let (proxy, coordinator) = proxied(&etcd, "ttl=1s").await?;
     proxy.delay(testkit::proxy::Direction::ToServer, Duration::from_millis(60));
     let elector = coordinator.elector("billing")?;
     let mut confirmed = 0;

@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::{Coordinator, ElectorExt, Kind, LeaderEvent};
+use election_core::{ElectorExt, ErrorKind, LeaderEvent};
 use election_etcd::etcd_client::Client;
-use testkit::etcd::{Etcd, EtcdOptions};
-use testkit::need::{self, Tool};
+use testkit::etcd::EtcdOptions;
 use testkit::proxy::Proxy;
 use tokio::io::{AsyncWriteExt, copy, sink};
 use tokio::net::TcpListener;
@@ -16,8 +15,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::support::{
-    TIMEOUT, candidate, connect, connect_to, event, event_where, log, records, renewed, single,
-    spawn_campaign, three, win, within,
+    TIMEOUT, candidate, connect, connect_to, event, event_where, eventually, log, records, renewed, single,
+    spawn_campaign, start_with, three, win, win_many, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -30,7 +29,7 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() -> Result<()> {
         assert_eq!(coordinator.session_id(), None);
         let error = coordinator.elector("billing")?.campaign(candidate("w-1")).await.unwrap_err();
         println!("{error}");
-        assert!(matches!(error.kind(), Kind::Unavailable | Kind::Timeout), "{error}");
+        assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout), "{error}");
         for host in host.split(',') {
             assert!(error.to_string().contains(host), "{error}");
         }
@@ -42,7 +41,6 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_that_comes_up_later_is_used() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     proxy.cut().await?;
     let coordinator = connect_to(&format!("etcd://{}?timeout=1s", proxy.endpoint())).await?;
@@ -50,7 +48,7 @@ async fn a_service_that_comes_up_later_is_used() -> Result<()> {
     let mut events = elector.observe();
     assert!(matches!(event(&mut events).await?, LeaderEvent::Disconnected { .. }));
     let leading =
-        tokio::spawn(async move { elector.lead(candidate("w-1"), async |it| it.lost().await).await });
+        tokio::spawn(async move { elector.lead(candidate("w-1"), async |it| it.ended().await).await });
     // Let some campaigns fail first.
     tokio::time::sleep(Duration::from_secs(3)).await;
     proxy.heal().await?;
@@ -90,7 +88,6 @@ async fn http_server(status: u16, grpc_status: Option<u16>) -> Result<(String, A
 #[tokio::test(flavor = "multi_thread")]
 async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
     for status in [403, 404, 500] {
         let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
         let (wrong, answers) = http_server(status, None).await?;
@@ -122,7 +119,6 @@ async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
 async fn the_refusal_of_one_endpoint_is_not_fatal_while_the_other_is_away() -> Result<()> {
     const PERMISSION_DENIED: u16 = 7;
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let (refusing, answers) = http_server(200, Some(PERMISSION_DENIED)).await?;
     let leader = connect(&etcd, "ttl=10s").await?;
@@ -136,15 +132,9 @@ async fn the_refusal_of_one_endpoint_is_not_fatal_while_the_other_is_away() -> R
     }
     records(&etcd, "/election/billing/", 9).await?;
     proxy.cut().await?;
-    testkit::until("the end of the session", TIMEOUT, || async {
-        Ok(coordinator.session_id().is_none().then_some(()))
-    })
-    .await?;
+    eventually("the end of the session", async || Ok(coordinator.session_id().is_none())).await?;
     let before = answers.load(SeqCst);
-    testkit::until("more refusals", TIMEOUT, || async {
-        Ok((answers.load(SeqCst) > before + 20).then_some(()))
-    })
-    .await?;
+    eventually("more refusals", async || Ok(answers.load(SeqCst) > before + 20)).await?;
     proxy.heal().await?;
     leadership.resign().await?;
     within(waiters.join_all()).await?.into_iter().try_for_each(|led| Ok(led?))
@@ -191,11 +181,10 @@ async fn a_leadership_survives_the_removal_of_a_member() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_database_is_reported_with_advice() -> Result<()> {
-    if !need::has(Tool::Etcd) {
+    let options = EtcdOptions::new().flag("--quota-backend-bytes=1");
+    let Some(etcd) = start_with(options).await? else {
         return Ok(());
-    }
-    log();
-    let etcd = Etcd::start(EtcdOptions::new().flag("--quota-backend-bytes=1")).await?;
+    };
     let coordinator = connect(&etcd, "timeout=5s").await?;
     let error = coordinator.elector("billing")?.campaign(candidate("w-1")).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("compact, defragment"), "{error}");
@@ -240,10 +229,7 @@ async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
     // The waiter's first requests may still be in flight when the server dies, and must outlast etcd's election.
     let coordinator = connect(&etcd, "ttl=10s&timeout=9s").await?;
-    let mut held = Vec::new();
-    for election in 0..10 {
-        held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
-    }
+    let mut held = win_many(&coordinator, 10).await?;
     let waiter = spawn_campaign(&coordinator.elector("e-0")?, "waiter");
     records(&etcd, "/election/e-0/", 2).await?;
     etcd.kill(etcd.leader().await?)?;

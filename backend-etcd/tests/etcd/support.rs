@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use election_core::{Candidate, Coordinator, Elector, Error, LeaderEvent, LeaderEvents, Leadership, Loss};
-use election_etcd::EtcdCoordinator;
+use election_etcd::Config;
 use futures::StreamExt;
-use testkit::etcd::Etcd;
+use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::need::{self, Tool};
+use testkit::proxy::Proxy;
 
 /// The timeout for anything that a test waits for. It is far above the expected duration.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -23,20 +24,20 @@ pub(crate) fn log() {
     let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
 }
 
-/// Starts one server. Returns `None` if etcd is not installed, which is a failure in CI.
+/// Starts servers, and the [`log`]. Returns `None` if etcd is not installed, which is a failure in CI.
+pub(crate) async fn start_with(options: EtcdOptions) -> Result<Option<Etcd>> {
+    log();
+    Ok(if need::has(Tool::Etcd) { Some(Etcd::start(options).await?) } else { None })
+}
+
+/// Like [`start_with`], for one server with default settings.
 pub(crate) async fn single() -> Result<Option<Etcd>> {
-    if !need::has(Tool::Etcd) {
-        return Ok(None);
-    }
-    Ok(Some(Etcd::single().await?))
+    start_with(EtcdOptions::new()).await
 }
 
 /// Like [`single`], with three servers.
 pub(crate) async fn three() -> Result<Option<Etcd>> {
-    if !need::has(Tool::Etcd) {
-        return Ok(None);
-    }
-    Ok(Some(Etcd::three().await?))
+    start_with(EtcdOptions::new().nodes(3)).await
 }
 
 /// The URL of all servers.
@@ -44,13 +45,19 @@ pub(crate) fn url(etcd: &Etcd, parameters: &str) -> String {
     format!("etcd://{}?{parameters}", etcd.endpoints().join(","))
 }
 
-pub(crate) async fn connect(etcd: &Etcd, parameters: &str) -> Result<Arc<EtcdCoordinator>> {
-    log();
+pub(crate) async fn connect(etcd: &Etcd, parameters: &str) -> Result<Coordinator> {
     Ok(connect_to(&url(etcd, parameters)).await?)
 }
 
-pub(crate) async fn connect_to(url: &str) -> election_core::Result<Arc<EtcdCoordinator>> {
-    EtcdCoordinator::connect(url.parse()?).await
+/// Connects to the first server through a new proxy.
+pub(crate) async fn proxied(etcd: &Etcd, parameters: &str) -> Result<(Proxy, Coordinator)> {
+    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
+    let coordinator = connect_to(&format!("etcd://{}?{parameters}", proxy.endpoint())).await?;
+    Ok((proxy, coordinator))
+}
+
+pub(crate) async fn connect_to(url: &str) -> election_core::Result<Coordinator> {
+    Coordinator::connect(url.parse::<Config>()?).await
 }
 
 pub(crate) fn candidate(id: &str) -> Candidate {
@@ -58,9 +65,18 @@ pub(crate) fn candidate(id: &str) -> Candidate {
 }
 
 /// Campaigns, with a timeout.
-pub(crate) async fn win(coordinator: &EtcdCoordinator, election: &str, id: &str) -> Result<Leadership> {
+pub(crate) async fn win(coordinator: &Coordinator, election: &str, id: &str) -> Result<Leadership> {
     let elector = coordinator.elector(election)?;
     Ok(within(elector.campaign(candidate(id))).await??)
+}
+
+/// Wins the elections `e-0`, `e-1` and so on.
+pub(crate) async fn win_many(coordinator: &Coordinator, count: usize) -> Result<Vec<Leadership>> {
+    let mut held = Vec::new();
+    for election in 0..count {
+        held.push(win(coordinator, &format!("e-{election}"), "w-1").await?);
+    }
+    Ok(held)
 }
 
 /// Campaigns and resigns, and returns whether both were confirmed. A lost session is not an error: a busy machine may
@@ -89,6 +105,16 @@ pub(crate) fn spawn_campaign(
 
 pub(crate) async fn within<F: Future>(future: F) -> Result<F::Output> {
     testkit::within("a future", TIMEOUT, future).await
+}
+
+/// Polls `condition` until it holds.
+pub(crate) async fn eventually(what: &str, condition: impl AsyncFn() -> Result<bool>) -> Result<()> {
+    testkit::until(what, TIMEOUT, || async { Ok(condition().await?.then_some(())) }).await
+}
+
+/// Waits until the election `billing` has a leader and one waiting candidate.
+pub(crate) async fn one_waits(coordinator: &Coordinator) -> Result<()> {
+    eventually("the waiter's record", async || Ok(coordinator.candidates("billing").await?.len() == 2)).await
 }
 
 /// Waits until there are exactly `count` records under a prefix.
@@ -132,15 +158,12 @@ pub(crate) async fn watches(etcd: &Etcd, count: f64) -> Result<()> {
 
 /// Waits until there are at most two leases: the current one, and one that is being revoked.
 pub(crate) async fn two_leases(etcd: &Etcd) -> Result<()> {
-    testkit::until("two leases at most", TIMEOUT, || async {
-        Ok((etcd.admin().await?.leases().await?.len() <= 2).then_some(()))
-    })
-    .await
+    eventually("two leases at most", async || Ok(etcd.admin().await?.leases().await?.len() <= 2)).await
 }
 
 /// Waits until a leadership is lost, and returns the reason.
 pub(crate) async fn loss(leadership: &Leadership) -> Result<Loss> {
-    within(leadership.lost()).await
+    within(leadership.ended()).await
 }
 
 /// Waits until a renewal that started after this call is proven. That is the second one, because one may be in
@@ -148,10 +171,7 @@ pub(crate) async fn loss(leadership: &Leadership) -> Result<Loss> {
 pub(crate) async fn renewed(leadership: &Leadership) -> Result<()> {
     for _ in 0..2 {
         let before = leadership.valid_until()?;
-        testkit::until("a renewal", TIMEOUT, || async {
-            Ok((leadership.valid_until()? > before).then_some(()))
-        })
-        .await?;
+        eventually("a renewal", async || Ok(leadership.valid_until()? > before)).await?;
     }
     Ok(())
 }
@@ -169,6 +189,12 @@ pub(crate) async fn end(events: &mut LeaderEvents) -> Result<Error> {
             Err(error) => return Ok(error),
         }
     }
+}
+
+/// Waits for the event that names this leader, and skips the others.
+pub(crate) async fn sees_leader(events: &mut LeaderEvents, leader: &Leadership) -> Result<()> {
+    let token = leader.token();
+    event_where(events, |event| event.leader().is_some_and(|seen| seen.token == token)).await.map(drop)
 }
 
 /// Waits for an event that satisfies a condition, and skips the others.

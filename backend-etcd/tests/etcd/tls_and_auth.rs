@@ -3,13 +3,12 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::{Coordinator, Credential, Elector, Error, Kind, LeaderEvent, Loss, TlsOptions};
+use election_core::{Coordinator, Credential, Error, ErrorKind, LeaderEvent, Loss, TlsOptions};
+use election_etcd::Config;
 use election_etcd::etcd_client::{Client, ConnectOptions, Permission, RoleRevokePermissionOptions};
-use election_etcd::{Config, EtcdCoordinator};
 use futures::StreamExt;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use testkit::WorkDir;
@@ -21,36 +20,31 @@ use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
 
 use crate::support::{
-    LONG_TIMEOUTS, TIMEOUT, candidate, connect_to, end, event, event_where, log, loss, renewed, single,
-    spawn_campaign, started, watches, win, within,
+    LONG_TIMEOUTS, TIMEOUT, candidate, connect_to, end, event, event_where, loss, one_waits, renewed, single,
+    spawn_campaign, start_with, started, watches, win, win_many, within,
 };
+
+/// The URL parameters with which a client trusts `ca`, and presents the certificate of `client`.
+fn tls_files(ca: &Path, client: &Certificates) -> String {
+    let (cert, key) = (client.client_certificate(), client.client_key());
+    format!("ca={}&cert={}&key={}", ca.display(), cert.display(), key.display())
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mutual_tls() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log();
     let certificates = Certificates::new("worker")?;
-    let etcd = Etcd::start(EtcdOptions::new().tls(&certificates)).await?;
+    let Some(etcd) = start_with(EtcdOptions::new().tls(&certificates)).await? else { return Ok(()) };
     let host = &etcd.endpoints()[0];
-    let files = |ca: &Certificates, client: &Certificates| {
-        format!(
-            "ca={}&cert={}&key={}",
-            ca.authority().display(),
-            client.client_certificate().display(),
-            client.client_key().display()
-        )
-    };
-    let coordinator = connect_to(&format!("etcds://{host}?{}", files(&certificates, &certificates))).await?;
+    let files = tls_files(&certificates.authority(), &certificates);
+    let coordinator = connect_to(&format!("etcds://{host}?{files}")).await?;
     win(&coordinator, "billing", "w-1").await?.resign().await?;
     let untrusted = Certificates::new("stranger")?;
     let refused = [
         // The wrong CA; a client certificate that the server does not trust; the wrong server name; no client
         // certificate.
-        format!("etcds://{host}?{}", files(&untrusted, &certificates)),
-        format!("etcds://{host}?{}", files(&certificates, &untrusted)),
-        format!("etcds://{host}?{}&domain=example.org", files(&certificates, &certificates)),
+        format!("etcds://{host}?{}", tls_files(&untrusted.authority(), &certificates)),
+        format!("etcds://{host}?{}", tls_files(&certificates.authority(), &untrusted)),
+        format!("etcds://{host}?{files}&domain=example.org"),
         format!("etcds://{host}?ca={}", certificates.authority().display()),
     ];
     for url in refused {
@@ -58,10 +52,10 @@ async fn mutual_tls() -> Result<()> {
         let attempt = || async { Ok(within(connect_to(&url)).await?.err()) };
         let error = testkit::until("a refusal", Duration::from_secs(30), attempt).await?;
         println!("{error}");
-        assert_eq!(error.kind(), Kind::PermissionDenied, "{url}: {error}");
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{url}: {error}");
     }
     let missing = connect_to(&format!("etcds://{host}?ca=/nowhere.pem")).await.unwrap_err();
-    assert_eq!(missing.kind(), Kind::InvalidConfig);
+    assert_eq!(missing.kind(), ErrorKind::InvalidConfig);
     assert!(missing.to_string().contains("/nowhere.pem"), "{missing}");
     let cert = certificates.client_certificate().display().to_string();
     let key = untrusted.client_key().display().to_string();
@@ -73,11 +67,10 @@ async fn mutual_tls() -> Result<()> {
         let url = format!("etcds://{host}?ca={}&{identity}", certificates.authority().display());
         let error = connect_to(&url).await.unwrap_err();
         println!("{error}");
-        assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains(&says), "{error}");
+        assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains(&says), "{error}");
     }
     // Plain text on a TLS port, and the reverse.
     let Some(plain) = single().await? else { return Ok(()) };
-    let files = files(&certificates, &certificates);
     for url in
         [format!("etcd://{host}?timeout=5s"), format!("etcds://{}?timeout=5s&{files}", plain.endpoints()[0])]
     {
@@ -110,10 +103,6 @@ fn expired(folder: &Path, others: &Certificates) -> Result<[PathBuf; 3]> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log();
     let certificates = Certificates::new("worker")?;
     let folder = WorkDir::new("expired-")?;
     let [certificate, key, ca] = expired(folder.path(), &certificates)?;
@@ -122,10 +111,8 @@ async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result
         .tls(&certificates)
         .flag_of(0, format!("--cert-file={}", certificate.display()))
         .flag_of(0, format!("--key-file={}", key.display()));
-    let etcd = Etcd::start(options).await?;
-    let cert = certificates.client_certificate();
-    let key = certificates.client_key();
-    let files = format!("ca={}&cert={}&key={}", ca.display(), cert.display(), key.display());
+    let Some(etcd) = start_with(options).await? else { return Ok(()) };
+    let files = tls_files(&ca, &certificates);
     let all = connect_to(&format!("etcds://{}?{files}", etcd.authority())).await?;
     win(&all, "billing", "w-1").await?.resign().await?;
     let one = &etcd.endpoints()[0];
@@ -144,18 +131,12 @@ async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observation_ends_when_the_servers_certificate_expires() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log();
     let certificates = Certificates::new("worker")?;
     let folder = WorkDir::new("expired-")?;
     let [certificate, key, ca] = expired(folder.path(), &certificates)?;
-    let etcd = Etcd::start(EtcdOptions::new().tls(&certificates)).await?;
+    let Some(etcd) = start_with(EtcdOptions::new().tls(&certificates)).await? else { return Ok(()) };
     let endpoint = &etcd.endpoints()[0];
-    let cert = certificates.client_certificate();
-    let client_key = certificates.client_key();
-    let files = format!("ca={}&cert={}&key={}", ca.display(), cert.display(), client_key.display());
+    let files = tls_files(&ca, &certificates);
     let url = format!("etcds://{endpoint}?{files}");
     let coordinator = connect_to(&url).await?;
     let mut events = coordinator.elector("billing")?.observe();
@@ -174,7 +155,6 @@ async fn an_observation_ends_when_the_servers_certificate_expires() -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_and_permissions() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
     let admin = etcd.admin().await?;
     admin.add_user("worker", "s3cret+", "/election/").await?;
     admin.add_user("narrow", "s3cret", "/elsewhere/").await?;
@@ -196,16 +176,16 @@ async fn passwords_and_permissions() -> Result<()> {
         });
         let error = error.await?.unwrap_err();
         println!("{error}");
-        assert_eq!(error.kind(), Kind::PermissionDenied, "{user}: {error}");
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{user}: {error}");
         assert!(!format!("{error} {error:?}").contains("wrong"), "{error:?}");
     }
 
     let narrow = connect_to(&format!("etcd://narrow:s3cret@{host}?ttl=2s")).await?;
     let elector = narrow.elector("billing")?;
     let error = within(elector.campaign(candidate("w-1"))).await?.unwrap_err();
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     let seen = tokio::time::timeout(TIMEOUT, elector.observe().next()).await?.unwrap();
-    assert_eq!(seen.unwrap_err().kind(), Kind::PermissionDenied);
+    assert_eq!(seen.unwrap_err().kind(), ErrorKind::PermissionDenied);
     narrow.close().await?;
     // Only the resignation above: a create that was refused needs no delete.
     assert_eq!(started(&etcd, "DeleteRange").await?, 1.0);
@@ -214,9 +194,7 @@ async fn passwords_and_permissions() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn campaigns_succeed_while_users_are_added() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    enable_auth_for_worker(&etcd, "/election/").await?;
+    let Some(etcd) = with_worker("/election/").await? else { return Ok(()) };
     let url = format!("etcd://worker:s3cret@{}?ttl=10s&timeout=30s", etcd.endpoints()[0]);
     let coordinator = connect_to(&url).await?;
     let root = etcd.admin_as("root", "root").await?;
@@ -242,6 +220,13 @@ async fn enable_auth_for_worker(etcd: &Etcd, prefix: &str) -> Result<()> {
     admin.enable_auth("root").await
 }
 
+/// Like [`single`], followed by [`enable_auth_for_worker`].
+async fn with_worker(prefix: &str) -> Result<Option<Etcd>> {
+    let Some(etcd) = single().await? else { return Ok(None) };
+    enable_auth_for_worker(&etcd, prefix).await?;
+    Ok(Some(etcd))
+}
+
 /// A root client, for permission changes that testkit's admin does not offer.
 async fn root(etcd: &Etcd) -> Result<Client> {
     let options = ConnectOptions::new().with_user("root", "root");
@@ -250,19 +235,14 @@ async fn root(etcd: &Etcd) -> Result<Client> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    enable_auth_for_worker(&etcd, "/election/e-").await?;
+    let Some(etcd) = with_worker("/election/e-").await? else { return Ok(()) };
     let mut auth = root(&etcd).await?.auth_client();
     let billing = "/election/billing/";
     auth.role_grant_permission("worker", Permission::read_write(billing).with_prefix()).await?;
     let url = format!("etcd://worker:s3cret@{}?ttl=5s", etcd.endpoints()[0]);
     let coordinator = connect_to(&url).await?;
     let forbidden = win(&coordinator, "billing", "w-1").await?;
-    let mut held = Vec::new();
-    for election in 0..5 {
-        held.push(win(&coordinator, &format!("e-{election}"), "w-1").await?);
-    }
+    let held = win_many(&coordinator, 5).await?;
     let all = RoleRevokePermissionOptions::new().with_prefix();
     auth.role_revoke_permission("worker", billing, Some(all)).await?;
     assert_eq!(loss(&forbidden).await?, Loss::Deposed);
@@ -273,7 +253,7 @@ async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> 
 
 /// Runs the `etcdctl` command with which an error's message ends.
 fn follow_advice(etcd: &Etcd, error: &Error) -> Result<()> {
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     let text = error.to_string();
     let command = text.find("etcdctl").zip(text.rfind('\'')).map(|(start, end)| &text[start..=end]);
     let command = command.with_context(|| format!("no advice: {text}"))?.replace("ROLE", "worker");
@@ -289,7 +269,6 @@ async fn the_permission_for_one_election_suffices_to_campaign_and_errors_name_th
     if !need::has(Tool::Etcdctl) {
         return Ok(());
     }
-    log();
     enable_auth_for_worker(&etcd, "/election/billing/").await?;
     let url = format!("etcd://worker:s3cret@{}?{LONG_TIMEOUTS}", etcd.endpoints()[0]);
     let coordinator = connect_to(&url).await?;
@@ -324,8 +303,7 @@ async fn the_permission_for_one_election_suffices_to_campaign_and_errors_name_th
     let root = connect_to(&url.replace("worker:s3cret", "root:root")).await?;
     let leadership = win(&root, "billing", "w-3").await?;
     let _next = spawn_campaign(&root.elector("billing")?, "w-4");
-    let queued = || async { Ok((root.candidates("billing").await?.len() == 2).then_some(())) };
-    testkit::until("the waiter's record", TIMEOUT, queued).await?;
+    one_waits(&root).await?;
     // A transfer reads its own election, campaigns there, and writes to a mailbox.
     for _ in 0..3 {
         follow_advice(&etcd, &coordinator.transfer("billing", None, TIMEOUT).await.unwrap_err())?;
@@ -343,12 +321,11 @@ async fn logins(etcd: &Etcd) -> Result<f64> {
 
 /// Checks that a leader, a waiting candidate and an observer all go on after `rotate`.
 async fn survives(config: Config, rotate: impl Future<Output = Result<()>>) -> Result<()> {
-    let coordinator = EtcdCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let elector = coordinator.elector("billing")?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let waiting = spawn_campaign(&elector, "w-2");
-    let queued = || async { Ok((coordinator.candidates("billing").await?.len() == 2).then_some(())) };
-    testkit::until("the waiter's record", TIMEOUT, queued).await?;
+    one_waits(&coordinator).await?;
     let mut events = elector.observe();
     event(&mut events).await?;
     rotate.await?;
@@ -362,14 +339,11 @@ async fn survives(config: Config, rotate: impl Future<Output = Result<()>>) -> R
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_login_uses_the_new_password() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log();
     // etcd rejects the old token as invalid, or as stale if it is a JWT.
     let jwt = concat!("jwt,sign-method=HS256,priv-key=", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     for (token, breaks) in [("simple", false), ("simple", true), (jwt, false), (jwt, true)] {
-        let etcd = Etcd::start(EtcdOptions::new().flag(format!("--auth-token={token}"))).await?;
+        let options = EtcdOptions::new().flag(format!("--auth-token={token}"));
+        let Some(etcd) = start_with(options).await? else { return Ok(()) };
         enable_auth_for_worker(&etcd, "/election/").await?;
         let file = etcd.folder().join("password");
         fs::write(&file, "s3cret\n")?;
@@ -392,13 +366,9 @@ async fn a_new_login_uses_the_new_password() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log();
     let old = Certificates::new("worker")?;
     let new = Certificates::new("worker")?;
-    let etcd = Etcd::start(EtcdOptions::new().tls(&old)).await?;
+    let Some(etcd) = start_with(EtcdOptions::new().tls(&old)).await? else { return Ok(()) };
     // One from each kind of source.
     let both = Credential::new([fs::read(old.authority())?, fs::read(new.authority())?].concat());
     let key = old.client_key();
@@ -423,16 +393,14 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_callback_spares_a_client_that_works_and_is_no_refusal() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    enable_auth_for_worker(&etcd, "/election/").await?;
+    let Some(etcd) = with_worker("/election/").await? else { return Ok(()) };
     let file = etcd.folder().join("password");
     fs::write(&file, "s3cret")?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let mut config: Config = format!("etcd://worker@{}?ttl=60s&timeout=8s", proxy.endpoint()).parse()?;
     let path = file.clone();
     config.password = Some(Credential::callback(move || std::future::ready(fs::read(&path))));
-    let coordinator = EtcdCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     fs::remove_file(&file)?;
     proxy.cut().await?;
@@ -449,18 +417,14 @@ async fn a_failing_callback_spares_a_client_that_works_and_is_no_refusal() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_applications_client_is_used_with_its_own_credentials() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    enable_auth_for_worker(&etcd, "/election/").await?;
-    let coordinator = EtcdCoordinator::connect(Config::default().with_client(root(&etcd).await?)).await?;
+    let Some(etcd) = with_worker("/election/").await? else { return Ok(()) };
+    let coordinator = Coordinator::connect(Config::default().with_client(root(&etcd).await?)).await?;
     Ok(win(&coordinator, "billing", "w-1").await?.resign().await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observation_outlasts_a_changed_password_with_few_login_attempts() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    enable_auth_for_worker(&etcd, "/election/").await?;
+    let Some(etcd) = with_worker("/election/").await? else { return Ok(()) };
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let coordinator = connect_to(&format!("etcd://worker:s3cret@{}", proxy.endpoint())).await?;
     let mut events = coordinator.elector("billing")?.observe();
@@ -482,9 +446,7 @@ async fn an_observation_outlasts_a_changed_password_with_few_login_attempts() ->
 /// Each denied watch is tried five times, each time on a new stream.
 #[tokio::test(flavor = "multi_thread")]
 async fn denied_watches_do_not_starve_the_others() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
-    log();
-    enable_auth_for_worker(&etcd, "/election/e-").await?;
+    let Some(etcd) = with_worker("/election/e-").await? else { return Ok(()) };
     let mut auth = root(&etcd).await?.auth_client();
     let revoked = "/election/r-";
     auth.role_grant_permission("worker", Permission::read_write(revoked).with_prefix()).await?;
@@ -521,7 +483,6 @@ async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
         return Ok(());
     }
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
     let port = Port::lease()?;
     let mut program = Command::new("etcd");
     program.args(["grpc-proxy", "start", "--endpoints", &etcd.endpoints()[0]]);
@@ -534,11 +495,11 @@ async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
     let other = connect().await?;
     let elector = other.elector("billing")?;
     let error = within(elector.campaign(candidate("w-2"))).await?.unwrap_err();
-    assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains("grpc-proxy"), "{error}");
+    assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("grpc-proxy"), "{error}");
     let mut events = elector.observe();
     event(&mut events).await?;
     let error = within(events.next()).await?.context("no error")?.unwrap_err();
-    assert!(error.kind() == Kind::InvalidConfig && error.to_string().contains("grpc-proxy"), "{error}");
+    assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("grpc-proxy"), "{error}");
     leadership.check()?;
     Ok(())
 }
@@ -550,7 +511,6 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     let first = first?;
     let second = second?;
     let Some(etcd) = servers.block_on(single())? else { return Ok(()) };
-    log();
     let (coordinator, leadership) = first.block_on(async {
         let url = format!("etcd://{}?ttl=60s&timeout=15s", etcd.endpoints()[0]);
         let coordinator = connect_to(&url).await?;
@@ -559,7 +519,8 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     })?;
     // One campaign is waiting for a response when the runtime shuts down, and another starts afterwards.
     etcd.pause(0)?;
-    let waiting = spawn_campaign_on(&second, coordinator.elector("billing")?);
+    let elector = coordinator.elector("billing")?;
+    let waiting = second.spawn(async move { elector.campaign(candidate("w-1")).await });
     std::thread::sleep(Duration::from_millis(100));
     drop(first);
     etcd.resume(0)?;
@@ -571,23 +532,12 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     })
 }
 
-fn spawn_campaign_on(
-    runtime: &tokio::runtime::Runtime,
-    elector: Arc<dyn Elector>,
-) -> tokio::task::JoinHandle<election_core::Result<election_core::Leadership>> {
-    runtime.spawn(async move { elector.campaign(candidate("w-1")).await })
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    log();
     // Every change of users invalidates a JWT token. Any file will do as the signing key.
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     let token = format!("--auth-token=jwt,sign-method=HS256,priv-key={key}");
-    let etcd = Etcd::start(EtcdOptions::new().flag(token)).await?;
+    let Some(etcd) = start_with(EtcdOptions::new().flag(token)).await? else { return Ok(()) };
     enable_auth_for_worker(&etcd, "/election/").await?;
     let mut auth = root(&etcd).await?.auth_client();
     let url = format!("etcd://worker:s3cret@{}?ttl=60s&timeout=10s", etcd.endpoints()[0]);
@@ -606,10 +556,9 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn credentials_are_rejected_when_authentication_is_off() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    log();
     let url = format!("etcd://worker:s3cret@{}", etcd.endpoints()[0]);
     let error = within(connect_to(&url)).await?.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{error}");
     assert!(error.to_string().contains("remove the user"), "{error}");
     Ok(())
 }

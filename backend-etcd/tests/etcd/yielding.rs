@@ -1,22 +1,17 @@
 //! Requests to yield: the mailbox's key and watch, and records that have no mailbox.
 
 use anyhow::Result;
-use election_core::{Coordinator, Kind, Leadership};
-use testkit::proxy::Proxy;
+use election_core::{Coordinator, ErrorKind, Leadership};
 
 use crate::support::{
-    LONG_TIMEOUTS, TIMEOUT, connect, connect_to, records, single, spawn_campaign, watches, win, within,
+    LONG_TIMEOUTS, TIMEOUT, connect, one_waits, proxied, records, single, spawn_campaign, watches, win,
+    within,
 };
 
 /// Transfers a leadership to `next`, and returns the new one.
-async fn transfer(
-    operator: &dyn Coordinator,
-    leadership: Leadership,
-    next: &dyn Coordinator,
-) -> Result<Leadership> {
+async fn transfer(operator: &Coordinator, leadership: Leadership, next: &Coordinator) -> Result<Leadership> {
     let waiting = spawn_campaign(&next.elector("billing")?, "next");
-    let queued = || async { Ok((operator.candidates("billing").await?.len() == 2).then_some(())) };
-    testkit::until("the waiter's record", TIMEOUT, queued).await?;
+    one_waits(operator).await?;
     let steps_down = async {
         leadership.step_down_requested().await;
         leadership.resign().await
@@ -31,7 +26,7 @@ async fn a_transfer_leaves_no_key_and_no_watch() -> Result<()> {
     let worker = connect(&etcd, LONG_TIMEOUTS).await?;
     let operator = connect(&etcd, "ttl=300s&timeout=15s").await?;
     let leadership = win(&worker, "billing", "w-1").await?;
-    let _next = transfer(&*operator, leadership, &*worker).await?;
+    let _next = transfer(&operator, leadership, &worker).await?;
     // The ping is on the operator's lease, and its answer on the worker's.
     records(&etcd, "/election/.mailboxes/", 2).await?;
     operator.close().await?;
@@ -44,8 +39,7 @@ async fn a_transfer_leaves_no_key_and_no_watch() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_arrive_after_an_outage_and_a_compaction() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
-    let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
-    let worker = connect_to(&format!("etcd://{}?{LONG_TIMEOUTS}", proxy.endpoint())).await?;
+    let (proxy, worker) = proxied(&etcd, LONG_TIMEOUTS).await?;
     let operator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&worker, "billing", "w-1").await?;
     watches(&etcd, 2.0).await?;
@@ -55,7 +49,7 @@ async fn requests_arrive_after_an_outage_and_a_compaction() -> Result<()> {
     admin.put("other", b"").await?;
     admin.compact().await?;
     proxy.heal().await?;
-    transfer(&*operator, leadership, &*operator).await.map(drop)
+    transfer(&operator, leadership, &operator).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,7 +64,7 @@ async fn a_record_without_a_mailbox_keeps_its_place_and_is_not_asked() -> Result
     let queue: Vec<_> = queue.iter().map(|candidate| (candidate.id.as_str(), candidate.yields())).collect();
     assert_eq!(queue, [("w-1", true), ("deaf", false), ("last", true)]);
     let error = coordinator.transfer("billing", Some("last"), TIMEOUT).await.unwrap_err();
-    assert!(error.kind() == Kind::Refused && error.to_string().contains("deaf"), "{error}");
+    assert!(error.kind() == ErrorKind::Refused && error.to_string().contains("deaf"), "{error}");
     leadership.check()?;
     Ok(())
 }

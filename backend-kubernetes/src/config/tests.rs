@@ -1,4 +1,4 @@
-use election_core::Kind;
+use election_core::ErrorKind;
 
 use super::*;
 
@@ -63,7 +63,7 @@ fn an_invalid_url_is_rejected_with_a_reason() {
     ] {
         let error = Config::from_str(url).unwrap_err();
         let text = error.to_string();
-        assert_eq!(error.kind(), Kind::InvalidConfig, "{text}");
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{text}");
         assert!(
             text.starts_with("kubernetes: ") && text.contains(says) && !text.contains("secret"),
             "{text}"

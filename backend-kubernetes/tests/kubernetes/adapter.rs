@@ -1,14 +1,12 @@
 //! Coordinators on the application's own kube.
 
 use std::fs;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use election_core::conformance::assert_not_expired;
-use election_core::{Coordinator, Kind};
-use election_kubernetes::KubernetesCoordinator;
+use election_conformance::assert_not_expired;
+use election_core::{Coordinator, ErrorKind};
 use futures::future::try_join_all;
 use kube::config::Kubeconfig;
 use serde_json::{Value, json};
@@ -22,7 +20,7 @@ use crate::rotation::revoke;
 use crate::support::{ELECTION, HANG, LEASES, config, lead, link, namespace, ttl};
 
 /// Connects as the guide does, with this `user` in the kubeconfig.
-async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Arc<KubernetesCoordinator>> {
+async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Coordinator> {
     let kubeconfig = Kubeconfig::read_from(access.kubeconfig()?)?;
     let mut cluster = kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
     cluster.auth_info = serde_json::from_value(user)?;
@@ -31,14 +29,14 @@ async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Arc<K
         config(access, parameters)?.with_client(access.namespace(), open, async |client, request| {
             client.send(request.map(Into::into)).await
         });
-    Ok(KubernetesCoordinator::connect(config).await?)
+    Ok(Coordinator::connect(config).await?)
 }
 
 /// The test has one thread, which is the application's runtime.
 #[tokio::test]
 async fn a_blocked_runtime_does_not_cost_the_leadership() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let leader = lead(&*connect(&admin, json!({ "token": admin.token() }), "").await?).await?;
+    let leader = lead(&connect(&admin, json!({ "token": admin.token() }), "").await?).await?;
     std::thread::sleep(ttl() * 3 / 2);
     assert_not_expired(&leader);
     leader.check()?;
@@ -85,7 +83,7 @@ async fn the_old_client_serves_while_a_new_one_hangs_or_fails_to_open() -> Resul
         ensure!(!FAILS.swap(false, Ordering::SeqCst), "the connection was reset");
         Ok(client.send(request.map(Into::into)).await?)
     });
-    let coordinator = KubernetesCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     FAILS.store(true, Ordering::SeqCst);
     until("the third attempt", HANG, || async {
         sleep(Duration::from_millis(100)).await;
@@ -100,7 +98,7 @@ async fn a_client_that_cannot_be_opened_says_why_without_the_plugins_secrets() -
     let Some(admin) = namespace().await? else { return Ok(()) };
     let user = json!({ "exec": { "command": "sh", "args": ["-c", "echo hunter2; false"] } });
     let error: election_core::Error = connect(&admin, user, "").await.unwrap_err().downcast()?;
-    ensure!(error.kind() == Kind::InvalidConfig && error.to_string().contains("plugin"), "{error}");
+    ensure!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("plugin"), "{error}");
     ensure!(!format!("{error} {error:?}").contains("hunter2"), "{error}");
     Ok(())
 }

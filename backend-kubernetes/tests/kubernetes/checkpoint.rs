@@ -1,7 +1,7 @@
 //! The checkpoint, as an annotation of the election's Lease.
 
 use anyhow::{Context, Result, bail, ensure};
-use election_core::{Checkpoint, Coordinator, Kind};
+use election_core::{Checkpoint, ErrorKind};
 use kube::api::DeleteParams;
 use serde_json::json;
 use testkit::until;
@@ -11,6 +11,8 @@ use crate::support::{
     renewed,
 };
 use crate::tap::{Hold, Tap};
+
+const LOST_SAVE: &str = "SAFETY BROKEN: an acknowledged save was lost";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_save_is_one_write_and_a_load_is_one_read() -> Result<()> {
@@ -23,11 +25,7 @@ async fn a_save_is_one_write_and_a_load_is_one_read() -> Result<()> {
     for _ in 0..2 {
         leader.save_checkpoint("same").await?;
     }
-    assert_eq!(
-        leader.load_checkpoint().await?,
-        Checkpoint::new("same", leader.token()),
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
+    assert_eq!(leader.load_checkpoint().await?, Checkpoint::new("same", leader.token()), "{LOST_SAVE}");
     assert_eq!(tap.take_verbs(), ["update", "update", "list"]);
     Ok(())
 }
@@ -66,7 +64,7 @@ async fn a_leader_that_has_not_heard_of_its_successor_saves_nothing() -> Result<
     let saved = leader.save_checkpoint("deposed").await;
     let found = successor.load_checkpoint().await?;
     ensure!(found.value == "successor", "SAFETY BROKEN: {found:?}");
-    assert_eq!(saved.map_err(|error| error.kind()), Err(Kind::NotLeader));
+    assert_eq!(saved.map_err(|error| error.kind()), Err(ErrorKind::NotLeader));
     Ok(())
 }
 
@@ -118,7 +116,7 @@ async fn a_damaged_checkpoint_is_an_error_and_a_deleted_one_cannot_be_known() ->
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observer_may_read_the_checkpoint_but_not_remove_it() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let leader = lead(&*connect(&admin.service_account("candidate", &[LEASES]).await?, LONG).await?).await?;
+    let leader = lead(&connect(&admin.service_account("candidate", &[LEASES]).await?, LONG).await?).await?;
     leader.save_checkpoint("saved").await?;
     leader.resign().await?;
     let account = admin.service_account("reader", &[(LEASES.0, LEASES.1, &["list", "watch"])]).await?;
@@ -128,11 +126,7 @@ async fn an_observer_may_read_the_checkpoint_but_not_remove_it() -> Result<()> {
     })
     .await?;
     assert!(error.to_string().contains("cannot update leases in namespace"), "{error}");
-    assert_eq!(
-        reader.checkpoint(ELECTION).await?.value,
-        "saved",
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
+    assert_eq!(reader.checkpoint(ELECTION).await?.value, "saved", "{LOST_SAVE}");
     Ok(())
 }
 
@@ -154,12 +148,8 @@ async fn a_removal_spares_the_save_of_a_leader_that_came_and_went_meanwhile() ->
     };
     let (removed, ran) = tokio::join!(tap.coordinator.remove_checkpoint(ELECTION), meanwhile);
     ran?;
-    assert_eq!(
-        coordinator.checkpoint(ELECTION).await?.value,
-        "new",
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
-    assert_eq!(removed.map_err(|error| error.kind()), Err(Kind::Refused));
+    assert_eq!(coordinator.checkpoint(ELECTION).await?.value, "new", "{LOST_SAVE}");
+    assert_eq!(removed.map_err(|error| error.kind()), Err(ErrorKind::Refused));
     Ok(())
 }
 
@@ -183,7 +173,7 @@ async fn a_removal_that_crashed_waiters_prevent_names_a_remedy() -> Result<()> {
 async fn the_checkpoint_can_be_removed_after_the_last_leader_has_crashed() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let link = link().await?;
-    let leader = lead(&*connect(&admin.at(&link.endpoint()), "").await?).await?;
+    let leader = lead(&connect(&admin.at(&link.endpoint()), "").await?).await?;
     leader.save_checkpoint("saved").await?;
     link.sever();
     let coordinator = connect(&admin, "").await?;

@@ -1,10 +1,11 @@
 //! The requests that a candidate costs the API server.
 
 use anyhow::Result;
-use election_core::Coordinator;
 use election_core::clock::Instant;
 
-use crate::support::{Campaign, LONG, lead, namespace, observe, renewed, sees_leader, session_leases, ttl};
+use crate::support::{
+    Campaign, LONG, lead_and_queue, namespace, observe, renewed, sees_leader, session_leases, ttl,
+};
 use crate::tap::Tap;
 
 /// In a minute with the default TTL, each request per TTL is four requests.
@@ -13,8 +14,7 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
     let Some(admin) = namespace().await? else { return Ok(()) };
     let connect = || Tap::connect(&admin, "");
     let (first, second, third, watching) = tokio::try_join!(connect(), connect(), connect(), connect())?;
-    let leader = lead(&first.coordinator).await?;
-    let next = Campaign::queued(&second.coordinator, 2).await?;
+    let (leader, next) = lead_and_queue(&first.coordinator, &second.coordinator).await?;
     let last = Campaign::queued(&third.coordinator, 3).await?;
     let mut events = observe(&watching.coordinator)?;
     sees_leader(&mut events, &leader).await?;
@@ -43,8 +43,7 @@ async fn a_handover_is_two_writes_and_no_read() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let first = Tap::connect(&admin, LONG).await?;
     let second = Tap::connect(&admin, LONG).await?;
-    let leader = lead(&first.coordinator).await?;
-    let next = Campaign::queued(&second.coordinator, 2).await?;
+    let (leader, next) = lead_and_queue(&first.coordinator, &second.coordinator).await?;
     for tap in [&first, &second] {
         tap.sends(1, |exchange| exchange.verb == "watch").await?;
     }
@@ -70,6 +69,6 @@ async fn a_process_has_one_watch_for_all_its_elections() -> Result<()> {
     let watches = tap.take_verbs().into_iter().filter(|verb| *verb == "watch").count();
     assert!(watches <= 2, "TIMING: {watches} watches");
     admin.kubectl(&["delete", "lease", "shard-19"]).await?;
-    testkit::within("the loss", crate::support::HANG, leaders[19].lost()).await?;
+    testkit::within("the loss", crate::support::HANG, leaders[19].ended()).await?;
     Ok(())
 }

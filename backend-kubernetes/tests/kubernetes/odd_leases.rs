@@ -1,7 +1,6 @@
 //! Leases of other programs, with values that the API server accepts and that this library never writes.
 
 use anyhow::Result;
-use election_core::Coordinator;
 use kube::api::PostParams;
 use kube::core::request::Request;
 use serde_json::{Value, json};

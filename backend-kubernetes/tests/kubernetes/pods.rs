@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::{Candidate, Coordinator, Kind};
+use election_core::{Candidate, ErrorKind};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ListParams, PostParams};
 use kube::{Api, ResourceExt};
@@ -16,9 +16,10 @@ use testkit::process::Process;
 use testkit::until;
 use tokio::time::sleep;
 
+use crate::setup::assert_error;
 use crate::support::{
-    Campaign, HANG, LEASES, LONG, child, connect, connect_url, failure, lead, link, list_if_child, namespace,
-    session_leases, ttl,
+    Campaign, HANG, LEASES, LONG, child, connect, connect_url, failure, lead, lead_and_queue, link,
+    list_if_child, namespace, session_leases, ttl,
 };
 
 const PODS: Rule = ("", "pods", &["list", "patch"]);
@@ -45,7 +46,7 @@ async fn labelled(admin: &Access, expected: &[&str]) -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
     if let Ok(url) = std::env::var("URL_IN_THE_POD") {
-        let _leader = lead(&*connect_url(&url).await?).await?;
+        let _leader = lead(&connect_url(&url).await?).await?;
         return std::future::pending().await;
     }
     if !need::has(Tool::Namespaces) {
@@ -54,7 +55,7 @@ async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let pod = create_pod(&admin, "billing-0").await?;
     admin.service_account("billing", &[LEASES, PODS]).await?;
-    let leader = lead(&*connect(&admin, LONG).await?).await?;
+    let leader = lead(&connect(&admin, LONG).await?).await?;
     let mut itself = Command::new(std::env::current_exe()?);
     itself.args(["--exact", "pods::in_a_pod_nothing_needs_to_be_configured"]);
     itself.env("URL_IN_THE_POD", format!("kubernetes://?label=yes&ttl={}ms", ttl().as_millis()));
@@ -113,8 +114,7 @@ async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Resul
     let _ = (create_pod(&admin, "a").await?, create_pod(&admin, "b").await?);
     let first = connect(&account.at(&link.endpoint()), "label=yes&pod=a").await?;
     let second = connect(&account, "label=yes&pod=b").await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
     labelled(&admin, &["a"]).await?;
     link.sever();
     let successor = next.succeeds(&leader).await?;
@@ -126,10 +126,7 @@ async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Resul
     successor.resign().await?;
     labelled(&admin, &[]).await?;
     let error = second.elector(&"x".repeat(64))?.campaign(Candidate::new("b")?).await.unwrap_err();
-    assert!(
-        error.kind() == Kind::InvalidConfig && error.to_string().contains("a label allows 63"),
-        "{error}"
-    );
+    assert_error(&error, ErrorKind::InvalidConfig, "a label allows 63");
     Ok(())
 }
 
@@ -140,7 +137,7 @@ async fn a_waiting_candidate_removes_a_stale_label_from_its_pod() -> Result<()> 
     create_pod(&admin, "a").await?;
     // As if a leader had crashed in this pod, and one that sets no labels had taken over.
     admin.kubectl(&["label", "pod", "a", "leader.election/billing=true"]).await?;
-    let leader = lead(&*connect(&admin, LONG).await?).await?;
+    let leader = lead(&connect(&admin, LONG).await?).await?;
     let restarted = connect(&account, &format!("{LONG}&label=yes&pod=a")).await?;
     let next = Campaign::queued(&restarted, 2).await?;
     labelled(&admin, &[]).await?;

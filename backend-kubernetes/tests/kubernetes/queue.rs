@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_core::{CandidateLists, CandidateStatus, Coordinator, ElectionName, Leadership};
-use election_kubernetes::KubernetesCoordinator;
+use election_core::{CandidateStatus, Coordinator, ElectionName, Leadership};
 use futures::StreamExt;
+use futures::stream::BoxStream;
 use kube::ResourceExt;
 use kube::api::ListParams;
 use testkit::kubernetes::Access;
@@ -13,13 +13,16 @@ use testkit::until;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Campaign, ELECTION, HANG, LEASES, LONG, connect, lead, leases, link, namespace, renewed, session_leases,
-    ttl,
+    Campaign, ELECTION, HANG, LEASES, LONG, connect, lead, lead_and_queue, leases, link, namespace, renewed,
+    session_leases, ttl,
 };
 use crate::tap::Tap;
 
 /// Skips to the first list of this length.
-async fn lists(queue: &mut CandidateLists, length: usize) -> Result<Vec<CandidateStatus>> {
+async fn lists(
+    queue: &mut BoxStream<'static, election_core::Result<Vec<CandidateStatus>>>,
+    length: usize,
+) -> Result<Vec<CandidateStatus>> {
     let found = async {
         loop {
             match queue.next().await.context("the observation has ended")? {
@@ -33,11 +36,7 @@ async fn lists(queue: &mut CandidateLists, length: usize) -> Result<Vec<Candidat
 }
 
 /// Campaigns, and checks that the write that joined also won: the token is the version that it replaced.
-async fn takes_over_at_once(
-    admin: &Access,
-    coordinator: &KubernetesCoordinator,
-    dead: &Leadership,
-) -> Result<()> {
+async fn takes_over_at_once(admin: &Access, coordinator: &Coordinator, dead: &Leadership) -> Result<()> {
     let before = leases(admin)?.get(ELECTION).await?.resource_version();
     let successor = Campaign::start(coordinator).succeeds(dead).await?;
     assert_eq!(Some(successor.token().to_string()), before, "it has timed the holder anew");
@@ -48,7 +47,7 @@ async fn takes_over_at_once(
 async fn a_process_that_watches_a_queue_times_the_holders_of_all_leases() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let link = link().await?;
-    let leader = lead(&*connect(&admin.at(&link.endpoint()), "").await?).await?;
+    let leader = lead(&connect(&admin.at(&link.endpoint()), "").await?).await?;
     let member = connect(&admin, "").await?;
     let mut group = member.observe_candidates("group");
     lists(&mut group, 0).await?;
@@ -71,8 +70,7 @@ async fn a_member_of_a_group_times_the_waiters_of_all_leases() -> Result<()> {
     let _membership = Campaign::in_election(&member, "group", Vec::new()).wins().await?;
     let mut group = member.observe_candidates("group");
     lists(&mut group, 1).await?;
-    let leader = lead(&owner).await?;
-    let _next = Campaign::queued(&heir, 2).await?;
+    let (leader, _next) = lead_and_queue(&owner, &heir).await?;
     let _heirs_membership = Campaign::in_election(&heir, "group", Vec::new());
     lists(&mut group, 2).await?;
     // The deletion of this Lease must not count as a renewal.
@@ -91,7 +89,7 @@ async fn a_member_of_a_group_times_the_waiters_of_all_leases() -> Result<()> {
 async fn repeated_lists_of_leaders_time_a_holder_and_a_later_campaign_uses_that() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let link = link().await?;
-    let leader = lead(&*connect(&admin.at(&link.endpoint()), "").await?).await?;
+    let leader = lead(&connect(&admin.at(&link.endpoint()), "").await?).await?;
     let coordinator = connect(&admin, "").await?;
     link.sever();
     until("no leader", HANG, || async {
@@ -105,7 +103,7 @@ async fn repeated_lists_of_leaders_time_a_holder_and_a_later_campaign_uses_that(
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_timer_does_not_count_against_a_holder_that_has_renewed_since() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let leader = lead(&*connect(&admin, "").await?).await?;
+    let leader = lead(&connect(&admin, "").await?).await?;
     // It remembers the first renewal for much longer than the leader's TTL, and hears of no other.
     let second = Tap::connect(&admin, "ttl=30m&timeout=30m").await?;
     second.hang_watches();
@@ -154,8 +152,7 @@ async fn a_transfer_needs_no_other_rights_and_leaves_no_lease() -> Result<()> {
     let first = connect(&account, LONG).await?;
     let second = connect(&account, LONG).await?;
     let operator = connect(&account, LONG).await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
     let step_down = async {
         leader.step_down_requested().await;
         leader.resign().await?;
@@ -175,8 +172,7 @@ async fn the_lock_of_a_transfer_goes_with_its_session() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let candidates = connect(&admin, LONG).await?;
     let operator = connect(&admin, &format!("{LONG}&margin=10ms")).await?;
-    let leader = lead(&candidates).await?;
-    let _next = Campaign::queued(&candidates, 2).await?;
+    let (leader, _next) = lead_and_queue(&candidates, &candidates).await?;
     let close = async {
         leader.step_down_requested().await;
         operator.close().await

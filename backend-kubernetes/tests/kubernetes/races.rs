@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_core::conformance::assert_not_expired;
-use election_core::{Coordinator, Leader, LeaderEvent, Loss};
+use election_conformance::assert_not_expired;
+use election_core::{Leader, LeaderEvent, Loss};
 use futures::future::try_join_all;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use serde_json::json;
@@ -12,8 +12,8 @@ use testkit::until;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Campaign, ELECTION, HANG, LONG, candidates, candidates_in, connect, lead, leases, link, namespace,
-    observe, patch, renewed, sees, sees_leader, session_leases, ttl,
+    Campaign, ELECTION, HANG, LONG, candidates, candidates_in, connect, lead, lead_and_queue, leases, link,
+    namespace, observe, patch, renewed, rivals, sees, sees_leader, session_leases, ttl,
 };
 use crate::tap::{Hold, Tap};
 
@@ -22,8 +22,7 @@ async fn a_named_candidate_leads_only_when_its_own_write_has_committed() -> Resu
     let Some(admin) = namespace().await? else { return Ok(()) };
     let first = connect(&admin, LONG).await?;
     let second = Tap::connect(&admin, LONG).await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second.coordinator, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second.coordinator).await?;
     let gate = second.hold(Hold::Requests).await;
     leader.resign().await?;
     second.holds().await?;
@@ -58,8 +57,7 @@ async fn a_leader_that_can_write_all_but_its_lease_stops_before_its_successor_st
     let Some(admin) = namespace().await? else { return Ok(()) };
     let first = Tap::connect(&admin, "").await?;
     let second = connect(&admin, "").await?;
-    let leader = lead(&first.coordinator).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first.coordinator, &second).await?;
     // With it, the session has a Lease of its own, whose renewals go on.
     let _waiting = Campaign::queued(&first.coordinator, 3).await?;
     let _gate = first.hold(Hold::Requests).await;
@@ -97,7 +95,7 @@ async fn a_write_in_flight_does_not_bring_a_deleted_lease_back() -> Result<()> {
     let _writing = tokio::spawn(async move { handle.set_value("late").await });
     tap.holds().await?;
     leases(&admin)?.delete(ELECTION, &DeleteParams::default()).await?;
-    assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::Deposed);
+    assert_eq!(testkit::within("the loss", HANG, leader.ended()).await?, Loss::Deposed);
     tap.take();
     drop(gate);
     tap.sends(1, |exchange| exchange.is_election_write).await?;
@@ -109,12 +107,9 @@ async fn a_write_in_flight_does_not_bring_a_deleted_lease_back() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_deletion_a_candidate_waits_out_the_leader_that_it_knew() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let link = link().await?;
-    let first = connect(&admin.at(&link.endpoint()), "").await?;
-    let second = connect(&admin, "").await?;
+    let (link, first, second) = rivals(&admin, "").await?;
     lead(&second).await?.resign().await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
     renewed(&leader, 1).await?;
     link.sever();
     leases(&admin)?.delete(ELECTION, &DeleteParams::default()).await?;
@@ -125,17 +120,14 @@ async fn after_a_deletion_a_candidate_waits_out_the_leader_that_it_knew() -> Res
 async fn after_a_replacement_a_candidate_waits_out_the_leader_that_it_knew() -> Result<()> {
     let replace = async |is_old_copy: bool| {
         let Some(admin) = namespace().await? else { return Ok(()) };
-        let link = link().await?;
-        let first = connect(&admin.at(&link.endpoint()), "").await?;
-        let second = connect(&admin, "").await?;
+        let (link, first, second) = rivals(&admin, "").await?;
         lead(&second).await?.resign().await?;
         let mut vacant = leases(&admin)?.get(ELECTION).await?;
         if !is_old_copy {
             vacant.metadata.annotations = None;
             vacant.spec = None;
         }
-        let leader = lead(&first).await?;
-        let next = Campaign::queued(&second, 2).await?;
+        let (leader, next) = lead_and_queue(&first, &second).await?;
         renewed(&leader, 1).await?;
         link.sever();
         // What `kubectl replace` does, without the time that it takes to start.
@@ -166,19 +158,16 @@ async fn slow_joins_do_not_cost_the_leadership() -> Result<()> {
     };
     tokio::select! {
         joined = joined => joined,
-        loss = leader.lost() => anyhow::bail!("TIMING: the leadership was lost: {loss}"),
+        loss = leader.ended() => anyhow::bail!("TIMING: the leadership was lost: {loss}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_waits_for_the_leaders_ttl_and_not_its_own() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let link = link().await?;
     let longer = format!("ttl={}ms", ttl().as_millis() * 3);
-    let first = connect(&admin.at(&link.endpoint()), &longer).await?;
-    let second = connect(&admin, "").await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (link, first, second) = rivals(&admin, &longer).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
     link.sever();
     next.succeeds(&leader).await.map(drop)
 }
@@ -186,12 +175,9 @@ async fn a_candidate_waits_for_the_leaders_ttl_and_not_its_own() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn candidates_that_come_and_go_do_not_keep_a_dead_leader_in_place() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let link = link().await?;
-    let first = connect(&admin.at(&link.endpoint()), "").await?;
-    let second = connect(&admin, "").await?;
+    let (link, first, second) = rivals(&admin, "").await?;
     let third = connect(&admin, "").await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
     link.sever();
     let come_and_go = async {
         loop {
@@ -211,8 +197,7 @@ async fn a_leader_is_not_taken_for_a_dead_waiter() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let first = connect(&admin, "").await?;
     let second = connect(&admin, "").await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
     // Three TTLs. A dead waiter is removed within two.
     renewed(&leader, 9).await?;
     next.waits_behind(&leader)
@@ -240,7 +225,7 @@ async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> 
     // Without the leader no one removes them, and the wait would hide why.
     tokio::select! {
         removed = removed => removed?,
-        loss = leader.lost() => return Err(loss.into()),
+        loss = leader.ended() => return Err(loss.into()),
     }
     Ok(leader.check().map(drop)?)
 }
@@ -254,8 +239,7 @@ async fn a_live_session_whose_holder_expires_keeps_its_value_in_another_election
     let _other_leader = Campaign::in_election(&first, "other", Vec::new()).wins().await?;
     let _waiting = Campaign::in_election(&second.coordinator, "other", vec![7; 1000]);
     candidates_in(&first, "other", 2).await?;
-    let leader = lead(&first).await?;
-    let _named = Campaign::queued(&second.coordinator, 2).await?;
+    let (leader, _named) = lead_and_queue(&first, &second.coordinator).await?;
     let next = Campaign::queued(&third, 3).await?;
     let _gate = second.hold(Hold::Requests).await;
     leader.resign().await?;
@@ -273,9 +257,7 @@ async fn a_live_session_whose_holder_expires_keeps_its_value_in_another_election
 #[tokio::test(flavor = "multi_thread")]
 async fn the_successor_deletes_the_leases_of_a_dead_leaders_session() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let link = link().await?;
-    let first = connect(&admin.at(&link.endpoint()), "").await?;
-    let second = connect(&admin, "").await?;
+    let (link, first, second) = rivals(&admin, "").await?;
     let leader = lead(&first).await?;
     // It waits behind itself, so no other process checks it as a waiting candidate.
     let _other_leader = Campaign::in_election(&first, "other", Vec::new()).wins().await?;
@@ -323,7 +305,7 @@ async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() 
     patch(&admin, json!({ "spec": spec })).await?;
     let seen = sees(&mut events, |event| event.leader().is_some_and(|leader| leader.id == "go")).await?;
     let Leader { token, value, .. } = seen.leader().context("no leader")?;
-    assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::Deposed);
+    assert_eq!(testkit::within("the loss", HANG, leader.ended()).await?, Loss::Deposed);
     let successor = lead(&coordinator).await?;
     ensure!(began.elapsed().as_secs() >= seconds, "SAFETY BROKEN: taken over after {:?}", began.elapsed());
     assert!(
@@ -352,7 +334,7 @@ async fn joins_that_keep_failing_do_not_block_other_elections() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_that_is_full_of_dead_candidates_admits_a_newcomer() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    lead(&*connect(&admin, LONG).await?).await?.resign().await?;
+    lead(&connect(&admin, LONG).await?).await?.resign().await?;
     let full = json!([{ "id": "a".repeat(160 * 1024), "session": "s", "serial": 1, "ttlMs": 500 }]);
     patch(&admin, json!({ "metadata": { "annotations": { "election/queue": full.to_string() } } })).await?;
     let newcomer = connect(&admin, &format!("ttl={}ms", ttl().as_millis())).await?;
@@ -364,8 +346,7 @@ async fn a_damaged_queue_is_rebuilt_and_the_leader_goes_on() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let first = connect(&admin, LONG).await?;
     let second = connect(&admin, LONG).await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
     patch(&admin, json!({ "metadata": { "annotations": { "election/queue": "[{" } } })).await?;
     candidates(&first, 2).await?;
     leader.resign().await?;

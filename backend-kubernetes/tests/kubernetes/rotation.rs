@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Result;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use election_core::{Coordinator, Credential, Kind, Leadership, TlsOptions};
-use election_kubernetes::{Config, KubernetesCoordinator};
+use election_core::{Coordinator, Credential, Leadership, TlsOptions};
+use election_kubernetes::Config;
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, tempdir};
 use testkit::kubernetes::{Access, Kubernetes, KubernetesOptions};
@@ -18,7 +18,7 @@ use testkit::tls::Certificates;
 use testkit::until;
 use tokio::time::sleep;
 
-use crate::setup::assert_error;
+use crate::setup::assert_unavailable;
 use crate::support::{
     Campaign, ELECTION, HANG, LEASES, LONG, config, connect_url, lead, leases, link, namespace, renewed, ttl,
 };
@@ -37,7 +37,7 @@ fn callback(path: &Path) -> Credential {
 }
 
 async fn lead_in(election: &str, config: Config) -> Result<Leadership> {
-    Campaign::in_election(&*KubernetesCoordinator::connect(config).await?, election, Vec::new()).wins().await
+    Campaign::in_election(&Coordinator::connect(config).await?, election, Vec::new()).wins().await
 }
 
 /// Deletes the service account `old`, and waits until its token is rejected.
@@ -62,7 +62,7 @@ async fn a_leadership_survives_the_rotation_of_its_token() -> Result<()> {
     fs::write(&file, old.token())?;
     let user = json!({ "tokenFile": file.path() });
     let url = write_kubeconfig(kubeconfig.path(), &admin, |config| config["users"][0]["user"] = user)?;
-    let leader = lead(&*connect_url(&format!("{url}&ttl={}ms", ttl().as_millis())).await?).await?;
+    let leader = lead(&connect_url(&format!("{url}&ttl={}ms", ttl().as_millis())).await?).await?;
 
     fs::write(&file, new.token())?;
     revoke(&admin, &old).await?;
@@ -83,7 +83,7 @@ async fn the_first_request_after_a_rotation_succeeds_with_the_new_token() -> Res
         config.token = Some(token);
         anyhow::Ok(config)
     };
-    let fixed = KubernetesCoordinator::connect(with_token(Credential::new(old.token()))?).await?;
+    let fixed = Coordinator::connect(with_token(Credential::new(old.token()))?).await?;
     let leaders = [
         lead_in("file", with_token(Credential::file(file.path()))?).await?,
         lead_in("callback", with_token(callback(file.path()))?).await?,
@@ -93,11 +93,7 @@ async fn the_first_request_after_a_rotation_succeeds_with_the_new_token() -> Res
     fs::write(&file, new.token())?;
     write_kubeconfig(kubeconfig.path(), &new, |_| ())?;
     revoke(&admin, &old).await?;
-    assert_error(
-        &fixed.candidates(ELECTION).await.unwrap_err(),
-        Kind::Unavailable,
-        "the credentials were rejected",
-    );
+    assert_unavailable(&fixed, "the credentials were rejected").await;
     for leader in leaders {
         leader.set_value("new").await?;
     }
@@ -157,7 +153,7 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
     })?;
     let mut fixed = with_tls(|path| Credential::new(fs::read(path).unwrap()))?;
     fixed.session.timeout = ttl();
-    let fixed = KubernetesCoordinator::connect(fixed).await?;
+    let fixed = Coordinator::connect(fixed).await?;
     fixed.candidates(ELECTION).await?;
     let leaders = [
         lead_in("file", with_tls(|path| Credential::file(path))?).await?,
@@ -176,7 +172,7 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
     embed()?;
     issue()?;
     kubernetes.restart(0).await?;
-    assert_error(&fixed.candidates(ELECTION).await.unwrap_err(), Kind::Unavailable, "refuses it now");
+    assert_unavailable(&fixed, "refuses it now").await;
     for leader in leaders {
         leader.set_value("new").await?;
     }
@@ -228,7 +224,7 @@ async fn a_kubeconfig_that_had_no_user_for_a_while_is_read_again() -> Result<()>
     write_kubeconfig(file.path(), &access, |config| config["users"] = json!([]))?;
     link.forget(Told::Nobody);
     coordinator.candidates(ELECTION).await.unwrap_err();
-    assert_error(&coordinator.candidates(ELECTION).await.unwrap_err(), Kind::Unavailable, "refuses it now");
+    assert_unavailable(&coordinator, "refuses it now").await;
     write_kubeconfig(file.path(), &access, |_| ())?;
     Ok(coordinator.candidates(ELECTION).await.map(drop)?)
 }

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_core::{Candidate, Coordinator, Kind, LeaderEvent};
-use election_kubernetes::KubernetesCoordinator;
+use election_core::{Candidate, Coordinator, ErrorKind, LeaderEvent};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use kube::ResourceExt;
@@ -18,8 +17,8 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Campaign, ELECTION, HANG, LEASES, LONG, config, connect, lead, leases, link, namespace, observe, renewed,
-    sees, sees_leader, ttl,
+    Campaign, ELECTION, HANG, LEASES, LONG, config, connect, lead, lead_and_queue, leases, link, namespace,
+    observe, renewed, sees, sees_leader, ttl,
 };
 use crate::tap::Tap;
 
@@ -40,8 +39,7 @@ async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resourc
     let first = connect(&account, &parameters).await?;
     let second = connect(&account, &parameters).await?;
     let watching = connect(&account.at(&link.endpoint()), &parameters).await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
     let mut events = observe(&watching)?;
     sees_leader(&mut events, &leader).await?;
     let observed = leases(&admin)?.get(ELECTION).await?.resource_version().context("no version")?;
@@ -50,7 +48,7 @@ async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resourc
         leader.set_value(value).await?;
     }
 
-    // A server that is starting forbids everything for a moment, which must not end `lead_until`.
+    // A server that is starting forbids everything for a moment, which must not end the worker.
     let until_refused = async {
         loop {
             match first.candidates(ELECTION).await {
@@ -89,11 +87,10 @@ async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Resul
     let mut config = config(&admin, "")?;
     config.servers = kubernetes.endpoints();
     config.session.ttl = ttl() * 3;
-    let connect = || KubernetesCoordinator::connect(config.clone());
+    let connect = || Coordinator::connect(config.clone());
     let first = connect().await?;
     let second = connect().await?;
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second).await?;
 
     kubernetes.pause(0)?;
     renewed(&leader, 2).await?;
@@ -151,7 +148,7 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
 
     tap.take();
     let error = tap.coordinator.candidates(ELECTION).await.err().context("not overloaded")?;
-    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("overloaded"), "{error}");
     let rejected = tap.take();
     assert!(rejected.iter().all(|exchange| exchange.status == 429), "{rejected:?}");
@@ -171,8 +168,7 @@ async fn watches_that_the_server_ends_go_unnoticed() -> Result<()> {
     let first = connect(&admin, LONG).await?;
     let second = Tap::connect(&admin, LONG).await?;
     second.shorten_watches();
-    let leader = lead(&first).await?;
-    let next = Campaign::queued(&second.coordinator, 2).await?;
+    let (leader, next) = lead_and_queue(&first, &second.coordinator).await?;
     let mut events = observe(&second.coordinator)?;
     sees_leader(&mut events, &leader).await?;
     second.sends(4, |exchange| exchange.verb == "watch").await?;
@@ -205,8 +201,8 @@ async fn an_observer_does_not_show_a_dead_leader_again_after_an_outage() -> Resu
     let Some(admin) = namespace().await? else { return Ok(()) };
     let leaders_link = link().await?;
     let link = link().await?;
-    let leader = lead(&*connect(&admin.at(&leaders_link.endpoint()), "").await?).await?;
-    let mut events = observe(&*connect(&admin.at(&link.endpoint()), "").await?)?;
+    let leader = lead(&connect(&admin.at(&leaders_link.endpoint()), "").await?).await?;
+    let mut events = observe(&connect(&admin.at(&link.endpoint()), "").await?)?;
     sees_leader(&mut events, &leader).await?;
     leaders_link.sever();
     sees(&mut events, |event| *event == LeaderEvent::Vacant).await?;
@@ -245,8 +241,7 @@ async fn a_gateways_page_costs_neither_a_campaign_nor_a_leadership() -> Result<(
         let Some(admin) = namespace().await? else { return Ok(()) };
         let tap = Tap::connect(&admin, &format!("ttl={}ms", ttl().as_millis() * 4)).await?;
         tap.shorten_watches();
-        let leader = lead(&tap.coordinator).await?;
-        let waiting = Campaign::queued(&tap.coordinator, 2).await?;
+        let (leader, waiting) = lead_and_queue(&tap.coordinator, &tap.coordinator).await?;
         tap.answer_with_page(Some(status));
         for verb in ["list", "update"] {
             tap.take();
@@ -266,7 +261,7 @@ async fn a_namespace_that_is_deleted_and_created_again_is_retried() -> Result<()
     let coordinator = connect(&admin, "").await?;
     let leader = lead(&coordinator).await?;
     admin.delete_namespace().await?;
-    timeout(HANG, leader.lost()).await?;
+    timeout(HANG, leader.ended()).await?;
     let refused = || async {
         let error = coordinator.elector(ELECTION)?.campaign(Candidate::default()).await.unwrap_err();
         ensure!(error.is_retryable(), "{error}");

@@ -5,8 +5,7 @@ use std::fs;
 use anyhow::{Context, Result};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
-use election_core::{Candidate, Coordinator, Error, Kind};
-use election_kubernetes::KubernetesCoordinator;
+use election_core::{Candidate, Coordinator, Error, ErrorKind};
 use futures::future::try_join_all;
 use k8s_openapi::api::core::v1::ResourceQuota;
 use kube::Api;
@@ -18,12 +17,17 @@ use testkit::until;
 
 use crate::support::{
     Campaign, ELECTION, HANG, LEASES, LONG, connect, connect_url, lead, leases, namespace, observe, renewed,
-    sees_leader, ttl,
+    rivals, sees_leader, ttl,
 };
 
-pub(crate) fn assert_error(error: &Error, kind: Kind, says: &str) {
+pub(crate) fn assert_error(error: &Error, kind: ErrorKind, says: &str) {
     assert_eq!(error.kind(), kind, "{error}");
     assert!(error.to_string().contains(says), "{error}");
+}
+
+/// Asserts that the next request fails as `Unavailable`, with `says` in its error.
+pub(crate) async fn assert_unavailable(coordinator: &Coordinator, says: &str) {
+    assert_error(&coordinator.candidates(ELECTION).await.unwrap_err(), ErrorKind::Unavailable, says);
 }
 
 /// Returns the error of connecting, or else of campaigning.
@@ -52,14 +56,15 @@ async fn each_missing_verb_is_named() -> Result<()> {
         let others: Vec<_> = verbs.iter().copied().filter(|verb| verb != missing).collect();
         let account = admin.service_account(missing, &[(group, resource, &others)]).await?;
         let says = format!("resources: [leases], verbs: [{missing}]}} in namespace {}", admin.namespace());
-        assert_error(&refusal(&account, LONG).await?, Kind::PermissionDenied, &says);
+        assert_error(&refusal(&account, LONG).await?, ErrorKind::PermissionDenied, &says);
         anyhow::Ok(())
     }))
     .await?;
     let error =
         refusal(&admin.service_account("none", &[]).await?, &format!("{LONG}&label=yes&pod=a")).await?;
-    assert_error(&error, Kind::PermissionDenied, "[leases], verbs: [list, watch, create, update, delete]");
-    assert_error(&error, Kind::PermissionDenied, "[pods], verbs: [list, patch]");
+    for says in ["[leases], verbs: [list, watch, create, update, delete]", "[pods], verbs: [list, patch]"] {
+        assert_error(&error, ErrorKind::PermissionDenied, says);
+    }
     assert!(!error.to_string().contains("resourceNames"), "{error}");
     Ok(())
 }
@@ -71,16 +76,14 @@ async fn a_role_with_resource_names_is_told_to_drop_them() -> Result<()> {
     let rule = json!({ "apiGroups": [LEASES.0], "resources": [LEASES.1], "verbs": LEASES.2, "resourceNames": [ELECTION] });
     admin.kubectl(&["patch", "role", "named", "--patch", &json!({ "rules": [rule] }).to_string()]).await?;
     let error = until("a refusal", HANG, || async { Ok(connect(&account, LONG).await.err()) }).await?;
-    assert_error(&error.downcast()?, Kind::PermissionDenied, "remove resourceNames");
+    assert_error(&error.downcast()?, ErrorKind::PermissionDenied, "remove resourceNames");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_quota_costs_no_leadership_and_is_named() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let link = crate::support::link().await?;
-    let first = connect(&admin.at(&link.endpoint()), "").await?;
-    let second = connect(&admin, "").await?;
+    let (link, first, second) = rivals(&admin, "").await?;
     let leader = lead(&first).await?;
     let other = Campaign::in_election(&second, "other", Vec::new()).wins().await?;
     // No controller runs that would count the Leases.
@@ -98,7 +101,7 @@ async fn a_full_quota_costs_no_leadership_and_is_named() -> Result<()> {
     let third = second.elector("third")?;
     let (refused, kept) = tokio::join!(third.campaign(Candidate::new("a")?), renewed(&other, 4));
     kept?;
-    assert_error(&refused.unwrap_err(), Kind::Unavailable, "raise count/leases.coordination.k8s.io");
+    assert_error(&refused.unwrap_err(), ErrorKind::Unavailable, "raise count/leases.coordination.k8s.io");
     other.resign().await?;
     link.sever();
     next.succeeds(&leader).await.map(drop)
@@ -120,7 +123,7 @@ async fn errors_quote_neither_a_credential_plugin_nor_a_key() -> Result<()> {
     ] {
         let error =
             connect_url(&url_with(&admin, |config| config["users"][0]["user"] = user)?).await.unwrap_err();
-        assert_error(&error, Kind::InvalidConfig, says);
+        assert_error(&error, ErrorKind::InvalidConfig, says);
         assert!(!format!("{error:?}").contains("a-secret"), "{error:?}");
     }
     Ok(())
@@ -148,12 +151,10 @@ async fn a_right_that_is_taken_away_is_named() -> Result<()> {
     lead(&coordinator).await?.resign().await?;
     let rules = json!({ "rules": [{ "apiGroups": [LEASES.0], "resources": [LEASES.1], "verbs": ["list", "watch", "create"] }] });
     admin.kubectl(&["patch", "role", "candidate", "--patch", &rules.to_string()]).await?;
-    let elector = coordinator.elector(crate::support::ELECTION)?;
-    let error = until("a refusal", HANG, || async {
-        Ok(elector.campaign(election_core::Candidate::default()).await.err())
-    })
-    .await?;
-    assert_error(&error, Kind::Unavailable, "cannot update leases in namespace");
+    let elector = coordinator.elector(ELECTION)?;
+    let error =
+        until("a refusal", HANG, || async { Ok(elector.campaign(Candidate::default()).await.err()) }).await?;
+    assert_error(&error, ErrorKind::Unavailable, "cannot update leases in namespace");
     Ok(())
 }
 
@@ -161,45 +162,41 @@ async fn a_right_that_is_taken_away_is_named() -> Result<()> {
 async fn mistakes_in_the_configuration_are_explained_without_secrets() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let error = refusal(&admin.with_token("a-secret"), "").await?;
-    assert_error(&error, Kind::PermissionDenied, "the credentials were rejected");
+    assert_error(&error, ErrorKind::PermissionDenied, "the credentials were rejected");
     assert!(!format!("{error:?}").contains("a-secret"), "{error:?}");
-    assert_error(
-        &refusal(&admin, "namespace=none").await?,
-        Kind::InvalidConfig,
-        "check that the namespace exists",
-    );
-    assert_error(&refusal(&admin, "context=none").await?, Kind::InvalidConfig, "cannot use the kubeconfig");
-    assert_error(&refusal(&admin, "kubeconfig=/none").await?, Kind::InvalidConfig, "/none");
-
-    assert_error(&refusal(&admin, "token_file=/none").await?, Kind::InvalidConfig, "/none");
     let ca = admin.certificates().authority().display().to_string();
-    assert_error(
-        &refusal(&admin, &format!("token_file={ca}")).await?,
-        Kind::InvalidConfig,
-        "not a bearer token",
-    );
+    for (parameters, says) in [
+        ("namespace=none", "check that the namespace exists"),
+        ("context=none", "cannot use the kubeconfig"),
+        ("kubeconfig=/none", "/none"),
+        ("token_file=/none", "/none"),
+        (format!("token_file={ca}").as_str(), "not a bearer token"),
+    ] {
+        assert_error(&refusal(&admin, parameters).await?, ErrorKind::InvalidConfig, says);
+    }
     let error = connect_url(&format!("kubernetes://h:1?ca={ca}")).await.unwrap_err();
-    assert_error(&error, Kind::InvalidConfig, "give token_file=FILE");
+    assert_error(&error, ErrorKind::InvalidConfig, "give token_file=FILE");
     let plain = url_with(&admin, |config| config["clusters"][0]["cluster"]["server"] = json!("http://h:1"))?;
-    assert_error(
-        &connect_url(&format!("{plain}&ca={ca}")).await.unwrap_err(),
-        Kind::InvalidConfig,
-        "https://",
-    );
+    let error = connect_url(&format!("{plain}&ca={ca}")).await.unwrap_err();
+    assert_error(&error, ErrorKind::InvalidConfig, "https://");
     let other = Certificates::new("other")?;
     let error = refusal(&admin, &format!("ca={}", other.authority().display())).await?;
-    assert_error(&error, Kind::PermissionDenied, "certificate is not trusted");
+    assert_error(&error, ErrorKind::PermissionDenied, "certificate is not trusted");
 
     let damaged = url_with(&admin, |config| config["users"] = json!("a-secret"))?;
     let error = connect_url(&damaged).await.unwrap_err();
-    assert_error(&error, Kind::InvalidConfig, "not a kubeconfig");
+    assert_error(&error, ErrorKind::InvalidConfig, "not a kubeconfig");
     assert!(!format!("{error:?}").contains("a-secret"), "{error:?}");
     let other_name =
         url_with(&admin, |config| config["clusters"][0]["cluster"]["tls-server-name"] = json!("other"))?;
     let error = connect_url(&other_name).await.unwrap_err();
-    assert_error(&error, Kind::PermissionDenied, "certificate is not trusted");
-    let error = KubernetesCoordinator::revoker(admin.url()?.parse()?).await?.end("a,b").await.unwrap_err();
-    assert_error(&error, Kind::InvalidConfig, "the session is not one of this backend");
+    assert_error(&error, ErrorKind::PermissionDenied, "certificate is not trusted");
+    let error = election_core::backend::Revoker::new(admin.url()?.parse::<election_kubernetes::Config>()?)
+        .await?
+        .end("a,b")
+        .await
+        .unwrap_err();
+    assert_error(&error, ErrorKind::InvalidConfig, "the session is not one of this backend");
     Ok(())
 }
 
@@ -209,11 +206,7 @@ async fn a_server_that_comes_up_later_is_used() -> Result<()> {
     let link = crate::support::link().await?;
     link.cut().await?;
     let coordinator = connect(&admin.at(&link.endpoint()), "").await?;
-    assert_error(
-        &coordinator.candidates(ELECTION).await.unwrap_err(),
-        Kind::Unavailable,
-        "Connection refused",
-    );
+    assert_unavailable(&coordinator, "Connection refused").await;
     let campaign = Campaign::start(&coordinator);
     link.heal().await?;
     campaign.wins().await.map(drop)

@@ -1,13 +1,12 @@
 //! Helpers for all tests.
 
 use std::process::Command;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_core::conformance::assert_not_expired;
+use election_conformance::assert_not_expired;
 use election_core::{Candidate, Coordinator, LeaderEvent, LeaderEvents, Leadership};
-use election_kubernetes::{Config, KubernetesCoordinator};
+use election_kubernetes::Config;
 use futures::TryStreamExt;
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::Api;
@@ -55,12 +54,19 @@ pub(crate) fn config(access: &Access, parameters: &str) -> Result<Config> {
     Ok(format!("{}&ttl={ttl}ms&timeout={ttl}ms&{parameters}", access.url()?).parse()?)
 }
 
-pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Arc<KubernetesCoordinator>> {
-    Ok(KubernetesCoordinator::connect(config(access, parameters)?).await?)
+pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Coordinator> {
+    Ok(Coordinator::connect(config(access, parameters)?).await?)
 }
 
-pub(crate) async fn connect_url(url: &str) -> election_core::Result<Arc<KubernetesCoordinator>> {
-    KubernetesCoordinator::connect(url.parse()?).await
+/// Returns a link, a process with `parameters` that connects through it, and a direct one with the defaults.
+pub(crate) async fn rivals(access: &Access, parameters: &str) -> Result<(Proxy, Coordinator, Coordinator)> {
+    let link = link().await?;
+    let first = connect(&access.at(&link.endpoint()), parameters).await?;
+    Ok((link, first, connect(access, "").await?))
+}
+
+pub(crate) async fn connect_url(url: &str) -> election_core::Result<Coordinator> {
+    Coordinator::connect(url.parse::<Config>()?).await
 }
 
 /// Returns a command that runs `test` again, in a process with variables of its own. There, [`list_if_child`] applies.
@@ -103,15 +109,11 @@ pub(crate) async fn session_leases(admin: &Access, count: usize) -> Result<Vec<L
 }
 
 /// Waits until the election has this many candidates.
-pub(crate) async fn candidates(coordinator: &KubernetesCoordinator, count: usize) -> Result<()> {
+pub(crate) async fn candidates(coordinator: &Coordinator, count: usize) -> Result<()> {
     candidates_in(coordinator, ELECTION, count).await
 }
 
-pub(crate) async fn candidates_in(
-    coordinator: &KubernetesCoordinator,
-    election: &str,
-    count: usize,
-) -> Result<()> {
+pub(crate) async fn candidates_in(coordinator: &Coordinator, election: &str, count: usize) -> Result<()> {
     until(format!("{count} candidates"), HANG, || async {
         sleep(Duration::from_millis(20)).await;
         Ok(coordinator.candidates(election).await.is_ok_and(|all| all.len() == count).then_some(()))
@@ -123,15 +125,15 @@ pub(crate) async fn candidates_in(
 pub(crate) struct Campaign(JoinHandle<election_core::Result<Leadership>>);
 
 impl Campaign {
-    pub(crate) fn start(coordinator: &KubernetesCoordinator) -> Self {
+    pub(crate) fn start(coordinator: &Coordinator) -> Self {
         Self::with_value(coordinator, Vec::new())
     }
 
-    pub(crate) fn with_value(coordinator: &KubernetesCoordinator, value: Vec<u8>) -> Self {
+    pub(crate) fn with_value(coordinator: &Coordinator, value: Vec<u8>) -> Self {
         Self::in_election(coordinator, ELECTION, value)
     }
 
-    pub(crate) fn in_election(coordinator: &KubernetesCoordinator, election: &str, value: Vec<u8>) -> Self {
+    pub(crate) fn in_election(coordinator: &Coordinator, election: &str, value: Vec<u8>) -> Self {
         let elector = coordinator.elector(election).expect("a valid name");
         Self(tokio::spawn(async move {
             loop {
@@ -144,7 +146,7 @@ impl Campaign {
     }
 
     /// Starts a campaign, and waits until it has this place, counting from the leader's as 1.
-    pub(crate) async fn queued(coordinator: &KubernetesCoordinator, place: usize) -> Result<Self> {
+    pub(crate) async fn queued(coordinator: &Coordinator, place: usize) -> Result<Self> {
         let campaign = Self::start(coordinator);
         candidates(coordinator, place).await?;
         Ok(campaign)
@@ -183,8 +185,16 @@ impl Drop for Campaign {
     }
 }
 
-pub(crate) async fn lead(coordinator: &KubernetesCoordinator) -> Result<Leadership> {
+pub(crate) async fn lead(coordinator: &Coordinator) -> Result<Leadership> {
     Campaign::start(coordinator).wins().await
+}
+
+/// Elects `first`, and queues `second` behind it.
+pub(crate) async fn lead_and_queue(
+    first: &Coordinator,
+    second: &Coordinator,
+) -> Result<(Leadership, Campaign)> {
+    Ok((lead(first).await?, Campaign::queued(second, 2).await?))
 }
 
 /// Waits until the deadline has moved this many times. The second move is by a renewal sent after this call.
@@ -196,7 +206,7 @@ pub(crate) async fn renewed(leader: &Leadership, times: usize) -> Result<()> {
     Ok(())
 }
 
-pub(crate) fn observe(coordinator: &KubernetesCoordinator) -> Result<LeaderEvents> {
+pub(crate) fn observe(coordinator: &Coordinator) -> Result<LeaderEvents> {
     Ok(coordinator.elector(ELECTION)?.observe())
 }
 

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Result;
+use election_core::Coordinator;
 use election_core::clock::Instant;
-use election_kubernetes::KubernetesCoordinator;
 use http::{Method, Request, Response};
 use kube::Client;
 use kube::client::Body;
@@ -45,7 +45,7 @@ struct State {
 }
 
 pub(crate) struct Tap {
-    pub(crate) coordinator: Arc<KubernetesCoordinator>,
+    pub(crate) coordinator: Coordinator,
     state: Arc<Mutex<State>>,
 }
 
@@ -62,7 +62,7 @@ impl Tap {
                 async { anyhow::Ok(forwarded.await??) }
             });
         config.namespace = None;
-        Ok(Self { coordinator: KubernetesCoordinator::connect(config).await?, state })
+        Ok(Self { coordinator: Coordinator::connect(config).await?, state })
     }
 
     /// Holds back until the returned value is dropped.

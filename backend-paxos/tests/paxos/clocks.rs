@@ -1,7 +1,7 @@
 //! Wall clocks that are ahead at a founding. An `epoch` stands for one: it is added to the member's clock.
 
 use anyhow::{Result, bail};
-use election_core::{Candidate, Coordinator};
+use election_core::Candidate;
 use election_paxos::{MAX_TTL, Member};
 use testkit::within;
 use tokio::time::timeout;
@@ -12,9 +12,7 @@ use crate::group::{Group, PATIENCE, lead, logged};
 async fn with_one_clock_ahead(members: u64) -> Result<Group> {
     let mut group = Group::of(3)?;
     group.members.insert(1, Member::start(&group.config("&node=1&epoch=1")?).await?);
-    for id in 2..=members {
-        group.start(id).await?;
-    }
+    group.start_all(2..=members).await?;
     group.ready().await?;
     Ok(group)
 }
@@ -23,18 +21,16 @@ async fn restart_all(group: &mut Group) -> Result<()> {
     for member in std::mem::take(&mut group.members).into_values() {
         member.shutdown().await;
     }
-    for id in 1..=3 {
-        group.start(id).await?;
-    }
+    group.start_all(1..=3).await?;
     group.ready().await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_clock_of_three_that_was_ahead_does_not_lower_the_tokens_after_a_restart() -> Result<()> {
     let mut group = with_one_clock_ahead(3).await?;
-    let before = lead(&*group.client().await?, "e", Candidate::new("a")?).await?.token();
+    let before = lead(&group.client().await?, "e", Candidate::new("a")?).await?.token();
     restart_all(&mut group).await?;
-    let after = lead(&*group.client().await?, "e", Candidate::new("b")?).await?.token();
+    let after = lead(&group.client().await?, "e", Candidate::new("b")?).await?.token();
     assert!(after > before, "{after} after {before}");
     Ok(())
 }
@@ -46,9 +42,9 @@ async fn two_members_whose_clocks_differ_wait_for_the_third() -> Result<()> {
     group.members.insert(1, Member::start(&group.config("&node=1&epoch=1")?).await?);
     assert!(timeout(MAX_TTL * 6 / 5, group.ready()).await.is_err(), "TIMING: a founding at the later clock");
     group.start(3).await?;
-    let before = lead(&*group.client().await?, "e", Candidate::new("a")?).await?.token();
+    let before = lead(&group.client().await?, "e", Candidate::new("a")?).await?.token();
     restart_all(&mut group).await?;
-    let after = lead(&*group.client().await?, "e", Candidate::new("b")?).await?.token();
+    let after = lead(&group.client().await?, "e", Candidate::new("b")?).await?.token();
     assert!(after > before, "TIMING: {after} after {before}");
     Ok(())
 }
@@ -62,7 +58,7 @@ async fn tokens_ahead_of_a_clock_are_reported_and_a_client_that_saw_them_refuses
     let client = group.client().await?;
     let leadership = lead(&client, "e", Candidate::new("a")?).await?;
     restart_all(&mut group).await?;
-    within("the end of the leadership", PATIENCE, leadership.lost()).await?;
+    within("the end of the leadership", PATIENCE, leadership.ended()).await?;
     let Err(error) = client.elector("e")?.campaign(Candidate::new("a")?).await else { bail!("it leads") };
     assert!(error.to_string().contains("its tokens are lower than before"), "{error}");
     Ok(())

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use election_core::Kind;
+use election_core::ErrorKind;
 use election_paxos::{Config, MAX_TTL};
 
 #[test]
@@ -54,7 +54,7 @@ fn a_bad_url_is_refused_with_a_remedy() {
         ("raft://[::1]:1", "does not begin with paxos:// or paxos+tls://"),
     ] {
         let error = url.parse::<Config>().unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig, "{url}");
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{url}");
         assert!(
             error.to_string().starts_with("paxos: ") && error.to_string().contains(says),
             "{url}: {error}"

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::Candidate;
-use election_paxos::PaxosCoordinator;
+use election_core::{Candidate, Coordinator};
 use futures::future::try_join_all;
 use testkit::proxy::{Proxy, Told};
 
@@ -20,7 +19,7 @@ async fn a_leadership_survives_the_silent_loss_of_its_connections() -> Result<()
     let mut config = group.config("")?;
     config.servers = links.iter().map(Proxy::endpoint).collect();
     config.session.ttl = TTL;
-    let client = PaxosCoordinator::connect(config).await?;
+    let client = Coordinator::connect(config).await?;
     let leadership = lead(&client, "e", Candidate::new("a")?).await?;
     for link in &links {
         link.forget(Told::Nobody);

@@ -10,7 +10,8 @@ use election_core::{Candidate, Checkpoint, Coordinator, Leadership, MAX_VALUE_BY
 use election_embedded::network::{
     CallError, ClusterClient, Failure, Request, Response, Security, SessionKey,
 };
-use election_paxos::{Config, MAX_TTL, Member, PaxosCoordinator};
+use election_paxos::Paxos;
+use election_paxos::{Config, MAX_TTL, Member};
 use tempfile::NamedTempFile;
 use testkit::ports::Port;
 use testkit::until;
@@ -49,9 +50,7 @@ impl Group {
 
     pub(crate) async fn founded(size: usize) -> Result<Self> {
         let mut group = Self::of(size)?;
-        for id in 1..=size as u64 {
-            group.start(id).await?;
-        }
+        group.start_all(1..=size as u64).await?;
         group.ready().await?;
         Ok(group)
     }
@@ -72,6 +71,14 @@ impl Group {
         Ok(())
     }
 
+    /// Starts these members, one after the other.
+    pub(crate) async fn start_all(&mut self, ids: impl IntoIterator<Item = u64>) -> Result<()> {
+        for id in ids {
+            self.start(id).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) async fn stop(&mut self, id: u64) -> Result<()> {
         self.members.remove(&id).context("it does not run")?.shutdown().await;
         Ok(())
@@ -86,13 +93,13 @@ impl Group {
         Ok(proposer)
     }
 
-    pub(crate) async fn client(&self) -> Result<Arc<PaxosCoordinator>> {
-        Ok(PaxosCoordinator::connect(self.config("")?).await?)
+    pub(crate) async fn client(&self) -> Result<Coordinator> {
+        Ok(Coordinator::connect(self.config("")?).await?)
     }
 }
 
 pub(crate) async fn lead(
-    coordinator: &PaxosCoordinator,
+    coordinator: &Coordinator,
     election: &str,
     candidate: Candidate,
 ) -> Result<Leadership> {
@@ -108,14 +115,26 @@ pub(crate) async fn lead(
     Ok(timeout(PATIENCE, campaign).await??)
 }
 
+/// Leads the elections `e0`, `e1` and so on, one after the other, each with `value`.
+async fn lead_many(client: &Coordinator, elections: usize, value: Vec<u8>) -> Result<Vec<Leadership>> {
+    let (candidate, mut leaderships) = (Candidate::new("a")?.with_value(value)?, Vec::new());
+    for number in 0..elections {
+        leaderships.push(lead(client, &format!("e{number}"), candidate.clone()).await?);
+    }
+    Ok(leaderships)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_it() -> Result<()> {
     let (mut group, started) = (Group::of(3)?, Instant::now());
     group.start(3).await?;
-    let embedded = PaxosCoordinator::connect(group.config("&node=2")?).await?;
+    let embedded = Coordinator::connect(group.config("&node=2")?).await?;
     let leadership = lead(&embedded, "e", Candidate::new("a")?).await?;
     assert!(Instant::now() >= started + MAX_TTL, "SAFETY BROKEN: founded before the longest TTL was over");
-    until("readiness", PATIENCE, || async { Ok(embedded.backend().is_ready().await.then_some(())) }).await?;
+    until("readiness", PATIENCE, || async {
+        Ok(embedded.backend::<Paxos>().unwrap().is_ready().await.then_some(()))
+    })
+    .await?;
     group.start(1).await?;
     group.ready().await?;
     // Only the latecomer's vote makes a majority now.
@@ -123,7 +142,7 @@ async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_i
     lead(&embedded, "other", Candidate::new("a")?).await?.resign().await?;
     leadership.check()?;
     group.stop(1).await?;
-    assert!(!embedded.backend().is_ready().await);
+    assert!(!embedded.backend::<Paxos>().unwrap().is_ready().await);
     Ok(())
 }
 
@@ -131,12 +150,9 @@ async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_i
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_ends_no_leadership() -> Result<()> {
     let mut group = Group::founded(3).await?;
-    let (client, mut leaderships) = (group.client().await?, Vec::new());
+    let client = group.client().await?;
     let value = vec![7; MAX_VALUE_BYTES];
-    for number in 0..40 {
-        let candidate = Candidate::new("a")?.with_value(value.clone())?;
-        leaderships.push(lead(&client, &format!("e{number}"), candidate).await?);
-    }
+    let leaderships = lead_many(&client, 40, value.clone()).await?;
     for id in [1, 2, 3, 1] {
         group.stop(id).await?;
         group.start(id).await?;
@@ -177,9 +193,7 @@ async fn a_restart_of_a_majority_ends_every_leadership_before_the_next_begins() 
     for id in others.clone() {
         group.stop(id).await?;
     }
-    for id in others {
-        group.start(id).await?;
-    }
+    group.start_all(others).await?;
     let new = lead(&second, "e", Candidate::new("b")?).await?;
     assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
     assert!(new.token() > old.token(), "SAFETY BROKEN: tokens out of order");
@@ -189,8 +203,7 @@ async fn a_restart_of_a_majority_ends_every_leadership_before_the_next_begins() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_survives_a_rolling_restart_and_may_be_stale_after_a_founding() -> Result<()> {
     let mut group = Group::of(3)?;
-    group.start(1).await?;
-    group.start(2).await?;
+    group.start_all([1, 2]).await?;
     let client = group.client().await?;
     let leadership = lead(&client, "e", Candidate::new("a")?).await?;
     let unknown = Checkpoint::default().stale_if(true);
@@ -208,9 +221,7 @@ async fn a_checkpoint_survives_a_rolling_restart_and_may_be_stale_after_a_foundi
         group.stop(id).await?;
     }
     let earliest_founding = Instant::now() + MAX_TTL;
-    for id in 1..=3 {
-        group.start(id).await?;
-    }
+    group.start_all(1..=3).await?;
     group.ready().await?;
     sleep(Duration::from_millis(5)).await;
     let lost = client.checkpoint("e").await?;
@@ -223,8 +234,8 @@ async fn a_checkpoint_survives_a_rolling_restart_and_may_be_stale_after_a_foundi
 #[tokio::test(flavor = "multi_thread")]
 async fn a_higher_epoch_raises_the_tokens() -> Result<()> {
     let (ordinary, raised) = (Group::of(1)?, Group::of(1)?);
-    let ordinary = PaxosCoordinator::connect(ordinary.config("&node=1")?).await?;
-    let raised = PaxosCoordinator::connect(raised.config("&node=1&epoch=2")?).await?;
+    let ordinary = Coordinator::connect(ordinary.config("&node=1")?).await?;
+    let raised = Coordinator::connect(raised.config("&node=1&epoch=2")?).await?;
     let low = lead(&ordinary, "e", Candidate::new("a")?).await?.token().get();
     let high = lead(&raised, "e", Candidate::new("a")?).await?.token().get();
     assert!(high > low + (1 << 44), "{high} after {low}");
@@ -271,7 +282,7 @@ async fn a_member_with_a_wrong_address_is_not_served_by_the_other_group() -> Res
     let mut config = own.config("&node=2")?;
     config.servers[0] = other.addresses().remove(0);
     config.session.timeout = Duration::from_secs(3);
-    let astray = PaxosCoordinator::connect(config).await?;
+    let astray = Coordinator::connect(config).await?;
     assert!(astray.elector("e")?.campaign(Candidate::new("a")?).await.is_err());
     assert_eq!(astray.session_id(), None);
     logged(&format!("with the member list 1@{}", other.addresses()[0])).await
@@ -296,11 +307,8 @@ async fn a_member_reports_its_list_before_a_founding() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_state_of_many_chunks_is_transferred_under_writes() -> Result<()> {
     let mut group = Group::founded(3).await?;
-    let (client, mut leaderships) = (group.client().await?, Vec::new());
-    for number in 0..256 {
-        let candidate = Candidate::new("a")?.with_value(vec![0; MAX_VALUE_BYTES])?;
-        leaderships.push(lead(&client, &format!("e{number}"), candidate).await?);
-    }
+    let client = group.client().await?;
+    let leaderships = lead_many(&client, 256, vec![0; MAX_VALUE_BYTES]).await?;
     let proposer = group.ready().await?;
     let restarted = proposer % 3 + 1;
     group.stop(restarted).await?;
@@ -359,23 +367,19 @@ async fn slow_link(from: &Port, to: &Port) -> Result<JoinSet<Result<()>>> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proposer_finishes_a_slow_transfer_that_its_majority_needs() -> Result<()> {
     let (mut group, behind) = (Group::of(3)?, Port::lease()?);
-    group.start(1).await?;
-    group.start(2).await?;
+    group.start_all([1, 2]).await?;
     group.ready().await?;
     let mut link = slow_link(&group.ports[2], &behind).await?;
     let third = Member::start(&group.config(&format!("&node=3&listen={}", behind.address()))?).await?;
     timeout(PATIENCE, third.ready()).await?;
     link.shutdown().await;
-    let (client, mut leaderships) = (group.client().await?, Vec::new());
-    for number in 0..192 {
-        let candidate = Candidate::new("a")?.with_value(vec![0; MAX_VALUE_BYTES])?;
-        leaderships.push(lead(&client, &format!("e{number}"), candidate).await?);
-    }
+    let client = group.client().await?;
+    let leaderships = lead_many(&client, 192, vec![0; MAX_VALUE_BYTES]).await?;
     let follower = 3 - group.ready().await?;
     group.stop(follower).await?;
     let _link = slow_link(&group.ports[2], &behind).await?;
     timeout(PATIENCE, third.ready()).await?;
-    let later = lead(&*group.client().await?, "other", Candidate::new("a")?).await?;
+    let later = lead(&group.client().await?, "other", Candidate::new("a")?).await?;
     assert!(later.token().get() - leaderships[0].token().get() < 1 << 20, "a new group was founded");
     Ok(())
 }
@@ -387,11 +391,11 @@ async fn a_member_that_fails_after_connecting_reports_why() -> Result<()> {
     let previous = TcpListener::bind(port.address()).await?;
     let url =
         format!("paxos://127.1:{},192.0.2.1:7001?node=1&plaintext=yes&timeout=100ms", port.address().port());
-    let coordinator = PaxosCoordinator::connect(url.parse()?).await?;
+    let coordinator = Coordinator::connect(url.parse::<Config>()?).await?;
     drop(previous);
-    let error = timeout(PATIENCE, coordinator.backend().member_failed()).await?;
+    let error = timeout(PATIENCE, coordinator.backend::<Paxos>().unwrap().member_failed()).await?;
     assert!(error.to_string().contains("127.1 is a loopback address"), "{error}");
-    assert!(!coordinator.backend().is_ready().await);
+    assert!(!coordinator.backend::<Paxos>().unwrap().is_ready().await);
     Ok(())
 }
 
@@ -403,7 +407,7 @@ async fn a_second_process_with_the_url_of_a_member_leads_on_every_host() -> Resu
     for id in 1..=3_u64 {
         let mut config = group.config(&format!("&node={id}"))?;
         config.session.timeout = Duration::from_secs(1);
-        let second = PaxosCoordinator::connect(config).await?;
+        let second = Coordinator::connect(config).await?;
         lead(&second, &format!("e{id}"), Candidate::new("a")?).await?.check()?;
         seconds.insert(id, second);
     }
@@ -411,7 +415,10 @@ async fn a_second_process_with_the_url_of_a_member_leads_on_every_host() -> Resu
     let proposer = group.ready().await?;
     group.stop(proposer).await?;
     let second = &seconds[&proposer];
-    until("readiness", PATIENCE, || async { Ok(second.backend().is_ready().await.then_some(())) }).await?;
+    until("readiness", PATIENCE, || async {
+        Ok(second.backend::<Paxos>().unwrap().is_ready().await.then_some(()))
+    })
+    .await?;
     lead(second, "later", Candidate::new("a")?).await?.check()?;
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::Result;
 use election_core::{Candidate, Coordinator, Leadership, MAX_VALUE_BYTES};
-use election_paxos::{Config, MAX_TTL, Member, PaxosCoordinator};
+use election_paxos::{Config, MAX_TTL, Member};
 use futures::future::try_join_all;
 use testkit::proxy::{Direction, Proxy};
 use testkit::{until, within};
@@ -18,11 +18,15 @@ struct Proxied {
 }
 
 impl Proxied {
+    /// Puts a proxy in front of each address of `group`.
+    async fn new(group: Group) -> Result<Self> {
+        let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;
+        Ok(Self { group, links })
+    }
+
     /// Members 1 and 2 are up.
     async fn founded() -> Result<Self> {
-        let group = Group::of(3)?;
-        let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;
-        let mut proxied = Self { group, links };
+        let mut proxied = Self::new(Group::of(3)?).await?;
         proxied.start(1).await?;
         proxied.start(2).await?;
         proxied.group.ready().await?;
@@ -48,7 +52,7 @@ impl Proxied {
 }
 
 /// Runs `elections` campaigns at once, each time with the largest value.
-async fn lead_with_values(client: &PaxosCoordinator, elections: usize) -> Result<Vec<Leadership>> {
+async fn lead_with_values(client: &Coordinator, elections: usize) -> Result<Vec<Leadership>> {
     let candidate = Candidate::new("a")?.with_value(vec![7; MAX_VALUE_BYTES])?;
     let names: Vec<_> = (0..elections).map(|number| format!("e{number}")).collect();
     try_join_all(names.iter().map(|name| lead(client, name, candidate.clone()))).await
@@ -113,25 +117,23 @@ async fn a_proposer_that_receives_no_large_packets_is_replaced() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
     proxied.start(3).await?;
     let proposer = proxied.group.ready().await?;
-    let client = PaxosCoordinator::connect(proxied.config("")?).await?;
+    let client = Coordinator::connect(proxied.config("")?).await?;
     proxied.links[proposer as usize - 1].drop_above(Direction::ToServer, 1400);
     lead(&client, "e", Candidate::new("a")?.with_value(vec![7; 2000])?).await.map(drop)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_is_founded_and_fails_over_with_a_long_round_trip() -> Result<()> {
-    let group = Group::of(3)?;
-    let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;
-    for link in &links {
+    let mut proxied = Proxied::new(Group::of(3)?).await?;
+    for link in &proxied.links {
         link.delay(Direction::ToServer, Duration::from_millis(150));
         link.delay(Direction::ToClient, Duration::from_millis(150));
     }
-    let mut proxied = Proxied { group, links };
     for id in 1..=3 {
         proxied.start(id).await?;
     }
     let proposer = proxied.group.ready().await?;
-    let client = PaxosCoordinator::connect(proxied.config("")?).await?;
+    let client = Coordinator::connect(proxied.config("")?).await?;
     lead(&client, "e", Candidate::new("a")?).await?.resign().await?;
     logged("the round trip to another member").await?;
     proxied.group.stop(proposer).await?;
@@ -166,10 +168,8 @@ async fn a_checkpoint_outlasts_a_long_failure_of_the_network_although_a_member_h
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leadership_goes_on_through_a_follower_when_its_link_to_the_proposer_fails() -> Result<()> {
-    let group = Group::founded(3).await?;
-    let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;
-    let proxied = Proxied { group, links };
-    let client = PaxosCoordinator::connect(proxied.config("")?).await?;
+    let proxied = Proxied::new(Group::founded(3).await?).await?;
+    let client = Coordinator::connect(proxied.config("")?).await?;
     let leadership = lead(&client, "e", Candidate::new("a")?).await?;
     proxied.links[proxied.group.ready().await? as usize - 1].sever();
     leadership.sleep(MAX_TTL).await?;

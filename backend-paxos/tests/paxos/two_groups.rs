@@ -4,9 +4,9 @@ use std::net::SocketAddr;
 
 use anyhow::{Result, bail};
 use election_core::clock::Instant;
-use election_core::{Candidate, Coordinator, Kind};
+use election_core::{Candidate, Coordinator, ErrorKind};
 use election_embedded::network::{ClusterClient, Request, Response, Security};
-use election_paxos::{Config, MAX_TTL, Member, PaxosCoordinator};
+use election_paxos::{Config, MAX_TTL, Member};
 use testkit::ports::Port;
 use testkit::proxy::Proxy;
 use testkit::{until, within};
@@ -38,10 +38,9 @@ async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended()
     for member in &three {
         within("a seat", PATIENCE, member.ready()).await?;
     }
-    let client = PaxosCoordinator::connect(first(3, &five, "")?).await?;
+    let client = Coordinator::connect(first(3, &five, "")?).await?;
     let old = lead(&client, "e", Candidate::new("a")?).await?;
-    five.start(4).await?;
-    five.start(5).await?;
+    five.start_all([4, 5]).await?;
     three.remove(2).shutdown().await;
     five.start(3).await?;
     founds_no_group(&five.members[&3]).await;
@@ -52,7 +51,7 @@ async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended()
     for member in three {
         member.shutdown().await;
     }
-    let _new = lead(&*five.client().await?, "e", Candidate::new("b")?).await?;
+    let _new = lead(&five.client().await?, "e", Candidate::new("b")?).await?;
     assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
     Ok(())
 }
@@ -73,12 +72,12 @@ async fn a_client_whose_list_spans_two_lists_is_refused() -> Result<()> {
     within("a seat", PATIENCE, alone.ready()).await?;
     let (mut config, candidate) = (group.config("")?, Candidate::new("a")?);
     config.session.timeout = MAX_TTL;
-    let client = PaxosCoordinator::connect(config).await?;
+    let client = Coordinator::connect(config).await?;
     let leadership = lead(&client, "e", candidate.clone()).await?;
     group.start(2).await?;
-    within("the end of the leadership", PATIENCE, leadership.lost()).await?;
+    within("the end of the leadership", PATIENCE, leadership.ended()).await?;
     let Err(error) = client.elector("e")?.campaign(candidate.clone()).await else { bail!("it is served") };
-    assert!(error.kind() == Kind::Unavailable && error.to_string().contains("two groups"), "{error}");
+    assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("two groups"), "{error}");
 
     // Member 2 has founded nothing, so the refusal ends with it.
     group.stop(2).await?;
@@ -96,12 +95,12 @@ async fn a_group_stops_when_it_meets_one_that_was_founded_behind_a_partition() -
         anyhow::Ok(config)
     };
     let alone = Member::start(&config(1, &format!("&node=1&listen={}", behind.address()))?).await?;
-    let embedded = PaxosCoordinator::connect(config(3, "&node=2")?).await?;
+    let embedded = Coordinator::connect(config(3, "&node=2")?).await?;
     let third = Member::start(&config(3, "&node=3")?).await?;
     let leadership = lead(&embedded, "e", Candidate::new("a")?).await?;
     within("a seat", PATIENCE, alone.ready()).await?;
     link.heal().await?;
-    within("the end of the leadership", PATIENCE, leadership.lost()).await?;
+    within("the end of the leadership", PATIENCE, leadership.ended()).await?;
     logged("a group with another list runs beside its own").await?;
     alone.shutdown().await;
     within("a proposer", PATIENCE, third.ready()).await.map(drop)

@@ -6,8 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use election_core::backend::ErrorExt;
 use election_core::clock::rounded;
-use election_core::{BoxError, Error, Kind, Operation, Result};
+use election_core::{BoxError, Error, ErrorKind, Operation, Result};
 use futures::FutureExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{mpsc, oneshot};
@@ -332,16 +333,16 @@ fn refused(error: BoxError, limit: TimeLimit) -> Error {
 /// Retryable like a lost connection, so that a leadership ends in the same way.
 fn closed_pool(operation: Operation) -> Error {
     let why = "the sqlx pool is closed: close the coordinator before its pool";
-    Error::new(Kind::Unavailable, operation).with_backend(BACKEND).with_message(why)
+    Error::new(ErrorKind::Unavailable, operation).with_backend(BACKEND).with_message(why)
 }
 
 fn panicked(limit: TimeLimit) -> Error {
-    Error::new(Kind::Unexpected, limit.operation)
+    Error::new(ErrorKind::Unexpected, limit.operation)
         .with_backend(BACKEND)
         .with_message("the adapter has panicked")
 }
 
 fn not_opened(limit: TimeLimit) -> Error {
     let why = format!("the client gave no connection within {:?}: {NO_CONNECTION}", rounded(limit.timeout));
-    Error::new(Kind::Timeout, limit.operation).with_backend(BACKEND).with_message(why)
+    Error::new(ErrorKind::Timeout, limit.operation).with_backend(BACKEND).with_message(why)
 }

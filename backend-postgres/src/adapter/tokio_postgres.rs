@@ -4,7 +4,8 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use election_core::{BoxError, Error, Kind, Operation};
+use election_core::backend::ErrorExt;
+use election_core::{BoxError, Error, ErrorKind, Operation};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::broadcast;
 use tokio::task::AbortHandle;
@@ -80,7 +81,7 @@ impl Client {
         self.unanswered.fetch_sub(1, Ordering::Relaxed);
         if self.unreplicated.load(Ordering::SeqCst) {
             let why = "the wait for a synchronous standby was cancelled, so a failover may lose the commit";
-            return Err(Error::new(Kind::Unavailable, Operation::Connect).with_message(why).into());
+            return Err(Error::new(ErrorKind::Unavailable, Operation::Connect).with_message(why).into());
         }
         let rows = response?.into_iter().filter_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.get(0).map(Into::into),

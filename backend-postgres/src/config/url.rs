@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use election_core::backend::TlsOptionsExt;
 use election_core::backend::url::Url;
 use election_core::{Credential, Error, Result, TlsOptions};
 use serde::{Deserialize, Deserializer};

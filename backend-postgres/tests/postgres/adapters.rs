@@ -1,12 +1,12 @@
 //! Coordinators on the application's own client.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use election_core::{BoxError, Candidate, Coordinator, Kind, Loss};
-use election_postgres::{Adapter, Config, PostgresCoordinator};
+use election_core::backend::ErrorExt;
+use election_core::{BoxError, Candidate, Coordinator, ErrorKind, Loss};
+use election_postgres::{Adapter, Config};
 use futures::stream::{FuturesUnordered, StreamExt};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgPool};
@@ -21,13 +21,15 @@ use tokio_postgres::Client;
 
 use crate::schema::grant_as_documented;
 use crate::support::{
-    Campaign, HANG, LONG, Plain, adapter, client, connect, lead, renewed, shows, start, start_with, ttl,
+    Campaign, END_OTHER_CONNECTIONS, HANG, LONG, Plain, adapter, client, connect, lead, lead_and_queue,
+    renewed, shows, start, start_with, ttl,
 };
 
 /// The conformance laws through a pool of sqlx.
 mod laws {
-    use election_core::conformance::{Needs, conformance_tests};
-    use election_postgres::{Config, PostgresCoordinator};
+    use election_conformance::{Needs, conformance_tests};
+    use election_core::Coordinator;
+    use election_postgres::Config;
     use testkit::conformance::{ServerFixture, postgres};
     use testkit::service::PostgresService;
 
@@ -36,7 +38,7 @@ mod laws {
             Box::pin(async move {
                 let pool =
                     sqlx::PgPool::connect_lazy(url.split('?').next().unwrap_or_default()).expect("a URL");
-                Ok(PostgresCoordinator::connect(url.parse::<Config>()?.with_client(pool)).await? as _)
+                Ok(Coordinator::connect(url.parse::<Config>()?.with_client(pool)).await? as _)
             })
         }))
     }
@@ -45,14 +47,14 @@ mod laws {
 }
 
 /// `parameters` override the defaults.
-async fn on(client: impl Adapter, parameters: &str) -> election_core::Result<Arc<PostgresCoordinator>> {
+async fn on(client: impl Adapter, parameters: &str) -> election_core::Result<Coordinator> {
     let ttl = ttl().as_millis();
     let url = format!("postgres://unused?create=yes&ttl={ttl}ms&max_ttl=10m&timeout={ttl}ms&{parameters}");
-    PostgresCoordinator::connect(url.parse::<Config>()?.with_client(client)).await
+    Coordinator::connect(url.parse::<Config>()?.with_client(client)).await
 }
 
 /// A pool of two connections, and a coordinator on it. `parameters` override the defaults.
-async fn pooled(server: &str, parameters: &str) -> Result<(PgPool, Arc<PostgresCoordinator>)> {
+async fn pooled(server: &str, parameters: &str) -> Result<(PgPool, Coordinator)> {
     let pool = PgPoolOptions::new()
         .max_connections(2)
         .connect(&format!("postgres://postgres@{server}/postgres"))
@@ -65,8 +67,7 @@ async fn leader_and_queue_on_pools_survive_a_crash_of_the_server() -> Result<()>
     let Some(postgres) = start().await? else { return Ok(()) };
     let server = &postgres.endpoints()[0];
     let ((_, first), (_, second)) = (pooled(server, LONG).await?, pooled(server, LONG).await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     postgres.restart(0).await?;
     waiting.keeps_its_turn(leader).await
 }
@@ -77,8 +78,7 @@ async fn a_leader_whose_pool_is_cut_off_stops_in_time_and_leads_again_later() ->
     let server = &postgres.endpoints()[0];
     let link = Proxy::to(server).await?;
     let ((_, first), (_, second)) = (pooled(&link.endpoint(), "").await?, pooled(server, LONG).await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     link.sever();
     let successor = waiting.succeeds(&leader).await?;
     // The requests that timed out arrive now, and must not bring the old row back.
@@ -101,7 +101,7 @@ async fn leaders_follow_a_moved_address_with_a_url_and_with_a_pool() -> Result<(
     new.sql(0, &old.dump("election").await?).await?;
     address.redirect(&new.endpoints()[0]).await?;
     for (process, leader) in processes.iter().zip(leaders) {
-        let loss = testkit::within("the move", HANG, leader.lost()).await?;
+        let loss = testkit::within("the move", HANG, leader.ended()).await?;
         ensure!(loss == Loss::Replaced, "{loss:?}");
         ensure!(lead(process, leader.election().as_str()).await?.load_checkpoint().await?.may_be_stale);
     }
@@ -117,11 +117,8 @@ async fn neither_a_busy_pool_nor_a_blocked_runtime_costs_the_leadership() -> Res
     let (pool, coordinator) = pooled(&postgres.endpoints()[0], "").await?;
     let leader = lead(&coordinator, "e").await?;
     // Its connections are replaced without the pool too.
-    let others = "pid <> pg_backend_pid() AND backend_type = 'client backend'";
     let all = (pool.acquire().await?, pool.acquire().await?);
-    postgres
-        .sql(0, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}"))
-        .await?;
+    postgres.sql(0, END_OTHER_CONNECTIONS).await?;
     std::thread::sleep(ttl() * 3 / 2);
     leader.check()?;
     drop(all);
@@ -162,8 +159,7 @@ async fn a_handover_needs_no_poll_also_on_a_later_connection() -> Result<()> {
     let first = on(PgPool::connect(&postgres.url()).await?, quiet).await?;
     let second = on(adapter(&postgres.url())?, quiet).await?;
     for _ in 0..2 {
-        let leader = lead(&first, "e").await?;
-        let waiting = Campaign::queued(&second, "e").await?;
+        let (leader, waiting) = lead_and_queue(&first, &second).await?;
         leader.resign().await?;
         let leader = waiting.wins().await?;
         let waiting = Campaign::queued(&first, "e").await?;
@@ -208,12 +204,12 @@ async fn a_client_that_prepares_statements_and_hides_the_sqlstate_serves_too() -
         ensure!(error.kind() == kind && error.to_string().contains(says), "{error}");
         Ok(())
     };
-    refusal(&url, "create=no", Kind::InvalidConfig, "create = true").await?;
+    refusal(&url, "create=no", ErrorKind::InvalidConfig, "create = true").await?;
     let first = on(Plain::new(&url), LONG).await?;
-    refusal(&url, "ttl=11m&max_ttl=11m", Kind::InvalidConfig, "SET max_ttl_ms").await?;
+    refusal(&url, "ttl=11m&max_ttl=11m", ErrorKind::InvalidConfig, "SET max_ttl_ms").await?;
     postgres.sql(0, "CREATE ROLE app LOGIN").await?;
     let as_app = url.replace("postgres@", "app@");
-    refusal(&as_app, "", Kind::PermissionDenied, "grants").await?;
+    refusal(&as_app, "", ErrorKind::PermissionDenied, "grants").await?;
     grant_as_documented(&postgres).await?;
     let second = on(Plain::new(&as_app), LONG).await?;
 
@@ -225,7 +221,7 @@ async fn a_client_that_prepares_statements_and_hides_the_sqlstate_serves_too() -
     first.close().await?;
     let successor = waiting.succeeds(&leader).await?;
     postgres.sql(0, "DROP SCHEMA election CASCADE").await?;
-    let loss = timeout(HANG, successor.lost()).await?;
+    let loss = timeout(HANG, successor.ended()).await?;
     ensure!(loss == Loss::SessionExpired, "{loss:?}");
     Ok(())
 }

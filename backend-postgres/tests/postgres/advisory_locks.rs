@@ -2,13 +2,12 @@
 
 use anyhow::{Result, ensure};
 use futures::FutureExt;
-use testkit::need::{self, Tool};
-use testkit::postgres::{PgBouncer, PostgresOptions};
+use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
 use tokio::time::sleep;
 use tokio_postgres::Client;
 
-use crate::support::{client, shows, start, start_with, ttl};
+use crate::support::{client, shows, start, start_with, start_with_pooler, ttl};
 
 const LOCKS: &str = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'";
 
@@ -18,8 +17,7 @@ async fn try_lock(client: &Client) -> Result<bool> {
 
 #[tokio::test]
 async fn behind_a_transaction_pooler_two_clients_get_the_lock() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
-    let pooler = PgBouncer::start(&postgres, 1).await?;
+    let Some((_postgres, pooler)) = start_with_pooler(1).await? else { return Ok(()) };
     let url = format!("postgres://postgres@{}/postgres", pooler.endpoint());
     let (first, second) = (client(&url).await?, client(&url).await?);
     ensure!(try_lock(&first).await? && try_lock(&second).await?);

@@ -4,33 +4,34 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use election_core::{Candidate, Checkpoint, Coordinator, ElectorExt, Kind};
-use election_postgres::{Config, PostgresCoordinator, RecordFence};
-use testkit::postgres::PostgresOptions;
+use election_core::{Candidate, Checkpoint, Coordinator, ErrorKind, WorkerBuilder};
+use election_postgres::{Config, RecordFence};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{
-    Campaign, LONG, Plain, client, connect, first_process, lead, renewed, shows, start, start_with, ttl,
+    Campaign, LONG, Plain, asynchronous_pair, client, connect, connect_to, first_process, lead, loads,
+    renewed, shows, start, ttl,
 };
 
-/// A client that keeps a copy of each request about a checkpoint.
-fn recording(url: &str, sent: Arc<Mutex<Vec<String>>>) -> Plain {
-    Plain::inspecting(url, move |sql| {
+/// A coordinator whose client keeps a copy of each request about a checkpoint.
+async fn recording(url: &str) -> Result<(Coordinator, Arc<Mutex<Vec<String>>>)> {
+    let sent = Arc::<Mutex<Vec<String>>>::default();
+    let kept = sent.clone();
+    let pool = Plain::inspecting(url, move |sql| {
         if sql.contains("checkpoint(") && !sql.contains("CREATE") {
-            sent.lock().unwrap().push(sql.to_owned());
+            kept.lock().unwrap().push(sql.to_owned());
         }
         Ok(())
-    })
+    });
+    let config: Config = format!("{url}?create=yes&{LONG}").parse()?;
+    Ok((Coordinator::connect(config.with_client(pool)).await?, sent))
 }
 
 #[tokio::test]
 async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let sent = Arc::<Mutex<Vec<String>>>::default();
-    let pool = recording(&postgres.url(), sent.clone());
-    let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
-    let coordinator = PostgresCoordinator::connect(config.with_client(pool)).await?;
+    let (coordinator, sent) = recording(&postgres.url()).await?;
     let leader = lead(&coordinator, "e").await?;
     leader.load_checkpoint().await?;
     sent.lock().unwrap().clear();
@@ -47,19 +48,13 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     // So does that of one which a save in a transaction has overtaken.
     postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"overtaking")?).await?;
     ensure!(postgres.sql(0, &saves[1]).await?.ends_with("(t)"));
-    ensure!(
-        leader.load_checkpoint().await?.value == "overtaking",
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
+    loads(&leader, "overtaking").await?;
 
     leader.resign().await?;
     let successor = lead(&coordinator, "e").await?;
     successor.save_checkpoint("third").await?;
     ensure!(postgres.sql(0, &saves[1]).await.is_err(), "SAFETY BROKEN: a past leader's save was accepted");
-    ensure!(
-        successor.load_checkpoint().await?.value == "third",
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
+    loads(&successor, "third").await?;
 
     successor.resign().await?;
     coordinator.remove_checkpoint("e").await?;
@@ -69,16 +64,13 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
 #[tokio::test]
 async fn a_late_removal_spares_a_newer_save() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let sent = Arc::<Mutex<Vec<String>>>::default();
-    let pool = recording(&postgres.url(), sent.clone());
-    let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
-    let coordinator = PostgresCoordinator::connect(config.with_client(pool)).await?;
+    let (coordinator, sent) = recording(&postgres.url()).await?;
     // The removals read no save, and then saves that differ from the last in the token, the number, or both.
     for _ in 0..2 {
         coordinator.remove_checkpoint("e").await?;
         let leader = lead(&coordinator, "e").await?;
         leader.save_checkpoint("older").await?;
-        ensure!(coordinator.remove_checkpoint("e").await.unwrap_err().kind() == Kind::Refused);
+        ensure!(coordinator.remove_checkpoint("e").await.unwrap_err().kind() == ErrorKind::Refused);
         leader.save_checkpoint("newer").await?;
         leader.resign().await?;
     }
@@ -105,7 +97,7 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     let (leader, mut connection) = (lead(&coordinator, "e").await?, client(&postgres.url()).await?);
     let fence = RecordFence::new(&leader)?;
-    ensure!(fence.save_checkpoint_sql(&[0; 4097]).unwrap_err().kind() == Kind::InvalidConfig);
+    ensure!(fence.save_checkpoint_sql(&[0; 4097]).unwrap_err().kind() == ErrorKind::InvalidConfig);
 
     for (given, used) in [("off", "on"), ("remote_apply", "remote_apply")] {
         let transaction = connection.transaction().await?;
@@ -127,7 +119,7 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
             .expect_err("SAFETY BROKEN: a superseded save was accepted");
         ensure!(error.code().is_some_and(|code| code.code() == "EL008"), "{error:?}");
     }
-    ensure!(leader.load_checkpoint().await?.value == "later", "SAFETY BROKEN: an acknowledged save was lost");
+    loads(&leader, "later").await?;
 
     let mut waiting = Campaign::queued(&coordinator, "e").await?;
     let transaction = connection.transaction().await?;
@@ -142,25 +134,28 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
     transaction.commit().await?;
     let successor = waiting.wins().await?;
     ensure!(postgres.sql(0, &late).await.is_err(), "SAFETY BROKEN: a past leader has saved");
-    ensure!(successor.load_checkpoint().await?.value == "1", "SAFETY BROKEN: an acknowledged save was lost");
+    loads(&successor, "1").await?;
     shows(&postgres, "SELECT n FROM writes", "1").await
 }
 
 #[tokio::test]
 async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let (coordinator, shutdown) = (connect(&postgres.endpoints(), LONG).await?, Notify::new());
+    let (coordinator, shutdown) = (connect(&postgres.endpoints(), LONG).await?, Arc::new(Notify::new()));
     let (url, stop) = (&postgres.url(), &shutdown);
     let elector = coordinator.elector("e")?;
-    let worker = elector.lead_until(shutdown.notified(), Candidate::new("a")?, |leader| async move {
-        stop.notify_one();
-        leader.lost().await;
-        let fence = RecordFence::new(&leader)?;
-        let mut transaction = sqlx::PgPool::connect(url).await?.begin().await?;
-        fence.save_checkpoint(&mut transaction, b"last").await?;
-        transaction.commit().await?;
-        anyhow::Ok(())
-    });
+    let worker = WorkerBuilder::new(elector)
+        .candidate(Candidate::new("a")?)
+        .stop_on(shutdown.clone().notified_owned())
+        .run(|leader| async move {
+            stop.notify_one();
+            leader.cancelled().await;
+            let fence = RecordFence::new(&leader)?;
+            let mut transaction = sqlx::PgPool::connect(url).await?.begin().await?;
+            fence.save_checkpoint(&mut transaction, b"last").await?;
+            transaction.commit().await?;
+            anyhow::Ok(())
+        });
     worker.await?;
     ensure!(coordinator.checkpoint("e").await?.value == "last");
     Ok(())
@@ -172,7 +167,7 @@ async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()>
     let Some(postgres) = start().await? else { return Ok(()) };
     let url = format!("{}?create=yes&ttl={}ms&timeout=30s", postgres.url(), ttl().as_millis());
     let config = url.parse::<Config>()?.with_client(Plain::new(&postgres.url()));
-    let coordinator = PostgresCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let leader = lead(&coordinator, "e").await?;
     let mut connection = client(&postgres.url()).await?;
     let transaction = connection.transaction().await?;
@@ -188,18 +183,12 @@ async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()>
     }
     transaction.commit().await?;
     save.await?;
-    ensure!(
-        leader.load_checkpoint().await?.value == "second",
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
-    Ok(())
+    loads(&leader, "second").await
 }
 
 #[tokio::test]
 async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
-        return Ok(());
-    };
+    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
     let servers = postgres.endpoints();
     let first = first_process(&servers[..1]).await?;
     let (leader, other) = (lead(&first, "e").await?, lead(&first, "other").await?);
@@ -239,16 +228,16 @@ async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Resul
 #[tokio::test]
 async fn no_save_replaces_the_record_of_a_job() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let config: Config = format!("{}?create=yes&{LONG}", postgres.url()).parse()?;
-    let coordinator = PostgresCoordinator::connect(config).await?;
+    let coordinator = connect_to(&format!("{}?create=yes&{LONG}", postgres.url())).await?;
     let job = lead(&coordinator, "e").await?;
-    job.save_checkpoint("schedule/1 {}").await?;
+    let record = format!("{}schedule/1 {{}}", election_core::recipe::MANAGED_CHECKPOINT);
+    job.save_checkpoint(record.clone()).await?;
     job.resign().await?;
     let leader = lead(&coordinator, "e").await?;
     let by_sql = postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"7")?).await;
     for error in [by_sql.unwrap_err(), leader.save_checkpoint("7").await.unwrap_err().into()] {
-        ensure!(format!("{error:#}").contains("the record of a scheduled job"), "{error:#}");
+        ensure!(format!("{error:#}").contains("is managed by"), "{error:#}");
     }
-    ensure!(leader.load_checkpoint().await?.value == "schedule/1 {}");
+    ensure!(leader.load_checkpoint().await?.value == record);
     Ok(())
 }

@@ -4,8 +4,8 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use election_core::Candidate;
 use election_core::clock::Instant;
-use election_core::{Candidate, Coordinator};
 use futures::future::try_join_all;
 use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
@@ -13,7 +13,9 @@ use testkit::service::slowed;
 use testkit::until;
 use tokio::time::sleep;
 
-use crate::support::{Campaign, HANG, LONG, connect, lead, renewed, shows, start_with, ttl};
+use crate::support::{
+    Campaign, HANG, LONG, UNPOLLED, connect, connect_two, lead, renewed, shows, start_with, ttl,
+};
 
 /// Starts a server that logs every request with its duration.
 async fn logging() -> Result<Option<Postgres>> {
@@ -54,7 +56,7 @@ async fn a_campaign_and_a_resignation_take_one_request_each_and_wake_only_the_su
     let mut processes = Vec::new();
     for _ in 0..4 {
         // No renewal and no periodic poll falls into the test, so the handover needs the notification.
-        processes.push(connect(&postgres.endpoints(), "ttl=10m&max_ttl=10m&poll=10m&timeout=20s").await?);
+        processes.push(connect(&postgres.endpoints(), UNPOLLED).await?);
     }
     let before = calls(&postgres, 0).await?.len();
     lead(&processes[0], "e").await?.resign().await?;
@@ -123,10 +125,7 @@ async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_wa
     let Some(postgres) = logging().await? else { return Ok(()) };
     let ttl = slowed(Duration::from_secs(5));
     let parameters = format!("ttl={}ms&timeout=20s", ttl.as_millis());
-    let (first, second) = (
-        connect(&postgres.endpoints(), &parameters).await?,
-        connect(&postgres.endpoints(), &parameters).await?,
-    );
+    let (first, second) = connect_two(&postgres.endpoints(), &parameters).await?;
     let names: Vec<String> = (0..1000).map(|i| format!("election-{i}")).collect();
     let empty = number(&postgres, WAL).await?;
     let led = try_join_all(names.iter().map(|name| lead(&first, name))).await?;

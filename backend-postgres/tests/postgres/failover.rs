@@ -3,16 +3,15 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use election_core::clock::Instant;
-use election_core::{Coordinator, FencingToken, LeaderEvent, Loss};
-use election_postgres::{Config, PostgresCoordinator, RecordFence};
+use election_core::{Coordinator, FencingToken, LeaderEvent, Loss, clock::Instant};
+use election_postgres::{Config, RecordFence};
 use futures::{StreamExt, TryStreamExt, future::ready};
 use testkit::postgres::PostgresOptions;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
-    Campaign, HANG, adapter, client, connect, first_process, lead, make_fail, renewed, shows, start,
-    start_with, ttl,
+    Campaign, HANG, adapter, asynchronous_pair, client, connect, first_process, lead, lead_and_queue,
+    make_fail, renewed, shows, start, start_with, ttl,
 };
 
 #[tokio::test]
@@ -22,8 +21,7 @@ async fn with_a_synchronous_standby_the_old_leader_stops_before_the_new_one_star
     // This process never learns of the new primary.
     let first = first_process(&servers[..1]).await?;
     let (second, watching) = (connect(&servers, "").await?, connect(&servers, "").await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     let mut events = watching.elector("e")?.observe();
     events.next().await;
     postgres.promote(1).await?;
@@ -95,18 +93,16 @@ async fn a_statement_timeout_does_not_cancel_the_wait_for_the_standby() -> Resul
     let pool =
         sqlx::PgPool::connect_lazy(&format!("{}?options[statement_timeout]={}", postgres.url(), ttl / 10))?;
     let config: Config = format!("{}?ttl={ttl}ms", postgres.url()).parse()?;
-    let leader = lead(&PostgresCoordinator::connect(config.with_client(pool)).await?, "e").await?;
+    let leader = lead(&Coordinator::connect(config.with_client(pool)).await?, "e").await?;
     postgres.promote(1).await?;
     let config: Config = format!("{}?ttl={ttl}ms", postgres.url()).parse()?;
-    let second = PostgresCoordinator::connect(config.with_client(adapter(&postgres.url_of(1))?)).await?;
+    let second = Coordinator::connect(config.with_client(adapter(&postgres.url_of(1))?)).await?;
     Campaign::start(&second, "e").succeeds(&leader).await.map(drop)
 }
 
 #[tokio::test]
 async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
-        return Ok(());
-    };
+    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
     let servers = postgres.endpoints();
     let first = first_process(&servers[..1]).await?;
     let resigned = lead(&first, "e").await?;
@@ -133,9 +129,7 @@ async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Res
 /// The limit that the documentation names.
 #[tokio::test]
 async fn an_asynchronous_primary_that_keeps_running_keeps_its_own_leader() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
-        return Ok(());
-    };
+    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
     let servers = postgres.endpoints();
     let old = lead(&first_process(&servers[..1]).await?, "e").await?;
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
@@ -152,7 +146,7 @@ async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() 
     let first = first_process(&old.endpoints()).await?;
     let leader = lead(&first, "e").await?;
     old.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
-    assert_eq!(testkit::within("the loss", HANG, leader.lost()).await?, Loss::Replaced);
+    assert_eq!(testkit::within("the loss", HANG, leader.ended()).await?, Loss::Replaced);
     let raised = Campaign::start(&first, "e").succeeds(&leader).await?;
     ensure!((epoch(leader.token()), epoch(raised.token())) == (1, 101));
 
@@ -167,8 +161,7 @@ async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() 
 
 #[tokio::test]
 async fn a_process_whose_two_connections_reach_different_primaries_recovers() -> Result<()> {
-    let options = PostgresOptions::default().nodes(2).asynchronous();
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
     let coordinator = first_process(&postgres.endpoints()).await?;
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
     let gate = client(&postgres.url()).await?;
@@ -182,9 +175,7 @@ async fn a_process_whose_two_connections_reach_different_primaries_recovers() ->
 
 #[tokio::test]
 async fn a_lagging_standby_that_is_started_as_a_primary_begins_an_epoch() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
-        return Ok(());
-    };
+    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
     let servers = postgres.endpoints();
     let first = first_process(&servers[..1]).await?;
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
@@ -204,9 +195,7 @@ async fn a_lagging_standby_that_is_started_as_a_primary_begins_an_epoch() -> Res
 
 #[tokio::test]
 async fn a_promotion_overtakes_the_epochs_that_the_standby_has_missed() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2).asynchronous()).await? else {
-        return Ok(());
-    };
+    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
     let servers = postgres.endpoints();
     let first = first_process(&servers).await?;
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;

@@ -3,12 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_core::{Coordinator, Kind, LeadershipHandle};
-use election_postgres::{PostgresCoordinator, RecordFence};
+use election_core::{Coordinator, ErrorKind, LeadershipHandle};
+use election_postgres::RecordFence;
 use futures::future::try_join_all;
-use testkit::need::{self, Tool};
 use testkit::postgres::{Postgres, PostgresOptions};
-use testkit::proxy::Proxy;
 use testkit::{until, within};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
@@ -17,7 +15,10 @@ use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, IsolationLevel};
 
 use crate::schema::grant_as_documented;
-use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, shows, start, ttl};
+use crate::support::{
+    Campaign, HANG, LONG, client, connect, connect_to, connect_two, lead, lead_and_queue, rivals, shows,
+    start, start_with, ttl,
+};
 
 const MOMENT: Duration = Duration::from_millis(400);
 
@@ -32,17 +33,14 @@ fn write(leader: &LeadershipHandle) -> String {
 }
 
 async fn writes_of(postgres: &Postgres, leader: &LeadershipHandle) -> Result<u32> {
-    Ok(postgres
-        .sql(0, &format!("SELECT count(*) FROM writes WHERE token = {}", leader.token()))
-        .await?
-        .parse()?)
+    let count = format!("SELECT count(*) FROM writes WHERE token = {}", leader.token());
+    Ok(postgres.sql(0, &count).await?.parse()?)
 }
 
 #[tokio::test]
 async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_nothing() -> Result<()> {
     let Some(postgres) = with_table().await? else { return Ok(()) };
-    let (first, second) =
-        (connect(&postgres.endpoints(), LONG).await?, connect(&postgres.endpoints(), LONG).await?);
+    let (first, second) = connect_two(&postgres.endpoints(), LONG).await?;
     let (mut open, mut late) = (client(&postgres.url()).await?, client(&postgres.url()).await?);
     let elsewhere = lead(&first, "other").await?;
     for level in [IsolationLevel::ReadCommitted, IsolationLevel::RepeatableRead, IsolationLevel::Serializable]
@@ -70,12 +68,15 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
 
         // The failure aborts the transaction, so it writes nothing even if the caller ignores the error.
         let error = fence.lock(&stale).await.expect_err("SAFETY BROKEN");
-        let kind =
-            if matches!(level, IsolationLevel::ReadCommitted) { Kind::NotLeader } else { Kind::Timeout };
+        let kind = if matches!(level, IsolationLevel::ReadCommitted) {
+            ErrorKind::NotLeader
+        } else {
+            ErrorKind::Timeout
+        };
         ensure!(error.kind() == kind, "{level:?}: {error}");
         stale.commit().await?;
         ensure!(writes_of(&postgres, &handle).await? == 1, "SAFETY BROKEN at {level:?}");
-        ensure!(RecordFence::new(&handle).unwrap_err().kind() == Kind::NotLeader);
+        ensure!(RecordFence::new(&handle).unwrap_err().kind() == ErrorKind::NotLeader);
         successor.resign().await?;
     }
     // The waiter purged an ended row of this session, and must not have ended the session.
@@ -101,7 +102,7 @@ async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
     transaction.commit().await?;
     let _successor = waiting.wins().await?;
     let error = fence.lock(&mut pool.begin().await?).await.expect_err("SAFETY BROKEN");
-    ensure!(error.kind() == Kind::NotLeader, "{error}");
+    ensure!(error.kind() == ErrorKind::NotLeader, "{error}");
     ensure!(writes_of(&postgres, &handle).await? == 1, "SAFETY BROKEN");
     Ok(())
 }
@@ -109,11 +110,8 @@ async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
 #[tokio::test]
 async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothing() -> Result<()> {
     let Some(postgres) = with_table().await? else { return Ok(()) };
-    let link = Proxy::to(&postgres.endpoints()[0]).await?;
-    let (first, second) =
-        (connect(&[link.endpoint()], "").await?, connect(&postgres.endpoints(), LONG).await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (link, first, second) = rivals(&postgres).await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     let fence = RecordFence::new(&leader)?;
     let mut connection = client(&postgres.url()).await?;
     // The timeout and the planner's settings do not outlast the transaction or the call.
@@ -172,9 +170,7 @@ pub(crate) async fn slow_statement(
 #[tokio::test]
 async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let link = Proxy::to(&postgres.endpoints()[0]).await?;
-    let (first, second) =
-        (connect(&[link.endpoint()], "").await?, connect(&postgres.endpoints(), LONG).await?);
+    let (link, first, second) = rivals(&postgres).await?;
     // This one has the same name and the same token, in another schema.
     let elsewhere =
         lead(&connect(&postgres.endpoints(), &format!("{LONG}&schema=other")).await?, "e").await?;
@@ -190,8 +186,7 @@ async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result
     ensure!(within("the statement's end", HANG, statement).await?? == Some(SqlState::ADMIN_SHUTDOWN));
 
     // The session expires, as after SIGKILL.
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     let statement = slow_statement(&postgres, &postgres.url(), RecordFence::new(&leader)?.sql()).await?;
     link.sever();
     let _successor = waiting.succeeds(&leader).await?;
@@ -200,7 +195,7 @@ async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result
 }
 
 /// Waits until the first candidate of the election "e" is known to be blocked, and returns by what.
-async fn blocked_by(coordinator: &PostgresCoordinator) -> Result<String> {
+async fn blocked_by(coordinator: &Coordinator) -> Result<String> {
     let blocked_by = || async { Ok(coordinator.candidates("e").await?.remove(0).blocked_by) };
     until("what blocks the election", HANG, blocked_by).await
 }
@@ -215,8 +210,7 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
     let first = connect_to(&format!("{url}?ttl={}ms", ttl().as_millis())).await?;
     let second = connect_to(&format!("{url}?{LONG}")).await?;
     for why in ["has asked not to be ended", "the role app may not end it"] {
-        let leader = lead(&first, "e").await?;
-        let mut waiting = Campaign::queued(&second, "e").await?;
+        let (leader, mut waiting) = lead_and_queue(&first, &second).await?;
         let fence = RecordFence::new(&leader)?;
         let fence = if why.contains("asked") { fence.uninterrupted() } else { fence };
         // A save takes the ordinary fence too.
@@ -251,14 +245,10 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
 
 #[tokio::test]
 async fn a_prepared_transaction_is_named() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let options = PostgresOptions::default().setting("max_prepared_transactions = 1");
-    let postgres = Postgres::start_with(options).await?;
+    let Some(postgres) = start_with(options).await? else { return Ok(()) };
     let coordinator = connect(&postgres.endpoints(), "").await?;
-    let leader = lead(&coordinator, "e").await?;
-    let waiting = Campaign::queued(&coordinator, "e").await?;
+    let (leader, waiting) = lead_and_queue(&coordinator, &coordinator).await?;
     postgres.sql(0, &format!("BEGIN; {}; PREPARE TRANSACTION 't'", RecordFence::new(&leader)?.sql())).await?;
     drop(leader);
     let said = blocked_by(&coordinator).await?;
@@ -290,11 +280,8 @@ const OUT_OF_ORDER: &str =
 #[tokio::test]
 async fn overlapping_transactions_of_an_expired_leader_do_not_starve_its_successor() -> Result<()> {
     let Some(postgres) = with_table().await? else { return Ok(()) };
-    let link = Proxy::to(&postgres.endpoints()[0]).await?;
-    let (first, second) =
-        (connect(&[link.endpoint()], "").await?, connect(&postgres.endpoints(), LONG).await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (link, first, second) = rivals(&postgres).await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     link.sever();
     let writers = try_join_all([2, 3, 5].map(async |tenths| {
         write_until_fenced(&client(&postgres.url()).await?, &leader, ttl() / 10 * tenths).await

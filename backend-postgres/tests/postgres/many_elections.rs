@@ -62,12 +62,12 @@ async fn twenty_workers_share_the_connections_of_their_process() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let mut hosts: Vec<Vec<Worker>> = Vec::new();
     for _ in 0..3 {
-        let coordinator: &dyn Coordinator = &*connect(&postgres.endpoints(), LONG).await?;
+        let coordinator: &Coordinator = &connect(&postgres.endpoints(), LONG).await?;
         let workers =
-            (0..20).map(|i| coordinator.spawn(&format!("task-{i}"), async |it| Err(it.lost().await)));
+            (0..20).map(|i| coordinator.spawn(&format!("task-{i}"), async |it| Err(it.cancelled().await)));
         hosts.push(workers.collect::<Result<_, _>>()?);
         until("readiness", HANG, || async {
-            Ok(hosts.iter().flatten().all(|it| it.is_ready()).then_some(()))
+            Ok(hosts.iter().flatten().all(|it| it.status().is_ready()).then_some(()))
         })
         .await?;
     }
@@ -75,8 +75,10 @@ async fn twenty_workers_share_the_connections_of_their_process() -> Result<()> {
     let connections: usize = postgres.sql(0, connections).await?.parse()?;
     ensure!(connections <= 2 * hosts.len(), "{connections} connections");
     for workers in hosts {
-        until("the handover", HANG, || async { Ok(workers.iter().all(|it| it.is_leader()).then_some(())) })
-            .await?;
+        until("the handover", HANG, || async {
+            Ok(workers.iter().all(|it| it.status().is_leader()).then_some(()))
+        })
+        .await?;
         try_join_all(workers.into_iter().map(Worker::shutdown)).await?;
     }
     ensure!(postgres.sql(0, "SELECT count(*) FROM election.candidates").await? == "0");

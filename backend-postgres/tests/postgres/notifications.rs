@@ -3,17 +3,17 @@
 use std::future::poll_fn;
 
 use anyhow::{Context, Result, ensure};
-use election_core::{Coordinator, LeaderEvent};
+use election_core::LeaderEvent;
 use futures::TryStreamExt;
 use testkit::postgres::Postgres;
 use testkit::within;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_postgres::{AsyncMessage, Client, NoTls};
 
-use crate::support::{Campaign, HANG, LONG, client, connect, lead, make_fail, shows, start};
-
-/// No renewal and no periodic poll falls into a test.
-const UNPOLLED: &str = "ttl=10m&max_ttl=10m&poll=10m&timeout=20s";
+use crate::support::{
+    Campaign, HANG, LONG, UNPOLLED, client, connect, connect_two, lead, lead_and_queue, make_fail, shows,
+    start,
+};
 
 /// A stranger that listens on the schema's channel.
 struct Listener {
@@ -53,20 +53,15 @@ impl Listener {
 async fn only_a_row_that_a_process_listens_for_is_announced() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let servers = postgres.endpoints();
-    let (first, second) = (connect(&servers, UNPOLLED).await?, connect(&servers, UNPOLLED).await?);
+    let (first, second) = connect_two(&servers, UNPOLLED).await?;
     let deaf = connect(&servers, &format!("{LONG}&listen=no")).await?;
     let mut events = second.elector("observed")?.observe();
     ensure!(events.try_next().await? == Some(LeaderEvent::Vacant));
-    shows(
-        &postgres,
-        "SELECT count(*) FROM election.sessions WHERE observes = '{observed}' OR NOT listens",
-        "2",
-    )
-    .await?;
+    let sessions = "SELECT count(*) FROM election.sessions WHERE observes = '{observed}' OR NOT listens";
+    shows(&postgres, sessions, "2").await?;
     let mut listener = Listener::start(&postgres).await?;
 
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&deaf, "e").await?;
+    let (leader, waiting) = lead_and_queue(&first, &deaf).await?;
     leader.resign().await?;
     let leader = waiting.wins().await?;
     let waiting = Campaign::queued(&second, "e").await?;
@@ -103,20 +98,14 @@ async fn a_resignation_is_announced_to_a_join_that_has_not_committed_yet() -> Re
 #[tokio::test]
 async fn elections_go_on_while_the_queue_of_notifications_is_full() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    make_fail(
-        &postgres,
-        "pg_notify(text, text) RETURNS void",
-        "54000",
-        "too many notifications in the NOTIFY queue",
-    )
-    .await?;
+    let message = "too many notifications in the NOTIFY queue";
+    make_fail(&postgres, "pg_notify(text, text) RETURNS void", "54000", message).await?;
     let usage = "pg_catalog.pg_notification_queue_usage()";
     let full = format!("CREATE FUNCTION {usage} RETURNS float8 LANGUAGE sql AS 'SELECT 1.0'");
     postgres.sql(0, &format!("ALTER FUNCTION {usage} RENAME TO real_usage; {full}")).await?;
     let servers = postgres.endpoints();
-    let (first, second) = (connect(&servers, LONG).await?, connect(&servers, LONG).await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (first, second) = connect_two(&servers, LONG).await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     first.close().await?;
     waiting.succeeds(&leader).await.map(drop)
 }

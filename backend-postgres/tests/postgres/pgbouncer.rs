@@ -2,21 +2,24 @@
 //! and a restart.
 
 use anyhow::{Result, ensure};
-use election_core::conformance::{self, Needs, run};
-use election_core::{Coordinator, Kind};
-use election_postgres::{Config, PostgresCoordinator, RecordFence};
+use election_conformance::{Needs, run};
+use election_core::{Coordinator, ErrorKind};
+use election_postgres::{Config, RecordFence};
 use testkit::conformance::postgres::pooled;
 use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
 
 use crate::fence::slow_statement;
-use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, renewed, shows, start, ttl};
+use crate::support::{
+    Campaign, HANG, LONG, client, connect, connect_to, connect_two, lead, lead_and_queue, refused, renewed,
+    shows, start, start_with_pooler, ttl,
+};
 
 macro_rules! laws {
     ($($topic:ident::$law:ident)*) => {$(
         #[test]
         fn $law() {
-            run(Needs::Shared, pooled(), |fixture| Box::pin(conformance::$topic::$law(fixture)));
+            run(Needs::Shared, pooled(), |fixture| Box::pin(election_conformance::$topic::$law(fixture)));
         }
     )*};
 }
@@ -37,8 +40,7 @@ laws! {
 
 #[tokio::test]
 async fn the_fence_holds_without_notifications() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
-    let pooler = PgBouncer::start(&postgres, 2).await?;
+    let Some((_postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
     let coordinator = connect(&[pooler.endpoint()], &format!("{LONG}&listen=no")).await?;
     let mut connection = client(&format!("postgres://postgres@{}/postgres", pooler.endpoint())).await?;
     let leader = lead(&coordinator, "e").await?;
@@ -50,15 +52,14 @@ async fn the_fence_holds_without_notifications() -> Result<()> {
     transaction.commit().await?;
     let _successor = waiting.wins().await?;
     let error = fence.lock(&connection.transaction().await?).await.unwrap_err();
-    ensure!(error.kind() == Kind::NotLeader, "{error}");
+    ensure!(error.kind() == ErrorKind::NotLeader, "{error}");
     Ok(())
 }
 
 /// The pool has one server process, which serves the leader and then a bystander.
 #[tokio::test]
 async fn a_server_process_that_has_passed_to_another_client_is_not_ended() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
-    let pooler = PgBouncer::start(&postgres, 1).await?;
+    let Some((postgres, pooler)) = start_with_pooler(1).await? else { return Ok(()) };
     let pooled = format!("postgres://postgres@{}/postgres", pooler.endpoint());
     let coordinator = connect(&postgres.endpoints(), "").await?;
     let (application, bystander) = (client(&pooled).await?, client(&pooled).await?);
@@ -83,12 +84,10 @@ async fn a_server_process_that_has_passed_to_another_client_is_not_ended() -> Re
 /// Our connections stay open, and the errors are the pooler's.
 #[tokio::test]
 async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
-    let pooler = PgBouncer::start(&postgres, 2).await?;
+    let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
     let (servers, parameters) = ([pooler.endpoint()], format!("ttl={}ms&listen=no", (ttl() * 5).as_millis()));
-    let (first, second) = (connect(&servers, &parameters).await?, connect(&servers, &parameters).await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (first, second) = connect_two(&servers, &parameters).await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     postgres.restart(0).await?;
     renewed(&leader).await?;
     waiting.keeps_its_turn(leader).await
@@ -96,19 +95,17 @@ async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()
 
 #[tokio::test]
 async fn a_pooler_gets_no_listen_unless_the_url_insists() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
-    let pooler = PgBouncer::start(&postgres, 1).await?;
-    let other = client(&format!("postgres://postgres@{}/postgres", pooler.endpoint())).await?;
+    let Some((postgres, pooler)) = start_with_pooler(1).await? else { return Ok(()) };
     let url = format!("postgres://postgres@{}/postgres", pooler.endpoint());
+    let other = client(&url).await?;
     for (parameter, is_adapted, channels) in
         [("", false, "0"), ("", true, "0"), ("listen=yes", true, "1"), ("listen=yes", false, "1")]
     {
         other.batch_execute("UNLISTEN *").await?;
         let config: Config = format!("{url}?create=yes&{LONG}&{parameter}").parse()?;
         let config = if is_adapted { config.with_client(sqlx::PgPool::connect_lazy(&url)?) } else { config };
-        let coordinator = PostgresCoordinator::connect(config).await?;
-        let leader = lead(&coordinator, "e").await?;
-        let waiting = Campaign::queued(&coordinator, "e").await?;
+        let coordinator = Coordinator::connect(config).await?;
+        let (leader, waiting) = lead_and_queue(&coordinator, &coordinator).await?;
         leader.resign().await?;
         waiting.wins().await?.resign().await?;
         let found: i64 =
@@ -127,16 +124,13 @@ async fn a_poolers_refusal_of_the_login_is_final() -> Result<()> {
         let pooler = PgBouncer::start_with(&postgres, 1, method).await?;
         let url = |login: &str, rest: &str| format!("postgres://{login}@{}/{rest}&{LONG}", pooler.endpoint());
         for (login, rest, kind) in [
-            ("postgres:wrong", "postgres?", Kind::PermissionDenied),
-            ("stranger:secret", "postgres?", Kind::PermissionDenied),
-            ("postgres:secret", "missing?", Kind::InvalidConfig),
-            ("postgres:secret", "postgres?options=-cgeqo%3Doff", Kind::InvalidConfig),
+            ("postgres:wrong", "postgres?", ErrorKind::PermissionDenied),
+            ("stranger:secret", "postgres?", ErrorKind::PermissionDenied),
+            ("postgres:secret", "missing?", ErrorKind::InvalidConfig),
+            ("postgres:secret", "postgres?options=-cgeqo%3Doff", ErrorKind::InvalidConfig),
         ] {
-            let refusal = connect_to(&url(login, rest)).await.err();
-            ensure!(
-                refusal.as_ref().is_some_and(|it| it.kind() == kind),
-                "{method} {login} {rest}: {refusal:?}"
-            );
+            println!("{method} {login} {rest}");
+            refused(&url(login, rest), kind, "").await;
         }
         lead(&connect_to(&url("postgres:secret", "postgres?create=yes")).await?, "e").await?.resign().await?;
     }
@@ -150,7 +144,7 @@ async fn a_database_that_is_briefly_missing_from_the_pooler_is_retried() -> Resu
     let coordinator = connect(&[pooler.endpoint()], "").await?;
     let leader = lead(&coordinator, "e").await?;
     pooler.reconfigure("postgres = ", "renamed = ").await?;
-    testkit::within("the loss", HANG, leader.lost()).await?;
+    testkit::within("the loss", HANG, leader.ended()).await?;
     let error = coordinator.candidates("e").await.expect_err("the pooler refuses the connection");
     ensure!(error.is_retryable() && error.to_string().contains("no such database"), "{error}");
     pooler.reconfigure("renamed = ", "postgres = ").await?;

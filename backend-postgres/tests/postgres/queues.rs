@@ -1,19 +1,23 @@
 //! Watches of a whole queue, lists of leaders, and requests to yield.
 
-use std::time::Duration;
-
 use anyhow::{Context, Result, ensure};
-use election_core::{Candidate, CandidateLists, CandidateStatus, Coordinator, StepDown};
+use election_core::{Candidate, CandidateStatus, StepDown};
 use futures::TryStreamExt;
-use testkit::need::{self, Tool};
-use testkit::postgres::{PgBouncer, Postgres};
+use futures::stream::BoxStream;
+use testkit::postgres::Postgres;
 use testkit::within;
 use tokio_postgres::error::SqlState;
 
-use crate::support::{Campaign, HANG, LONG, client, connect, lead, shows, start};
+use crate::support::{
+    Campaign, HANG, LONG, UNPOLLED, client, connect, connect_two, lead, lead_and_queue, shows, start,
+    start_with_pooler,
+};
 
 /// Waits for a list with these ids.
-async fn sees(lists: &mut CandidateLists, ids: &[&str]) -> Result<Vec<CandidateStatus>> {
+async fn sees(
+    lists: &mut BoxStream<'static, election_core::Result<Vec<CandidateStatus>>>,
+    ids: &[&str],
+) -> Result<Vec<CandidateStatus>> {
     let wanted = async {
         loop {
             let list = lists.try_next().await?.context("the stream has ended")?;
@@ -25,9 +29,9 @@ async fn sees(lists: &mut CandidateLists, ids: &[&str]) -> Result<Vec<CandidateS
     within(format!("the queue {ids:?}"), HANG, wanted).await?
 }
 
-/// Joins with a session that is never renewed.
-async fn join_and_die(postgres: &Postgres, session: u8, election: &str, ttl: Duration) -> Result<()> {
-    let open = format!("election.open_session(5, {session}, 0, {})", ttl.as_millis());
+/// Joins with a session of a minute that is never renewed.
+async fn join_and_die(postgres: &Postgres, session: u8, election: &str) -> Result<()> {
+    let open = format!("election.open_session(5, {session}, 0, 60000)");
     let join = format!("election.join_queue({session}, 1, 0, '{election}', 'dead', '', '')");
     postgres.sql(0, &format!("SELECT {open}; SELECT {join}")).await.map(drop)
 }
@@ -35,24 +39,16 @@ async fn join_and_die(postgres: &Postgres, session: u8, election: &str, ttl: Dur
 /// Without notifications, and with no other process to end the sessions.
 #[tokio::test]
 async fn behind_a_pooler_a_watcher_sees_candidates_join_and_die() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
-    let pooler = PgBouncer::start(&postgres, 2).await?;
+    let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
     let watcher = connect(&[pooler.endpoint()], LONG).await?;
     let mut lists = watcher.observe_candidates("e");
     sees(&mut lists, &[]).await?;
-    let minute = Duration::from_secs(60);
-    join_and_die(&postgres, 1, "e", minute).await?;
-    join_and_die(&postgres, 2, "e", minute).await?;
+    join_and_die(&postgres, 1, "e").await?;
+    join_and_die(&postgres, 2, "e").await?;
     sees(&mut lists, &["dead", "dead"]).await?;
+    let almost_expire = "UPDATE election.sessions SET timed_renewals = 0, left_ms = 100";
     for (session, left) in [(2, &["dead"][..]), (1, &[])] {
-        postgres
-            .sql(
-                0,
-                &format!(
-                    "UPDATE election.sessions SET timed_renewals = 0, left_ms = 100 WHERE id = {session}"
-                ),
-            )
-            .await?;
+        postgres.sql(0, &format!("{almost_expire} WHERE id = {session}")).await?;
         sees(&mut lists, left).await?;
     }
     Ok(())
@@ -62,26 +58,21 @@ async fn behind_a_pooler_a_watcher_sees_candidates_join_and_die() -> Result<()> 
 #[tokio::test]
 async fn what_a_list_shows_counts_as_a_poll_of_the_queue() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let watcher =
-        connect(&postgres.endpoints(), "ttl=10m&max_ttl=10m&poll=10m&timeout=20s&listen=no").await?;
+    let watcher = connect(&postgres.endpoints(), &format!("{UNPOLLED}&listen=no")).await?;
     let mut lists = watcher.observe_candidates("e");
     sees(&mut lists, &[]).await?;
-    join_and_die(&postgres, 1, "e", Duration::from_secs(60)).await?;
+    join_and_die(&postgres, 1, "e").await?;
     watcher.candidates("e").await?;
     sees(&mut lists, &["dead"]).await.map(drop)
 }
 
 #[tokio::test]
 async fn a_leader_receives_a_request_by_notification_or_by_its_poll() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
-    let pooler = PgBouncer::start(&postgres, 2).await?;
+    let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
     // No periodic poll of the first falls into the test.
-    for (server, parameters) in [
-        (postgres.endpoints().remove(0), "ttl=10m&max_ttl=10m&poll=10m&timeout=20s"),
-        (pooler.endpoint(), LONG),
-    ] {
+    for (server, parameters) in [(postgres.endpoints().remove(0), UNPOLLED), (pooler.endpoint(), LONG)] {
         let servers = [server];
-        let (first, second) = (connect(&servers, parameters).await?, connect(&servers, parameters).await?);
+        let (first, second) = connect_two(&servers, parameters).await?;
         let leader = first.elector("e")?.campaign(Candidate::new("a")?).await?;
         let waiting = Campaign::queued(&second, "e").await?;
         let step_down = async {
@@ -104,7 +95,7 @@ async fn a_leader_receives_a_request_by_notification_or_by_its_poll() -> Result<
 async fn a_resignation_does_not_take_a_request_for_a_fence() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let _coordinator = connect(&postgres.endpoints(), LONG).await?;
-    join_and_die(&postgres, 1, "e", Duration::from_secs(60)).await?;
+    join_and_die(&postgres, 1, "e").await?;
     let sender = client(&postgres.url()).await?;
     sender.batch_execute("BEGIN; UPDATE election.candidates SET request = 'yield'").await?;
     let commit = async {
@@ -125,7 +116,7 @@ async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> R
     let _other = lead(&coordinator, "shards").await?;
     let overdue =
         "UPDATE election.sessions SET timed_renewals = 0, left_ms = 500, renewed = '2000-01-01' WHERE id < 9";
-    join_and_die(&postgres, 1, "shard_2", Duration::from_secs(60)).await?;
+    join_and_die(&postgres, 1, "shard_2").await?;
     postgres.sql(0, "UPDATE election.sessions SET renewed = '2000-01-01' WHERE id = 1").await?;
     ensure!(within("the listing", HANG, coordinator.leaders("shard_")).await??.len() == 2);
     // The polls end it, although its election is not watched.
@@ -134,7 +125,7 @@ async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> R
     let leaders = coordinator.leaders("shard_").await?;
     ensure!(leaders.keys().map(|name| name.as_str()).eq(["shard_1"]), "{leaders:?}");
 
-    join_and_die(&postgres, 2, "retired", Duration::from_secs(60)).await?;
+    join_and_die(&postgres, 2, "retired").await?;
     postgres.sql(0, overdue).await?;
     coordinator.remove_checkpoint("retired").await?;
     Ok(())
@@ -145,10 +136,9 @@ async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> R
 async fn an_odd_row_is_refused_or_harms_no_other_election() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
-    let leader = lead(&coordinator, "e").await?;
-    let successor = Campaign::queued(&coordinator, "e").await?;
+    let (leader, successor) = lead_and_queue(&coordinator, &coordinator).await?;
     let _copied = lead(&coordinator, "copied").await?;
-    join_and_die(&postgres, 1, "odd", Duration::from_secs(60)).await?;
+    join_and_die(&postgres, 1, "odd").await?;
     let stranger = client(&postgres.url()).await?;
     for change in [
         "sessions SET renewed = 'infinity'",

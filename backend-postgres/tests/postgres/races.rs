@@ -5,12 +5,14 @@ use std::sync::{Arc, Mutex};
 use anyhow::{Result, ensure};
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator};
-use election_postgres::{Config, PostgresCoordinator};
+use election_postgres::Config;
 use testkit::proxy::{Direction, Proxy};
 use testkit::until;
 use tokio::time::sleep;
 
-use crate::support::{Campaign, HANG, LONG, Plain, client, connect, lead, renewed, shows, start, ttl};
+use crate::support::{
+    Campaign, HANG, LONG, Plain, client, connect, lead, lead_and_queue, renewed, shows, start, ttl,
+};
 
 #[tokio::test]
 async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
@@ -36,10 +38,7 @@ async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
 }
 
 /// A coordinator whose client fails the requests for one function, and keeps them so that the test can deliver them late.
-async fn delaying(
-    url: &str,
-    function: &'static str,
-) -> Result<(Arc<PostgresCoordinator>, Arc<Mutex<Vec<String>>>)> {
+async fn delaying(url: &str, function: &'static str) -> Result<(Coordinator, Arc<Mutex<Vec<String>>>)> {
     let held = Arc::<Mutex<Vec<String>>>::default();
     let kept = held.clone();
     let pool = Plain::inspecting(url, move |sql| {
@@ -49,10 +48,7 @@ async fn delaying(
         kept.lock().unwrap().push(sql.to_owned());
         Err("the connection broke".into())
     });
-    Ok((
-        PostgresCoordinator::connect(format!("{url}?{LONG}").parse::<Config>()?.with_client(pool)).await?,
-        held,
-    ))
+    Ok((Coordinator::connect(format!("{url}?{LONG}").parse::<Config>()?.with_client(pool)).await?, held))
 }
 
 #[tokio::test]
@@ -97,8 +93,7 @@ async fn a_delayed_poll_times_a_renewal_from_its_response() -> Result<()> {
     let (leaders_link, waiters_link) = (Proxy::to(server).await?, Proxy::to(server).await?);
     let (first, second) =
         (connect(&[leaders_link.endpoint()], "").await?, connect(&[waiters_link.endpoint()], LONG).await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     // The poll that is held up here shows a renewal that was sent long after it.
     waiters_link.sever_one_way(Direction::ToServer);
     sleep(ttl() / 3).await;

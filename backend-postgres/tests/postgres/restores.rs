@@ -1,10 +1,8 @@
 //! A schema that is reset, restored or emptied while processes use it.
 
-use std::sync::Arc;
-
 use anyhow::{Result, ensure};
 use election_core::{Candidate, Coordinator, Leadership, Loss};
-use election_postgres::{Config, PostgresCoordinator};
+use election_postgres::Config;
 use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
 use testkit::{until, within};
@@ -14,7 +12,7 @@ use crate::support::{
 };
 
 /// Leads with a token that is not the sequence's first.
-async fn lead_later(coordinator: &Arc<PostgresCoordinator>) -> Result<Leadership> {
+async fn lead_later(coordinator: &Coordinator) -> Result<Leadership> {
     for _ in 0..3 {
         lead(coordinator, "e").await?.resign().await?;
     }
@@ -36,11 +34,8 @@ async fn a_new_process_succeeds(postgres: &Postgres, reset: &str) -> Result<()> 
 async fn a_restarted_sequence_begins_an_epoch() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     // Without the row, nothing in the queue shows the higher token.
-    a_new_process_succeeds(
-        &postgres,
-        "ALTER SEQUENCE election.numbers RESTART; DELETE FROM election.candidates",
-    )
-    .await
+    let reset = "ALTER SEQUENCE election.numbers RESTART; DELETE FROM election.candidates";
+    a_new_process_succeeds(&postgres, reset).await
 }
 
 #[tokio::test]
@@ -91,7 +86,7 @@ async fn a_leader_that_sees_a_row_ahead_of_its_own_stops_and_begins_an_epoch() -
          VALUES (7, 0, 'e', {token} - 1, 'rival', '')"
     );
     postgres.sql(0, &overtake).await?;
-    ensure!(within("the loss", HANG, leader.lost()).await? == Loss::Deposed);
+    ensure!(within("the loss", HANG, leader.ended()).await? == Loss::Deposed);
     let successor = Campaign::start(&coordinator, "e").succeeds(&leader).await?;
     ensure!((successor.token().get() >> 44) > (token >> 44), "no epoch has begun");
     Ok(())
@@ -107,7 +102,7 @@ async fn a_process_outlasts_a_restore_from_an_earlier_epoch_and_its_advice_helps
     let coordinator = connect(&postgres.endpoints(), &format!("timeout={timeout}ms")).await?;
     let leader = lead(&coordinator, "e").await?;
     postgres.sql(0, "DROP SCHEMA election CASCADE").await?;
-    ensure!(within("the loss", HANG, leader.lost()).await? == Loss::SessionExpired);
+    ensure!(within("the loss", HANG, leader.ended()).await? == Loss::SessionExpired);
     let elector = coordinator.elector("e")?;
     let refusal = async || anyhow::Ok(elector.campaign(Candidate::new("a")?).await.unwrap_err());
     let missing = refusal().await?;
@@ -163,7 +158,7 @@ async fn after_a_move_to_an_empty_database_its_lower_epoch_does_not_make_it_the_
     let former = lead(&connect(&at, &short).await?, "e").await?;
     address.redirect(&new.endpoints()[0]).await?;
     let leader = lead(&connect(&at, &short).await?, "e").await?;
-    within("the loss on the old server", HANG, former.lost()).await?;
+    within("the loss on the old server", HANG, former.ended()).await?;
     // A stale DNS answer must not depose the leader on the new server.
     address.redirect(&old.endpoints()[0]).await?;
     testkit::log::line(&["also leads to an earlier server", "epoch 101"]).await?;

@@ -1,13 +1,13 @@
 //! The schema's format and grants, and what the errors about it advise.
 
 use anyhow::{Result, ensure};
-use election_core::{Candidate, Coordinator, Kind};
+use election_core::{Candidate, ErrorKind};
 use election_postgres::{Config, RecordFence};
 use testkit::postgres::Postgres;
 
 use crate::support::{
-    Campaign, LONG, client, connect, connect_to, first_process, follow_advice, lead, make_fail, renewed,
-    shows, start, ttl,
+    Campaign, LONG, client, connect, connect_to, first_process, follow_advice, lead, make_fail, refused,
+    renewed, shows, start, ttl,
 };
 
 /// Lists the columns and the routines.
@@ -53,12 +53,8 @@ async fn a_schema_of_another_format_is_refused_and_left_unchanged() -> Result<()
         let before = postgres.sql(0, state).await?;
         let names_both =
             |why: &str| why.contains(&format!("has format {format},")) && why.contains("needs format 5");
-        let error = connect_to(&url).await.unwrap_err();
-        let why = error.to_string();
-        ensure!(
-            error.kind() == Kind::InvalidConfig && names_both(&why) && why.contains("new schema"),
-            "{why}"
-        );
+        let why = refused(&url, ErrorKind::InvalidConfig, "new schema").await;
+        ensure!(names_both(&why), "{why}");
         let error = client(&postgres.url()).await?.batch_execute(&migration).await.unwrap_err();
         ensure!(error.as_db_error().is_some_and(|error| names_both(error.message())), "{error:?}");
         ensure!(postgres.sql(0, state).await? == before);
@@ -116,11 +112,7 @@ async fn an_applications_table_or_function_of_the_same_name_is_left_alone() -> R
         "FUNCTION election.epoch() RETURNS bigint RETURN 7",
     ] {
         postgres.sql(0, &format!("CREATE SCHEMA election; CREATE {object}")).await?;
-        let error = connect_to(&format!("{}?create=yes", postgres.url())).await.unwrap_err();
-        ensure!(
-            error.kind() == Kind::InvalidConfig && error.to_string().contains("choose another"),
-            "{error}"
-        );
+        refused(&format!("{}?create=yes", postgres.url()), ErrorKind::InvalidConfig, "choose another").await;
         postgres.sql(0, "DROP SCHEMA election CASCADE").await?;
     }
     Ok(())
@@ -148,11 +140,7 @@ async fn the_documented_grants_suffice_where_public_may_execute_nothing() -> Res
         .await?;
     first_process(&postgres.endpoints()).await?.close().await?;
     let url = format!("postgres://app@{}/postgres?ttl={}ms", postgres.endpoints()[0], ttl().as_millis() * 2);
-    let error = connect_to(&url).await.unwrap_err();
-    ensure!(
-        error.kind() == Kind::PermissionDenied && error.to_string().contains("EXECUTE ON ALL ROUTINES"),
-        "{error}"
-    );
+    refused(&url, ErrorKind::PermissionDenied, "EXECUTE ON ALL ROUTINES").await;
     grant_as_documented(&postgres).await?;
     let first = connect_to(&url).await?;
     let leader = lead(&first, "e").await?;

@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
-use election_core::{Coordinator, Loss};
+use election_core::Loss;
 use testkit::WorkDir;
 use testkit::need::{self, Tool};
 use testkit::postgres::PostgresOptions;
@@ -12,7 +12,8 @@ use testkit::proxy::Proxy;
 use tokio::time::sleep;
 
 use crate::support::{
-    Campaign, HANG, LONG, client, connect, connect_to, lead, renewed, shows, start, start_with, ttl,
+    Campaign, END_OTHER_CONNECTIONS, HANG, LONG, client, connect, connect_to, connect_two, lead,
+    lead_and_queue, renewed, rivals, shows, start, start_with, ttl,
 };
 
 #[tokio::test]
@@ -21,10 +22,8 @@ async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
     let options =
         PostgresOptions::default().setting("synchronous_commit = off").setting("wal_writer_delay = 10s");
     let Some(postgres) = start_with(options).await? else { return Ok(()) };
-    let (first, second) =
-        (connect(&postgres.endpoints(), LONG).await?, connect(&postgres.endpoints(), LONG).await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (first, second) = connect_two(&postgres.endpoints(), LONG).await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     postgres.restart(0).await?;
     let rows = postgres.sql(0, "SELECT count(*) FROM election.candidates").await?;
     ensure!(rows == "2", "SAFETY BROKEN: acknowledged joins were lost");
@@ -34,10 +33,8 @@ async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
 #[tokio::test]
 async fn a_paused_server_ends_the_leadership_at_its_deadline() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    let (first, second) =
-        (connect(&postgres.endpoints(), "").await?, connect(&postgres.endpoints(), "").await?);
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (first, second) = connect_two(&postgres.endpoints(), "").await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     postgres.pause(0)?;
     sleep(ttl()).await;
     ensure!(leader.check().is_err(), "SAFETY BROKEN: {leader:?}");
@@ -46,12 +43,8 @@ async fn a_paused_server_ends_the_leadership_at_its_deadline() -> Result<()> {
     postgres.resume(0)?;
     let _successor = waiting.succeeds(&leader).await?;
     // The requests that were sent during the pause leave nothing behind.
-    shows(
-        &postgres,
-        "SELECT (SELECT count(*) FROM election.sessions), count(*) FROM election.candidates",
-        "2|1",
-    )
-    .await
+    let rows = "SELECT (SELECT count(*) FROM election.sessions), count(*) FROM election.candidates";
+    shows(&postgres, rows, "2|1").await
 }
 
 #[tokio::test]
@@ -75,10 +68,7 @@ async fn a_leadership_outlasts_a_reconnect_that_takes_longer_than_a_renewal_may(
     // A renewal may take a quarter of the TTL.
     let coordinator = connect(&postgres.endpoints(), "ttl=3900ms&timeout=20s").await?;
     let leader = lead(&coordinator, "e").await?;
-    let others = "backend_type = 'client backend' AND pid <> pg_backend_pid()";
-    postgres
-        .sql(0, &format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}"))
-        .await?;
+    postgres.sql(0, END_OTHER_CONNECTIONS).await?;
     renewed(&leader).await?;
     renewed(&leader).await
 }
@@ -89,7 +79,7 @@ async fn without_its_synchronous_standby_no_process_leads_and_connections_do_not
     let coordinator = connect(&postgres.endpoints(), "timeout=200ms").await?;
     let leader = lead(&coordinator, "e").await?;
     postgres.kill(1)?;
-    testkit::within("the loss", HANG, leader.lost()).await?;
+    testkit::within("the loss", HANG, leader.ended()).await?;
     let mut waiting = Campaign::start(&coordinator, "e");
     waiting.keeps_waiting(ttl() * 4).await?;
     // One renewal, and one attempt to open a session.
@@ -121,9 +111,7 @@ async fn steps_of_the_databases_clock_change_nothing() -> Result<()> {
     let clock = async || {
         anyhow::Ok(postgres.sql(0, "SELECT extract(epoch FROM now())::bigint").await?.parse::<i64>()?)
     };
-    let link = Proxy::to(&postgres.endpoints()[0]).await?;
-    let (first, second) =
-        (connect(&[link.endpoint()], "").await?, connect(&postgres.endpoints(), LONG).await?);
+    let (link, first, second) = rivals(&postgres).await?;
     let (leader, begun) = (lead(&first, "e").await?, clock().await?);
     let waiting = Campaign::queued(&second, "e").await?;
     for seconds in [86_400, -86_400] {
@@ -170,8 +158,7 @@ async fn elections_go_on_while_vacuum_is_blocked() -> Result<()> {
     println!("{bloated} bytes in 1,000 dead candidates and 4,320 dead versions of sessions");
     ensure!((300_000..1_500_000).contains(&bloated), "{bloated} bytes");
 
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     renewed(&leader).await?;
     link.sever();
     waiting.succeeds(&leader).await.map(drop)
@@ -185,8 +172,7 @@ async fn a_process_that_can_only_renew_does_not_block_the_queue() -> Result<()> 
     let (server, millis) = (&postgres.endpoints()[0], ttl().as_millis());
     let url = format!("postgres://app@{server}/postgres?ttl={millis}ms&timeout={millis}ms");
     let first = connect_to(&url).await?;
-    let leader = lead(&first, "e").await?;
-    let waiting = Campaign::queued(&second, "e").await?;
+    let (leader, waiting) = lead_and_queue(&first, &second).await?;
     renewed(&leader).await?;
     postgres.sql(0, "ALTER ROLE app CONNECTION LIMIT 1").await?;
     let requests = "pg_stat_activity WHERE usename = 'app' AND query !~ 'renew'";
@@ -205,7 +191,7 @@ async fn a_running_process_does_not_move_to_an_unrelated_server() -> Result<()> 
     let leader = lead(&coordinator, "e").await?;
     link.heal().await?;
     ours.kill(0)?;
-    testkit::within("the loss", HANG, leader.lost()).await?;
+    testkit::within("the loss", HANG, leader.ended()).await?;
     let mut waiting = Campaign::start(&coordinator, "e");
     waiting.keeps_waiting(ttl() * 2).await?;
     ours.restart(0).await?;

@@ -3,8 +3,8 @@
 use std::fs;
 
 use anyhow::{Result, ensure};
-use election_core::{Coordinator, Credential, Kind, TlsOptions};
-use election_postgres::{Config, PostgresCoordinator, RecordFence};
+use election_core::{Coordinator, Credential, ErrorKind, TlsOptions};
+use election_postgres::{Config, RecordFence};
 use futures::future::try_join_all;
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
@@ -14,12 +14,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_postgres::config::SslMode;
 
-use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, start, start_with, ttl};
-
-async fn refusal(url: &str) -> (Kind, String) {
-    let error = connect_to(url).await.expect_err(url);
-    (error.kind(), error.to_string())
-}
+use crate::support::{
+    Campaign, HANG, LONG, client, connect, connect_to, lead, refused, start, start_with, ttl,
+};
 
 #[tokio::test]
 async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
@@ -32,22 +29,18 @@ async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
     let server = &postgres.endpoints()[0];
     let url = |who: &str, more: &str| format!("postgres://{who}@{server}/postgres?{LONG}&schema=user&{more}");
 
-    let (kind, text) = refusal(&url("owner:wrong", "")).await;
-    ensure!(kind == Kind::PermissionDenied && !text.contains("wrong"), "{text}");
-    let (kind, text) = refusal(&url("owner:secret", "")).await;
-    ensure!(kind == Kind::InvalidConfig && text.contains("create=yes"), "{text}");
-    let (kind, text) = refusal(&url("owner:secret", "create=yes&schema=other")).await;
-    ensure!(kind == Kind::PermissionDenied, "{text}");
+    let text = refused(&url("owner:wrong", ""), ErrorKind::PermissionDenied, "").await;
+    ensure!(!text.contains("wrong"), "{text}");
+    refused(&url("owner:secret", ""), ErrorKind::InvalidConfig, "create=yes").await;
+    refused(&url("owner:secret", "create=yes&schema=other"), ErrorKind::PermissionDenied, "").await;
 
     // Several processes create it at once.
     let creating = url("owner:secret", "create=yes");
     let owners = try_join_all((0..4).map(|_| connect_to(&creating))).await?;
     let leader = lead(&owners[0], "e").await?;
-    let (kind, text) = refusal(&url("owner:secret", "ttl=61s")).await;
-    ensure!(kind == Kind::InvalidConfig && text.contains("max_ttl of 60000 ms"), "{text}");
+    refused(&url("owner:secret", "ttl=61s"), ErrorKind::InvalidConfig, "max_ttl of 60000 ms").await;
 
-    let (kind, text) = refusal(&url("guest:secret", "")).await;
-    ensure!(kind == Kind::PermissionDenied, "{text}");
+    refused(&url("guest:secret", ""), ErrorKind::PermissionDenied, "").await;
     let grants = include_str!("../../src/lib.rs").lines().filter_map(|line| line.strip_prefix("//! GRANT"));
     for grant in grants {
         postgres.sql(0, &format!("GRANT {}", grant.replace("election TO app", "\"user\" TO guest"))).await?;
@@ -74,9 +67,8 @@ async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Resul
     let identity =
         format!("&sslcert={}&sslkey={}", ours.client_certificate().display(), ours.client_key().display());
 
-    for refused in [url.clone(), trusting(&ours), trusting(&foreign) + &identity] {
-        let (kind, text) = refusal(&refused).await;
-        ensure!(kind == Kind::PermissionDenied, "{refused}: {text}");
+    for url in [url.clone(), trusting(&ours), trusting(&foreign) + &identity] {
+        refused(&url, ErrorKind::PermissionDenied, "").await;
     }
     let coordinator = connect_to(&(trusting(&ours) + &identity)).await?;
     lead(&coordinator, "e").await?.resign().await?;
@@ -90,7 +82,7 @@ async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Resul
     ensure!(error.to_string().contains("does not support TLS"), "{error}");
     let mut config: Config = postgres.url().parse()?;
     config.connection.ssl_mode(SslMode::Require);
-    let error = PostgresCoordinator::connect(config).await?.candidates("e").await.unwrap_err();
+    let error = Coordinator::connect(config).await?.candidates("e").await.unwrap_err();
     ensure!(error.to_string().contains("does not support TLS"), "{error}");
     Ok(())
 }
@@ -119,7 +111,7 @@ async fn a_new_connection_uses_the_new_password_and_certificates() -> Result<()>
     config.tls = Some(
         TlsOptions::new(Credential::new(both)).with_identity(Credential::file(old.client_certificate()), key),
     );
-    let coordinator = PostgresCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let leader = lead(&coordinator, "e").await?;
 
     // From now on the server accepts neither the old password nor the old certificate.
@@ -165,8 +157,7 @@ async fn tls_verifies_the_servers_name_unless_sslmode_is_weaker() -> Result<()> 
     }
     let ours = format!("&sslmode=require&ca={}", certificates.authority().display());
     for mode in ["", "&sslmode=verify-full", &ours] {
-        let (kind, text) = refusal(&url(&unnamed, mode)).await;
-        ensure!(kind == Kind::PermissionDenied && text.contains("not valid for name"), "{mode}: {text}");
+        refused(&url(&unnamed, mode), ErrorKind::PermissionDenied, "not valid for name").await;
     }
     Ok(())
 }
@@ -204,12 +195,8 @@ async fn a_url_with_unrelated_servers_is_refused() -> Result<()> {
     let (servers, other) = (related.endpoints(), &unrelated.endpoints()[0]);
     // A standby gives its cluster away as well as a primary.
     for server in &servers {
-        let (kind, text) =
-            refusal(&format!("postgres://postgres@{server},{other}/postgres?{LONG}&create=yes")).await;
-        ensure!(
-            kind == Kind::InvalidConfig && text.contains(&format!("{server} and {other} are different")),
-            "{text}"
-        );
+        let url = format!("postgres://postgres@{server},{other}/postgres?{LONG}&create=yes");
+        refused(&url, ErrorKind::InvalidConfig, &format!("{server} and {other} are different")).await;
     }
     lead(&connect(&servers, LONG).await?, "e").await.map(drop)
 }
@@ -230,8 +217,7 @@ async fn a_silent_server_does_not_hide_that_another_rejects_the_password() -> Re
         format!("postgres://app:{password}@{servers}/postgres?ttl={millis}ms&timeout={timeout}ms")
     };
     let rejection = format!("{server}: password authentication failed");
-    let (kind, text) = refusal(&url("wrong", millis * 8)).await;
-    ensure!(kind == Kind::PermissionDenied && text.contains(&rejection), "{text}");
+    refused(&url("wrong", millis * 8), ErrorKind::PermissionDenied, &rejection).await;
 
     // A running process keeps trying, because the silent server may be a primary that accepts it.
     let coordinator = connect_to(&url("secret", millis)).await?;
@@ -255,8 +241,7 @@ async fn prismas_schema_does_not_become_another_election() -> Result<()> {
     for schema in ["public", "shop"] {
         let url = format!("{}?{LONG}&schema={schema}", postgres.url());
         for create in ["yes", "no"] {
-            let (kind, text) = refusal(&format!("{url}&create={create}")).await;
-            ensure!(kind == Kind::InvalidConfig && text.contains("Prisma"), "{text}");
+            refused(&format!("{url}&create={create}"), ErrorKind::InvalidConfig, "Prisma").await;
         }
         // Elections that are there already stay there.
         postgres.sql(0, &url.parse::<Config>()?.migration()?).await?;

@@ -2,7 +2,7 @@
 
 use anyhow::{Result, bail, ensure};
 use election_core::clock::Instant;
-use election_core::{Candidate, Coordinator, Leadership, Loss};
+use election_core::{Candidate, Leadership, Loss};
 use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
 use tokio::time::timeout;

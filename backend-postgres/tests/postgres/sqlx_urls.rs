@@ -1,7 +1,6 @@
 //! A URL that sqlx takes is taken, and means the same.
 
 use anyhow::{Context, Result, ensure};
-use election_core::Coordinator;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, Connection};
 use testkit::postgres::PostgresOptions;
@@ -55,10 +54,8 @@ async fn its_names_for_the_files_of_tls_are_known() -> Result<()> {
     for root in ["ssl-root-cert", "ssl-ca"] {
         let query =
             format!("ssl-mode=verify-full&{root}={ca}&ssl-cert={cert}&ssl-key={key}&create=yes&{LONG}");
-        lead(&connect_to(&format!("postgres://app@{server}/postgres?{query}")).await?, "e")
-            .await?
-            .resign()
-            .await?;
+        let coordinator = connect_to(&format!("postgres://app@{server}/postgres?{query}")).await?;
+        lead(&coordinator, "e").await?.resign().await?;
     }
     Ok(())
 }

@@ -4,11 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use election_core::conformance::assert_not_expired;
-use election_core::{BoxError, Candidate, Coordinator, Leadership};
-use election_postgres::{Adapter, PostgresCoordinator};
+use election_conformance::assert_not_expired;
+use election_core::{BoxError, Candidate, Coordinator, ErrorKind, Leadership};
+use election_postgres::Adapter;
+use election_postgres::Config;
 use testkit::need::{self, Tool};
-use testkit::postgres::{Postgres, PostgresOptions};
+use testkit::postgres::{PgBouncer, Postgres, PostgresOptions};
+use testkit::proxy::Proxy;
 use testkit::service::slowed;
 use testkit::until;
 use tokio::task::JoinHandle;
@@ -20,6 +22,13 @@ pub(crate) const HANG: Duration = Duration::from_secs(40);
 
 /// The parameters of a session that does not expire during a test.
 pub(crate) const LONG: &str = "ttl=60s&poll=100ms&timeout=20s";
+
+/// The parameters with which no renewal and no periodic poll falls into a test.
+pub(crate) const UNPOLLED: &str = "ttl=10m&max_ttl=10m&poll=10m&timeout=20s";
+
+/// Ends every client's connection but that of the statement itself.
+pub(crate) const END_OTHER_CONNECTIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
+    WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
 
 /// The TTL of sessions, unless a test sets another.
 pub(crate) fn ttl() -> Duration {
@@ -35,15 +44,46 @@ pub(crate) async fn start() -> Result<Option<Postgres>> {
     start_with(PostgresOptions::default()).await
 }
 
+/// Starts a server behind a pool of `size` connections; `None` if Postgres or PgBouncer is not installed.
+pub(crate) async fn start_with_pooler(size: usize) -> Result<Option<(Postgres, PgBouncer)>> {
+    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(None) };
+    let pooler = PgBouncer::start(&postgres, size).await?;
+    Ok(Some((postgres, pooler)))
+}
+
+/// Starts a primary and an asynchronous standby.
+pub(crate) async fn asynchronous_pair() -> Result<Option<Postgres>> {
+    start_with(PostgresOptions::default().nodes(2).asynchronous()).await
+}
+
 /// Connects as the administrator, and creates the schema. `parameters` override the defaults.
-pub(crate) async fn connect(servers: &[String], parameters: &str) -> Result<Arc<PostgresCoordinator>> {
+pub(crate) async fn connect(servers: &[String], parameters: &str) -> Result<Coordinator> {
     let (servers, ttl) = (servers.join(","), ttl().as_millis());
     let defaults = format!("create=yes&ttl={ttl}ms&max_ttl=60s&timeout={ttl}ms");
     Ok(connect_to(&format!("postgres://postgres@{servers}/postgres?{defaults}&{parameters}")).await?)
 }
 
-pub(crate) async fn connect_to(url: &str) -> election_core::Result<Arc<PostgresCoordinator>> {
-    PostgresCoordinator::connect(url.parse()?).await
+pub(crate) async fn connect_to(url: &str) -> election_core::Result<Coordinator> {
+    Coordinator::connect(url.parse::<Config>()?).await
+}
+
+/// Connects two processes with the same parameters.
+pub(crate) async fn connect_two(servers: &[String], parameters: &str) -> Result<(Coordinator, Coordinator)> {
+    Ok((connect(servers, parameters).await?, connect(servers, parameters).await?))
+}
+
+/// Returns a link, a process that connects through it, and a direct one whose session does not expire.
+pub(crate) async fn rivals(postgres: &Postgres) -> Result<(Proxy, Coordinator, Coordinator)> {
+    let link = Proxy::to(&postgres.endpoints()[0]).await?;
+    let first = connect(&[link.endpoint()], "").await?;
+    Ok((link, first, connect(&postgres.endpoints(), LONG).await?))
+}
+
+/// Checks that connecting fails with an error of this kind that contains `says`, and returns its text.
+pub(crate) async fn refused(url: &str, kind: ErrorKind, says: &str) -> String {
+    let error = connect_to(url).await.expect_err(url);
+    assert!(error.kind() == kind && error.to_string().contains(says), "{url}: {error}");
+    error.to_string()
 }
 
 pub(crate) async fn client(url: &str) -> Result<Client> {
@@ -101,7 +141,7 @@ impl Adapter for Plain {
 pub(crate) struct Campaign(JoinHandle<election_core::Result<Leadership>>);
 
 impl Campaign {
-    pub(crate) fn start(coordinator: &Arc<PostgresCoordinator>, election: &str) -> Self {
+    pub(crate) fn start(coordinator: &Coordinator, election: &str) -> Self {
         let elector = coordinator.elector(election).expect("a valid name");
         Self(tokio::spawn(async move {
             loop {
@@ -114,7 +154,7 @@ impl Campaign {
     }
 
     /// Starts a campaign, and waits until the queue has grown.
-    pub(crate) async fn queued(coordinator: &Arc<PostgresCoordinator>, election: &str) -> Result<Self> {
+    pub(crate) async fn queued(coordinator: &Coordinator, election: &str) -> Result<Self> {
         let length = || async { coordinator.candidates(election).await.ok().map(|queue| queue.len()) };
         let before = until("a list", HANG, || async { Ok(length().await) }).await?;
         let campaign = Self::start(coordinator, election);
@@ -161,8 +201,16 @@ impl Drop for Campaign {
     }
 }
 
-pub(crate) async fn lead(coordinator: &Arc<PostgresCoordinator>, election: &str) -> Result<Leadership> {
+pub(crate) async fn lead(coordinator: &Coordinator, election: &str) -> Result<Leadership> {
     Campaign::start(coordinator, election).wins().await
+}
+
+/// Elects `first` in the election "e", and queues `second` behind it.
+pub(crate) async fn lead_and_queue(
+    first: &Coordinator,
+    second: &Coordinator,
+) -> Result<(Leadership, Campaign)> {
+    Ok((lead(first, "e").await?, Campaign::queued(second, "e").await?))
 }
 
 /// Waits until a renewal that was sent after this call has extended the deadline.
@@ -174,6 +222,13 @@ pub(crate) async fn renewed(leader: &Leadership) -> Result<()> {
     Ok(())
 }
 
+/// Checks that `leader` loads `value`, the last one that was saved.
+pub(crate) async fn loads(leader: &Leadership, value: &str) -> Result<()> {
+    let loaded = leader.load_checkpoint().await?;
+    ensure!(loaded.value == value.as_bytes(), "SAFETY BROKEN: an acknowledged save was lost: {loaded:?}");
+    Ok(())
+}
+
 /// Waits until a query on the primary returns `expected`.
 pub(crate) async fn shows(postgres: &Postgres, query: &str, expected: &str) -> Result<()> {
     let is_shown =
@@ -182,7 +237,7 @@ pub(crate) async fn shows(postgres: &Postgres, query: &str, expected: &str) -> R
 }
 
 /// The first process sets the schema's `max_ttl` to twice the usual TTL, and uses all of it.
-pub(crate) async fn first_process(servers: &[String]) -> Result<Arc<PostgresCoordinator>> {
+pub(crate) async fn first_process(servers: &[String]) -> Result<Coordinator> {
     connect(servers, &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await
 }
 

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use election_core::Kind;
+use election_core::ErrorKind;
+use election_core::backend::TimingExt;
 #[cfg(target_os = "linux")]
 use proptest::prelude::*;
 #[cfg(target_os = "linux")]
@@ -48,14 +49,14 @@ proptest! {
                 prop_assert!(heartbeat * 2 <= election_min && election_min < election_max);
                 prop_assert!(!timeout.is_zero());
             }
-            Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),
+            Err(error) => prop_assert_eq!(error.kind(), ErrorKind::InvalidConfig),
         }
     }
 
     #[test]
     fn parsing_never_panics(text in url("raft", PARAMETERS)) {
         if let Err(error) = text.parse::<Config>() {
-            prop_assert_eq!(error.kind(), Kind::InvalidConfig);
+            prop_assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         }
     }
 
@@ -79,7 +80,7 @@ fn a_ttl_with_fractional_milliseconds_is_refused() {
     let config = |micros| Config::new(["127.0.0.1:7001"]).with_ttl(Duration::from_micros(micros));
     config(20_000).validate().unwrap();
     let error = config(20_999).validate().unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig);
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
     assert!(error.to_string().contains("ttl is 20.999ms: give whole milliseconds"), "{error}");
 }
 

@@ -33,6 +33,16 @@ use crate::store::tests::faulty_disk::Disk;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Polls `condition` until it holds.
+async fn eventually<F: Future<Output = bool>>(condition: impl Fn() -> F) {
+    let polling = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, polling).await.unwrap();
+}
+
 /// A group of one in a new directory, ready to serve.
 async fn single_node() -> (tempfile::TempDir, Node) {
     let dir = tempfile::tempdir().unwrap();
@@ -44,12 +54,7 @@ async fn single_node() -> (tempfile::TempDir, Node) {
 /// A group of one on `store`, ready to serve.
 async fn start_serving(store: Store, dir: &std::path::Path) -> Node {
     let node = start_on(store, dir, Profile::Fast).await;
-    let serves = async {
-        while !node.service.is_serving() {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, serves).await.unwrap();
+    eventually(|| async { node.service.is_serving() }).await;
     node
 }
 

@@ -14,13 +14,14 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use election_core::clock::Instant;
-use election_core::{Candidate, Coordinator, Elector, Leader, LeaderEvent, LeaderEvents, Leadership};
-use election_raft::{Config, Profile, RaftCoordinator};
+use election_core::{
+    Candidate, Coordinator, Elector, Error, ErrorKind, Leader, LeaderEvent, LeaderEvents, Leadership,
+};
+use election_raft::{Config, Profile};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use rustix::process::Signal;
@@ -106,8 +107,19 @@ pub(crate) async fn elect(elector: &dyn Elector, candidate: Candidate) -> Leader
 }
 
 /// Campaigns for `election` until elected.
-pub(crate) async fn win(client: &RaftCoordinator, election: &str) -> Leadership {
+pub(crate) async fn win(client: &Coordinator, election: &str) -> Leadership {
     elect(&*client.elector(election).unwrap(), candidate("c")).await
+}
+
+/// Wins `election` as the candidate `name`. Unlike [`win`], it allows no error.
+pub(crate) async fn win_at_once(client: &Coordinator, election: &str, name: &str) -> Leadership {
+    soon("won", client.elector(election).unwrap().campaign(candidate(name))).await.unwrap()
+}
+
+/// Asserts that `error` is of this kind, and contains `says`.
+#[track_caller]
+pub(crate) fn assert_error(error: &Error, kind: ErrorKind, says: &str) {
+    assert!(error.kind() == kind && error.to_string().contains(says), "{:?}: {error}", error.kind());
 }
 
 /// The number after `name` in `/proc/<pid>/<file>`.
@@ -212,10 +224,6 @@ impl Process {
     /// Sends SIGCONT.
     pub(crate) fn resume(&self) -> bool {
         self.child.resume().is_ok()
-    }
-
-    fn signal(&self, signal: Signal) {
-        self.child.signal(signal).unwrap();
     }
 
     /// Waits for the `ready` line, and returns the Raft leader that it names.
@@ -432,6 +440,14 @@ impl Cluster {
         (status.success(), log.rsplit(STARTED).next().unwrap_or_default().to_owned())
     }
 
+    /// Waits for a node to fail with `says` in the log of its last run, and returns that log.
+    #[track_caller]
+    pub(crate) fn exits_with(&mut self, id: u64, says: &str) -> String {
+        let (success, log) = self.ended(id);
+        assert!(!success && log.contains(says), "no failure with {says:?} in:\n{log}");
+        log
+    }
+
     /// How often any node has logged `text`.
     pub(crate) fn count(&self, text: &str) -> usize {
         let logs = std::fs::read_dir(self.dir.path()).unwrap().map(|entry| entry.unwrap().path());
@@ -480,7 +496,7 @@ impl Cluster {
     /// Sends SIGTERM, and waits for the exit.
     pub(crate) fn terminate(&mut self, id: u64) -> ExitStatus {
         let mut process = self.nodes[id as usize - 1].take().unwrap();
-        process.signal(Signal::TERM);
+        process.child.signal(Signal::TERM).unwrap();
         process.wait()
     }
 
@@ -506,8 +522,8 @@ impl Cluster {
     }
 
     /// A client whose session lives for `ttl`.
-    pub(crate) async fn client(&self, ttl: Duration) -> Arc<RaftCoordinator> {
-        soon("a client", RaftCoordinator::connect(self.client_config().with_ttl(ttl))).await.unwrap()
+    pub(crate) async fn client(&self, ttl: Duration) -> Coordinator {
+        soon("a client", Coordinator::connect(self.client_config().with_ttl(ttl))).await.unwrap()
     }
 
     /// Waits until a node's log shows that it is the Raft leader.

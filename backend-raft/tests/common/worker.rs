@@ -5,8 +5,8 @@ use std::process::Command;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
 
-use election_core::Coordinator;
 use election_core::clock::Instant;
+use election_raft::Config;
 
 use super::{PATIENCE, Process, candidate};
 
@@ -77,11 +77,8 @@ pub(crate) async fn work() {
     let (url, election) = job.split_once(' ').unwrap();
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();
-    let elector = election_raft::RaftCoordinator::connect(url.parse().unwrap())
-        .await
-        .unwrap()
-        .elector(election)
-        .unwrap();
+    let coordinator = election_core::Coordinator::connect(url.parse::<Config>().unwrap()).await.unwrap();
+    let elector = coordinator.elector(election).unwrap();
     loop {
         let Ok(leadership) = elector.campaign(candidate(&std::process::id().to_string())).await else {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -89,7 +86,7 @@ pub(crate) async fn work() {
         };
         // The test harness may have left an unfinished line.
         println!("\nwon {}", leadership.token().get());
-        let why = leadership.lost().await;
+        let why = leadership.ended().await;
         println!("lost {} {why:?}", Instant::now().as_nanos());
     }
 }

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use election_core::{Coordinator, Leadership};
-use election_raft::RaftCoordinator;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -16,7 +15,7 @@ use super::{Cluster, TTL, candidate, eventually, soon};
 pub(crate) struct MonitoredLeadership {
     leadership: Leadership,
     /// Keeps the leadership's session open.
-    _client: Arc<RaftCoordinator>,
+    _client: Coordinator,
     checks: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
     /// Returns the longest time between two checks.
@@ -35,7 +34,7 @@ pub(crate) fn raft_leader_terms(cluster: &Cluster) -> usize {
 }
 
 impl MonitoredLeadership {
-    pub(crate) async fn lead(cluster: &Cluster, client: Arc<RaftCoordinator>) -> Self {
+    pub(crate) async fn lead(cluster: &Cluster, client: Coordinator) -> Self {
         let elector = client.elector("monitored").unwrap();
         let leadership = soon("to lead", elector.campaign(candidate("monitored"))).await.unwrap();
         let (checks, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use election_core::{Coordinator, Kind};
-use election_raft::{Profile, RaftCoordinator};
+use election_core::{Coordinator, ErrorKind};
+use election_raft::Profile;
 use testkit::proxy::{Direction, Proxy};
 
 use crate::common::{
@@ -44,7 +44,7 @@ async fn a_raft_leader_whose_large_entries_never_arrive_steps_down() {
     let (direct, links) = cluster.behind_proxies().await;
     cluster.form();
     let config = config_of(direct).with_ttl(TTL);
-    let client = RaftCoordinator::connect(config.clone()).await.unwrap();
+    let client = Coordinator::connect(config.clone()).await.unwrap();
     let (admin, leader) = (config.admin().await.unwrap(), cluster.raft_leader());
     links.iter().for_each(|link| link.drop_above(Direction::ToServer, 1400));
     let elector = client.elector("e").unwrap();
@@ -72,7 +72,7 @@ async fn a_raft_leader_that_cannot_commit_and_has_no_successor_is_not_ready() {
     let (direct, links) = cluster.behind_proxies().await;
     cluster.form();
     let config = config_of(direct).with_ttl(TTL);
-    let client = RaftCoordinator::connect(config.clone()).await.unwrap();
+    let client = Coordinator::connect(config.clone()).await.unwrap();
     let leadership = win(&client, "e").await;
     let leader = cluster.raft_leader();
     cluster.kill(cluster.follower());
@@ -112,11 +112,11 @@ async fn a_client_that_reaches_only_a_follower_is_served_with_its_own_rights() {
     for (id, link) in (1..).zip(&links).filter(|(id, _)| *id != follower) {
         if id == leader { link.sever() } else { link.cut().await.unwrap() }
     }
-    let client = soon("a client", RaftCoordinator::connect(config.clone())).await.unwrap();
+    let client = soon("a client", Coordinator::connect(config.clone())).await.unwrap();
     let leadership = win(&client, "e").await;
     leadership.save_checkpoint("invoice 7").await.unwrap();
     // The follower's own certificate would be allowed to.
     let refused = config.admin().await.unwrap().end_session(1).await.unwrap_err();
-    assert_eq!(refused.kind(), Kind::PermissionDenied, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::PermissionDenied, "{refused}");
     leadership.resign().await.unwrap();
 }

@@ -4,12 +4,11 @@ use std::time::Duration;
 
 use crate::common::raw_client::{self, Greeting, Hello, Refused, Request, Sender, Up};
 use crate::common::workloads::MonitoredLeadership;
-use crate::common::{Cluster, elapsed, eventually, secured};
+use crate::common::{Cluster, assert_error, elapsed, eventually, secured};
 use election_embedded::testing::certificates::{Authority, EXPIRED, Files, VALID};
 
-use election_core::Kind;
 use election_core::clock::Instant;
-use election_raft::RaftCoordinator;
+use election_core::{Coordinator, ErrorKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
@@ -87,13 +86,12 @@ async fn invalid_certificates_are_refused() {
     let foreign = stranger.client("y", "election");
     std::fs::write(&both, pem(&foreign) + &pem(&authority.client("z", "election"))).unwrap();
     let config = secured(cluster.client_config(), &Files { ca: both, ..foreign.clone() });
-    let error = RaftCoordinator::connect(config).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-    assert!(error.to_string().contains("does not accept this process's certificate (UnknownCA)"), "{error}");
+    let error = Coordinator::connect(config).await.unwrap_err();
+    let says = "does not accept this process's certificate (UnknownCA)";
+    assert_error(&error, ErrorKind::PermissionDenied, says);
     // And the other way round: a client that does not accept the node's.
-    let error = RaftCoordinator::connect(secured(cluster.client_config(), &foreign)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-    assert!(error.to_string().contains("the node's certificate is not accepted"), "{error}");
+    let error = Coordinator::connect(secured(cluster.client_config(), &foreign)).await.unwrap_err();
+    assert_error(&error, ErrorKind::PermissionDenied, "the node's certificate is not accepted");
     assert!(error.to_string().contains("UnknownIssuer"), "{error}");
 
     let node = cluster.node(1);
@@ -156,9 +154,8 @@ async fn certificates_for_another_identity_are_refused() {
     // With the list in another order, each member presents an unexpected name.
     let mut config = cluster.client_config();
     config.servers.rotate_left(1);
-    let error = RaftCoordinator::connect(config).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-    assert!(error.to_string().contains("not valid for name \"node-"), "{error}");
+    let error = Coordinator::connect(config).await.unwrap_err();
+    assert_error(&error, ErrorKind::PermissionDenied, "not valid for name \"node-");
 
     cluster.node(1).logs("the certificate shown to the node is for ").await;
     monitored.assert_held(&cluster).await;

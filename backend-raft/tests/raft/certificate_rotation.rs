@@ -8,7 +8,6 @@ use election_embedded::testing::certificates::{Authority, Files, VALID, Validity
 
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator, Loss};
-use election_raft::RaftCoordinator;
 use futures::StreamExt;
 use testkit::log;
 
@@ -47,7 +46,7 @@ async fn certificates_and_their_authority_rotate_without_disruption() {
     let config = secured(cluster.client_config().with_ttl(TTL), &files);
     cluster.form();
     let ca = cluster.authority().ca.clone();
-    let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
+    let client = soon("a client", Coordinator::connect(config)).await.unwrap();
     let monitored = MonitoredLeadership::lead(&cluster, client).await;
 
     // As in the README: trust both authorities, replace the certificates, and then drop the old authority.
@@ -88,12 +87,12 @@ async fn an_expired_certificate_disconnects_and_a_new_one_reconnects() {
     let config = cluster.client_config().with_ttl(TTL);
     let short =
         cluster.authority().issue("test.client.election", &["test.client.election"], Validity(-60, 8));
-    let client = soon("a client", RaftCoordinator::connect(secured(config, &short))).await.unwrap();
+    let client = soon("a client", Coordinator::connect(secured(config, &short))).await.unwrap();
     let elector = client.elector("e").unwrap();
     let candidate = || Candidate::new("c").unwrap();
     let leadership = soon("won", elector.campaign(candidate())).await.unwrap();
     let mut events = elector.observe();
-    let loss = soon("the certificate to run out", leadership.lost()).await;
+    let loss = soon("the certificate to run out", leadership.ended()).await;
     assert!(matches!(loss, Loss::Unproven | Loss::SessionExpired), "{loss:?}");
     cluster.node(1).logs("certificate expired").await;
     let error = soon("refused", elector.campaign(candidate())).await.unwrap_err();

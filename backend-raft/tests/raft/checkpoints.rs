@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use election_core::{Checkpoint, Coordinator, Kind};
-use election_raft::RaftCoordinator;
+use election_core::{Checkpoint, Coordinator, ErrorKind};
 use tokio::time::{Instant, sleep};
 
-use crate::common::{Cluster, eventually, secured, win};
+use crate::common::{Cluster, assert_error, eventually, secured, win};
 
 const TTL: Duration = Duration::from_secs(60);
+const LOST_SAVE: &str = "SAFETY BROKEN: an acknowledged save was lost";
 
-async fn read(client: &RaftCoordinator, election: &str) -> Checkpoint {
+async fn read(client: &Coordinator, election: &str) -> Checkpoint {
     eventually("a checkpoint", async || client.checkpoint(election).await.ok()).await
 }
 
@@ -34,28 +34,21 @@ async fn a_checkpoint_survives_snapshots_and_restarts_and_may_be_stale_in_a_new_
 
     (1..=3).for_each(|id| cluster.kill(id));
     (1..=3).for_each(|id| cluster.start_node(id));
-    assert_eq!(read(&client, "e").await, saved, "SAFETY BROKEN: an acknowledged save was lost");
+    assert_eq!(read(&client, "e").await, saved, "{LOST_SAVE}");
 
     (1..=3).for_each(|id| cluster.kill(id));
     cluster.add_parameter("epoch=1");
     let raised = Instant::now();
     (1..=3).for_each(|id| cluster.start_node(id));
-    assert_eq!(
-        read(&client, "e").await.with_epoch_age(Duration::ZERO),
-        saved.stale_if(true),
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
+    assert_eq!(read(&client, "e").await.with_epoch_age(Duration::ZERO), saved.stale_if(true), "{LOST_SAVE}");
     sleep(Duration::from_millis(5)).await;
     let unused = read(&client, "unused").await;
     assert!(!unused.epoch_age.is_zero() && unused.epoch_age <= raised.elapsed(), "{unused:?}");
     assert_eq!(unused.with_epoch_age(Duration::ZERO), Checkpoint::default().stale_if(true));
     let next = win(&client, "e").await;
     next.save_checkpoint("invoice 8").await.unwrap();
-    assert_eq!(
-        next.load_checkpoint().await.unwrap(),
-        Checkpoint::new("invoice 8", next.token()),
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
+    let saved = Checkpoint::new("invoice 8", next.token());
+    assert_eq!(next.load_checkpoint().await.unwrap(), saved, "{LOST_SAVE}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,12 +59,11 @@ async fn a_client_reads_and_saves_a_checkpoint_and_only_an_administrator_removes
     leadership.save_checkpoint("saved").await.unwrap();
     leadership.resign().await.unwrap();
     let refused = client.remove_checkpoint("e").await.unwrap_err();
-    assert_eq!(refused.kind(), Kind::PermissionDenied, "{refused}");
-    assert!(refused.to_string().contains("an administrator's"), "{refused}");
-    assert_eq!(read(&client, "e").await.value, "saved", "SAFETY BROKEN: an acknowledged save was lost");
+    assert_error(&refused, ErrorKind::PermissionDenied, "an administrator's");
+    assert_eq!(read(&client, "e").await.value, "saved", "{LOST_SAVE}");
 
     let files = cluster.authority().admin("ops", "election");
-    let admin = RaftCoordinator::connect(secured(cluster.client_config(), &files)).await.unwrap();
+    let admin = Coordinator::connect(secured(cluster.client_config(), &files)).await.unwrap();
     admin.remove_checkpoint("e").await.unwrap();
     assert_eq!(read(&client, "e").await, Checkpoint::default());
 }

@@ -5,10 +5,10 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use crate::common::admin::wait_until_serving;
-use crate::common::{Cluster, WithTtl, eventually, raw_client, soon};
-use election_raft::{Config, RaftCoordinator};
-
+use crate::common::{Cluster, WithTtl, eventually, raw_client, soon, win_at_once};
 use election_core::{Candidate, Coordinator};
+use election_raft::Config;
+
 use futures::future::try_join_all;
 use testkit::need::{self, Tool};
 use testkit::net::{Net, NetworkFault, Packets, Rule};
@@ -39,8 +39,7 @@ fn json(arguments: &[&str]) -> serde_json::Value {
 async fn an_administrator_sees_and_changes_a_group() {
     let mut cluster = Cluster::start("profile=wan");
     let client = cluster.client(Duration::from_secs(8)).await;
-    let elector = client.elector("billing").unwrap();
-    let leadership = soon("won", elector.campaign(Candidate::new("worker-1").unwrap())).await.unwrap();
+    let leadership = win_at_once(&client, "billing", "worker-1").await;
     let url = &format!("raft://{}", cluster.members.join(","));
     let leader = cluster.raft_leader();
 
@@ -100,7 +99,7 @@ async fn an_administrator_sees_and_changes_a_group() {
     // A long timeout, so that the request is not retried.
     assert_eq!(says(0, &["end-session", &format!("{url}?timeout=60s"), &session]), "ended\n");
     assert_eq!(says(0, &["end-session", url, &session]), "there is no such session\n");
-    soon("to be lost", leadership.lost()).await;
+    soon("to be lost", leadership.ended()).await;
 
     let other = (1..=3).find(|id| *id != leader).unwrap();
     cluster.kill(leader);
@@ -179,9 +178,8 @@ async fn a_member_serves_when_stderr_cannot_be_written() {
     });
     let _member = member.unwrap();
     let client = format!("{members}?timeout=60s").parse::<Config>().unwrap().with_ttl(TTL);
-    let client = RaftCoordinator::connect(client).await.unwrap();
-    let elector = client.elector("billing").unwrap();
-    let leadership = soon("won", elector.campaign(Candidate::new("worker-1").unwrap())).await.unwrap();
+    let client = Coordinator::connect(client).await.unwrap();
+    let leadership = win_at_once(&client, "billing", "worker-1").await;
     // By now the Raft leader has tried to log, and must still renew the session.
     tokio::time::sleep(2 * TTL).await;
     leadership.check().unwrap();
@@ -245,7 +243,6 @@ async fn a_forced_removal_blocks_the_group_until_it_has_a_quorum() {
     assert!(removed.status.success(), "{printed}");
     assert!(printed.contains(&format!("{leader}@")) && printed.contains(&format!("{down}@")), "{printed}");
     assert!(!printed.contains(&format!("{gone}@")), "{printed}");
-    let (success, log) = cluster.ended(gone);
-    assert!(!success && log.contains("this node was removed from the group"), "{log}");
+    cluster.exits_with(gone, "this node was removed from the group");
     assert!(serves("60s"));
 }

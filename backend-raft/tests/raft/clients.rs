@@ -5,11 +5,13 @@ use crate::common::worker::Worker;
 use crate::common::workloads::raft_leader_terms;
 use crate::common::{
     Cluster, PATIENCE, TTL, WithTtl, candidate, config_of, elapsed, eventually, next_leader, soon, win,
+    win_at_once,
 };
 
 use election_core::clock::Instant;
-use election_core::{Coordinator, ElectionName, FencingToken, Kind, Loss};
-use election_raft::{Admin, Config, Member, Profile, RaftCoordinator, Role};
+use election_core::{Coordinator, ElectionName, ErrorKind, FencingToken, Loss};
+use election_raft::Raft;
+use election_raft::{Admin, Config, Member, Profile, Role};
 use futures::StreamExt;
 use testkit::ports::Port;
 use tokio::runtime::Builder;
@@ -27,10 +29,10 @@ async fn members_of_two_groups_in_one_list_are_refused() {
     let (a, b) = (Cluster::start("profile=wan"), Cluster::start("profile=wan"));
     let refused = async |list: [&String; 2]| {
         let config = config_of(list).with_profile(Profile::Wan).with_ttl(TTL);
-        let Err(error) = soon("refused", RaftCoordinator::connect(config)).await else {
+        let Err(error) = soon("refused", Coordinator::connect(config)).await else {
             panic!("SAFETY BROKEN: two leaders")
         };
-        assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{error}");
         let says = error.to_string();
         assert!(list.iter().all(|member| says.contains(*member)) && says.contains("two groups"), "{says}");
     };
@@ -49,8 +51,8 @@ async fn a_list_that_spans_two_groups_with_different_ids_is_refused() {
     config.servers.push(fourth);
     // On a busy machine the client may find out only after it has connected.
     let refused = async {
-        let client = RaftCoordinator::connect(config).await?;
-        client.elector("e")?.campaign(candidate("c")).await?.lost().await;
+        let client = Coordinator::connect(config).await?;
+        client.elector("e")?.campaign(candidate("c")).await?.ended().await;
         client.elector("e")?.campaign(candidate("c")).await
     };
     let error = soon("refused", refused).await.unwrap_err();
@@ -66,14 +68,14 @@ async fn a_leader_ends_when_the_list_turns_out_to_be_two_groups() {
     let member = |of: &Cluster, id: u64| format!("{id}@{}", of.members[id as usize - 1]);
     let list = [member(&a, one), member(&b, other)];
     let config = config_of(list).with_profile(Profile::Wan).with_ttl(TTL);
-    let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
+    let client = soon("a client", Coordinator::connect(config)).await.unwrap();
     let (elector, leadership) = (client.elector("e").unwrap(), win(&client, "e").await);
     let mut events = elector.observe();
     soon("an event", events.next()).await.unwrap().unwrap();
     b.resume(other);
-    soon("the end of the leadership", leadership.lost()).await;
+    soon("the end of the leadership", leadership.ended()).await;
     let error = soon("refused", elector.campaign(candidate("c"))).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{error}");
     soon("the end of the observation", async { while let Some(Ok(_)) = events.next().await {} }).await;
 }
 
@@ -126,13 +128,13 @@ async fn a_removed_record_and_an_ended_session_are_reported_precisely() {
     let record = admin.queue(&election).await.unwrap().remove(0);
     assert!(admin.remove(&election, &record).await.unwrap());
     assert!(!admin.remove(&election, &record).await.unwrap(), "it is gone");
-    assert_eq!(soon("to be deposed", leader.lost()).await, Loss::Deposed);
-    assert_eq!(leader.resign().await.unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(soon("to be deposed", leader.ended()).await, Loss::Deposed);
+    assert_eq!(leader.resign().await.unwrap_err().kind(), ErrorKind::NotLeader);
 
     let leader = win(&client, "e").await;
     let session = client.session_id().unwrap();
     assert!(admin.end_session(session.parse().unwrap()).await.unwrap());
-    assert_eq!(soon("to be lost", leader.lost()).await, Loss::SessionExpired);
+    assert_eq!(soon("to be lost", leader.ended()).await, Loss::SessionExpired);
     assert!(win(&client, "e").await.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     assert_ne!(client.session_id().unwrap(), session);
 }
@@ -140,11 +142,7 @@ async fn a_removed_record_and_an_ended_session_are_reported_precisely() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_outlives_the_handles_it_was_won_with() {
     let cluster = Cluster::start("profile=wan");
-    let leadership = {
-        let client = cluster.client(TTL).await;
-        let elector = client.elector("e").unwrap();
-        soon("won", elector.campaign(candidate("c"))).await.unwrap()
-    };
+    let leadership = win_at_once(&cluster.client(TTL).await, "e", "c").await;
     tokio::time::sleep(TTL + TTL / 4).await;
     leadership.check().unwrap();
     soon("resigned", leadership.resign()).await.unwrap();
@@ -156,7 +154,7 @@ async fn a_handover_past_a_hanging_raft_leader_takes_less_than_the_ttl() {
     let ttl = 4 * TTL;
     let (client, other) = (cluster.client(ttl).await, cluster.client(ttl).await);
     let mut events = other.elector("e").unwrap().observe();
-    let leadership = soon("won", client.elector("e").unwrap().campaign(candidate("a"))).await.unwrap();
+    let leadership = win_at_once(&client, "e", "a").await;
     let waiting = tokio::spawn({
         let elector = other.elector("e").unwrap();
         async move { elector.campaign(candidate("b")).await }
@@ -200,7 +198,7 @@ async fn an_application_that_blocks_its_only_thread_keeps_leading() {
     let client = cluster.client(TTL).await;
     let url = format!("raft://{}?node=1&data={}", port.address(), cluster.data(9).display());
     let config = url.parse::<Config>().unwrap().with_profile(Profile::Wan).with_ttl(TTL);
-    let member = RaftCoordinator::connect(config).await.unwrap();
+    let member = Coordinator::connect(config).await.unwrap();
     let held = [win(&client, "e").await, win(&member, "e").await];
     std::thread::sleep(TTL + TTL / 4);
     for leadership in held {
@@ -213,17 +211,18 @@ async fn a_member_is_ready_only_with_a_quorum_and_a_client_only_with_a_session()
     let ports = [Port::lease().unwrap(), Port::lease().unwrap()];
     let data = tempfile::tempdir().unwrap();
     let servers = format!("raft://{},{}?profile=wan&timeout=30s", ports[0].address(), ports[1].address());
-    let connect = async |url: String| RaftCoordinator::connect(url.parse().unwrap()).await.unwrap();
+    let connect = async |url: String| Coordinator::connect(url.parse::<Config>().unwrap()).await.unwrap();
     let member = |id: u64| connect(format!("{servers}&node={id}&data={}/{id}", data.path().display()));
     let first = member(1).await;
-    assert!(!first.backend().is_ready().await);
+    assert!(!first.backend::<Raft>().unwrap().is_ready().await);
     let _second = member(2).await;
     let client = connect(servers.clone()).await;
     for process in [&first, &client] {
-        eventually("readiness", async || process.backend().is_ready().await.then_some(())).await;
+        eventually("readiness", async || process.backend::<Raft>().unwrap().is_ready().await.then_some(()))
+            .await;
     }
     client.close().await.unwrap();
-    assert!(!client.backend().is_ready().await);
+    assert!(!client.backend::<Raft>().unwrap().is_ready().await);
 }
 
 #[test]
@@ -280,8 +279,7 @@ fn a_member_whose_application_is_blocked_stays_raft_leader() {
     let elsewhere = Builder::new_current_thread().enable_all().build().unwrap();
     elsewhere.block_on(async {
         let client = cluster.client(TTL).await;
-        let elector = client.elector("e").unwrap();
-        let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
+        let leadership = win_at_once(&client, "e", "c").await;
         leadership.resign().await.unwrap();
         assert_eq!(admin(&cluster).await.status().await.leader, Some(1), "TIMING");
     });
@@ -296,7 +294,7 @@ async fn a_second_process_with_the_url_of_a_member_leads_on_every_host() {
     let seconds = [1, 2, 3].map(|id| {
         let config: Config = format!("{}&timeout=2s", cluster.url(id, &cluster.data(id))).parse().unwrap();
         async move {
-            let second = soon("connected", RaftCoordinator::connect(config)).await.unwrap();
+            let second = soon("connected", Coordinator::connect(config)).await.unwrap();
             win(&second, &format!("e{id}")).await.check().unwrap();
         }
     });

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use crate::cli::says;
 use crate::common::admin::{admin, fails, wait_for_role, wait_until_serving};
-use crate::common::{Cluster, PATIENCE, TTL, candidate, copy_data, elapsed, soon, win};
+use crate::common::{Cluster, PATIENCE, TTL, assert_error, copy_data, elapsed, soon, win, win_at_once};
 
 use election_core::clock::Instant;
-use election_core::{Coordinator, Kind};
-use election_raft::{RaftCoordinator, Role};
+use election_core::{Coordinator, ErrorKind};
+use election_raft::Role;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
@@ -41,9 +41,8 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
 
     // Removed ids stay used after the log is compacted, and after restarts.
     let client = cluster.client(TTL).await;
-    let elector = client.elector("e").unwrap();
     for _ in 0..200 {
-        soon("won", elector.campaign(candidate("c"))).await.unwrap().resign().await.unwrap();
+        win_at_once(&client, "e", "c").await.resign().await.unwrap();
     }
     cluster.join(6, "join=yes");
     wait_for_role(&admin, 6, Some(Role::Voter)).await;
@@ -90,8 +89,7 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     let mut own = cluster.start_url(&format!("raft://5@{alone}?{rest}"), "alone.log");
     own.ready();
     let error = soon("refused", admin.add_member(5, &alone, None)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("give it an empty data directory"), "{error}");
+    assert_error(&error, ErrorKind::InvalidConfig, "give it an empty data directory");
     own.kill();
     // Either its own data or the group reveals the conflict.
     let url = format!("raft://{list},5@{alone}?{rest}&join=yes");
@@ -99,8 +97,7 @@ async fn invalid_membership_changes_are_refused_with_advice() {
 
     // An address with no node, and one with another member.
     let error = soon("refused", admin.add_member(6, &alone, None)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
-    assert!(error.to_string().contains("node 6 does not answer at"), "{error}");
+    assert_error(&error, ErrorKind::Unavailable, "node 6 does not answer at");
     let taken = cluster.members[0].clone();
     let error = soon("refused", admin.add_member(6, &taken, None)).await.unwrap_err();
     assert!(error.to_string().contains("node 1 is the member at"), "{error}");
@@ -120,8 +117,7 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     // The follower is a member already, so this request changes nothing if it is not refused.
     let refused = soon("an answer", admin.add_member(follower, &known, None)).await;
     if let Err(error) = refused {
-        assert_eq!(error.kind(), Kind::Unavailable, "{error}");
-        assert!(error.to_string().contains("another change is under way (node 7 is being added)"), "{error}");
+        assert_error(&error, ErrorKind::Unavailable, "another change is under way (node 7 is being added)");
         cluster.resume(7);
     }
     // If the learner had caught up before the pause, the change did not wait for it.
@@ -210,8 +206,7 @@ async fn an_older_copy_of_a_data_directory_is_refused_permanently() {
     copy_data(&older, &cluster.data(restored));
 
     cluster.start_node(restored);
-    let (success, log) = cluster.ended(restored);
-    assert!(!success && log.contains(&format!("node {restored} has lost data")), "{log}");
+    let log = cluster.exits_with(restored, &format!("node {restored} has lost data"));
     assert!(log.contains(&format!("replaces={restored}")), "{log}");
     // The group is not affected.
     win(&client, "e").await.check().unwrap();
@@ -219,8 +214,7 @@ async fn an_older_copy_of_a_data_directory_is_refused_permanently() {
     // The restored node has recorded the refusal on disk, so it fails to start even when the others are down.
     cluster.running().into_iter().for_each(|id| cluster.kill(id));
     cluster.start_node(restored);
-    let (success, log) = cluster.ended(restored);
-    assert!(!success && log.contains("acknowledged commits are missing in the data directory"), "{log}");
+    cluster.exits_with(restored, "acknowledged commits are missing in the data directory");
 }
 
 /// No member has run throughout, so none refuses the restored one. It elects a leader with the member that lagged. The
@@ -255,8 +249,7 @@ async fn a_member_stops_under_a_leader_with_another_history() {
         says(0, &["status", &url]);
 
         cluster.start_node(ahead);
-        let (success, log) = cluster.ended(ahead);
-        assert!(!success && log.contains("the group has lost committed entries"), "{log}");
+        cluster.exits_with(ahead, "the group has lost committed entries");
         let status = says(3, &["status", &url]);
         assert!(status.contains(&format!("node {ahead} has stopped, because it has committed")), "{status}");
 
@@ -273,9 +266,8 @@ async fn a_client_of_another_cluster_is_refused_at_once() {
     config.cluster = "wrong".into();
     config.session.timeout = PATIENCE;
     let started = Instant::now();
-    let error = RaftCoordinator::connect(config).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("belongs to cluster \"right\", not \"wrong\""), "{error}");
+    let error = Coordinator::connect(config).await.unwrap_err();
+    assert_error(&error, ErrorKind::InvalidConfig, "belongs to cluster \"right\", not \"wrong\"");
     assert!(elapsed(started) < PATIENCE / 2, "TIMING");
 }
 
@@ -285,7 +277,7 @@ async fn a_client_that_lists_the_members_in_another_order_is_refused() {
     let mut config = cluster.client_config();
     config.servers.reverse();
     config.servers.swap(0, 1);
-    let error = RaftCoordinator::connect(config).await.unwrap_err();
+    let error = Coordinator::connect(config).await.unwrap_err();
     assert!(error.to_string().contains("list the members in the same order"), "{error}");
 }
 

@@ -4,10 +4,14 @@ use std::time::Duration;
 
 use crate::common::admin::{admin, remove_member, wait_for_role, wait_until_idle, wait_until_serving};
 use crate::common::workloads::{Contenders, MonitoredLeadership};
-use crate::common::{Cluster, TTL, WithTtl, candidate, config_of, eventually, is_raft_leader, soon, win};
+use crate::common::{
+    Cluster, TTL, WithTtl, assert_error, candidate, config_of, eventually, is_raft_leader, soon, win,
+    win_at_once,
+};
 
-use election_core::{Coordinator, Kind, LeaderEvent};
-use election_raft::{Config, RaftCoordinator, Role};
+use election_core::{Coordinator, ErrorKind, LeaderEvent};
+use election_raft::Raft;
+use election_raft::{Config, Role};
 use futures::StreamExt;
 use testkit::proxy::{Direction, Proxy};
 
@@ -75,8 +79,7 @@ async fn change_members_under_load(mut cluster: Cluster) {
     let again = soon("replaced again", admin.add_member(5, &address, Some(one))).await.unwrap();
     assert_eq!((ids(&replaced).len(), ids(&replaced).contains(&one)), (4, false), "{replaced:?}");
     assert_eq!(replaced, again);
-    let (success, log) = cluster.ended(one);
-    assert!(!success && log.contains("this node was removed from the group"), "{log}");
+    let log = cluster.exits_with(one, "this node was removed from the group");
     assert!(log.contains("it must join as node 6, with an empty data directory"), "{log}");
     contenders.wait_for_progress().await;
 
@@ -88,13 +91,11 @@ async fn change_members_under_load(mut cluster: Cluster) {
     assert_eq!(ids(&removed), left);
     assert!(!cluster.ended(other).0);
     let error = soon("refused", admin.remove_member(77, false)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("node 77 was never a member: the members are"), "{error}");
+    assert_error(&error, ErrorKind::InvalidConfig, "node 77 was never a member: the members are");
 
     // A removed member that restarts with its data exits with the reason.
     cluster.start_node(one);
-    let (success, log) = cluster.ended(one);
-    assert!(!success && log.contains("was removed from the group"), "{log}");
+    cluster.exits_with(one, "was removed from the group");
     contenders.end().await;
     monitored.assert_held(&cluster).await;
 }
@@ -112,7 +113,7 @@ async fn members_change_over_tls_and_a_client_may_not_change_them() {
         soon("refused", client.remove_member(1, true)).await.unwrap_err(),
         soon("refused", client.add_member(4, "127.0.0.1:1", None)).await.unwrap_err(),
     ] {
-        assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     }
     change_members_under_load(cluster).await;
 }
@@ -122,23 +123,20 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     let mut cluster = Cluster::start("profile=wan");
     let admin = admin(&cluster).await;
     let client = cluster.client(TTL).await;
-    let elector = client.elector("e").unwrap();
-    let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
+    let leadership = win_at_once(&client, "e", "c").await;
     for (old, new) in [(1, 4), (2, 5), (3, 6)] {
         // If `old` is the Raft leader, it transfers the leadership first.
         cluster.join(new, &format!("join=yes&replaces={old}"));
         wait_for_role(&admin, new, Some(Role::Voter)).await;
         wait_for_role(&admin, old, None).await;
-        let (success, log) = cluster.ended(old);
-        assert!(!success && log.contains("this node was removed from the group"), "{log}");
+        cluster.exits_with(old, "this node was removed from the group");
         leadership.check().unwrap();
         if old == 2 {
             // A client whose list names one member that is still there finds the others.
             let list = format!("3@{}", cluster.members[2]);
             let config = config_of([list]).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
-            let late = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
-            let won = soon("won", late.elector("late").unwrap().campaign(candidate("l"))).await.unwrap();
-            won.check().unwrap();
+            let late = soon("a client", Coordinator::connect(config)).await.unwrap();
+            win_at_once(&late, "late", "l").await.check().unwrap();
         }
     }
     // Past the TTL, the session was renewed by members that are not in the client's list.
@@ -153,12 +151,9 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     assert!(again.await.token() > leadership.token(), "SAFETY BROKEN: tokens out of order");
 
     // The three removed founders still have their disks, and would be a quorum of the membership that they remember.
+    (1..=3).for_each(|id| cluster.start_node(id));
     for id in [1, 2, 3] {
-        cluster.start_node(id);
-    }
-    for id in [1, 2, 3] {
-        let (success, log) = cluster.ended(id);
-        assert!(!success && log.contains("was removed from the group, as node"), "{log}");
+        cluster.exits_with(id, "was removed from the group, as node");
     }
 }
 
@@ -210,7 +205,7 @@ async fn five_members_survive_the_loss_of_two() {
     let admin = admin(&cluster).await;
     // A long TTL: with three of five members up, a Raft election needs all three votes and can take several rounds.
     let client = cluster.client(TTL * 4).await;
-    let leadership = soon("won", client.elector("e").unwrap().campaign(candidate("c"))).await.unwrap();
+    let leadership = win_at_once(&client, "e", "c").await;
     // Both ask at once, and are added one after the other.
     cluster.join(4, "join=yes");
     cluster.join(5, "join=yes");
@@ -236,19 +231,15 @@ async fn a_process_whose_member_was_removed_continues_as_a_client() {
     let own = format!(",4@{}?", cluster.free_address());
     let url = cluster.url(4, &cluster.data(4)).replacen('?', &own, 1) + "&join=yes";
     let config = url.parse::<Config>().unwrap().with_ttl(TTL);
-    let process = soon("a member", RaftCoordinator::connect(config)).await.unwrap();
+    let process = soon("a member", Coordinator::connect(config)).await.unwrap();
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
-    let elector = process.elector("e").unwrap();
-    let leadership = soon("won", elector.campaign(candidate("c"))).await.unwrap();
+    let leadership = win_at_once(&process, "e", "c").await;
     remove_member(&admin, 4).await;
-    let error = soon("told", process.backend().member_failed()).await;
+    let error = soon("told", process.backend::<Raft>().unwrap().member_failed()).await;
     assert!(error.to_string().contains("was removed from the group"), "{error}");
     let token = leadership.check().unwrap();
     soon("resigned", leadership.resign()).await.unwrap();
-    assert!(
-        soon("won", elector.campaign(candidate("c"))).await.unwrap().token() > token,
-        "SAFETY BROKEN: tokens out of order"
-    );
+    assert!(win_at_once(&process, "e", "c").await.token() > token, "SAFETY BROKEN: tokens out of order");
     soon("closed", process.close()).await.unwrap();
 }
 
@@ -320,8 +311,7 @@ async fn members_that_lost_their_disks_form_no_second_group() {
     }
     let refused = |cluster: &mut Cluster| {
         for id in [1, 2] {
-            let (success, log) = cluster.ended(id);
-            assert!(!success && log.contains("must join under a new id"), "{log}");
+            cluster.exits_with(id, "must join under a new id");
         }
     };
     for _ in 0..3 {

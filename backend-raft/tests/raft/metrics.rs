@@ -4,11 +4,10 @@ use std::time::Duration;
 
 use crate::common::admin::{admin, wait_until_idle};
 use crate::common::worker::Worker;
-use crate::common::{Cluster, Process, TTL, candidate, eventually, soon};
+use crate::common::{Cluster, Process, TTL, candidate, eventually, soon, win_at_once};
 
 use election_core::{Candidate, Coordinator, LeaderEvent};
 use election_embedded::elector::GroupConfig;
-use election_raft::RaftCoordinator;
 use futures::StreamExt;
 use futures::future::{join_all, try_join_all};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -99,8 +98,7 @@ async fn a_member_is_scraped_and_a_takeover_is_read_from_its_log() {
     until(&addresses, "election_sessions_ended_total{why=\"expired\"}", |found| found >= 1.0).await;
     until(&addresses, "election_sessions", |found| found == 1.0).await;
     for _ in 0..60 {
-        let elector = waiting.elector("cycle").unwrap();
-        let won = soon("won", elector.campaign(Candidate::new("c").unwrap())).await.unwrap();
+        let won = win_at_once(&waiting, "cycle", "c").await;
         soon("resigned", won.resign()).await.unwrap();
     }
     until(&addresses, "election_raft_snapshot_index", |found| found >= 50.0).await;
@@ -130,7 +128,7 @@ async fn an_idle_session_is_renewed_once_a_period_whatever_it_leads() {
     let (cluster, addresses, _nodes) = start("profile=wan");
     let (admin, config) = (admin(&cluster).await, cluster.client_config());
     let period = GroupConfig::group(&config).timing().renew_every;
-    let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
+    let client = soon("a client", Coordinator::connect(config)).await.unwrap();
     let mut held = Vec::new();
     for elections in [1, 1000] {
         let electors: Vec<_> =

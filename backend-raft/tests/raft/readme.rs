@@ -3,11 +3,10 @@
 use std::process::Command;
 use std::time::Duration;
 
-use crate::common::{Cluster, WithTtl, config_of, secured, soon};
+use crate::common::{Cluster, WithTtl, config_of, secured, soon, win_at_once};
 use election_embedded::testing::certificates::Files;
 
-use election_core::{Candidate, Coordinator, ElectionName};
-use election_raft::RaftCoordinator;
+use election_core::{Coordinator, ElectionName};
 use testkit::need::{self, Tool};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -37,11 +36,10 @@ async fn the_certificates_of_the_readme_form_a_group() {
     };
     let config = |name| secured(config_of(cluster.members.clone()), &files(name));
     let client = config("billing").with_ttl(Duration::from_secs(8));
-    let client = soon("a client", RaftCoordinator::connect(client)).await.unwrap();
-    let elector = client.elector("billing").unwrap();
-    let leadership = soon("won", elector.campaign(Candidate::new("one").unwrap())).await.unwrap();
+    let client = soon("a client", Coordinator::connect(client)).await.unwrap();
+    let leadership = win_at_once(&client, "billing", "one").await;
     let (admin, election) = (config("ops").admin().await.unwrap(), ElectionName::new("billing").unwrap());
     let queue = soon("the queue", admin.queue(&election)).await.unwrap();
     assert!(soon("removed", admin.remove(&election, &queue[0])).await.unwrap());
-    soon("to be deposed", leadership.lost()).await;
+    soon("to be deposed", leadership.ended()).await;
 }

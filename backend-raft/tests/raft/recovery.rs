@@ -7,7 +7,6 @@ use crate::common::{Cluster, TTL, WithTtl, candidate, config_of, elect, eventual
 
 use election_core::Coordinator;
 use election_core::clock::Instant;
-use election_raft::RaftCoordinator;
 use testkit::proxy::Direction;
 
 /// Replicating these campaigns takes a second, and a single batch takes longer than an election timeout.
@@ -17,7 +16,7 @@ async fn large_values_pass_slow_links_between_the_members() {
     let (members, _links) = cluster.throttle(1024 * 1024).await;
     cluster.form();
     let config = config_of(members).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
-    let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
+    let client = soon("a client", Coordinator::connect(config)).await.unwrap();
     let campaigns = (0..16).map(|election| {
         let elector = client.elector(&format!("e-{election}")).unwrap();
         let candidate = candidate("c").with_value(vec![7; 64 * 1024]).unwrap();
@@ -36,7 +35,7 @@ async fn a_member_catches_up_over_a_link_of_less_than_a_megabit() {
     let follower = cluster.follower();
     cluster.kill(follower);
     let config = config_of(members).with_profile(election_raft::Profile::Wan).with_ttl(TTL);
-    let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
+    let client = soon("a client", Coordinator::connect(config)).await.unwrap();
     for _ in 0..10 {
         let candidate = candidate("c").with_value(vec![7; 64 * 1024]).unwrap();
         elect(&*client.elector("e").unwrap(), candidate).await.resign().await.unwrap();
@@ -124,7 +123,7 @@ async fn snapshots_keep_the_disk_bounded_and_bring_a_late_node_up() {
 }
 
 /// Wins and resigns `count` times, with a value that dominates the size of the log.
-async fn cycles(client: &RaftCoordinator, count: usize) {
+async fn cycles(client: &Coordinator, count: usize) {
     let tasks: Vec<_> = (0..10)
         .map(|i| {
             let elector = client.elector(&format!("cycle-{i}")).unwrap();

@@ -4,12 +4,12 @@
 //! SESSIONS=200 ELECTIONS=2000 cargo test -p election-raft --test raft sizing -- --nocapture
 //! ```
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{Cluster, WithTtl, config_of, elapsed, env_or, proc_field, soon, win};
+use election_core::Coordinator;
 use election_core::clock::Instant;
-use election_raft::{Config, RaftCoordinator};
+use election_raft::Config;
 use futures::StreamExt;
 
 /// A process's resident memory in KiB, CPU time in ticks of 10 ms, and bytes written.
@@ -31,10 +31,10 @@ async fn sessions_and_elections_take_little() {
     let start = usage(pid);
     let config = config_of(cluster.members.clone()).with_ttl(Duration::from_secs(60));
     let clients = futures::stream::iter(0..sessions)
-        .map(|_| RaftCoordinator::connect(Config::clone(&config)))
+        .map(|_| Coordinator::connect(Config::clone(&config)))
         .buffer_unordered(50);
     let clients: Vec<_> = soon("sessions", clients.collect::<Vec<_>>()).await;
-    let clients: Vec<Arc<RaftCoordinator>> = clients.into_iter().map(Result::unwrap).collect();
+    let clients: Vec<Coordinator> = clients.into_iter().map(Result::unwrap).collect();
     let opened = usage(pid);
     println!(
         "{sessions} sessions: {} KiB each at the Raft leader",

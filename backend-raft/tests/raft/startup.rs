@@ -7,7 +7,7 @@ use election_embedded::testing::certificates::Validity;
 
 use election_core::clock::Instant;
 use election_core::{Coordinator, LeaderEvent};
-use election_raft::RaftCoordinator;
+use election_raft::Config;
 use futures::StreamExt;
 use testkit::ports::Port;
 
@@ -17,7 +17,7 @@ async fn a_client_that_starts_before_the_group_leads_once_that_is_up() {
     let mut config = cluster.client_config().with_ttl(TTL);
     config.session.timeout = Duration::from_secs(2);
     let started = Instant::now();
-    let client = RaftCoordinator::connect(config).await.unwrap();
+    let client = Coordinator::connect(config).await.unwrap();
     let elector = client.elector("e").unwrap();
     let error = elector.campaign(candidate("c")).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains(&cluster.members[0]), "{error}");
@@ -39,8 +39,7 @@ async fn a_member_waits_for_its_port() {
     let other = std::net::TcpListener::bind(port.address()).unwrap();
     let url =
         format!("raft://{}?node=1&data={}&profile=wan&timeout=2s", port.address(), dir.path().display());
-    let member =
-        soon("connected", election_raft::RaftCoordinator::connect(url.parse().unwrap())).await.unwrap();
+    let member = soon("connected", Coordinator::connect(url.parse::<Config>().unwrap())).await.unwrap();
     let error = member.elector("e").unwrap().campaign(candidate("c")).await.unwrap_err();
     assert!(error.is_retryable(), "{error}");
     drop(other);
@@ -54,8 +53,7 @@ async fn a_member_waits_for_its_name_and_its_address() {
         let dir = tempfile::tempdir().unwrap();
         let url =
             format!("raft://{own}?node=1&data={}&profile=wan&plaintext=yes&timeout=1s", dir.path().display());
-        let member =
-            soon("connected", election_raft::RaftCoordinator::connect(url.parse().unwrap())).await.unwrap();
+        let member = soon("connected", Coordinator::connect(url.parse::<Config>().unwrap())).await.unwrap();
         let error = member.elector("e").unwrap().campaign(candidate("c")).await.unwrap_err();
         assert!(error.is_retryable(), "{own}: {error}");
     }
@@ -76,7 +74,7 @@ async fn members_and_clients_wait_until_their_clocks_are_set() {
     cluster.node(1).logs("is the clock of this machine set?").await;
     let mut config = secured(cluster.client_config().with_ttl(TTL), &files);
     config.session.timeout = Duration::from_secs(2);
-    let client = soon("connected", RaftCoordinator::connect(config)).await.unwrap();
+    let client = soon("connected", Coordinator::connect(config)).await.unwrap();
     win(&client, "e").await.check().unwrap();
 }
 

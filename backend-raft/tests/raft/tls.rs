@@ -1,22 +1,22 @@
 //! Mutual TLS: failover, authorization, and errors of configuration.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{self, Cluster, WithTtl, candidate, config_of, next_leader, secured, soon};
+use crate::common::{
+    self, Cluster, WithTtl, assert_error, candidate, config_of, next_leader, secured, soon, win_at_once,
+};
 use election_embedded::testing::certificates::{Authority, EXPIRED, Files, VALID};
 
-use election_core::{Coordinator, ElectionName, Kind, LeaderEvent};
-use election_raft::RaftCoordinator;
+use election_core::{Coordinator, ElectionName, ErrorKind, LeaderEvent};
 use futures::StreamExt;
 use testkit::ports::Port;
 
 /// Enough for a busy machine to elect a Raft leader among two that are left.
 const TTL: Duration = Duration::from_secs(2 * common::TTL.as_secs());
 
-async fn client(cluster: &Cluster, who: &str) -> Arc<RaftCoordinator> {
+async fn client(cluster: &Cluster, who: &str) -> Coordinator {
     let config = secured(cluster.client_config().with_ttl(TTL), &cluster.authority().client(who, "election"));
-    soon("a client", RaftCoordinator::connect(config)).await.unwrap()
+    soon("a client", Coordinator::connect(config)).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -25,7 +25,7 @@ async fn clients_lead_one_after_the_other_over_tls_and_over_changes_of_the_raft_
     let (one, other) = (client(&cluster, "one").await, client(&cluster, "other").await);
     let mut events = other.elector("e").unwrap().observe();
     assert_eq!(soon("vacant", events.next()).await.unwrap().unwrap(), LeaderEvent::Vacant);
-    let first = soon("won", one.elector("e").unwrap().campaign(candidate("one"))).await.unwrap();
+    let first = win_at_once(&one, "e", "one").await;
     let elector = other.elector("e").unwrap();
     let waiting = tokio::spawn(async move { elector.campaign(candidate("other")).await });
     // A clean stop, and a crash: neither costs the leadership.
@@ -46,8 +46,7 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
     let cluster = Cluster::start_secure("profile=wan");
     let client = client(&cluster, "one").await;
     let election = ElectionName::new("e").unwrap();
-    let lead = async || soon("won", client.elector("e").unwrap().campaign(candidate("one"))).await.unwrap();
-    let leadership = lead().await;
+    let leadership = win_at_once(&client, "e", "one").await;
     let authority = cluster.authority();
     let admin = async |files: &Files| secured(cluster.client_config(), files).admin().await.unwrap();
 
@@ -59,8 +58,7 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
             soon("refused", not_admin.remove(&election, &record)).await.unwrap_err(),
             soon("refused", not_admin.end_session(record.session)).await.unwrap_err(),
         ] {
-            assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-            assert!(error.to_string().contains("an administrator's, or a member's, is needed"), "{error}");
+            assert_error(&error, ErrorKind::PermissionDenied, "an administrator's, or a member's, is needed");
         }
     }
     leadership.check().unwrap();
@@ -68,11 +66,11 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
     let real = admin(&authority.admin("ops", "election")).await;
     let record = soon("the queue", real.queue(&election)).await.unwrap().remove(0);
     assert!(soon("removed", real.remove(&election, &record)).await.unwrap());
-    soon("to be deposed", leadership.lost()).await;
-    let again = lead().await;
+    soon("to be deposed", leadership.ended()).await;
+    let again = win_at_once(&client, "e", "one").await;
     let member = admin(&authority.node(1, "election")).await;
     assert!(soon("ended", member.end_session(client.session_id().unwrap().parse().unwrap())).await.unwrap());
-    soon("to be lost", again.lost()).await;
+    soon("to be lost", again.ended()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -87,16 +85,12 @@ async fn a_certificate_for_another_cluster_of_the_same_authority_is_refused() {
     let mut config = cluster.client_config();
     config.cluster = "billing".into();
     // `client_config` made a certificate for the cluster `election`.
-    let error = RaftCoordinator::connect(config.clone()).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(
-        error.to_string().contains("test.client.election, and this process needs NAME.client.billing"),
-        "{error}"
-    );
+    let error = Coordinator::connect(config.clone()).await.unwrap_err();
+    let says = "test.client.election, and this process needs NAME.client.billing";
+    assert_error(&error, ErrorKind::InvalidConfig, says);
     let config = secured(config, &cluster.authority().client("test", "billing"));
-    let client = soon("a client", RaftCoordinator::connect(config)).await.unwrap();
-    let leadership = soon("won", client.elector("e").unwrap().campaign(candidate("c"))).await.unwrap();
-    leadership.check().unwrap();
+    let client = soon("a client", Coordinator::connect(config)).await.unwrap();
+    win_at_once(&client, "e", "c").await.check().unwrap();
 }
 
 #[test]
@@ -135,9 +129,8 @@ fn a_node_with_an_unusable_certificate_does_not_start() {
 async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
     let mut secure = Cluster::start_secure("profile=wan");
     let plain = config_of(secure.members.clone());
-    let error = RaftCoordinator::connect(plain).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("the node accepts TLS only: give rafts://"), "{error}");
+    let error = Coordinator::connect(plain).await.unwrap_err();
+    assert_error(&error, ErrorKind::InvalidConfig, "the node accepts TLS only: give rafts://");
     secure
         .node(1)
         .logs("the peer does not use TLS, but this node requires it (rafts://, paxos+tls://)")
@@ -145,9 +138,8 @@ async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
 
     let mut plain = Cluster::start("profile=wan");
     let files = secure.authority().client("test", "election");
-    let error = RaftCoordinator::connect(secured(plain.client_config(), &files)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("the node answers without TLS: start it with rafts://"), "{error}");
+    let error = Coordinator::connect(secured(plain.client_config(), &files)).await.unwrap_err();
+    assert_error(&error, ErrorKind::InvalidConfig, "the node answers without TLS: start it with rafts://");
     plain.node(1).logs("the peer uses TLS, but this node was started without it (raft://, paxos://)").await;
 }
 

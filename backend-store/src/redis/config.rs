@@ -4,8 +4,8 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::Credentials;
 use election_core::backend::url::{Address, Syntax, Url};
+use election_core::backend::{Credentials, ErrorExt, SessionOptionsExt, TlsOptionsExt};
 use election_core::{Credential, Error, Result, SessionOptions, TlsOptions};
 use redis::{ProtocolVersion, RedisConnectionInfo};
 use serde::{Deserialize, Deserializer};
@@ -20,7 +20,7 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
     .with_login()
     .with_sockets();
 
-/// The settings of a [`RedisCoordinator`](super::RedisCoordinator). Parse them from a URL, deserialise them from a URL or a
+/// The settings of a [`Coordinator`](super::Coordinator). Parse them from a URL, deserialise them from a URL or a
 /// map of its parameters, or set the fields of `Config::default()`.
 ///
 /// `redis://USER:PASSWORD@HOST:PORT/DB?NAME=VALUE&…`, or `rediss://` for TLS. As for `redis-cli`, every part is optional,
@@ -38,6 +38,10 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
 /// | `max_ttl=30s` | [`max_ttl`](Self::max_ttl) | 15 s |
 /// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
+///
+/// # Connecting
+/// The coordinator has one connection, and briefly opens a
+/// second to [check the address](Config::check_address).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -148,7 +152,7 @@ impl Config {
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         if self.address()?.host.starts_with('/') && self.tls.is_some() {
             return Err(Error::invalid_config(

@@ -4,6 +4,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use election_core::backend::url::{Syntax, Url, decode};
+use election_core::backend::{ErrorExt, SessionOptionsExt, TlsOptionsExt};
 use election_core::{Credential, Error, Result, SessionOptions, TlsOptions};
 use object_store::path::Path;
 use serde::{Deserialize, Deserializer};
@@ -12,7 +13,7 @@ use crate::config::validate;
 
 const SYNTAX: Syntax = Syntax::new("s3", &["s3"]).with_login().with_default_port(443);
 
-/// The settings of an [`S3Coordinator`](super::S3Coordinator). Parse them from a URL, deserialise them from a URL or a map
+/// The settings of an [`Coordinator`](super::Coordinator). Parse them from a URL, deserialise them from a URL or a map
 /// of its parameters, or set the fields of `Config::default()`.
 ///
 /// `s3://BUCKET/PREFIX` is a complete URL.
@@ -109,7 +110,7 @@ impl Config {
     /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::Kind::InvalidConfig), naming the setting and its limit.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         if !is_name(&self.bucket) {
             // Not quoted: if the URL lacks its '@', this has the secret.

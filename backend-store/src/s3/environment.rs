@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use async_trait::async_trait;
-use election_core::backend::{Mutex, Secrets, log_due};
+use election_core::backend::{ErrorExt, Mutex, Secrets, log_due};
 use election_core::{Error, Result};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider};
 use object_store::{CredentialProvider, RetryConfig};

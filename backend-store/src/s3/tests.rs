@@ -92,7 +92,7 @@ async fn the_last_credential_serves_while_its_refresh_fails_or_hangs() {
 async fn an_expired_token_is_not_retried() {
     let store =
         behind("400 Bad Request", "application/xml", "<Error><Code>ExpiredToken</Code></Error>").await;
-    assert_eq!(store.get("k").await.unwrap_err().0.kind(), election_core::Kind::PermissionDenied);
+    assert_eq!(store.get("k").await.unwrap_err().0.kind(), election_core::ErrorKind::PermissionDenied);
 }
 
 #[tokio::test]

@@ -4,7 +4,7 @@ use async_trait::async_trait;
 use election_core::{Candidate, Coordinator};
 use tokio::time::timeout;
 
-use super::world::{Memory, Paused, PausedCoordinator, World};
+use super::world::{Memory, Paused, World};
 use crate::{Cell, Config, Store, StoreError, Version, check};
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -129,7 +129,7 @@ async fn connect_refuses_a_store_that_cannot_elect() {
         (Flaw::MayNotDelete, "no right to delete"),
         (Flaw::Panics, "panicked"),
     ] {
-        let error = PausedCoordinator::connect(config(&World::default(), flaw)).await.unwrap_err();
+        let error = Coordinator::connect(config(&World::default(), flaw)).await.unwrap_err();
         assert!(error.to_string().contains(why), "{flaw:?}: {error}");
     }
 }
@@ -137,21 +137,21 @@ async fn connect_refuses_a_store_that_cannot_elect() {
 #[tokio::test(start_paused = true)]
 async fn a_version_that_never_changes_ends_the_leadership_by_its_true_deadline() {
     let world = World::default();
-    let coordinator = PausedCoordinator::connect(config(&world, Flaw::HasGateway)).await.unwrap();
+    let coordinator = Coordinator::connect(config(&world, Flaw::HasGateway)).await.unwrap();
     let leader = coordinator.elector("e").unwrap().campaign(Candidate::default()).await.unwrap();
     world.0.lock().put("cut off", Vec::new());
-    timeout(leader.timing().ttl, leader.lost()).await.expect("SAFETY BROKEN: false renewals have counted");
+    timeout(leader.timing().ttl, leader.ended()).await.expect("SAFETY BROKEN: false renewals have counted");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_listing_that_is_incomplete_for_a_while_is_no_final_error() {
     let world = World::default();
-    let coordinator = PausedCoordinator::connect(config(&world, Flaw::ListsNothing)).await.unwrap();
+    let coordinator = Coordinator::connect(config(&world, Flaw::ListsNothing)).await.unwrap();
     let elector = coordinator.elector("e").unwrap();
     let leader = elector.campaign(Candidate::default()).await.unwrap();
     world.0.lock().put("cut off", Vec::new());
     world.0.lock().is_down = true;
-    leader.lost().await;
+    leader.ended().await;
     world.0.lock().is_down = false;
     let error = elector.campaign(Candidate::default()).await.unwrap_err();
     assert!(error.is_retryable(), "{error}");

@@ -70,11 +70,11 @@ async fn host(link: Arc<Link>, mut random: SmallRng, history: Arc<Mutex<History>
     loop {
         let lifetime = TTL.mul_f64(20.0 * random.random::<f64>().powi(2));
         let process = Process::start(link.config(), link.clone()).await;
-        let _ = timeout(lifetime, campaigns(&*process.coordinator, &mut random, &history)).await;
+        let _ = timeout(lifetime, campaigns(&process.coordinator, &mut random, &history)).await;
     }
 }
 
-async fn campaigns(coordinator: &dyn Coordinator, random: &mut SmallRng, history: &Mutex<History>) {
+async fn campaigns(coordinator: &Coordinator, random: &mut SmallRng, history: &Mutex<History>) {
     let elector = coordinator.elector("e").unwrap();
     loop {
         let mut time = || TTL.mul_f64(4.0 * random.random::<f64>().powi(3));

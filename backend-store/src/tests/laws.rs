@@ -1,18 +1,17 @@
 //! Every conformance law, on many seeds. Faults are spaced out, because most laws require that nothing is lost by them.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use election_conformance::{Fixture, Law, Needs, conformance_tests};
 use election_core::backend::Mutex;
-use election_core::conformance::{self, Fixture, Law, Needs, conformance_tests};
 use election_core::session_file::SessionFile;
 use election_core::{Coordinator, ElectionName, FencingToken};
 use tokio::time::sleep;
 
-use super::world::{Cells, Paused, PausedCoordinator, Process, TTL, World, paused, random_faults, seeds};
+use super::world::{Cells, Paused, Process, TTL, World, paused, random_faults, seeds};
 use crate::cells::{ElectionCell, SessionCell, encode};
 
 conformance_tests!(run = on_many_seeds);
@@ -38,7 +37,7 @@ struct Faulty {
 }
 
 impl Faulty {
-    async fn start(&self, file: Option<SessionFile>) -> Box<dyn conformance::Process> {
+    async fn start(&self, file: Option<SessionFile>) -> Box<dyn election_conformance::Process> {
         *self.snapshot.lock() = self.world.0.lock().cells.clone();
         let link = self.world.link();
         link.set_faults(random_faults(self.seed.fetch_add(1, Ordering::Relaxed), TTL / 100, TTL / 16));
@@ -64,11 +63,11 @@ impl Faulty {
 
 #[async_trait]
 impl Fixture for Faulty {
-    async fn process(&self) -> Box<dyn conformance::Process> {
+    async fn process(&self) -> Box<dyn election_conformance::Process> {
         self.start(None).await
     }
 
-    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn conformance::Process>> {
+    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn election_conformance::Process>> {
         if !cfg!(target_os = "linux") {
             return None;
         }
@@ -76,7 +75,7 @@ impl Fixture for Faulty {
     }
 
     async fn revoker(&self) -> election_core::backend::Revoker {
-        PausedCoordinator::revoker(Paused(self.world.link().config())).await.unwrap()
+        election_core::backend::Revoker::new(Paused(self.world.link().config())).await.unwrap()
     }
 
     fn ttl(&self) -> Duration {
@@ -126,8 +125,8 @@ impl Fixture for Faulty {
 }
 
 #[async_trait]
-impl conformance::Process for Process {
-    fn coordinator(&self) -> &Arc<dyn Coordinator> {
+impl election_conformance::Process for Process {
+    fn coordinator(&self) -> &Coordinator {
         &self.coordinator
     }
 
@@ -145,10 +144,10 @@ impl conformance::Process for Process {
 
     /// Its owner deletes the cell, since a renewal would bring it back.
     async fn expire(&self) {
-        while self.inner.session_id().is_none() {
+        while self.coordinator.session_id().is_none() {
             sleep(TTL / 100).await;
         }
-        let key = format!("session.{}", self.inner.session_id().unwrap());
+        let key = format!("session.{}", self.coordinator.session_id().unwrap());
         let state = &self.link.world.0;
         state.lock().put(&key, encode(&SessionCell { renewals: 0, ended: true }));
         while state.lock().cells.contains_key(&key) {

@@ -3,16 +3,22 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
-use election_core::{Candidate, Kind, Leadership, MAX_VALUE_BYTES, Result};
+use election_core::{Candidate, Coordinator, ErrorKind, Leadership, MAX_VALUE_BYTES, Result};
 use futures::StreamExt;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::world::{Cells, Fault, Paused, PausedCoordinator, Process, TTL, World};
+use super::world::{Cells, Fault, Paused, Process, TTL, World};
 use crate::Config;
 use crate::cells::ElectionCell;
 
 const MOMENT: Duration = Duration::from_millis(1);
+
+/// Starts two processes on a new durable store without hints.
+async fn two_processes() -> (Process, Process) {
+    let world = World::default();
+    (world.process().await, world.process().await)
+}
 
 async fn wins(campaign: JoinHandle<Result<Leadership>>) -> Leadership {
     timeout(TTL * 4, campaign).await.expect("never elected").unwrap().unwrap()
@@ -57,21 +63,19 @@ async fn a_session_is_timed_from_the_arrival_of_the_answer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_session_that_was_renewed_unseen_is_not_ended() {
-    let world = World::default();
-    let (first, second) = (world.process().await, world.process().await);
+    let (first, second) = two_processes().await;
     let leader = wins(first.campaign("e")).await;
     let waiting = second.campaign("e");
     inject(&second, "list", [Fault::Refused]);
     // Its own session ends in time, because it could not learn of its turn.
     let lost = timeout(TTL * 4, waiting).await.unwrap().unwrap();
-    assert_eq!(lost.expect_err("SAFETY BROKEN: a live leader was replaced").kind(), Kind::SessionLost);
+    assert_eq!(lost.expect_err("SAFETY BROKEN: a live leader was replaced").kind(), ErrorKind::SessionLost);
     leader.check().unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_session_that_the_last_listing_lacks_has_not_ended() {
-    let world = World::default();
-    let (early, late) = (world.process().await, world.process().await);
+    let (early, late) = two_processes().await;
     let leader = wins(late.campaign("e")).await;
     let won = timeout(TTL, early.campaign("e")).await;
     assert!(won.is_err(), "SAFETY BROKEN: {won:?} beside {leader:?}");
@@ -79,8 +83,7 @@ async fn a_session_that_the_last_listing_lacks_has_not_ended() {
 
 #[tokio::test(start_paused = true)]
 async fn a_candidate_leads_only_when_its_swap_is_confirmed() {
-    let world = World::default();
-    let (first, second) = (world.process().await, world.process().await);
+    let (first, second) = two_processes().await;
     let old = wins(first.campaign("e")).await;
     let waiting = second.campaign("e");
     sleep(MOMENT).await;
@@ -97,8 +100,7 @@ async fn a_candidate_leads_only_when_its_swap_is_confirmed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_renewal_that_is_only_found_proves_nothing() {
-    let world = World::default();
-    let (first, second) = (world.process().await, world.process().await);
+    let (first, second) = two_processes().await;
     let old = wins(first.campaign("e")).await;
     let waiting = second.campaign("e");
     inject(&first, "swap session", [Fault::Unanswered, Fault::Lost, Fault::Lost, Fault::None, Fault::Lost]);
@@ -107,8 +109,7 @@ async fn a_renewal_that_is_only_found_proves_nothing() {
 
 #[tokio::test(start_paused = true)]
 async fn a_withdrawal_makes_a_late_join_fail() {
-    let world = World::default();
-    let (first, second) = (world.process().await, world.process().await);
+    let (first, second) = two_processes().await;
     wins(first.campaign("e")).await.resign().await.unwrap();
     inject(&first, "swap election", [Fault::Late(TTL), Fault::None]);
     let dropped = first.campaign("e");
@@ -120,8 +121,7 @@ async fn a_withdrawal_makes_a_late_join_fail() {
 
 #[tokio::test(start_paused = true)]
 async fn withdrawals_at_one_time_share_their_writes() {
-    let world = World::default();
-    let (first, second) = (world.process().await, world.process().await);
+    let (first, second) = two_processes().await;
     let _leader = wins(first.campaign("e")).await;
     let campaigns: Vec<_> = (0..40).map(|_| second.campaign("e")).collect();
     sleep(MOMENT).await;
@@ -137,8 +137,7 @@ async fn withdrawals_at_one_time_share_their_writes() {
 
 #[tokio::test(start_paused = true)]
 async fn an_election_is_read_only_while_it_is_observed() {
-    let world = World::default();
-    let (candidate, observer) = (world.process().await, world.process().await);
+    let (candidate, observer) = two_processes().await;
     let mut events = observer.coordinator.elector("e").unwrap().observe();
     events.next().await.unwrap().unwrap();
     let (reads, read) = mpsc::channel();
@@ -158,8 +157,7 @@ async fn an_election_is_read_only_while_it_is_observed() {
 
 #[tokio::test(start_paused = true)]
 async fn a_repeated_removal_spares_a_later_checkpoint() {
-    let world = World::default();
-    let (process, administrator) = (world.process().await, world.process().await);
+    let (process, administrator) = two_processes().await;
     let save = async |value: &'static str| {
         sleep(MOMENT).await;
         let leader = wins(process.campaign("e")).await;
@@ -170,7 +168,7 @@ async fn a_repeated_removal_spares_a_later_checkpoint() {
     inject(&administrator, "swap election", [Fault::Unanswered, Fault::None]);
     let (removed, ()) = tokio::join!(administrator.coordinator.remove_checkpoint("e"), save("new"));
     assert_eq!(process.coordinator.checkpoint("e").await.unwrap().value, "new");
-    assert_eq!(removed.unwrap_err().kind(), Kind::Refused);
+    assert_eq!(removed.unwrap_err().kind(), ErrorKind::Refused);
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,8 +186,7 @@ async fn tokens_rise_past_a_clock_that_was_ahead_also_after_a_loss() {
 
 #[tokio::test(start_paused = true)]
 async fn a_leader_that_saves_all_the_time_lets_a_slower_process_join() {
-    let world = World::default();
-    let (first, second) = (world.process().await, world.process().await);
+    let (first, second) = two_processes().await;
     let leader = wins(first.campaign("e")).await;
     inject(&first, "", [Fault::Slow(MOMENT, Duration::ZERO)]);
     inject(&second, "", [Fault::Slow(MOMENT * 2, MOMENT * 2)]);
@@ -272,7 +269,7 @@ async fn a_generation_that_returns_stops_the_process() {
     world.0.lock().forget(Cells::new());
     let leader = wins(process.campaign("e")).await;
     world.0.lock().generation = Some(0);
-    timeout(TTL / 4, leader.lost()).await.unwrap();
+    timeout(TTL / 4, leader.ended()).await.unwrap();
     let error = process.campaign("e").await.unwrap().unwrap_err();
     assert!(!error.is_retryable() && error.to_string().contains("only one primary"), "{error}");
 }
@@ -285,14 +282,14 @@ async fn a_durable_store_that_is_restored_ends_the_session() {
     let backup = world.0.lock().cells.clone();
     sleep(TTL).await;
     world.0.lock().cells = backup;
-    timeout(TTL / 2, leader.lost()).await.unwrap();
+    timeout(TTL / 2, leader.ended()).await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
 async fn another_max_ttl_is_refused_until_the_cell_is_deleted() {
     let world = World::new(true, false);
     let config = |max_ttl| Config { max_ttl, ..world.link().config() };
-    let error = PausedCoordinator::connect(Paused(config(TTL / 2))).await.unwrap_err();
+    let error = Coordinator::connect(Paused(config(TTL / 2))).await.unwrap_err();
     assert!(error.to_string().contains("ttl is 4s, and max_ttl is 2s"), "{error}");
 
     // An observer neither sets the limit nor shortens the wait.
@@ -368,8 +365,7 @@ async fn an_unreadable_election_harms_no_other_and_is_not_overwritten() {
 #[tokio::test(start_paused = true)]
 async fn a_process_that_can_only_renew_does_not_block_the_queue() {
     for failing in ["get election", "swap election"] {
-        let world = World::default();
-        let (first, second) = (world.process().await, world.process().await);
+        let (first, second) = two_processes().await;
         let old = wins(first.campaign("e")).await;
         let _stuck = second.campaign("e");
         sleep(MOMENT).await;

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use election_core::backend::{GenericCoordinator, Mutex};
+use election_core::backend::{BackendConfig, Mutex};
 use election_core::clock::{Clock, TokioClock};
 use election_core::{Candidate, Coordinator, Leadership, Result};
 use futures::stream::{self, BoxStream, StreamExt};
@@ -41,7 +41,9 @@ pub(super) fn paused<T>(test: impl Future<Output = T>) -> T {
 /// Settings for the test's own runtime and clock.
 pub(super) struct Paused(pub(super) Config);
 
-pub(super) type PausedCoordinator = GenericCoordinator<Driver<Paused>>;
+impl BackendConfig for Paused {
+    type Backend = Driver<Self>;
+}
 
 impl Settings for Paused {
     const BACKEND: &'static str = "store";
@@ -134,14 +136,12 @@ impl World {
 
 pub(super) struct Process {
     pub(super) link: Arc<Link>,
-    pub(super) inner: Arc<PausedCoordinator>,
-    pub(super) coordinator: Arc<dyn Coordinator>,
+    pub(super) coordinator: Coordinator,
 }
 
 impl Process {
     pub(super) async fn start(config: Config, link: Arc<Link>) -> Self {
-        let inner = PausedCoordinator::connect(Paused(config)).await.unwrap();
-        Self { link, coordinator: inner.clone(), inner }
+        Self { link, coordinator: Coordinator::connect(Paused(config)).await.unwrap() }
     }
 
     pub(super) fn campaign(&self, election: &str) -> JoinHandle<Result<Leadership>> {

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::Kind;
+use election_core::ErrorKind;
 use testkit::minio::{ACCESS_KEY, SECRET};
 use testkit::ports::Port;
 use testkit::redis::RedisOptions;
@@ -32,7 +32,7 @@ async fn a_password_is_needed_and_never_shown(options: RedisOptions) -> Result<(
         lead_once(&with_login(&url, login)).await?;
     }
     for url in [with_login(&url, ":hunter3"), with_login(&url, "nobody:hunter2"), url] {
-        let shown = refused(&url, Kind::PermissionDenied, "login").await?;
+        let shown = refused(&url, ErrorKind::PermissionDenied, "login").await?;
         assert!(!shown.contains("hunter"), "{shown}");
     }
     Ok(())
@@ -92,13 +92,13 @@ async fn the_documented_acl_is_enough_and_each_part_is_needed(options: RedisOpti
         match missing {
             "nothing" => {
                 assert!(hands_over(&url, PATIENCE).await?);
-                refused(&format!("{url}&db=1"), Kind::PermissionDenied, "+select").await?;
+                refused(&format!("{url}&db=1"), ErrorKind::PermissionDenied, "+select").await?;
             }
             // Without hints, a handover waits for a poll.
             "&election:*" | "+publish" | "+subscribe" => {
                 assert!(!hands_over(&url, Duration::from_secs(1)).await?)
             }
-            _ => drop(refused(&url, Kind::PermissionDenied, acl).await?),
+            _ => drop(refused(&url, ErrorKind::PermissionDenied, acl).await?),
         }
     }
     Ok(())
@@ -117,7 +117,7 @@ async fn tls_checks_the_certificates_of_both_sides(options: RedisOptions) -> Res
     let identified =
         format!("{url}&cert={}&key={}", ours.client_certificate().display(), ours.client_key().display());
     lead_once(&with_ca(&identified, &ours)).await?;
-    refused(&with_ca(&identified, &others), Kind::InvalidConfig, "ca=FILE").await?;
+    refused(&with_ca(&identified, &others), ErrorKind::InvalidConfig, "ca=FILE").await?;
 
     let anonymous = with_ca(&url, &ours);
     let error = lead_once(&format!("{anonymous}&timeout=1s")).await.unwrap_err();
@@ -131,7 +131,7 @@ async fn minio_refuses_a_wrong_key() -> Result<()> {
     let Some(server) = start_minio().await? else { return Ok(()) };
     let url = url_of(&server, LONG_TTL);
     for url in [url.replace(SECRET, "hunter2"), url.replacen(ACCESS_KEY, "nobody", 1)] {
-        let shown = refused(&url, Kind::PermissionDenied, "credentials").await?;
+        let shown = refused(&url, ErrorKind::PermissionDenied, "credentials").await?;
         assert!(!shown.contains("hunter2") && !shown.contains(SECRET), "{shown}");
     }
     Ok(())
@@ -143,6 +143,6 @@ async fn https_checks_the_certificate_of_minio() -> Result<()> {
     let (ours, others) = (Certificates::new("app")?, Certificates::new("app")?);
     server.restart_with_tls(&ours).await?;
     let url = url_of(&server, LONG_TTL).replace("http:", "https:");
-    refused(&with_ca(&url, &others), Kind::InvalidConfig, "ca=FILE").await?;
+    refused(&with_ca(&url, &others), ErrorKind::InvalidConfig, "ca=FILE").await?;
     lead_once(&with_ca(&url, &ours)).await
 }

@@ -4,8 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::CoordinatorExt;
-use election_core::schedule::{Run, Schedule};
+use election_recipes::schedule::{Job, Run, Schedule};
 use election_store::{Config, Objects, check};
 use testkit::redis::RedisOptions;
 use testkit::within;
@@ -40,7 +39,7 @@ async fn run_job(url: &str) -> Result<()> {
     let mut workers = Vec::new();
     for (i, process) in processes.iter().enumerate() {
         let report = report.clone();
-        let job = process.job("job", Schedule::every(Duration::from_secs(1))?)?;
+        let job = Job::new(process, "job", Schedule::every(Duration::from_secs(1))?)?;
         workers.push(
             job.spawn(move |run: Run| std::future::ready(report.send((i, run.tick().unix_seconds()))))?,
         );

@@ -99,7 +99,7 @@ async fn three_idle_processes(elections: usize) -> Result<()> {
             let elector = process.elector(&name)?;
             campaigns.push(tokio::spawn(async move {
                 if let Ok(leader) = elector.campaign(Candidate::default()).await {
-                    leader.lost().await;
+                    leader.ended().await;
                 }
             }));
             queued(&process, &name, place).await?;

@@ -1,7 +1,7 @@
 //! Redis forgets a leader that is still valid, and cannot notice.
 
 use anyhow::Result;
-use election_core::conformance::assert_not_expired;
+use election_conformance::assert_not_expired;
 use testkit::proxy::Proxy;
 use testkit::redis::{Redis, RedisOptions};
 use testkit::store::Cells;

@@ -1,7 +1,7 @@
 //! Addresses, and the servers and settings that `connect` refuses.
 
 use anyhow::Result;
-use election_core::Kind::InvalidConfig;
+use election_core::ErrorKind::InvalidConfig;
 use testkit::minio::BUCKET;
 use testkit::ports::Port;
 use testkit::redis::{Redis, RedisOptions};
@@ -82,7 +82,7 @@ async fn a_bucket_that_disappears_after_connect_is_retried() -> Result<()> {
     let leader = lead(&process).await?;
     let (bucket, moved) = (server.folder().join("data").join(BUCKET), server.folder().join("moved"));
     std::fs::rename(&bucket, &moved)?;
-    testkit::within("the loss", PATIENCE, leader.lost()).await?;
+    testkit::within("the loss", PATIENCE, leader.ended()).await?;
     let error =
         lead(&process).await.expect_err("the bucket is missing").downcast::<election_core::Error>()?;
     assert!(error.is_retryable() && error.to_string().contains("NoSuchBucket"), "{error}");

@@ -1,12 +1,9 @@
 //! What the tests share.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_core::{Candidate, Coordinator, Kind, Leadership};
-use election_store::redis::RedisCoordinator;
-use election_store::s3::S3Coordinator;
+use election_core::{Candidate, Coordinator, ErrorKind, Leadership};
 use testkit::minio::Minio;
 use testkit::need::{self, Tool};
 use testkit::redis::{Redis, RedisOptions};
@@ -22,8 +19,6 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
 /// A TTL whose first poll and renewal come after [`PATIENCE`].
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(600);
-
-pub(crate) type Process = Arc<dyn Coordinator>;
 
 /// Makes the tests `NAME::redis` and `NAME::valkey` of `async fn NAME(RedisOptions) -> Result<()>`.
 macro_rules! on_redis_and_valkey {
@@ -80,23 +75,22 @@ pub(crate) fn url_of(server: &impl Cells, ttl: Duration) -> String {
     server.url(&server.authority(), ROOT, ttl)
 }
 
-pub(crate) async fn connect(url: &str) -> election_core::Result<Process> {
-    let process: Process = if url.starts_with("s3:") {
-        S3Coordinator::connect(url.parse()?).await?
+pub(crate) async fn connect(url: &str) -> election_core::Result<Coordinator> {
+    if url.starts_with("s3:") {
+        Coordinator::connect(url.parse::<election_store::s3::Config>()?).await
     } else {
-        RedisCoordinator::connect(url.parse()?).await?
-    };
-    Ok(process)
+        Coordinator::connect(url.parse::<election_store::redis::Config>()?).await
+    }
 }
 
 /// Checks that `connect` fails in that way, and returns all that the error shows.
-pub(crate) async fn refused(url: &str, kind: Kind, says: &str) -> Result<String> {
+pub(crate) async fn refused(url: &str, kind: ErrorKind, says: &str) -> Result<String> {
     let error = connect(url).await.err().with_context(|| format!("{url} is accepted"))?;
     assert!(error.kind() == kind && error.to_string().contains(says), "{url}: {error}");
     Ok(format!("{error} {error:?}"))
 }
 
-pub(crate) async fn lead(process: &Process) -> Result<Leadership> {
+pub(crate) async fn lead(process: &Coordinator) -> Result<Leadership> {
     let elector = process.elector(ELECTION)?;
     Ok(within("a leadership", PATIENCE, elector.campaign(Candidate::default())).await??)
 }
@@ -113,7 +107,7 @@ pub(crate) async fn renewed(leader: &Leadership) -> Result<()> {
     until("a renewal", PATIENCE, || async { Ok((leader.valid_until()? > deadline).then_some(())) }).await
 }
 
-pub(crate) async fn queued(process: &Process, election: &str, count: usize) -> Result<()> {
+pub(crate) async fn queued(process: &Coordinator, election: &str, count: usize) -> Result<()> {
     let has_all = || async { Ok((process.candidates(election).await?.len() == count).then_some(())) };
     until(format!("{count} candidates"), PATIENCE, has_all).await
 }

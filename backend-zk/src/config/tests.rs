@@ -1,5 +1,5 @@
-use election_core::Kind;
-use election_core::backend::Credentials;
+use election_core::ErrorKind;
+use election_core::backend::{Credentials, SessionOptionsExt};
 #[cfg(target_os = "linux")]
 use proptest::prelude::*;
 #[cfg(target_os = "linux")]
@@ -34,7 +34,7 @@ fn a_margin_too_large_for_the_timeout_is_rejected() {
     let mut config = Config::default();
     config.session.margin = Some(Duration::from_secs(1));
     let error = config.validate().unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig);
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
     assert!(error.to_string().contains("is needed"), "{error}");
 }
 
@@ -93,7 +93,7 @@ fn url_errors_name_the_problem_and_hide_the_password() {
         ("zk://:hush@h1", "must not be empty"),
     ] {
         let error = Config::from_str(url).unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig, "{url}");
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{url}");
         assert!(error.to_string().starts_with("zk: "), "{url}: {error}");
         let text = format!("{error} {error:?}");
         assert!(text.contains(says), "{url}: {text}");
@@ -110,8 +110,8 @@ fn debug_output_hides_the_password() {
 
 #[tokio::test]
 async fn servers_are_needed_to_connect_but_not_to_parse() {
-    let error = crate::ZkCoordinator::connect("zk://".parse().unwrap()).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig);
+    let error = election_core::Coordinator::connect("zk://".parse::<Config>().unwrap()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
     assert!(error.to_string().contains("no server is given"), "{error}");
 }
 
@@ -158,14 +158,14 @@ proptest! {
                 // The validity covers a proof that is one renewal behind, plus one failed attempt.
                 prop_assert!(timing.validity() >= timing.renew_every * 2 + timing.attempt_timeout * 2);
             }
-            Err(error) => prop_assert_eq!(error.kind(), Kind::InvalidConfig),
+            Err(error) => prop_assert_eq!(error.kind(), ErrorKind::InvalidConfig),
         }
     }
 
     #[test]
     fn parsing_never_panics(text in url("zks?", PARAMETERS)) {
         if let Err(error) = Config::from_str(&text) {
-            prop_assert_eq!(error.kind(), Kind::InvalidConfig);
+            prop_assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         }
     }
 

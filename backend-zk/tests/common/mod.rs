@@ -5,10 +5,14 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::{Candidate, Coordinator, Elector, LeaderEvent, LeaderEvents, Leadership, Result};
-use election_zk::ZkCoordinator;
+use election_core::{
+    Candidate, Coordinator, Elector, Error, ErrorKind, LeaderEvent, LeaderEvents, Leadership, Result,
+};
+use election_zk::Config;
 use futures::StreamExt;
-use testkit::zk::{Zk, ZkAdmin};
+use testkit::need::{self, Tool};
+use testkit::proxy::Proxy;
+use testkit::zk::{Zk, ZkAdmin, ZkOptions};
 use tokio::task::JoinHandle;
 
 /// The timeout for anything that a test waits for. It allows for a busy machine.
@@ -21,16 +25,16 @@ pub async fn within<F: Future>(what: &str, future: F) -> F::Output {
     testkit::within(what, TIMEOUT, future).await.unwrap()
 }
 
-pub async fn connect(hosts: &str, timeout_ms: u64) -> Arc<ZkCoordinator> {
+pub async fn connect(hosts: &str, timeout_ms: u64) -> Coordinator {
     open(&format!("zk://{hosts}?ttl={timeout_ms}ms")).await
 }
 
-pub async fn try_open(url: &str) -> Result<Arc<ZkCoordinator>> {
-    ZkCoordinator::connect(url.parse()?).await
+pub async fn try_open(url: &str) -> Result<Coordinator> {
+    Coordinator::connect(url.parse::<Config>()?).await
 }
 
 /// Connects, retrying because a busy machine may time out.
-pub async fn open(url: &str) -> Arc<ZkCoordinator> {
+pub async fn open(url: &str) -> Coordinator {
     within("connecting", async {
         loop {
             match try_open(url).await {
@@ -71,7 +75,7 @@ pub fn spawn_campaign(elector: &Arc<dyn Elector>, id: &'static str) -> JoinHandl
     tokio::spawn(async move { elector.campaign(candidate(id)).await })
 }
 
-pub fn elector(coordinator: &ZkCoordinator, election: &str) -> Arc<dyn Elector> {
+pub fn elector(coordinator: &Coordinator, election: &str) -> Arc<dyn Elector> {
     coordinator.elector(election).unwrap()
 }
 
@@ -105,8 +109,37 @@ pub async fn records(admin: &ZkAdmin, election: &str, count: usize) -> Vec<testk
     .await
 }
 
-pub async fn single() -> Zk {
-    within("starting ZooKeeper", Zk::single()).await.unwrap()
+/// Starts servers. Returns `None` if ZooKeeper is not installed, which is a failure in CI.
+pub async fn start_with(options: ZkOptions) -> Option<Zk> {
+    if need::has(Tool::ZooKeeper) { Some(Zk::start(options).await.unwrap()) } else { None }
+}
+
+/// Like [`start_with`], for one server with the usual settings.
+pub async fn single() -> Option<Zk> {
+    start_with(ZkOptions::new()).await
+}
+
+/// Connects to the first server through a new proxy.
+pub async fn proxied(zk: &Zk, timeout_ms: u64) -> (Proxy, Coordinator) {
+    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
+    let coordinator = connect(&proxy.endpoint(), timeout_ms).await;
+    (proxy, coordinator)
+}
+
+/// Polls `condition` until it holds.
+pub async fn eventually(what: &str, condition: impl AsyncFn() -> bool) {
+    let polling = async {
+        while !condition().await {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    within(what, polling).await;
+}
+
+#[track_caller]
+pub fn assert_error(error: &Error, kind: ErrorKind, says: &str) {
+    assert_eq!(error.kind(), kind, "{error}");
+    assert!(error.to_string().contains(says), "{error}");
 }
 
 /// Forces a session to expire. The admin does so by taking it over, and its owner may win the race to reconnect, so

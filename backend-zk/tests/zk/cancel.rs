@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, connect, elector, open, records, single, spawn_campaign, within};
-use election_core::{Coordinator, Elector, Kind};
-use testkit::need::{self, Tool};
+use crate::common::{
+    campaign, candidate, connect, elector, eventually, open, proxied, records, single, spawn_campaign, within,
+};
+use election_core::{Elector, ErrorKind};
 use testkit::proxy::{Direction, Proxy};
 
 /// Repeat, so that renewals and pings fall at different points.
@@ -20,13 +21,9 @@ async fn dropped_after(time: Duration, elector: &Arc<dyn Elector>) -> bool {
 /// A campaign runs on its own task, so vary the time of the drop instead of the number of polls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_dropped_at_any_time_leaves_nothing() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let coordinator = connect(&proxy.endpoint(), 40_000).await;
+    let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let queued = elector(&coordinator, "queued");
     let leader = campaign(&queued, "leader").await;
     proxy.delay(Direction::ToServer, Duration::from_millis(20));
@@ -47,13 +44,9 @@ async fn a_campaign_dropped_at_any_time_leaves_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_dropped_before_the_response_is_withdrawn_after_it() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let coordinator = connect(&proxy.endpoint(), 40_000).await;
+    let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let elector = elector(&coordinator, "slow");
     // Create the election's znode, so that the next campaign's first request creates its record.
     drop(campaign(&elector, "a").await);
@@ -69,13 +62,9 @@ async fn a_campaign_dropped_before_the_response_is_withdrawn_after_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_whose_reply_was_lost_is_found_again() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let coordinator = connect(&proxy.endpoint(), 40_000).await;
+    let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let elector = elector(&coordinator, "lost");
     drop(campaign(&elector, "a").await);
     records(&admin, "lost", 0).await;
@@ -109,10 +98,7 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_that_arrives_after_its_campaign_has_timed_out_is_removed() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
     let coordinator = open(&format!("zk://{}?ttl=40s&timeout=1s", proxy.endpoint())).await;
@@ -122,7 +108,7 @@ async fn a_create_that_arrives_after_its_campaign_has_timed_out_is_removed() {
 
     proxy.sever_one_way(Direction::ToServer);
     let error = within("the timeout", elector.campaign(candidate("b"))).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     proxy.heal().await.unwrap();
     // A leaked record would block this campaign.
     let _leader = campaign(&elector, "c").await;
@@ -134,13 +120,9 @@ async fn a_create_that_arrives_after_its_campaign_has_timed_out_is_removed() {
 /// the candidate considered itself deleted, and its record stayed at the head of the queue until the session ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_that_never_arrived_is_retried_and_wins() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let coordinator = connect(&proxy.endpoint(), 40_000).await;
+    let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let elector = elector(&coordinator, "never");
     drop(campaign(&elector, "a").await);
     records(&admin, "never", 0).await;
@@ -149,12 +131,7 @@ async fn a_create_that_never_arrived_is_retried_and_wins() {
         proxy.sever_one_way(Direction::ToServer);
         let before = proxy.disturbed();
         let campaigning = spawn_campaign(&elector, "b");
-        within("the request to be on its way", async {
-            while proxy.disturbed() == before {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        eventually("the request to be on its way", async || proxy.disturbed() != before).await;
         proxy.cut().await.unwrap();
         proxy.heal().await.unwrap();
         let leader = within("the campaign", campaigning).await.unwrap().unwrap();
@@ -167,10 +144,7 @@ async fn a_create_that_never_arrived_is_retried_and_wins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 4000).await;
     let leader = campaign(&elector(&coordinator, "dead"), "a").await;
     let handle = leader.handle();
@@ -182,7 +156,7 @@ async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
     assert!(futures::poll!(&mut resigning).is_pending());
     assert!(handle.check().is_err(), "SAFETY BROKEN: the check of an ended leadership succeeds");
     let error = within("the resignation", resigning).await.unwrap_err();
-    assert!(matches!(error.kind(), Kind::Timeout | Kind::Unavailable), "{error}");
+    assert!(matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable), "{error}");
     assert!(began.elapsed() < Duration::from_secs(7), "TIMING: {:?}", began.elapsed());
     let error = within("closing", coordinator.close()).await;
     assert!(began.elapsed() < Duration::from_secs(12), "TIMING: {:?}: {error:?}", began.elapsed());

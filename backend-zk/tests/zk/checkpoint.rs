@@ -1,10 +1,12 @@
 //! Checkpoints: their znodes and ACLs, lost responses, and what only the servers can refuse.
 
-use crate::common::{ROOT, campaign, connect, elector, open, records, single, successor, within};
-use election_core::{Checkpoint, Coordinator, Kind};
-use election_zk::{Config, ZkCoordinator};
-use testkit::need::{self, Tool};
-use testkit::proxy::{Direction, Proxy};
+use crate::common::{
+    ROOT, assert_error, campaign, connect, elector, eventually, open, proxied, records, single, successor,
+    within,
+};
+use election_core::{Checkpoint, Coordinator, ErrorKind};
+use election_zk::Config;
+use testkit::proxy::Direction;
 use testkit::zk::ZkAdmin;
 use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
 
@@ -16,13 +18,9 @@ async fn stored(admin: &ZkAdmin, path: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let coordinator = connect(&proxy.endpoint(), 40_000).await;
+    let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let leader = campaign(&elector(&coordinator, "e"), "a").await;
     leader.save_checkpoint("kept").await.unwrap();
     let record = records(&admin, "e", 1).await.remove(0);
@@ -35,14 +33,9 @@ async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() 
         status.lines().find(|line| line.starts_with("Zxid")).unwrap().to_owned()
     };
     let before = transactions().await;
-    let arrived = async {
-        while transactions().await == before {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
-    };
     tokio::select! {
         saved = leader.save_checkpoint("deposed") => assert!(saved.is_err()),
-        () = within("the save", arrived) => {}
+        () = eventually("the save", async || transactions().await != before) => {}
     }
     let found = stored(&admin, &format!("{CHECKPOINTS}/e")).await;
     assert_eq!(found, format!("1 {}\nkept", leader.token()), "SAFETY BROKEN: a deposed leader has saved");
@@ -50,22 +43,16 @@ async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saves_go_on_after_a_lost_response_and_after_a_deletion() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let coordinator = connect(&proxy.endpoint(), 40_000).await;
+    let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let leader = campaign(&elector(&coordinator, "e"), "a").await;
     let path = format!("{CHECKPOINTS}/e");
     leader.save_checkpoint("first").await.unwrap();
 
     proxy.sever_one_way(Direction::ToClient);
     let lose_the_response = within("the save", async {
-        while !stored(&admin, &path).await.ends_with("second") {
-            tokio::time::sleep(std::time::Duration::from_millis(5)).await;
-        }
+        eventually("the write", async || stored(&admin, &path).await.ends_with("second")).await;
         proxy.cut().await.unwrap();
         proxy.heal().await.unwrap();
     });
@@ -86,10 +73,7 @@ async fn saves_go_on_after_a_lost_response_and_after_a_deletion() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin_as("admin", "secret").await.unwrap();
     admin.create(CHECKPOINTS, b"").await.unwrap();
     admin.protect(CHECKPOINTS).await.unwrap();
@@ -97,8 +81,7 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
     let elector = elector(&coordinator, "e");
     let leader = campaign(&elector, "a").await;
     let denied = leader.save_checkpoint("first").await.unwrap_err();
-    assert_eq!(denied.kind(), Kind::PermissionDenied, "{denied}");
-    assert!(denied.to_string().contains(&format!("create {CHECKPOINTS} if it is missing")), "{denied}");
+    assert_error(&denied, ErrorKind::PermissionDenied, &format!("create {CHECKPOINTS} if it is missing"));
 
     let remedy = Permission::CREATE | Permission::READ | Permission::WRITE | Permission::DELETE;
     admin.client().set_acl(CHECKPOINTS, &[Acl::new(remedy, AuthId::anyone())], None).await.unwrap();
@@ -107,12 +90,12 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
     // An unreadable checkpoint is not an empty one.
     let path = format!("{CHECKPOINTS}/e");
     admin.protect(&path).await.unwrap();
-    assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), Kind::PermissionDenied);
+    assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     let waiting = successor(&elector, "b");
     leader.resign().await.unwrap();
     let leader = within("its turn", waiting).await.unwrap();
-    assert_eq!(leader.load_checkpoint().await.unwrap_err().kind(), Kind::PermissionDenied);
-    assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), Kind::PermissionDenied);
+    assert_eq!(leader.load_checkpoint().await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     admin.client().set_acl(&path, &Acls::anyone_all(), None).await.unwrap();
     assert_eq!(
         leader.load_checkpoint().await.unwrap().value,
@@ -123,10 +106,7 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoints_are_as_open_as_their_root() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let stranger = zk.admin().await.unwrap();
     let save = async |user: &str, root: &str| {
         let coordinator = open(&format!("zk://{user}:secret@{}?ttl=20s&root={root}", zk.authority())).await;
@@ -142,7 +122,7 @@ async fn checkpoints_are_as_open_as_their_root() {
     stranger.create(ROOT, b"").await.unwrap();
     save("alice", ROOT).await;
     let bob = save("bob", ROOT).await;
-    assert_eq!(bob.checkpoint("alice").await.unwrap_err().kind(), Kind::PermissionDenied);
+    assert_eq!(bob.checkpoint("alice").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 
     // With and without the permission to read the digests in the root's ACL.
     let bob = zk.admin_as("bob", "secret").await.unwrap();
@@ -157,10 +137,7 @@ async fn checkpoints_are_as_open_as_their_root() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_checkpoint_is_saved_listed_and_removed_under_a_chroot() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     admin.create("/chroot", b"").await.unwrap();
     let config: Config = format!("zk://{}?ttl=20s", zk.authority()).parse().unwrap();
@@ -168,14 +145,14 @@ async fn a_checkpoint_is_saved_listed_and_removed_under_a_chroot() {
     let config = config.with_clients(move |servers| async move {
         Client::connector().with_session_timeout(ttl).connect(&format!("{servers}/chroot")).await
     });
-    let coordinator = ZkCoordinator::connect(config).await.unwrap();
+    let coordinator = Coordinator::connect(config).await.unwrap();
     // Servers delete an empty election that Curator has created.
     for is_deleted in [false, true] {
         let leader = campaign(&elector(&coordinator, "e"), "a").await;
         leader.save_checkpoint("value").await.unwrap();
         assert!(stored(&admin, &format!("/chroot{CHECKPOINTS}/e")).await.ends_with("value"));
         assert_eq!(coordinator.leaders("").await.unwrap()["e"].token, leader.token());
-        assert_eq!(coordinator.remove_checkpoint("e").await.unwrap_err().kind(), Kind::Refused);
+        assert_eq!(coordinator.remove_checkpoint("e").await.unwrap_err().kind(), ErrorKind::Refused);
         leader.resign().await.unwrap();
         if is_deleted {
             admin.delete("/chroot/election/e").await.unwrap();

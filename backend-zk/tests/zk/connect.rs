@@ -4,22 +4,18 @@
 use std::time::Duration;
 
 use crate::common::{
-    ROOT, campaign, candidate, connect, elector, expire, next, open, records, single, successor, try_open,
-    within,
+    ROOT, assert_error, campaign, candidate, connect, elector, expire, next, open, records, single,
+    start_with, successor, try_open, within,
 };
-use election_core::{Coordinator, Kind, LeaderEvent, Loss};
-use election_zk::{Config, ZkCoordinator};
-use testkit::need::{self, Tool};
-use testkit::zk::{Zk, ZkOptions};
+use election_core::{Coordinator, ErrorKind, LeaderEvent, Loss};
+use election_zk::Config;
+use testkit::zk::ZkOptions;
 use tokio::time::Instant;
 use zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn znodes_created_with_credentials_are_denied_to_other_users() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     // A root that is open to all.
     zk.admin().await.unwrap().create(ROOT, b"").await.unwrap();
     let url = |userinfo: &str| format!("zk://{userinfo}{}?ttl=20s&timeout=10s", zk.authority());
@@ -31,11 +27,11 @@ async fn znodes_created_with_credentials_are_denied_to_other_users() {
         campaign(&crate::common::elector(&other, theirs), "b").await.check().unwrap();
         let elector = elector(&other, "ours");
         let error = elector.campaign(candidate("b")).await.unwrap_err();
-        assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
         let mut events = elector.observe();
         use futures::StreamExt;
         let error = within("the refusal", events.next()).await.unwrap().unwrap_err();
-        assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+        assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
         assert!(within("the end", events.next()).await.is_none());
     }
     leader.check().unwrap();
@@ -49,10 +45,7 @@ async fn znodes_created_with_credentials_are_denied_to_other_users() {
 /// Any client can see that a record exists, but only one with read permission is notified of its deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let plain = connect(&zk.authority(), 20_000).await;
     // This creates the root and the election's znode, open to all.
     let elector = elector(&plain, "open");
@@ -60,17 +53,14 @@ async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     let owner = open(&format!("zk://bob:secret@{}?ttl=20s&timeout=10s", zk.authority())).await;
     let leader = campaign(&crate::common::elector(&owner, "open"), "bob").await;
     let error = within("the refusal", elector.campaign(candidate("a"))).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     leader.check().unwrap();
 }
 
 /// If the session went on, the record would block the election for as long as the session is renewed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_undeletable_record_ends_its_session() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zookeeper_client::Client::connector().connect(&zk.authority()).await.unwrap();
     admin.create(ROOT, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
     let all_but_delete = [Acl::new(
@@ -93,10 +83,7 @@ async fn an_undeletable_record_ends_its_session() {
 /// The record was deleted with its parent, so the denied delete is no reason to end the session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn losing_access_to_one_election_does_not_affect_the_others() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let kept = campaign(&elector(&coordinator, "kept"), "a").await;
     let lost = campaign(&elector(&coordinator, "lost"), "a").await;
@@ -104,7 +91,7 @@ async fn losing_access_to_one_election_does_not_affect_the_others() {
     zk.admin().await.unwrap().delete_all(&path).await.unwrap();
     let admin = zookeeper_client::Client::connector().connect(&zk.authority()).await.unwrap();
     admin.create(&path, b"", &CreateMode::Persistent.with_acls(Acls::anyone_read())).await.unwrap();
-    assert_eq!(within("the loss", lost.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", lost.ended()).await, Loss::Deposed);
     drop(lost);
     tokio::time::sleep(Duration::from_secs(1)).await;
     kept.check().unwrap();
@@ -112,29 +99,22 @@ async fn losing_access_to_one_election_does_not_affect_the_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_fails_without_permission_to_renew() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let url = |userinfo: &str| format!("zk://{userinfo}{}?ttl=20s&timeout=10s", zk.authority());
     // Creates the root.
     let _owner = open(&url("bob:secret@")).await;
     for userinfo in ["", "bob:wrong@"] {
         let error = within("the refusal", try_open(&url(userinfo))).await.unwrap_err();
-        assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-        assert!(error.to_string().contains("the root belongs to other credentials"), "{error}");
+        assert_error(&error, ErrorKind::PermissionDenied, "the root belongs to other credentials");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_fails_without_credentials_if_the_servers_require_them() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().enforce_digest()).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().enforce_digest()).await else { return };
     let url = format!("zk://{}?ttl=4s&timeout=20s", zk.authority());
     let error = within("the refusal", try_open(&url)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     let url = format!("zk://bob:secret@{}?ttl=4s", zk.authority());
     let coordinator = open(&url).await;
     campaign(&elector(&coordinator, "demanded"), "a").await.check().unwrap();
@@ -142,10 +122,7 @@ async fn connect_fails_without_credentials_if_the_servers_require_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_refusal_of_one_server_is_not_final_while_another_is_away() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let refusing = Zk::start(ZkOptions::new().enforce_digest()).await.unwrap();
+    let Some(refusing) = start_with(ZkOptions::new().enforce_digest()).await else { return };
     let away = testkit::ports::Port::lease().unwrap();
     let url = format!("zk://{},{}?ttl=4s&timeout=5s", refusing.authority(), away.address());
     let coordinator = try_open(&url).await.unwrap();
@@ -164,22 +141,17 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() {
     let coordinator = try_open(&url).await.unwrap();
     let error = elector(&coordinator, "e").campaign(candidate("a")).await.unwrap_err();
     assert!(began.elapsed() < Duration::from_secs(8), "TIMING: {:?}", began.elapsed());
-    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.is_retryable());
-    let text = error.to_string();
-    assert!(
-        text.contains(&one.address().to_string()) && text.contains(&other.address().to_string()),
-        "{text}"
-    );
+    for port in [&one, &other] {
+        assert!(error.to_string().contains(&port.address().to_string()), "{error}");
+    }
     drop(silent);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_succeeds_when_one_server_is_silent() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().tick(Duration::from_millis(500))).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await else { return };
     let port = testkit::ports::Port::lease().unwrap();
     let _silent = tokio::net::TcpListener::bind(port.address()).await.unwrap();
     let url = format!("zk://{},{}?ttl=10s&timeout=4s", port.address(), zk.authority());
@@ -193,10 +165,7 @@ async fn connect_succeeds_when_one_server_is_silent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn campaigns_and_observers_outlive_an_outage() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
     let url = format!("zk://{}?ttl=2s&timeout=500ms", zk.authority());
     let coordinator = open(&url).await;
     let elector = elector(&coordinator, "outage");
@@ -208,10 +177,10 @@ async fn campaigns_and_observers_outlive_an_outage() {
         panic!("expected Disconnected");
     };
     assert_eq!(last.token, leader.token());
-    assert_eq!(within("the loss", leader.lost()).await, Loss::Unproven);
+    assert_eq!(within("the loss", leader.ended()).await, Loss::Unproven);
     let began = Instant::now();
     let error = elector.campaign(candidate("b")).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(began.elapsed() < Duration::from_secs(8), "TIMING: {:?}", began.elapsed());
     // An observer that starts now also gets `Disconnected` instead of waiting.
     assert!(matches!(next(&mut elector.observe()).await, LeaderEvent::Disconnected { last: None, .. }));
@@ -234,10 +203,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_deadline_follows_the_granted_timeout() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     for (asked, granted) in [(1000, 4000), (6000, 6000), (60_000, 40_000)] {
         let began = Instant::now();
         let coordinator = connect(&zk.authority(), asked).await;
@@ -254,21 +220,18 @@ async fn the_deadline_follows_the_granted_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_session_of_a_provided_client_is_proven_before_use() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().tick(Duration::from_millis(500))).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await else { return };
     let admin = zk.admin().await.unwrap();
     let connector = zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(8));
     let client = connector.connect(&zk.authority()).await.unwrap();
-    let coordinator = ZkCoordinator::connect(Config::default().with_client(client)).await.unwrap();
+    let coordinator = Coordinator::connect(Config::default().with_client(client)).await.unwrap();
     let elector = elector(&coordinator, "handed");
     let leader = campaign(&elector, "a").await;
     assert_eq!(leader.timing().ttl, Duration::from_secs(8));
-    assert!(tokio::time::timeout(Duration::from_secs(9), leader.lost()).await.is_err());
+    assert!(tokio::time::timeout(Duration::from_secs(9), leader.ended()).await.is_err());
     let record = records(&admin, "handed", 1).await.remove(0);
     expire(&admin, record.session).await;
-    within("the loss", leader.lost()).await;
+    within("the loss", leader.ended()).await;
     let error = within("the end", async {
         loop {
             let error = elector.campaign(candidate("b")).await.unwrap_err();
@@ -278,40 +241,33 @@ async fn the_session_of_a_provided_client_is_proven_before_use() {
         }
     })
     .await;
-    assert_eq!(error.kind(), Kind::Closed, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_chroot_is_reported() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let servers = format!("{}/nowhere", zk.authority());
     let client = zookeeper_client::Client::connector().connect(&servers).await.unwrap();
-    let error = ZkCoordinator::connect(Config::default().with_client(client)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("chroot"), "{error}");
+    let error = Coordinator::connect(Config::default().with_client(client)).await.unwrap_err();
+    assert_error(&error, ErrorKind::InvalidConfig, "chroot");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let config: Config = format!("zk://{}", zk.authority()).parse().unwrap();
     let config = config.with_clients(|servers| async move {
         let connector = zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(4));
         connector.with_fail_eagerly().connect(&servers).await
     });
-    let coordinator = ZkCoordinator::connect(config).await.unwrap();
+    let coordinator = Coordinator::connect(config).await.unwrap();
     let elector = elector(&coordinator, "opened");
     let first = campaign(&elector, "a").await;
     let record = records(&admin, "opened", 1).await.remove(0);
     expire(&admin, record.session).await;
-    within("the loss", first.lost()).await;
+    within("the loss", first.ended()).await;
     let second = within("a leader again", async {
         loop {
             if let Ok(leadership) = elector.campaign(candidate("b")).await {
@@ -326,38 +282,28 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
 /// Servers grant at most 20 ticks. After the margin, that must still cover two renewals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
     let url = format!("zk://{}?ttl=12s&margin=400ms", zk.authority());
     let error = within("the refusal", try_open(&url)).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("granted a timeout of 2s instead of 12s"), "{error}");
+    assert_error(&error, ErrorKind::InvalidConfig, "granted a timeout of 2s instead of 12s");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clone_of_the_settings_does_not_keep_a_provided_client_alive() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let client = zookeeper_client::Client::connect(&zk.authority()).await.unwrap();
     let config = Config::default().with_client(client);
-    let coordinator = ZkCoordinator::connect(config.clone()).await.unwrap();
+    let coordinator = Coordinator::connect(config.clone()).await.unwrap();
     let _leader = campaign(&elector(&coordinator, "provided"), "a").await;
     coordinator.close().await.unwrap();
     records(&zk.admin().await.unwrap(), "provided", 0).await;
-    let error = ZkCoordinator::connect(config).await.unwrap_err();
+    let error = Coordinator::connect(config).await.unwrap_err();
     assert!(error.to_string().contains("already in use"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_session_uses_the_new_password() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let file = zk.folder().join("password");
     std::fs::write(&file, "old\n").unwrap();
@@ -376,6 +322,6 @@ async fn a_new_session_uses_the_new_password() {
     }
     std::fs::write(&file, "new\n").unwrap();
     expire(&admin, session).await;
-    within("the loss", leader.lost()).await;
+    within("the loss", leader.ended()).await;
     campaign(&elector(&coordinator, "after"), "a").await.check().unwrap();
 }

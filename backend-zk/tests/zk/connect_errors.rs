@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, elector, open, single, try_open, within};
-use election_core::{Kind, LeaderEvent};
+use crate::common::{assert_error, campaign, candidate, elector, open, single, start_with, try_open, within};
+use election_core::{ErrorKind, LeaderEvent};
 use futures::StreamExt;
-use testkit::need::{self, Tool};
 use testkit::ports::Port;
 use testkit::tls::Certificates;
 use testkit::zk::{Zk, ZkOptions};
@@ -22,7 +21,7 @@ async fn expect_error(server: &str, says: &str) {
         loop {
             // A server keeps serving briefly after it has lost its quorum.
             let Err(error) = elector.campaign(candidate("a")).await else { continue };
-            assert_eq!(error.kind(), Kind::Unavailable, "{error}");
+            assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
             println!("{error}");
             // On a busy machine the diagnosis may time out, so retry.
             if error.to_string().contains(says) {
@@ -52,11 +51,8 @@ async fn answering(answer: &'static [u8]) -> Port {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_errors_diagnose_the_server() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     let certificates = Certificates::new("worker").unwrap();
-    let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
     expect_error(&zk.secure_endpoints()[0], "TLS port").await;
     expect_error(&answering(HTTP_404).await.address().to_string(), "is not a ZooKeeper server").await;
     expect_error("no-such-host.invalid", "cannot be resolved").await;
@@ -90,26 +86,19 @@ async fn observers_outlast_a_port_that_closes_without_an_answer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_root_that_cannot_be_created_is_reported() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = Client::connect(&zk.authority()).await.unwrap();
     admin.set_acl("/", &[Acl::new(Permission::READ, AuthId::anyone())], None).await.unwrap();
     let error = try_open(&format!("zk://{}?root=/jobs", zk.authority())).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-    assert!(error.to_string().contains("the root /jobs does not exist"), "{error}");
+    assert_error(&error, ErrorKind::PermissionDenied, "the root /jobs does not exist");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misconfigured_servers_are_skipped() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     // One server requires credentials, unlike the rest of its ensemble, and one endpoint is not ZooKeeper.
     let options = ZkOptions::new().nodes(3).tick(Duration::from_millis(500));
     let options = options.line_of(0, "enforce.auth.enabled=true").line_of(0, "enforce.auth.schemes=digest");
-    let zk = Zk::start(options).await.unwrap();
+    let Some(zk) = start_with(options).await else { return };
     let url = format!("zk://{},{}?ttl=10s", answering(HTTP_404).await.address(), zk.authority());
     for _ in 0..10 {
         let coordinator = within("connecting", try_open(&url)).await.unwrap();

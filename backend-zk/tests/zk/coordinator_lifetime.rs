@@ -3,26 +3,22 @@
 use std::time::Duration;
 
 use crate::common::{
-    campaign, candidate, connect, elector, next, next_leader, open, records, single, try_open, within,
+    assert_error, campaign, candidate, connect, elector, next, next_leader, open, records, single,
+    start_with, try_open, within,
 };
-use election_core::{Coordinator, Kind, LeaderEvent};
-use testkit::need::{self, Tool};
-use testkit::zk::{Zk, ZkOptions};
+use election_core::{ErrorKind, LeaderEvent};
+use testkit::zk::ZkOptions;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_starts_before_zookeeper_leads_once_it_is_up() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     zk.kill(0).unwrap();
     let url = format!("zk://{}?ttl=8s&timeout=300ms", zk.authority());
     let coordinator = try_open(&url).await.unwrap();
     assert_eq!(coordinator.session_id(), None);
     let elector = elector(&coordinator, "early");
     let error = elector.campaign(candidate("a")).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
-    assert!(error.to_string().contains("Connection refused"), "{error}");
+    assert_error(&error, ErrorKind::Unavailable, "Connection refused");
     let mut events = elector.observe();
     assert!(matches!(next(&mut events).await, LeaderEvent::Disconnected { last: None, .. }));
     zk.restart(0).await.unwrap();
@@ -32,10 +28,7 @@ async fn a_service_that_starts_before_zookeeper_leads_once_it_is_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn close_fails_unless_a_server_confirms_it() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
     let url = format!("zk://{}?ttl=1s&timeout=10s", zk.authority());
     let open_still = open(&url).await;
     let lost = open(&url).await;
@@ -43,7 +36,7 @@ async fn close_fails_unless_a_server_confirms_it() {
     open_still.close().await.unwrap();
     let leader = campaign(&elector(&lost, "closed"), "a").await;
     zk.kill(0).unwrap();
-    within("the loss", leader.lost()).await;
+    within("the loss", leader.ended()).await;
     // `close` waits until the client gives up on the session, which is no confirmation.
     for _ in 0..2 {
         let error = within("closing", lost.close()).await.unwrap_err();
@@ -54,10 +47,7 @@ async fn close_fails_unless_a_server_confirms_it() {
 /// Uses a single-threaded runtime.
 #[tokio::test]
 async fn work_that_blocks_its_thread_for_longer_than_the_timeout_costs_no_leadership() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 4000).await;
     let leader = campaign(&elector(&coordinator, "busy"), "a").await;
     std::thread::sleep(Duration::from_secs(6));
@@ -66,10 +56,7 @@ async fn work_that_blocks_its_thread_for_longer_than_the_timeout_costs_no_leader
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_outlives_its_coordinator_and_elector_handles() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let timeout = Duration::from_secs(8);
     let leadership = {

@@ -3,16 +3,17 @@
 use std::fs;
 use std::time::Duration;
 
-use crate::common::{campaign, candidate, connect, elector, open, records, single, try_open, within};
+use crate::common::{
+    campaign, candidate, connect, elector, open, records, single, start_with, try_open, within,
+};
 use crate::observer_errors::end;
-use election_core::{Error, Kind};
+use election_core::{Error, ErrorKind};
 use futures::future::join_all;
-use testkit::need::{self, Tool};
 use testkit::zk::{Zk, ZkOptions};
 use tokio::time::Instant;
 use zookeeper_client::{Acls, Client, CreateMode};
 
-pub(crate) fn assert_names_both(error: &Error, servers: [&str; 2]) {
+fn assert_names_both(error: &Error, servers: [&str; 2]) {
     let text = error.to_string();
     for server in servers {
         assert!(text.contains(&format!("{server} ")), "{text}");
@@ -20,42 +21,39 @@ pub(crate) fn assert_names_both(error: &Error, servers: [&str; 2]) {
     assert!(text.contains("not one ensemble"), "{text}");
 }
 
-async fn assert_rejected(a: &str, b: &str) {
-    for servers in [format!("{a},{b}"), format!("{b},{a}")] {
-        let url = format!("zk://{servers}?ttl=40s");
-        let error = within("the refusal", async {
-            loop {
-                match try_open(&url).await {
-                    Err(error) => return error,
-                    // On a busy machine a server may respond too late for the first check.
-                    Ok(_) => println!("again"),
-                }
+/// Checks that connecting to `url` fails with an error that names both `servers`.
+pub(crate) async fn assert_url_rejected(url: &str, servers: [&str; 2]) {
+    let error = within("the refusal", async {
+        loop {
+            match try_open(url).await {
+                Err(error) => return error,
+                // On a busy machine a server may respond too late for the first check.
+                Ok(_) => println!("again"),
             }
-        })
-        .await;
-        assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-        assert_names_both(&error, [a, b]);
-    }
+        }
+    })
+    .await;
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{error}");
+    assert_names_both(&error, servers);
+}
+
+async fn assert_rejected(a: &str, b: &str) {
+    assert_url_rejected(&format!("zk://{a},{b}?ttl=40s"), [a, b]).await;
+    assert_url_rejected(&format!("zk://{b},{a}?ttl=40s"), [a, b]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_ensembles_in_one_url_are_refused_in_either_order() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let one = single().await;
-    let other = single().await;
+    let Some(one) = single().await else { return };
+    let other = Zk::single().await.unwrap();
     assert_rejected(&one.authority(), &other.authority()).await;
 }
 
 /// The copy has the same elections, and knows the sessions that existed when it was made.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_on_a_restored_volume_is_another_ensemble() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let one = single().await;
-    let other = single().await;
+    let Some(one) = single().await else { return };
+    let other = Zk::single().await.unwrap();
     let coordinator = connect(&one.authority(), 40_000).await;
     let leader = campaign(&elector(&coordinator, "restored"), "a").await;
     other.kill(0).unwrap();
@@ -74,10 +72,8 @@ async fn a_server_on_a_restored_volume_is_another_ensemble() {
 /// Each coordinator starts while the other's server is paused, so neither sees the conflict at first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zks = [single().await, single().await];
+    let Some(one) = single().await else { return };
+    let zks = [one, Zk::single().await.unwrap()];
     let servers = zks.each_ref().map(|zk| zk.authority());
     let names = servers.each_ref().map(String::as_str);
     let mut leaders = Vec::new();
@@ -93,7 +89,7 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
     }
     zks[0].resume(0).unwrap();
     for (_, leader, events) in &mut leaders {
-        within("the loss", leader.lost()).await;
+        within("the loss", leader.ended()).await;
         let error = end(events).await;
         assert!(error.is_retryable(), "the servers may be fixed: {error}");
         assert_names_both(&error, names);
@@ -118,10 +114,7 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
 /// The server still knows the older sessions, so their owners could keep leading on it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().nodes(3)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().nodes(3)).await else { return };
     let coordinator = open(&format!("zk://{}?ttl=40s&timeout=4s", zk.authority())).await;
     let elector = elector(&coordinator, "left");
     let leader = campaign(&elector, "a").await;
@@ -156,7 +149,7 @@ async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
     for other in others {
         zk.restart_unready(other).unwrap();
     }
-    within("the loss", leader.lost()).await;
+    within("the loss", leader.ended()).await;
     let error = end(&mut elector.observe()).await;
     assert!(error.to_string().contains("not one ensemble"), "{error}");
 }

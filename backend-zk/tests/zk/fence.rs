@@ -1,16 +1,12 @@
 //! Fenced writes, which ZooKeeper rejects for a former leader.
 
 use crate::common::{campaign, connect, elector, records, single, within};
-use election_core::{Coordinator, Kind, Loss};
+use election_core::{ErrorKind, Loss};
 use election_zk::RecordFence;
-use testkit::need::{self, Tool};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_write_needs_the_record_to_be_there() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     admin.create("/app", b"0").await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -26,7 +22,7 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
         write.add_set_data("/app", b"2", None)?;
         write.add_delete("/absent", None)
     });
-    assert_eq!(refused.await.unwrap_err().kind(), Kind::Unexpected);
+    assert_eq!(refused.await.unwrap_err().kind(), ErrorKind::Unexpected);
     assert_eq!(read().await, b"1");
 
     // The servers reject the write even before the leader has noticed the deletion.
@@ -35,23 +31,20 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
         .commit(|write| write.add_set_data("/app", b"3", None))
         .await
         .expect_err("SAFETY BROKEN: a past leader's write was accepted");
-    assert_eq!(refused.kind(), Kind::NotLeader, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::NotLeader, "{refused}");
     assert_eq!(read().await, b"1", "SAFETY BROKEN: a past leader's write was accepted");
-    assert_eq!(within("the loss", leader.lost()).await, Loss::Deposed);
-    assert_eq!(RecordFence::new(&leader).unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(within("the loss", leader.ended()).await, Loss::Deposed);
+    assert_eq!(RecordFence::new(&leader).unwrap_err().kind(), ErrorKind::NotLeader);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fence_does_not_keep_its_session_open() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&coordinator, "closed"), "a").await;
     let fence = RecordFence::new(&leader).unwrap();
     coordinator.close().await.unwrap();
     records(&zk.admin().await.unwrap(), "closed", 0).await;
     let refused = fence.commit(|write| write.add_delete("/absent", None)).await.unwrap_err();
-    assert_eq!(refused.kind(), Kind::NotLeader, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::NotLeader, "{refused}");
 }

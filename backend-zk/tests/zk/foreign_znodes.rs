@@ -2,7 +2,6 @@
 
 use crate::common::{ROOT, campaign, connect, elector, next_leader, records, single, successor};
 use testkit::log;
-use testkit::need::{self, Tool};
 use testkit::zk::ZkAdmin;
 use zookeeper_client::{Acls, CreateMode};
 
@@ -16,11 +15,8 @@ async fn join_as_kazoo(admin: &ZkAdmin, election: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     log::record();
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "kazoo");
@@ -45,11 +41,8 @@ async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
 /// The other recipe does not wait for us, so there are two leaders, and no campaign is running that could notice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_recipe_that_joins_while_we_lead_is_logged() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     log::record();
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 4_000).await;
     let _leader = campaign(&elector(&coordinator, "joined"), "a").await;
     // Keep `admin` alive: the kazoo record is ephemeral on its session.
@@ -61,11 +54,8 @@ async fn another_recipe_that_joins_while_we_lead_is_logged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_foreign_znode_is_logged() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     log::record();
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     admin.create(&format!("{ROOT}/configured/config"), b"x").await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -75,11 +65,8 @@ async fn a_foreign_znode_is_logged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_candidate_logs_its_predecessor() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     log::record();
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "visible");

@@ -3,17 +3,19 @@
 use std::time::Duration;
 
 use crate::common::{
-    ROOT, TIMEOUT, campaign, connect, elector, next_leader, open, records, single, successor, within,
+    ROOT, TIMEOUT, campaign, connect, elector, next_leader, open, proxied, records, single, successor, within,
 };
-use election_core::{Candidate, CandidateLists, Coordinator, Kind};
+use election_core::{Candidate, CandidateStatus, ErrorKind};
 use futures::StreamExt;
-use testkit::need::{self, Tool};
-use testkit::proxy::Proxy;
+use futures::stream::BoxStream;
 use zookeeper_client::{Acls, CreateMode};
 
 const GUID: &str = "c8f31b9b-9c6d-4d0f-8d55-0e5d1c6f3a11";
 
-async fn until_length(lists: &mut CandidateLists, length: usize) {
+async fn until_length(
+    lists: &mut BoxStream<'static, election_core::Result<Vec<CandidateStatus>>>,
+    length: usize,
+) {
     within("a list", async {
         loop {
             match lists.next().await.expect("the stream goes on") {
@@ -28,10 +30,7 @@ async fn until_length(lists: &mut CandidateLists, length: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_of_curator_do_not_yield() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "mixed");
@@ -47,16 +46,13 @@ async fn records_of_curator_do_not_yield() {
     assert_eq!(shown, [("leader", true, 0), (&curator, false, 0), ("last", true, 7)]);
 
     let refused = coordinator.transfer("mixed", Some("last"), TIMEOUT).await.unwrap_err();
-    assert_eq!(refused.kind(), Kind::Refused, "{refused}");
+    assert_eq!(refused.kind(), ErrorKind::Refused, "{refused}");
     leader.check().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_are_listed_beyond_one_buffer_and_among_foreign_znodes() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     // A persistent sequential znode is not a candidate.
     admin.create(&format!("{ROOT}/large-0/job-0000000000"), b"").await.unwrap();
@@ -82,12 +78,8 @@ async fn leaders_are_listed_beyond_one_buffer_and_among_foreign_znodes() {
 /// The servers keep one watch for both, which the client does not restore.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_of_the_queue_and_an_observer_outlive_a_reconnect_and_each_other() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let watching = connect(&proxy.endpoint(), 40_000).await;
+    let Some(zk) = single().await else { return };
+    let (proxy, watching) = proxied(&zk, 40_000).await;
     let campaigning = connect(&zk.authority(), 40_000).await;
     let contested = elector(&campaigning, "both");
     let first = campaign(&contested, "first").await;
@@ -113,10 +105,7 @@ async fn a_watch_of_the_queue_and_an_observer_outlive_a_reconnect_and_each_other
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreadable_record_harms_no_other_election() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&coordinator, "ours"), "leader").await;
     let bob = zk.admin_as("bob", "secret").await.unwrap();
@@ -125,7 +114,7 @@ async fn an_unreadable_record_harms_no_other_election() {
     let private = CreateMode::EphemeralSequential.with_acls(Acls::creator_all());
     for election in ["first", "behind-data"] {
         bob.client().create(&format!("{ROOT}/{election}/_c_é-latch-"), b"", &private).await.unwrap();
-        assert_eq!(coordinator.candidates(election).await.unwrap_err().kind(), Kind::PermissionDenied);
+        assert_eq!(coordinator.candidates(election).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
     }
     let leaders = coordinator.leaders("").await.unwrap();
     assert!(leaders.keys().eq([leader.election()]), "{leaders:?}");

@@ -3,20 +3,15 @@
 use std::time::Duration;
 
 use crate::common::{
-    ROOT, TIMEOUT, campaign, connect, elector, expire, next, records, single, spawn_campaign, successor,
-    within,
+    ROOT, TIMEOUT, campaign, connect, elector, expire, next, proxied, records, single, spawn_campaign,
+    start_with, successor, within,
 };
-use election_core::{Kind, LeaderEvent, Loss};
-use testkit::need::{self, Tool};
-use testkit::proxy::Proxy;
-use testkit::zk::{Zk, ZkOptions};
+use election_core::{ErrorKind, LeaderEvent, Loss};
+use testkit::zk::ZkOptions;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 30_000).await;
     // One leader wins at once and one after waiting, because they set their watches at different times.
@@ -26,18 +21,18 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     let queue = records(&admin, "deposed", 2).await;
     assert!(admin.delete(&queue[0].key).await.unwrap());
     let began = tokio::time::Instant::now();
-    assert_eq!(within("the loss", first.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", first.ended()).await, Loss::Deposed);
     assert_eq!(first.check(), Err(Loss::Deposed));
     let second = within("the successor", waiting).await.unwrap();
     assert!(second.token() > first.token(), "SAFETY BROKEN: tokens out of order");
     assert!(admin.delete(&queue[1].key).await.unwrap());
-    assert_eq!(within("the loss", second.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", second.ended()).await, Loss::Deposed);
     // The watch must have detected it: renewals are 10 s apart.
     assert!(began.elapsed() < Duration::from_secs(5), "TIMING: {:?}", began.elapsed());
     // Resigning a deposed leadership does not affect the successor.
     let third = campaign(&elector, "c").await;
     let error = second.resign().await.unwrap_err();
-    assert_eq!(error.kind(), Kind::NotLeader);
+    assert_eq!(error.kind(), ErrorKind::NotLeader);
     drop(first);
     tokio::time::sleep(Duration::from_millis(50)).await;
     third.check().unwrap();
@@ -46,10 +41,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let leading = connect(&zk.authority(), 20_000).await;
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -64,7 +56,7 @@ async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
             admin.delete(&record.key).await.unwrap();
         }
         let error = within("the failure", campaign).await.unwrap().unwrap_err();
-        assert_eq!(error.kind(), Kind::SessionLost, "{error}");
+        assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
         leader.check().unwrap();
     }
     // A new session serves the next campaign.
@@ -76,12 +68,8 @@ async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().tick(Duration::from_millis(500))).await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-    let severed = connect(&proxy.endpoint(), 1000).await;
+    let Some(zk) = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await else { return };
+    let (proxy, severed) = proxied(&zk, 1000).await;
     let other = connect(&zk.authority(), 1000).await;
     for _ in 0..3 {
         let leader = campaign(&elector(&severed, "severed"), "a").await;
@@ -96,7 +84,7 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
         // A busy machine may lose the session earlier. The successor wins either way.
         tokio::select! {
             _ = records(&admin, "severed", 2) => {}
-            _ = leader.lost() => {}
+            _ = leader.ended() => {}
         }
         proxy.sever();
         let (token, successor) = loop {
@@ -120,10 +108,7 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_grow_when_the_election_is_removed_and_created_again() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 8000).await;
     let elector = elector(&coordinator, "again");
@@ -142,39 +127,31 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
         records(&admin, "again", 2).await;
         let path = if round == 2 { ROOT.to_owned() } else { format!("{ROOT}/again") };
         admin.delete_all(&path).await.unwrap();
-        assert_eq!(within("the loss", leader.lost()).await, Loss::Deposed);
+        assert_eq!(within("the loss", leader.ended()).await, Loss::Deposed);
         let outcome = within("the waiter", waiting).await.unwrap();
         match outcome {
-            Err(error) => assert_eq!(error.kind(), Kind::SessionLost),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::SessionLost),
             // The records are deleted one by one: the waiter may have led in between.
             Ok(brief) => {
-                assert_eq!(within("the waiter's loss", brief.lost()).await, Loss::Deposed);
+                assert_eq!(within("the waiter's loss", brief.ended()).await, Loss::Deposed);
                 assert!(Some(brief.token()) > token, "SAFETY BROKEN: tokens out of order");
                 token = Some(brief.token());
             }
         }
-        loop {
-            if next(&mut events).await == LeaderEvent::Vacant {
-                break;
-            }
-        }
+        while next(&mut events).await != LeaderEvent::Vacant {}
     }
     // Deleting the root also deleted the heartbeat znode. Renewals recreate it.
     let leader = campaign(&elector, "a").await;
     assert!(Some(leader.token()) > token, "SAFETY BROKEN: tokens out of order");
-    tokio::time::timeout(Duration::from_secs(9), leader.lost()).await.expect_err("it leads on");
+    tokio::time::timeout(Duration::from_secs(9), leader.ended()).await.expect_err("it leads on");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_reset_loses_no_leadership_and_no_watch_event() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
     let leading = connect(&zk.authority(), 20_000).await;
-    let coordinator = connect(&proxy.endpoint(), 20_000).await;
+    let (proxy, coordinator) = proxied(&zk, 20_000).await;
     let leader = campaign(&elector(&leading, "reset"), "leader").await;
     let own = campaign(&elector(&coordinator, "mine"), "own").await;
     let waiting = successor(&elector(&coordinator, "reset"), "waiter");
@@ -193,5 +170,5 @@ async fn a_connection_reset_loses_no_leadership_and_no_watch_event() {
     // The watch on the leader's own record has survived too.
     let record = &records(&admin, "mine", 1).await[0];
     admin.delete(&record.key).await.unwrap();
-    assert_eq!(within("the loss", own.lost()).await, Loss::Deposed);
+    assert_eq!(within("the loss", own.ended()).await, Loss::Deposed);
 }

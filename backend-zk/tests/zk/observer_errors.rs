@@ -2,11 +2,10 @@
 
 use std::fs;
 
-use crate::common::{ROOT, campaign, elector, next_leader, open, single, within};
-use election_core::{Error, Kind, LeaderEvents};
+use crate::common::{ROOT, campaign, elector, next_leader, open, single, start_with, within};
+use election_core::{Error, ErrorKind, LeaderEvents};
 use futures::StreamExt;
-use testkit::need::{self, Tool};
-use testkit::zk::{Zk, ZkOptions};
+use testkit::zk::ZkOptions;
 use zookeeper_client::{Acl, AuthId, Client, Permission};
 
 pub(crate) async fn end(events: &mut LeaderEvents) -> Error {
@@ -23,10 +22,7 @@ pub(crate) async fn end(events: &mut LeaderEvents) -> Error {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observation_ends_when_the_service_has_lost_its_data() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().fast()).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
     let coordinator = open(&format!("zk://{}?ttl=2s", zk.authority())).await;
     let elector = elector(&coordinator, "restored");
     for _ in 0..20 {
@@ -48,10 +44,7 @@ async fn an_observation_ends_when_the_service_has_lost_its_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observation_ends_when_read_permission_is_revoked() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = open(&format!("zk://{}?ttl=4s", zk.authority())).await;
     let elector = elector(&coordinator, "closed");
     let leader = campaign(&elector, "a").await;
@@ -61,5 +54,5 @@ async fn an_observation_ends_when_read_permission_is_revoked() {
     let acl = [Acl::new(Permission::ALL, AuthId::new("digest", "bob:x"))];
     admin.set_acl(&format!("{ROOT}/closed"), &acl, None).await.unwrap();
     let error = end(&mut events).await;
-    assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
+    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
 }

@@ -5,14 +5,10 @@ use std::time::Duration;
 use crate::common::{campaign, connect, elector, next, open, single};
 use election_core::LeaderEvent;
 use election_core::clock::Instant;
-use testkit::need::{self, Tool};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_ignores_the_elections_of_a_nested_root() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 20_000).await;
     let above = elector(&coordinator, "billing");
     let mut events = above.observe();
@@ -28,10 +24,7 @@ async fn an_observer_ignores_the_elections_of_a_nested_root() {
 /// While disconnected, the client queues requests instead of failing them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     // The session outlasts `TIMEOUT`.
     let coordinator = connect(&zk.authority(), 40_000).await;
     let mut seen = elector(&coordinator, "seen").observe();
@@ -50,10 +43,7 @@ async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
 /// Each observation sets a watch, which must be removed before the next one is set.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_observations_in_quick_succession_stay_connected() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let [busy, observing] = [connect(&zk.authority(), 60_000).await, connect(&zk.authority(), 60_000).await];
     let busy = elector(&busy, "looked-at");
     let observing = elector(&observing, "looked-at");

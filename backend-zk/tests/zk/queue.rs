@@ -1,14 +1,12 @@
 //! The shortcuts that decide a win without listing the queue, and the cases in which they must not apply.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use crate::common::{
-    ROOT, campaign, connect, elector, next_leader, records, single, spawn_campaign, successor, within,
+    ROOT, campaign, connect, elector, eventually, next_leader, records, single, spawn_campaign, successor,
+    within,
 };
-use election_core::{Kind, Leadership, Loss};
-use election_zk::ZkCoordinator;
-use testkit::need::{self, Tool};
+use election_core::{Coordinator, ErrorKind, Leadership, Loss};
 use testkit::proxy::{Direction, Proxy};
 use testkit::zk::{Zk, ZkAdmin};
 
@@ -23,10 +21,7 @@ async fn delete_together(admin: &ZkAdmin, paths: &[&str]) {
 /// a container, as Curator makes it. So nothing known about the old znode applies to the new one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rival_in_a_recreated_election_is_not_overlooked() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let ours = connect(&zk.authority(), 20_000).await;
     let other = connect(&zk.authority(), 20_000).await;
@@ -59,10 +54,7 @@ async fn a_rival_in_a_recreated_election_is_not_overlooked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_znodes_do_not_block_an_election() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     admin.create(&format!("{ROOT}/notes/of-an-operator"), b"").await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -71,10 +63,7 @@ async fn foreign_znodes_do_not_block_an_election() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "midst");
@@ -97,21 +86,21 @@ struct TwoSessions {
     zk: Zk,
     admin: ZkAdmin,
     proxy: Proxy,
-    leading: Arc<ZkCoordinator>,
-    waiting: Arc<ZkCoordinator>,
+    leading: Coordinator,
+    waiting: Coordinator,
 }
 
 impl TwoSessions {
-    async fn start() -> Self {
-        let zk = single().await;
+    async fn start() -> Option<Self> {
+        let zk = single().await?;
         let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-        Self {
+        Some(Self {
             admin: zk.admin().await.unwrap(),
             leading: connect(&zk.authority(), 20_000).await,
             waiting: connect(&proxy.endpoint(), 20_000).await,
             zk,
             proxy,
-        }
+        })
     }
 }
 
@@ -120,10 +109,8 @@ impl TwoSessions {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     const ELECTIONS: usize = 16;
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let TwoSessions { zk, admin, proxy, leading, waiting } = TwoSessions::start().await;
+    let Some(sessions) = TwoSessions::start().await else { return };
+    let TwoSessions { zk, admin, proxy, leading, waiting } = sessions;
     let mut leaders = Vec::new();
     let mut waiters = Vec::new();
     let mut paths = Vec::new();
@@ -135,13 +122,8 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     }
     // Each leader watches its own record. Each waiter watches its own and the leader's. Each of the two sessions
     // watches its mailbox.
-    within("the watches", async {
-        let all = format!("Total watches:{}", 3 * ELECTIONS + 2);
-        while !zk.four_letter_word(0, "wchs").await.unwrap().contains(&all) {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
+    let all = format!("Total watches:{}", 3 * ELECTIONS + 2);
+    eventually("the watches", async || zk.four_letter_word(0, "wchs").await.unwrap().contains(&all)).await;
     proxy.cut().await.unwrap();
     delete_together(&admin, &paths.iter().map(String::as_str).collect::<Vec<_>>()).await;
     proxy.heal().await.unwrap();
@@ -149,7 +131,7 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     proxy.throttle(Direction::ToClient, 5000);
     for (i, waiter) in waiters.into_iter().enumerate() {
         match within("a waiter", waiter).await.unwrap() {
-            Err(error) => assert_eq!(error.kind(), Kind::SessionLost, "{error}"),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}"),
             Ok(_) => panic!("number {i}: SAFETY BROKEN: it leads without a record"),
         }
     }
@@ -164,10 +146,8 @@ async fn holds(admin: &ZkAdmin, election: &str, leadership: &Leadership) -> bool
 /// The waiter's record is deleted in the same transaction as its predecessor's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let TwoSessions { zk: _zk, admin, proxy, leading, waiting } = TwoSessions::start().await;
+    let Some(sessions) = TwoSessions::start().await else { return };
+    let TwoSessions { zk: _zk, admin, proxy, leading, waiting } = sessions;
     let leading = elector(&leading, "both");
     let waiting = elector(&waiting, "both");
     for round in 0..24 {
@@ -187,25 +167,22 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
             proxy.heal().await.unwrap();
         }
         match within("the waiter", waiter).await.unwrap() {
-            Err(error) => assert_eq!(error.kind(), Kind::SessionLost, "{error}"),
+            Err(error) => assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}"),
             // As for any leader whose record is deleted, the event is still in flight.
             Ok(brief) if !own_first && !away => {
-                assert_eq!(within("the loss", brief.lost()).await, Loss::Deposed)
+                assert_eq!(within("the loss", brief.ended()).await, Loss::Deposed)
             }
             // The create response was lost, so the campaign found no record and created another.
             Ok(again) if away && holds(&admin, "both", &again).await => again.resign().await.unwrap(),
             Ok(_) => panic!("round {round}: SAFETY BROKEN: it leads without a record"),
         }
-        assert_eq!(within("the loss", leader.lost()).await, Loss::Deposed);
+        assert_eq!(within("the loss", leader.ended()).await, Loss::Deposed);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "later");

@@ -1,17 +1,11 @@
 //! What proves a session.
 
-use std::time::Duration;
-
-use crate::common::{ROOT, campaign, connect, elector, records, single, within};
-use testkit::need::{self, Tool};
+use crate::common::{ROOT, campaign, connect, elector, eventually, records, single};
 
 /// A server without a quorum still answers pings and reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_is_a_committed_write() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 4000).await;
     let leader = campaign(&elector(&coordinator, "renewed"), "a").await;
@@ -21,12 +15,7 @@ async fn a_renewal_is_a_committed_write() {
     // Twice, because one renewal may be in flight.
     for _ in 0..2 {
         let deadline = leader.valid_until().unwrap();
-        within("a renewal", async {
-            while leader.valid_until().unwrap() == deadline {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        })
-        .await;
+        eventually("a renewal", async || leader.valid_until().unwrap() != deadline).await;
     }
     let after = admin.client().check_stat(&heartbeat).await.unwrap().map(|stat| stat.mzxid);
     leader.check().unwrap();

@@ -4,10 +4,8 @@
 //! test reproduces that without the bug, by choosing the sequence numbers so that the older record is behind the
 //! newer one.
 
-use crate::common::{ROOT, connect, elector, next, next_leader, single, within};
+use crate::common::{ROOT, connect, elector, next, next_leader, proxied, single, within};
 use election_core::LeaderEvent;
-use testkit::need::{self, Tool};
-use testkit::proxy::Proxy;
 
 fn path(id: &str, sequence: u32) -> String {
     format!("{ROOT}/relapse/_c_c8f31b9b-9c6d-4d0f-8d55-0e5d1c6f3a11-{id}-latch-{sequence:010}")
@@ -15,19 +13,15 @@ fn path(id: &str, sequence: u32) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = single().await;
+    let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let older = path("older", 2);
     let newer = path("newer", 1);
     let newest = path("newest", 3);
     admin.create(&older, b"").await.unwrap();
     admin.create(&newer, b"").await.unwrap();
-    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
     // The session must outlast the test: on a new session the observer would forget the highest token.
-    let coordinator = connect(&proxy.endpoint(), 20_000).await;
+    let (proxy, coordinator) = proxied(&zk, 20_000).await;
     let mut events = elector(&coordinator, "relapse").observe();
     let seen = next_leader(&mut events).await;
     assert_eq!(seen.id, "newer");

@@ -5,21 +5,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use crate::common::{campaign, connect, elector, successor, within};
+use crate::common::{campaign, connect, elector, start_with, successor, within};
 use election_core::{Elector, LeadershipHandle, Loss};
 use testkit::need::{self, Tool};
 use testkit::ports::Port;
 use testkit::proxy::Proxy;
-use testkit::zk::{Zk, ZkOptions};
+use testkit::zk::ZkOptions;
 use testkit::{Launch, Node, READY_WITHIN, WorkDir, until};
 use tokio::time::Instant;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_time() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().fast().nodes(3)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().fast().nodes(3)).await else { return };
     let coordinator = connect(&zk.authority(), 2000).await;
     let leader = campaign(&elector(&coordinator, "death"), "a").await;
     let dead = zk.leader().await.unwrap();
@@ -42,10 +39,7 @@ async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_tim
 /// The ensemble's leader pauses for longer than the session timeout, so its clients' sessions expire when it resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_ensemble_leader_never_makes_two_leaders() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().fast().nodes(3)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().fast().nodes(3)).await else { return };
     let coordinator = connect(&zk.authority(), 600).await;
     let other = connect(&zk.authority(), 600).await;
     let won = Arc::new(AtomicUsize::new(0));
@@ -76,7 +70,7 @@ async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
             loop {
                 if let Ok(leadership) = elector.campaign(crate::common::candidate("x")).await {
                     let _ = sender.send((i, leadership.handle()));
-                    leadership.lost().await;
+                    leadership.ended().await;
                 }
             }
         });
@@ -240,10 +234,7 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
 /// Fails on ZooKeeper 3.9.3 (ZOOKEEPER-4925): a server does not pass on the transactions that it got while it caught up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_save_reaches_a_server_through_another_that_had_missed_it_too() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
-    let zk = Zk::start(ZkOptions::new().nodes(5)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().nodes(5)).await else { return };
     let lead = async |server: usize, election| {
         let coordinator = connect(&zk.endpoints()[server], 40_000).await;
         campaign(&elector(&coordinator, election), "a").await

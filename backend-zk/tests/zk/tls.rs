@@ -1,14 +1,12 @@
 //! TLS.
 
 use std::fs;
-use std::sync::Arc;
 
-use crate::common::{campaign, elector, open, records, try_open, within};
-use crate::ensemble_identity::assert_names_both;
+use crate::common::{assert_error, campaign, elector, open, records, start_with, try_open, within};
+use crate::ensemble_identity::assert_url_rejected;
 use crate::observer_errors::end;
-use election_core::{Credential, Kind, Result, TlsOptions};
-use election_zk::{Config, ZkCoordinator};
-use testkit::need::{self, Tool};
+use election_core::{Coordinator, Credential, ErrorKind, Result, TlsOptions};
+use election_zk::Config;
 use testkit::tls::Certificates;
 use testkit::zk::{Zk, ZkOptions};
 use zookeeper_client::Client;
@@ -23,49 +21,29 @@ fn url(servers: &str, authority: &Certificates, own: &Certificates) -> String {
     )
 }
 
-async fn connect(zks: &[&Zk], authority: &Certificates, own: &Certificates) -> Result<Arc<ZkCoordinator>> {
-    let servers: Vec<_> = zks.iter().flat_map(|zk| zk.secure_endpoints()).collect();
-    try_open(&url(&servers.join(","), authority, own)).await
+async fn connect(zk: &Zk, authority: &Certificates, own: &Certificates) -> Result<Coordinator> {
+    try_open(&url(&zk.secure_endpoints()[0], authority, own)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_with_tls_must_be_one_ensemble_too() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     let certificates = Certificates::new("worker").unwrap();
-    let start = || Zk::start(ZkOptions::new().tls(&certificates));
-    let one = start().await.unwrap();
-    let other = start().await.unwrap();
-    let coordinator = connect(&[&one], &certificates, &certificates).await.unwrap();
+    let Some(one) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
+    let other = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
+    let coordinator = connect(&one, &certificates, &certificates).await.unwrap();
     campaign(&elector(&coordinator, "tls"), "a").await.check().unwrap();
-    let error = within("the refusal", async {
-        loop {
-            match connect(&[&one, &other], &certificates, &certificates).await {
-                Err(error) => return error,
-                // On a busy machine a server may respond too late for the first check.
-                Ok(_) => println!("again"),
-            }
-        }
-    })
-    .await;
-    assert_eq!(error.kind(), Kind::InvalidConfig, "{error}");
-    assert_names_both(
-        &error,
-        [&one, &other].map(|zk| zk.secure_endpoints().remove(0)).each_ref().map(String::as_str),
-    );
+    let [a, b] = [&one, &other].map(|zk| zk.secure_endpoints().remove(0));
+    let both = url(&format!("{a},{b}"), &certificates, &certificates);
+    assert_url_rejected(&both, [a.as_str(), b.as_str()]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observation_ends_when_the_certificate_of_the_applications_client_is_rejected() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     let certificates = Certificates::new("worker").unwrap();
-    let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
     let untrusted = Certificates::new("stranger").unwrap();
     // This installs the provider, which the callback needs too.
-    connect(&[&zk], &certificates, &certificates).await.unwrap();
+    connect(&zk, &certificates, &certificates).await.unwrap();
     let [authority, certificate, key] =
         [certificates.authority(), untrusted.client_certificate(), untrusted.client_key()]
             .map(|file| fs::read_to_string(file).unwrap());
@@ -77,7 +55,7 @@ async fn an_observation_ends_when_the_certificate_of_the_applications_client_is_
         let connector = Client::connector().with_tls(tls).with_session_timeout(ttl).with_fail_eagerly();
         async move { connector.secure_connect(&servers).await }
     });
-    let coordinator = ZkCoordinator::connect(config).await.unwrap();
+    let coordinator = Coordinator::connect(config).await.unwrap();
     let error = end(&mut elector(&coordinator, "refused").observe()).await;
     assert!(
         error.is_retryable() && error.to_string().contains("certificates that have not expired"),
@@ -87,18 +65,15 @@ async fn an_observation_ends_when_the_certificate_of_the_applications_client_is_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_says_why_the_handshake_fails() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     let certificates = Certificates::new("worker").unwrap();
-    let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
     let other = Certificates::new("stranger").unwrap();
     for (authority, own, says) in
         [(&other, &certificates, "invalid peer certificate"), (&certificates, &other, "alert")]
     {
         let error = within("the refusal", async {
             loop {
-                match connect(&[&zk], authority, own).await {
+                match connect(&zk, authority, own).await {
                     Err(error) => return error,
                     // On a busy machine the diagnosis may time out.
                     Ok(coordinator) => assert_eq!(coordinator.session_id(), None),
@@ -106,26 +81,22 @@ async fn connect_says_why_the_handshake_fails() {
             }
         })
         .await;
-        assert_eq!(error.kind(), Kind::PermissionDenied, "{error}");
-        assert!(error.to_string().contains(says), "{error}");
+        assert_error(&error, ErrorKind::PermissionDenied, says);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_reconnect_within_a_session_uses_the_new_certificates() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     let old = Certificates::new("worker").unwrap();
     let new = Certificates::new("worker").unwrap();
-    let zk = Zk::start(ZkOptions::new().tls(&old)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().tls(&old)).await else { return };
     let mut config: Config = url(&zk.secure_endpoints()[0], &old, &old).parse().unwrap();
     // One from each kind of source.
     let key = old.client_key();
     let key = Credential::callback(move || std::future::ready(fs::read(&key)));
     let tls = TlsOptions::new(Credential::new(fs::read(old.authority()).unwrap()));
     config.tls = Some(tls.with_identity(Credential::file(old.client_certificate()), key));
-    let coordinator = ZkCoordinator::connect(config).await.unwrap();
+    let coordinator = Coordinator::connect(config).await.unwrap();
     let leader = campaign(&elector(&coordinator, "before"), "a").await;
 
     // From now on the server does not accept the old certificate.
@@ -140,18 +111,16 @@ async fn a_reconnect_within_a_session_uses_the_new_certificates() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revoker_uses_tls_and_the_password() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     let certificates = Certificates::new("worker").unwrap();
-    let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
     let url = url(&format!("bob:secret@{}", zk.secure_endpoints()[0]), &certificates, &certificates)
         + "&timeout=20s";
     let coordinator = open(&url).await;
     let _leader = campaign(&elector(&coordinator, "ended"), "a").await;
     let admin = zk.admin_as("bob", "secret").await.unwrap();
     let session = records(&admin, "ended", 1).await[0].session;
-    ZkCoordinator::revoker(url.parse().unwrap()).await.unwrap().end(&session.to_string()).await.unwrap();
+    let revoker = election_core::backend::Revoker::new(url.parse::<Config>().unwrap()).await.unwrap();
+    revoker.end(&session.to_string()).await.unwrap();
     records(&admin, "ended", 0).await;
 }
 
@@ -159,11 +128,8 @@ async fn a_revoker_uses_tls_and_the_password() {
 /// library then reports that there is no server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_connect_with_a_password_opens_a_session() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     let certificates = Certificates::new("worker").unwrap();
-    let zk = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
+    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
     // The plain port, which spares a hundred TLS handshakes.
     let url = format!("zk://bob:secret@{}?ttl=40s&timeout=20s", zk.authority());
     for _ in 0..100 {

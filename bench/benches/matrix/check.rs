@@ -1,6 +1,6 @@
 //! `Leadership::check()`, which a leader calls before every action. Its baseline is one clock read.
 
-use std::{hint::black_box, sync::Arc, time::Duration};
+use std::{hint::black_box, time::Duration};
 
 use anyhow::Result;
 use bench::clock;
@@ -33,7 +33,7 @@ pub(crate) fn check(suite: &mut Suite) {
     }
 }
 
-async fn lead(environment: &Environment) -> Result<(Leadership, Arc<dyn Coordinator>)> {
+async fn lead(environment: &Environment) -> Result<(Leadership, Coordinator)> {
     let local = environment.local().await?;
     Ok((local.elector("check")?.campaign(Candidate::new("bench")?).await?, local))
 }

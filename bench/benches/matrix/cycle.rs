@@ -50,7 +50,7 @@ pub(crate) fn cycle(suite: &mut Suite) {
             }
             let own = async || environment.get().await?.local().await;
             suite.measure(&figure, own, async |session, iters| {
-                campaign_and_resign(&**session, candidates, iters).await
+                campaign_and_resign(session, candidates, iters).await
             });
             if setting.is_embedded() && [1, 64].contains(&candidates) {
                 let figure = Figure { case: format!("{candidates} in a client"), ..figure };
@@ -60,7 +60,7 @@ pub(crate) fn cycle(suite: &mut Suite) {
                     environment.remote().await
                 };
                 suite.measure(&figure, of_client, async |session, iters| {
-                    campaign_and_resign(&**session, candidates, iters).await
+                    campaign_and_resign(session, candidates, iters).await
                 });
             }
         }

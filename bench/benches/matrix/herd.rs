@@ -46,6 +46,6 @@ async fn gather(environment: &Environment, queue: usize) -> Result<Pair> {
         sleep(Duration::from_millis(1)).await;
         herd.queue_again();
     }
-    wait_for_queue(&*local, &election, queue + 1).await?;
+    wait_for_queue(&local, &election, queue + 1).await?;
     Ok(herd)
 }

@@ -114,6 +114,6 @@ async fn with_library(environment: &Environment) -> Result<Vec<Subject>> {
 /// Waits until the election has `count` candidates. Its session is closed, so that it adds nothing to a member's work.
 async fn queued(environment: &Environment, election: &str, count: usize) -> Result<()> {
     let coordinator = election::connect(&environment.url()?).await?;
-    bench::handover::wait_for_queue(&*coordinator, election, count).await?;
+    bench::handover::wait_for_queue(&coordinator, election, count).await?;
     coordinator.close().await.context("closing the session that looked")
 }

@@ -54,7 +54,7 @@ struct Observers {
     count: usize,
     seen: UnboundedReceiver<Seen>,
     /// The session that observes.
-    _coordinator: Arc<dyn Coordinator>,
+    _coordinator: Coordinator,
     _observers: JoinSet<Result<()>>,
 }
 

@@ -1,6 +1,6 @@
 //! The time without a leader when the leadership is transferred to the last of five candidates, beside a plain handover.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bench::{
@@ -9,7 +9,7 @@ use bench::{
     handover::Pair,
     suite::{Figure, Suite},
 };
-use election::{Candidate, Coordinator, ElectorExt, LeadershipHandle};
+use election::{Candidate, Coordinator, LeadershipHandle, WorkerBuilder};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 const CANDIDATES: usize = 5;
@@ -45,9 +45,9 @@ pub(crate) fn transfer(suite: &mut Suite) {
     }
 }
 
-/// Workers in `lead_until`, each on its own session, whose work stops at once.
+/// Workers, each on its own session, whose work stops at once.
 struct Workers {
-    operator: Arc<dyn Coordinator>,
+    operator: Coordinator,
     /// When any work started or stopped, in turn.
     times: mpsc::UnboundedReceiver<u64>,
     _tasks: JoinSet<election::Result<()>>,
@@ -67,11 +67,11 @@ impl Workers {
                 let sender = sender.clone();
                 async move {
                     sender.send(clock::now_ns())?;
-                    leadership.lost().await;
+                    leadership.cancelled().await;
                     sender.send(clock::now_ns())
                 }
             };
-            tasks.spawn(async move { elector.lead_until(pending::<()>(), candidate, work).await });
+            tasks.spawn(async move { WorkerBuilder::new(elector).candidate(candidate).run(work).await });
         }
         times.recv().await.context("no worker has started")?;
         Ok(Self { operator, times, _tasks: tasks })

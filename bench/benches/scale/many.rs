@@ -44,7 +44,7 @@ pub(crate) fn many(suite: &mut Suite) {
 /// A process with one session.
 struct Elections {
     electors: Vec<Arc<dyn Elector>>,
-    _coordinator: Arc<dyn Coordinator>,
+    _coordinator: Coordinator,
 }
 
 impl Elections {

@@ -3,7 +3,7 @@
 //! It has 1,000 shards and 10 members; on Kubernetes and S3, 64 and 4. `BENCH_SHARDS=10000,50` measures another size instead.
 //! Each member has a session of its own. All are in this process, and so share the library's thread, except one that crashes.
 
-use std::{env, fmt, future::pending, process::Command, rc::Rc, sync::Arc, time::Duration};
+use std::{env, future::pending, process::Command, rc::Rc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use bench::{
@@ -15,7 +15,7 @@ use bench::{
     handover::{Handover, Pair, wait_for_queue},
     suite::{Figure, Held, LazyEnvironment, Suite},
 };
-use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle, shards::ShardGroup};
+use election::{Candidate, Coordinator, LeadershipHandle, shards::ShardGroup};
 use futures::future::try_join_all;
 use testkit::{Backend, READY_WITHIN, Tuning, until};
 use tokio::{
@@ -29,10 +29,10 @@ pub(crate) const MEMBER: &str = "--member";
 
 pub(crate) async fn be_member(url: &str, name: &str) -> Result<()> {
     bind_to_parent();
-    let group = election::connect(url).await?.find_shard_group(name).await?.context("there is no group")?;
+    let group = ShardGroup::find(&election::connect(url).await?, name).await?.context("there is no group")?;
     let group = group.with_settling_time(Duration::ZERO);
     let work = |_, _| pending::<election::Result<()>>();
-    Ok(group.lead_until(pending::<()>(), Candidate::new("victim")?, work).await?)
+    Ok(group.candidate(Candidate::new("victim")?).spawn(work)?.join().await?)
 }
 
 pub(crate) fn shards(suite: &mut Suite, given: Option<Size>) {
@@ -91,7 +91,8 @@ fn crashes(suite: &mut Suite, setting: Setting, size: Size) {
     suite.measure_each(&figure, start, async |group| group.crash(environment.get().await?).await);
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, derive_more::Display)]
+#[display("{shards} on {members}")]
 pub(crate) struct Size {
     shards: u32,
     /// Including the one that joins or crashes.
@@ -117,12 +118,6 @@ impl Size {
     fn figure(self, setting: Setting, event: &str) -> Figure {
         let figure = Figure::new(setting, format!("{event}{}, {self}", self.label));
         Figure { elements: self.moved().into(), is_slow: setting.polls(), ..figure }
-    }
-}
-
-impl fmt::Display for Size {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} on {}", self.shards, self.members)
     }
 }
 
@@ -154,7 +149,7 @@ fn first_to_last(handovers: &[Handover]) -> u64 {
 
 /// Plain elections between two sessions.
 struct Pairs {
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     names: Vec<String>,
     pairs: Vec<Pair>,
 }
@@ -179,9 +174,7 @@ impl Pairs {
     }
 
     async fn queued(&self) -> Result<()> {
-        try_join_all(self.names.iter().map(|name| wait_for_queue(&*self.coordinator, name, 2)))
-            .await
-            .map(drop)
+        try_join_all(self.names.iter().map(|name| wait_for_queue(&self.coordinator, name, 2))).await.map(drop)
     }
 }
 
@@ -255,7 +248,7 @@ impl Group {
             let elector = coordinator.elector("first")?;
             let cycle = async || elector.campaign(Candidate::new("bench")?).await?.resign().await;
             until("a first leadership", READY_WITHIN, || async { Ok(cycle().await.ok()) }).await?;
-            handles.push(coordinator.shard_group(&name, size.shards)?);
+            handles.push(ShardGroup::new(&coordinator, &name, size.shards)?);
         }
         let shares = vec![0; handles.len()];
         let owners = Owners { shares, stopped: vec![0; size.shards as usize], ..Owners::default() };
@@ -273,7 +266,7 @@ impl Group {
         self.handles.len() - 1
     }
 
-    fn member<S: Future + Send>(
+    fn member<S: Future + Send + 'static>(
         &self,
         member: usize,
         settling_time: Duration,
@@ -284,12 +277,19 @@ impl Group {
         let work = move |shard: u32, leadership: LeadershipHandle| {
             let working = Working::start(owners.clone(), member, shard as usize);
             async move {
-                leadership.lost().await;
+                leadership.cancelled().await;
                 drop(working);
                 anyhow::Ok(())
             }
         };
-        async move { group.lead_until(shutdown, Candidate::new(format!("member-{member}"))?, work).await }
+        async move {
+            group
+                .candidate(Candidate::new(format!("member-{member}"))?)
+                .stop_on(shutdown)
+                .spawn(work)?
+                .join()
+                .await
+        }
     }
 
     /// Waits until this process works on at least `shards` shards, and its members have their shares of a group of `members`.

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use anyhow::Result;
-use election::{Candidate, Coordinator, Elector, Kind, Leadership, LeadershipHandle, Loss};
+use election::{Candidate, Coordinator, Elector, ErrorKind, Leadership, LeadershipHandle, Loss};
 use election_core::Backoff;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinHandle;
@@ -44,7 +44,7 @@ pub(super) async fn run(args: &Args, mut input: Input, output: &Output) -> Resul
         campaign.abort();
     }
     if let Some(connected) = controller.connected.take() {
-        close(&*connected.coordinator).await;
+        close(&connected.coordinator).await;
     }
     done
 }
@@ -61,7 +61,7 @@ impl State {
     /// Waits until the leadership is lost; forever if there is none.
     async fn lost(&self) -> Loss {
         match self {
-            Self::Leading(leadership) => leadership.lost().await,
+            Self::Leading(leadership) => leadership.cancelled().await,
             _ => std::future::pending().await,
         }
     }
@@ -75,7 +75,7 @@ enum Completion {
 }
 
 struct Connected {
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     elector: Arc<dyn Elector>,
 }
 
@@ -109,7 +109,7 @@ impl Controller {
         (controller, receiver)
     }
 
-    fn connected(&mut self, coordinator: Arc<dyn Coordinator>) -> Result<()> {
+    fn connected(&mut self, coordinator: Coordinator) -> Result<()> {
         let elector = coordinator.elector(&self.args.election)?;
         self.output.emit(&Event::Ready { id: Some(&self.args.id), t: Some(clock::now_ns()) });
         self.observers = Observers::start(&elector, self.args.observers.unwrap_or(0), false, &self.output);
@@ -144,7 +144,7 @@ impl Controller {
                 let output = self.output.clone();
                 tokio::spawn(async move {
                     let done =
-                        cycle::cycle(&*coordinator, &election, candidates, measure, warmup, &output).await;
+                        cycle::cycle(&coordinator, &election, candidates, measure, warmup, &output).await;
                     done.unwrap_or_else(|error| output.error(format!("{error:#}")));
                 });
             }
@@ -185,7 +185,7 @@ impl Controller {
             Completion::Resigned { outcome, t0, t } => {
                 let (id, state) = (&self.args.id, std::mem::replace(&mut self.state, State::Idle));
                 match (outcome, state) {
-                    (Err(error), State::Resigning(ended)) if error.kind() == Kind::NotLeader => {
+                    (Err(error), State::Resigning(ended)) if error.kind() == ErrorKind::NotLeader => {
                         let loss = match ended.check() {
                             // The leadership was still valid when we resigned, yet its record was gone: another client
                             // had deleted it, and we had not noticed.

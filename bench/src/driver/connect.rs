@@ -1,7 +1,6 @@
 //! Builds a coordinator from the command line.
 
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -20,7 +19,7 @@ const CONNECT_WITHIN: Duration = Duration::from_secs(60);
 const FAST_PROFILE_TTL: Duration = Duration::from_millis(600);
 
 /// Connects, retrying transient errors.
-pub(super) async fn connect(args: &Args) -> Result<Arc<dyn Coordinator>> {
+pub(super) async fn connect(args: &Args) -> Result<Coordinator> {
     if args.backend == Backend::Memory {
         return Ok(election::memory::Service::default().connect());
     }

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use election::{Candidate, Coordinator, Elector, Kind};
+use election::{Candidate, Coordinator, Elector, ErrorKind};
 use futures::future::try_join_all;
 
 use super::args::{Args, seconds};
 use super::event::{Event, Measured, Output};
 use crate::clock;
 
-pub(super) async fn run(coordinator: &dyn Coordinator, args: &Args, output: &Output) -> Result<()> {
+pub(super) async fn run(coordinator: &Coordinator, args: &Args, output: &Output) -> Result<()> {
     let measure = seconds("--seconds", args.seconds)?;
     let warmup = seconds("--warmup", args.warmup)?;
     cycle(coordinator, &args.election, args.candidates, measure, warmup, output).await
@@ -19,7 +19,7 @@ pub(super) async fn run(coordinator: &dyn Coordinator, args: &Args, output: &Out
 
 /// Runs candidate i in the election `NAME-i`, and emits their measurements.
 pub(super) async fn cycle(
-    coordinator: &dyn Coordinator,
+    coordinator: &Coordinator,
     election: &str,
     candidates: usize,
     measure: Duration,
@@ -80,7 +80,7 @@ async fn candidate(i: usize, elector: Arc<dyn Elector>, window: Window) -> elect
             Err(error) if clock::now_ns() > window.to => {
                 return if error.is_retryable() { Ok(samples) } else { Err(error) };
             }
-            Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => {
+            Err(error) if error.is_retryable() || error.kind() == ErrorKind::NotLeader => {
                 eprintln!("driver: {error}; cycling on");
                 continue;
             }

@@ -24,7 +24,7 @@ struct Turn {
 }
 
 pub(super) async fn run(
-    coordinator: &dyn Coordinator,
+    coordinator: &Coordinator,
     args: &Args,
     mut input: Input,
     output: &Output,
@@ -74,7 +74,7 @@ async fn candidate(
 ///
 /// Nothing signals that a campaign has joined the queue. So this wins another election on the same session, with a
 /// campaign that starts after theirs, then waits long enough for any join that it overtook to be written.
-async fn queued(coordinator: &dyn Coordinator, args: &Args) -> Result<()> {
+async fn queued(coordinator: &Coordinator, args: &Args) -> Result<()> {
     tokio::task::yield_now().await;
     let probe = coordinator.elector(&format!("{}-probe", args.election))?;
     probe.campaign(Candidate::new("probe")?).await?.resign().await?;

@@ -12,7 +12,7 @@ use crate::environment::CONCURRENCY;
 
 /// Runs the verb until a line comes or the input ends.
 pub(super) async fn run(
-    coordinator: &dyn Coordinator,
+    coordinator: &Coordinator,
     args: &Args,
     mut input: Input,
     output: &Output,
@@ -28,7 +28,7 @@ pub(super) async fn run(
     // All share one session, so watching one is enough. A watcher for each would distort the memory measurement.
     let lost = async {
         match held.first() {
-            Some(first) => first.lost().await,
+            Some(first) => first.cancelled().await,
             None => std::future::pending().await,
         }
     };

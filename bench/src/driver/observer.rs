@@ -16,7 +16,7 @@ use crate::clock;
 
 /// Runs the verb until the input ends.
 pub(super) async fn run(
-    coordinator: &dyn Coordinator,
+    coordinator: &Coordinator,
     args: &Args,
     mut input: Input,
     output: &Output,

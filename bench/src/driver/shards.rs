@@ -1,9 +1,8 @@
 //! The verb `shards`: one member of a shard group, with the library's default settings. Its value is its id.
 
-use std::sync::Arc;
-
 use anyhow::{Context, Result};
-use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle, Loss};
+use election::shards::ShardGroup;
+use election::{Candidate, Coordinator, LeadershipHandle, Loss};
 
 use super::args::Args;
 use super::event::{Event, Output};
@@ -12,13 +11,13 @@ use crate::clock;
 
 /// Runs the verb until `quit` or the end of the input, and then hands over its shards.
 pub(super) async fn run(
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     args: &Args,
     mut input: Input,
     output: &Output,
 ) -> Result<()> {
     let shards = args.elections.try_into().context("--elections is too large")?;
-    let group = coordinator.shard_group(&args.election, shards)?;
+    let group = ShardGroup::new(&coordinator, &args.election, shards)?;
     let candidate = Candidate::new(&args.id)?.with_value(args.id.clone())?;
     output.emit(&Event::Ready { id: Some(&args.id), t: Some(clock::now_ns()) });
     let quit = async {
@@ -30,7 +29,12 @@ pub(super) async fn run(
     };
     let (id, output) = (args.id.clone(), output.clone());
     let work = move |shard, leadership| own(id.clone(), shard, leadership, output.clone());
-    Ok(group.lead_until(quit, candidate, work).await?)
+    let worker = group.candidate(candidate).spawn(work)?;
+    tokio::select! {
+        _ = quit => {}
+        () = worker.stopping() => {}
+    }
+    Ok(worker.shutdown().await?)
 }
 
 async fn own(id: String, shard: u32, leadership: LeadershipHandle, output: Output) -> Result<()> {
@@ -39,7 +43,7 @@ async fn own(id: String, shard: u32, leadership: LeadershipHandle, output: Outpu
     let token = leadership.check()?.get();
     output.emit(&Event::Leader { id: &id, val: &id, t, token, shard: Some(shard) });
     let owned = Owned { id, shard, leadership, output };
-    owned.leadership.lost().await;
+    owned.leadership.cancelled().await;
     Ok(())
 }
 

@@ -1,6 +1,6 @@
 //! [`External`]: a cluster that the user runs, and that the benchmarks share with real applications.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{collections::HashMap, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
@@ -17,7 +17,7 @@ const MAX_TTL: Duration = Duration::from_secs(30);
 pub(super) struct External {
     pub(super) backend: Backend,
     pub(super) url: String,
-    pub(super) coordinator: Arc<dyn Coordinator>,
+    pub(super) coordinator: Coordinator,
     /// Keeps a second benchmark run out of the same elections.
     pub(super) lock: Leadership,
 }

@@ -73,7 +73,7 @@ impl Group {
     }
 
     /// Starts the group with its first member in this process, and makes that member the Raft leader.
-    pub(super) async fn embed(&self, driver: &Path) -> Result<Arc<dyn Coordinator>> {
+    pub(super) async fn embed(&self, driver: &Path) -> Result<Coordinator> {
         fsync_counter::install();
         for i in 1..self.ports.len() {
             self.start_member(driver, i).await?;

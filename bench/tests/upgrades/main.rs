@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use bench::clock;
 use bench::driver_process::Driver;
 use bench::environment::{Environment, Setting, is_available};
-use election_core::{Candidate, Coordinator, Kind};
+use election_core::{Candidate, Coordinator, ErrorKind};
 use futures::FutureExt;
 use serde_json::Value;
 use testkit::{Backend, until, within};
@@ -138,7 +138,7 @@ async fn contend(environment: &Environment, [earlier, present]: [&Path; 2]) -> R
 }
 
 /// Saves a checkpoint with the present build.
-async fn save(client: &dyn Coordinator) -> Result<()> {
+async fn save(client: &Coordinator) -> Result<()> {
     let attempt = async || {
         let leadership = client.elector(SAVING)?.campaign(Candidate::new("c")?.with_priority(1)).await?;
         leadership.save_checkpoint(SAVED).await
@@ -146,7 +146,7 @@ async fn save(client: &dyn Coordinator) -> Result<()> {
     until("a save", TTL * 10, || async {
         match attempt().await {
             Ok(()) => Ok(Some(())),
-            Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => Ok(None),
+            Err(error) if error.is_retryable() || error.kind() == ErrorKind::NotLeader => Ok(None),
             Err(error) => Err(anyhow::Error::from(error)),
         }
     })
@@ -157,7 +157,7 @@ async fn save(client: &dyn Coordinator) -> Result<()> {
 /// was killed.
 async fn keep_a_checkpoint(environment: &Environment, earlier: &Path) -> Result<()> {
     let client = environment.remote().await?;
-    save(&*client).await?;
+    save(&client).await?;
     for is_killed in [false, true] {
         let mut between = Build::start(environment, earlier, SAVING, "between").await?;
         between.campaign().await?;
@@ -216,7 +216,7 @@ async fn upgrade_a_group_of(backend: Backend) -> Result<()> {
     leader.campaign().await?;
     leader.leads(&mut next, 0, &mut last).await?;
     let client = environment.remote().await?;
-    save(&*client).await?;
+    save(&client).await?;
     for i in 0..members.len() {
         next.campaign().await?;
         members.remove(i).end().await?;

@@ -57,7 +57,7 @@ pub(super) async fn save(leadership: &LeadershipHandle, jobs: &Jobs) -> election
 /// A host starts a job when it sees it in the leader's value. That can be shortly before the leader's save, or long after
 /// another leader's if the host was cut off. In the second case the host soon sees the new leader, and stops the job.
 pub(super) async fn wait_for(
-    coordinator: &dyn Coordinator,
+    coordinator: &Coordinator,
     hosts: &ElectionName,
     name: &str,
     schedule: &str,

@@ -115,7 +115,7 @@ impl Daemon<'_> {
         let Self { source, session, .. } = *self;
         let (own, (hosts, mut changes)) = (self.own.subscribe(), watch::channel(Hosts::default()));
         let member = async {
-            let coordinator = &**session.connect(&source.hosts).await?;
+            let coordinator = session.connect().await?;
             Member { coordinator, election: &source.hosts, candidate: &session.candidate }
                 .run(own, &hosts)
                 .await
@@ -280,16 +280,16 @@ async fn run_ticks(
     let (supervisor, attempts) = mpsc::unbounded_channel();
     let schedule = async {
         let supervisor = supervisor;
-        let coordinator = session.connect(&line.job.program.election).await?;
+        let coordinator = session.connect().await?;
         let shared =
             (coordinator.clone(), hosts.clone(), line.name().to_owned(), line.job.schedule.to_string());
         let cutover = move || {
             let (coordinator, hosts, name, schedule) = shared.clone();
-            async move { cutovers::wait_for(&*coordinator, &hosts, &name, &schedule).await }
+            async move { cutovers::wait_for(&coordinator, &hosts, &name, &schedule).await }
         };
-        let job = line.job.scheduler(&**coordinator)?.with_cutover(cutover).leave_between_ticks();
+        let job = line.job.scheduler(coordinator)?.with_cutover(cutover).leave_between_ticks();
         let work = |run| Attempt::hand_over(run, &supervisor);
-        job.lead_until(supervisor.closed(), session.candidate.clone(), work).await
+        job.candidate(session.candidate.clone()).stop_on(Attempt::refused(&supervisor)).run(work).await
     };
     let supervise = async {
         let mut attempts = attempts;

@@ -11,7 +11,11 @@ use std::{
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::{Parser, error::ErrorKind};
-use election::{ElectionName, schedule::Schedule};
+use election::{
+    ElectionName,
+    schedule::{NeverFires, Schedule},
+};
+use election_core::backend::ErrorExt;
 use jiff::{
     Timestamp,
     tz::{Offset, TimeZone},
@@ -158,10 +162,9 @@ impl Source {
         for line in text.split_inclusive(|byte| *byte == b'\n').chain([&b""[..]]) {
             reader.number += 1;
             if let Err(error) = reader.line(line) {
-                let error = error.downcast::<election::Error>().map_or_else(
-                    |error| error.to_string(),
-                    |error| error.reason().replace("six with the second first, ", ""),
-                );
+                let error = error
+                    .downcast::<election::Error>()
+                    .map_or_else(|error| error.to_string(), |error| error.reason());
                 reader.errors.push((reader.number, error));
             }
         }
@@ -284,7 +287,7 @@ impl Reader<'_> {
             None => Schedule::cron(expression, &self.time_zone()?),
         };
         // Under cron, 31 February is a way to switch a line off.
-        if schedule.as_ref().is_err_and(|error| error.reason().contains("never fires")) {
+        if schedule.as_ref().is_err_and(|error| error.downcast_ref::<NeverFires>().is_some()) {
             self.warn("the schedule never fires, so the line counts as removed");
             return Ok(());
         }

@@ -15,10 +15,13 @@ use std::{
 
 use anyhow::{Context, Result};
 use election::{
-    Candidate, Coordinator, ElectionName, ElectorExt, Kind, LeadershipHandle,
+    Candidate, Coordinator, ElectionName, ElectorExt, ErrorKind, LeadershipHandle,
     schedule::{self, State, Tick, WallClock},
 };
-use election_core::{Backoff, backend::log_due};
+use election_core::{
+    Backoff,
+    backend::{ErrorExt, log_due},
+};
 use futures::{FutureExt, StreamExt, TryFutureExt, stream};
 use serde_json::json;
 use tokio::{
@@ -110,7 +113,7 @@ fn contents(jobs: &Jobs) -> BTreeSet<(&str, &str, u16)> {
 
 /// This process in the election of the hosts.
 pub(super) struct Member<'a> {
-    pub(super) coordinator: &'a dyn Coordinator,
+    pub(super) coordinator: &'a Coordinator,
     pub(super) election: &'a ElectionName,
     pub(super) candidate: &'a Candidate,
 }
@@ -223,7 +226,7 @@ impl Member<'_> {
 /// Logs an error after which the request, or else the campaign, is repeated.
 fn unless_retryable<T>(result: election::Result<T>) -> election::Result<Option<T>> {
     match result {
-        Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => {
+        Err(error) if error.is_retryable() || error.kind() == ErrorKind::NotLeader => {
             if log_due(&error.reason()) {
                 tracing::warn!(%error, "a request of the crontab failed, retrying");
             }

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Result;
 use election::{Coordinator, ElectionName, schedule::report, shards::group_of};
-use election_core::backend::log_due;
+use election_core::backend::{ErrorExt, log_due};
 use futures::{
     StreamExt,
     future::{AbortHandle, abortable},
@@ -27,7 +27,7 @@ const REFRESHES_PER_SEARCH: u32 = 10;
 
 /// Keeps a tracker for each job, and for the hosts of each crontab, in `served`.
 pub(super) async fn follow(
-    coordinator: &Arc<dyn Coordinator>,
+    coordinator: &Coordinator,
     refresh: Duration,
     served: &watch::Sender<Vec<Arc<Tracker>>>,
 ) -> Result<Infallible> {
@@ -38,7 +38,7 @@ pub(super) async fn follow(
         }
     };
     let pauses = stream::iter([Duration::ZERO]).chain(stream::repeat(refresh * REFRESHES_PER_SEARCH));
-    let mut searches = pin!(pauses.then(sleep).then(|()| search(&**coordinator)));
+    let mut searches = pin!(pauses.then(sleep).then(|()| search(coordinator)));
     let mut tracked = BTreeMap::<ElectionName, (Arc<Tracker>, AbortHandle)>::new();
     let mut running = FuturesUnordered::new();
     loop {
@@ -73,7 +73,7 @@ pub(super) async fn follow(
     }
 }
 
-async fn search(coordinator: &dyn Coordinator) -> election::Result<BTreeSet<ElectionName>> {
+async fn search(coordinator: &Coordinator) -> election::Result<BTreeSet<ElectionName>> {
     let mut found = BTreeSet::new();
     for election in crontab_hosts::elections(coordinator).await? {
         if group_of(election.as_str()).is_none()

@@ -1,13 +1,16 @@
 //! [`Tracker`]: what `elect serve` knows of one election.
 
-use std::{collections::VecDeque, convert::Infallible, sync::Arc, time::Duration};
+use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
 use anyhow::{Context, Result};
-use election::{Candidate, Coordinator, ElectionName, ElectorExt, LeadershipHandle, clock, schedule::Counts};
+use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, clock, schedule::Counts};
 use election_core::backend::log_due;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::OptionFuture};
 use serde::Serialize;
-use tokio::{sync::watch, time::Instant};
+use tokio::{
+    sync::{oneshot, watch},
+    time::Instant,
+};
 
 use super::shutdown_or;
 use crate::{
@@ -135,7 +138,7 @@ impl Tracker {
     /// Follows the election and takes part in it, until `shutdown` or a failure of either.
     pub(super) async fn run(
         &self,
-        coordinator: &Arc<dyn Coordinator>,
+        coordinator: &Coordinator,
         refresh: Duration,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<()> {
@@ -155,7 +158,7 @@ impl Tracker {
         let stop = || shutdown_or(shutdown.clone(), &failed);
         let (read, campaign) = tokio::join!(
             self.follow(coordinator, refresh, stop()).inspect_err(fail),
-            self.take_part(&**coordinator, stop()).inspect_err(fail),
+            self.take_part(coordinator, stop()).inspect_err(fail),
         );
         read.and(campaign)
     }
@@ -163,7 +166,7 @@ impl Tracker {
     /// Watches the queue, and reads the ticks and the shares every `refresh`, until `stop`.
     async fn follow(
         &self,
-        coordinator: &Arc<dyn Coordinator>,
+        coordinator: &Coordinator,
         refresh: Duration,
         stop: impl Future<Output = ()>,
     ) -> Result<()> {
@@ -172,18 +175,18 @@ impl Tracker {
             // First, so that no list hides a failure of the campaign.
             biased;
             () = stop => Ok(()),
-            failed = self.watch_queue(&**coordinator) => failed.map(drop),
-            never = self.read_ticks(&**coordinator, refresh) => match never {},
+            failed = self.watch_queue(coordinator) => failed.map(drop),
+            never = self.read_ticks(coordinator, refresh) => match never {},
             never = self.follow_group(coordinator, refresh), if self.candidate.is_none() => match never {},
         }
     }
 
     /// Only lists are reported: they are linearizable, so they cannot overtake each other as a list and an event could.
     /// A new watch begins with a new list.
-    async fn watch_queue(&self, coordinator: &dyn Coordinator) -> Result<Infallible> {
+    async fn watch_queue(&self, coordinator: &Coordinator) -> Result<Infallible> {
         let mut states = state::follow(coordinator.elector(self.election())?);
         let watch = || coordinator.observe_candidates(self.election());
-        let confirm = || coordinator.live_candidates(self.election());
+        let confirm = || coordinator.live_candidates(self.election()).boxed();
         let mut lists = watch();
         let mut confirmation = None;
         // Set until the first list after a confirmation: an earlier one may have a leader that was then found dead.
@@ -239,7 +242,7 @@ impl Tracker {
     }
 
     /// A checkpoint cannot be watched. While it has no schedule, it is read ever more rarely, until the leader changes.
-    async fn read_ticks(&self, coordinator: &dyn Coordinator, refresh: Duration) -> Infallible {
+    async fn read_ticks(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
         let token = |known: &Known| known.read.state.leader().map(|leader| leader.token);
         let mut changes = self.known.subscribe();
         let mut pause = refresh;
@@ -264,7 +267,7 @@ impl Tracker {
 
     /// Looks for a shard group only while the election has no candidate and no job, so one in use costs no request. An
     /// outage or a pause makes the queue unknown, and so discards the shares too.
-    async fn follow_group(&self, coordinator: &Arc<dyn Coordinator>, refresh: Duration) -> Infallible {
+    async fn follow_group(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
         let mut changes = self.known.subscribe();
         loop {
             let is_unused = |known: &Known| known.read.is_empty() && known.ticks.is_none();
@@ -279,7 +282,7 @@ impl Tracker {
 
     /// The owners are listed: to watch them would take a watch for each shard. Unlike `read_ticks` this does not slow down
     /// while it finds nothing, because no change of this election announces a new group.
-    async fn read_shares(&self, coordinator: &Arc<dyn Coordinator>, refresh: Duration) -> Infallible {
+    async fn read_shares(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
         let read = async || {
             let group = find_group(coordinator, self.election()).await?;
             self.update(|known| known.is_group = group.is_some());
@@ -300,7 +303,7 @@ impl Tracker {
     /// Campaigns, if this process is a candidate. Returns after `shutdown`, when it has resigned.
     async fn take_part(
         &self,
-        coordinator: &dyn Coordinator,
+        coordinator: &Coordinator,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<()> {
         let stop = async {
@@ -311,15 +314,21 @@ impl Tracker {
             stop.await;
             return Ok(());
         };
-        let elector = coordinator.elector(self.election())?;
-        Ok(elector.lead_until(stop, candidate, |leadership| self.lead(leadership)).await?)
+        // The builder cannot take `stop` itself, which borrows.
+        let (running, stopped) = oneshot::channel::<()>();
+        let worker = coordinator.worker(self.election()).candidate(candidate).stop_on(stopped);
+        tokio::select! {
+            biased;
+            never = stop.map(|()| drop(running)).then(|()| std::future::pending()) => never,
+            ended = worker.run(|leadership| self.lead(leadership)) => Ok(ended?),
+        }
     }
 
     async fn lead(&self, leadership: LeadershipHandle) -> Result<(), Infallible> {
         self.update(|known| known.own = Some(leadership.clone()));
         // A loss drops this future.
         let _ended = OnDrop(|| self.update(|_| {}));
-        leadership.lost().await;
+        leadership.cancelled().await;
         if let Some(reason) = leadership.step_down_requested().now_or_never() {
             tracing::info!(event = "stopping", election = self.election(), %reason, "stepping down");
         }
@@ -498,7 +507,7 @@ mod tests {
         tracker.update(|known| known.promised_until = Some(until));
         let (elector, shutdown) =
             (service.connect().elector("e")?, tokio::time::sleep(Duration::from_secs(1)));
-        elector.lead_until(shutdown, Candidate::default(), |it| tracker.lead(it)).await?;
+        election::WorkerBuilder::new(elector).stop_on(shutdown).run(|it| tracker.lead(it)).await?;
         assert!(tokio::time::Instant::now() >= until);
         Ok(())
     }
@@ -506,7 +515,7 @@ mod tests {
     #[tokio::test]
     async fn a_read_ends_the_failure_of_an_observer_but_not_of_a_candidate() -> Result<()> {
         let service = Service::builder().build()?;
-        let coordinator: Arc<dyn Coordinator> = service.connect();
+        let coordinator: Coordinator = service.connect();
         for candidate in [None, Some(Candidate::new("own")?)] {
             let tracker = Tracker::new("e".parse()?, candidate, Duration::ZERO);
             tracker.update(|known| known.failed = true);

@@ -18,7 +18,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use election::{Checkpoint, Kind, MAX_CHECKPOINT_BYTES, Operation};
+use election::{Checkpoint, ErrorKind, MAX_CHECKPOINT_BYTES, error::Operation};
+use election_core::backend::ErrorExt;
 use serde::{Deserialize, Serialize};
 
 use super::duty::Duty;
@@ -130,7 +131,7 @@ pub(crate) fn ask(address: &str, request: &Request) -> Result<Reply> {
     let mut buffer = vec![0; LONGEST_DATAGRAM];
     let sent = socket.send(&[secret.as_bytes(), &serde_json::to_vec(request)?].concat());
     let length = sent.and_then(|_| socket.recv(&mut buffer)).map_err(|error| {
-        election::Error::new(Kind::Timeout, Operation::Checkpoint)
+        election::Error::new(ErrorKind::Timeout, Operation::Checkpoint)
             .with_message("the supervising `elect` does not answer: a save may or may not take effect")
             .with_source(error)
     })?;

@@ -12,7 +12,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use election::Revoker;
+use election::revoke::Revoker;
 use election_core::session_file::{self, Contents, Owner, ProcessId};
 use futures::future::join_all;
 use rustix::{

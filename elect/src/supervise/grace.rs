@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use election::{Timing, clock::Instant};
+use election::{clock::Instant, config::Timing};
 use election_core::backend::url;
 use serde::{Deserialize, Serialize};
 

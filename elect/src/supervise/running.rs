@@ -112,7 +112,7 @@ impl<'a> Running<'a> {
             // First, or one that COMMAND has handled could seem to have come after its end.
             signal = signals.next() => Event::Signal(signal),
             status = children.main_ended() => Event::WatchdogEnded(status),
-            loss = self.claim.lost(), if !self.is_replaced => {
+            loss = self.claim.ended(), if !self.is_replaced => {
                 if loss == Loss::Replaced { Event::ServiceReplaced } else { Event::OutOfTime }
             }
             () = until(kill_at) => Event::OutOfTime,

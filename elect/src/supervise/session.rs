@@ -4,14 +4,16 @@ use std::{
     cell::{Cell, OnceCell},
     future::pending,
     path::{self, PathBuf},
-    sync::Arc,
     time::Duration,
 };
 
 use anyhow::Result;
 use clap::Args;
-use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, clock::Instant};
-use election_core::backend::{ShutdownNotice, session_timing, url};
+use election::{Candidate, Coordinator, LeadershipHandle, clock::Instant};
+use election_core::{
+    backend::{ShutdownNotice, url},
+    recipe::profile,
+};
 use tokio::time::sleep;
 
 use super::{
@@ -84,7 +86,7 @@ pub(crate) struct Session<'a> {
     /// Whether the log has yet to say how long an outage a run survives.
     should_log_timing: Cell<bool>,
     grace: Option<Duration>,
-    connected: OnceCell<(Arc<dyn Coordinator>, ShutdownNotice)>,
+    connected: OnceCell<(Coordinator, ShutdownNotice)>,
 }
 
 impl<'a> Session<'a> {
@@ -120,18 +122,18 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Connects at the first call. `election` is any of those that it is for.
-    pub(crate) async fn connect(&self, election: &ElectionName) -> election::Result<&Arc<dyn Coordinator>> {
+    /// Connects at the first call.
+    pub(crate) async fn connect(&self) -> election::Result<&Coordinator> {
         if let Some((coordinator, _)) = self.connected.get() {
             return Ok(coordinator);
         }
         let coordinator = election::connect(&self.url).await?;
-        if let Some(timing) = session_timing(&*coordinator)
+        if let Some(timing) = coordinator.timing()
             && self.should_log_timing.take()
         {
             Grace::new(self.grace, &timing).log_survivable_outage(&timing, &self.url);
         }
-        let notice = coordinator.elector(election.as_str())?.status().shutdown_notice();
+        let notice = profile(&coordinator)?.shutdown_notice();
         Ok(&self.connected.get_or_init(|| (coordinator, notice)).0)
     }
 

@@ -45,11 +45,28 @@ enum Fault {
 
 use Fault::*;
 
+impl Machine {
+    /// Causes the faults in order. `command` is the pid of the process that acts as the leader.
+    fn inject(&self, faults: &[Fault], command: u32) -> Result<()> {
+        for fault in faults {
+            match fault {
+                CutOff => self.link.sever(),
+                KillCommand => send(command, Signal::KILL)?,
+                KillSupervisor => drop(self.supervisor.kill()?),
+                PauseCommand => send(command, Signal::STOP)?,
+                PauseSupervisor => self.supervisor.pause()?,
+                KillWatchdog => send(child_of(self.supervisor.id())?, Signal::KILL)?,
+                PauseWatchdog => send(child_of(self.supervisor.id())?, Signal::STOP)?,
+            }
+        }
+        Ok(())
+    }
+}
+
 // The commands never check, so only their death keeps them apart.
 on_backends!(commands_never_overlap);
 async fn commands_never_overlap(site: Site) -> Result<()> {
-    let election = site.election("e");
-    let start = |url: &str, id: &str| ticker(&site, url, &election, id);
+    let start = |url: &str, id: &str| ticker(&site, url, id);
     let mut machines = machines(&site, start).await?;
     let mut leader = ticking(&site, 0).await?;
     for faults in [
@@ -62,19 +79,7 @@ async fn commands_never_overlap(site: Site) -> Result<()> {
         &[CutOff, KillSupervisor],
     ] {
         let machine = machines.iter_mut().find(|machine| machine.id == leader.id).context("a machine")?;
-        let watchdog = child_of(machine.supervisor.id())?;
-        let command = child_of(watchdog)?;
-        for fault in faults {
-            match fault {
-                CutOff => machine.link.sever(),
-                KillCommand => send(command, Signal::KILL)?,
-                KillSupervisor => drop(machine.supervisor.kill()?),
-                PauseCommand => send(command, Signal::STOP)?,
-                PauseSupervisor => machine.supervisor.pause()?,
-                KillWatchdog => send(watchdog, Signal::KILL)?,
-                PauseWatchdog => send(watchdog, Signal::STOP)?,
-            }
-        }
+        machine.inject(faults, child_of(child_of(machine.supervisor.id())?)?)?;
         let next = ticking(&site, leader.token).await.with_context(|| format!("after {faults:?}"))?;
         ensure_dead_in_time(&site, &leader.pids).with_context(|| format!("two leaders after {faults:?}"))?;
         machine.link.heal().await?;
@@ -91,7 +96,7 @@ on_backends!(claims_of_services_never_overlap);
 async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
     let election = site.election("e");
     let file = |id: &str| format!("{id}.session");
-    let start = |url: &str, id: &str| service(&site, url, &election, id, &[ELECT, "revoke", &file(id), "--"]);
+    let start = |url: &str, id: &str| service(&site, url, id, &[ELECT, "revoke", &file(id), "--"]);
     let mut machines = machines(&site, start).await?;
     let (mut leader, mut killed) = (claiming(&site, 0).await?, Vec::new());
     for faults in [
@@ -104,20 +109,12 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
     ] {
         let machine = machines.iter_mut().find(|machine| machine.id == leader.id).context("a machine")?;
         // With a URL that is not cut off.
-        let copy = std::fs::read_to_string(site.folder.path().join(file(machine.id)))?;
+        let copy = std::fs::read_to_string(site.path(&file(machine.id)))?;
         let direct = copy.replace(&machine.link.endpoint(), &site.service.endpoints()[0]);
         let mut options = std::fs::File::options();
         let options = options.write(true).create(true).truncate(true).mode(0o600);
-        options.open(site.folder.path().join("copy"))?.write_all(direct.as_bytes())?;
-        for fault in faults {
-            match fault {
-                CutOff => machine.link.sever(),
-                KillCommand => send(leader.pids[0], Signal::KILL)?,
-                KillSupervisor => drop(machine.supervisor.kill()?),
-                PauseSupervisor => machine.supervisor.pause()?,
-                other => unreachable!("{other:?}"),
-            }
-        }
+        options.open(site.path("copy"))?.write_all(direct.as_bytes())?;
+        machine.inject(faults, leader.pids[0])?;
         if faults.contains(&KillCommand) || faults.contains(&KillSupervisor) {
             killed.push(leader.pids[0]);
         }

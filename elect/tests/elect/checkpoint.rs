@@ -28,7 +28,7 @@ on_backends!(a_checkpoint_is_saved_read_and_removed: redis = Redis, s3 = S3);
 async fn a_checkpoint_is_saved_read_and_removed(site: Site) -> Result<()> {
     let election = site.election("e");
     let value: Vec<u8> = (0..=u8::MAX).rev().cycle().take(election::MAX_CHECKPOINT_BYTES).collect();
-    fs::write(site.folder.path().join("value"), &value)?;
+    fs::write(site.path("value"), &value)?;
     let script = r#"unset ELECT_URL; "$ELECT" checkpoint && "$ELECT" checkpoint --save - < value &&
         { cat value; echo; } | "$ELECT" checkpoint --save -"#;
     let first = finish(&shell(&site, &[], script)).await?;
@@ -46,7 +46,7 @@ async fn a_checkpoint_is_saved_read_and_removed(site: Site) -> Result<()> {
 
     let remove = site.elect(&["checkpoint", "--remove", &election]);
     assert_eq!(finish(&remove).await?.code, Some(1));
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     second.ended().await?;
     let read = site.elect(&["checkpoint", &election]);
     assert_eq!(finish(&read).await?.stdout, "-7");
@@ -77,15 +77,14 @@ async fn only_a_running_command_can_save() -> Result<()> {
     let loaded = finish(&with(&address, &[])).await?;
     assert_eq!((loaded.code, &*loaded.stdout), (Some(0), ""), "{loaded:?}");
 
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     run.ended().await?;
     for (command, says) in [
         (with(&address, &["--save", "x"]), "has ended"),
         (site.elect(&["checkpoint", "--save", "x"]), "inside the COMMAND"),
         (site.elect(&["checkpoint", "--save", "x", &election]), "only the leader saves"),
     ] {
-        let ended = finish(&command).await?;
-        assert!(ended.code == Some(125) && ended.stderr.contains(says), "{ended:?}");
+        finish(&command).await?.assert_logs(125, says);
     }
 
     // Any user can now take the name, and so learns the request's secret.
@@ -95,8 +94,7 @@ async fn only_a_running_command_can_save() -> Result<()> {
         let save = Running::start(&with(&address, &["--save", "x"]))?;
         let (_, client) = impostor.recv_from(&mut [0; 128])?;
         impostor.send_to_addr(format!(r#"{prefix}"Saved""#).as_bytes(), &client)?;
-        let ended = save.ended().await?;
-        assert!(ended.code == Some(125) && ended.stderr.contains("the reply is not from"), "{ended:?}");
+        save.ended().await?.assert_logs(125, "the reply is not from");
     }
     Ok(())
 }

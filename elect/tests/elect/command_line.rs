@@ -10,9 +10,7 @@ use crate::support::{ELECT, elect, finish};
 
 #[tokio::test]
 async fn a_missing_url_is_explained() -> Result<()> {
-    let ended = finish(&elect(&["observe", "billing"])).await?;
-    assert_eq!(ended.code, Some(125));
-    assert!(ended.stderr.contains("give --url or set ELECT_URL"), "{ended:?}");
+    finish(&elect(&["observe", "billing"])).await?.assert_logs(125, "give --url or set ELECT_URL");
     Ok(())
 }
 
@@ -63,7 +61,7 @@ async fn the_man_pages_and_the_completions_know_the_commands() -> Result<()> {
     let written =
         finish(elect(&["man", "man1"]).current_dir(folder.path()).env("ELECT_URL", "zk://a:hunter2@b"))
             .await?;
-    assert_eq!(written.code, Some(0), "{written:?}");
+    written.assert_code(0);
     let page = |name: &str| fs::read_to_string(folder.path().join("man1").join(name));
     assert!(page("elect.1")?.contains("Exit codes") && page("elect-serve.1")?.contains("/readyz"));
     assert!(!page("elect.1")?.contains("hunter2"));

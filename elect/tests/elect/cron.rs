@@ -3,24 +3,23 @@
 use std::{
     convert::Infallible,
     fs,
-    future::pending,
     process::Command,
     time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result};
 use election::{
-    Candidate, CoordinatorExt,
-    schedule::{Tick, WallClock},
+    Candidate,
+    schedule::{Job, Tick, WallClock},
 };
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
-use testkit::until;
 
 use crate::{
     run::{UNTIL_GO, wrapped},
-    supervised::{child_of, ensure_dead_in_time, lines},
-    support::{ELECT, Ended, PATIENCE, Running, Site, finish, on_backends},
+    serve::Server,
+    supervised::{child_of, ensure_dead_in_time, gains, lines},
+    support::{ELECT, Ended, Running, Site, finish, finish_until, on_backends},
 };
 
 /// Its latest tick is due, and no other comes during a test.
@@ -33,6 +32,11 @@ pub(crate) fn cron(site: &Site, options: &[&str], schedule: &str, script: &str) 
     command
 }
 
+/// `elect cron --once` for the latest tick of [`RARELY`].
+pub(crate) fn once(site: &Site, options: &[&str], script: &str) -> Command {
+    cron(site, &[&["--once"][..], options].concat(), RARELY, script)
+}
+
 async fn ticks(site: &Site) -> Result<Value> {
     let status = finish(&site.elect(&["status", "--json", &site.election("e")])).await?;
     Ok(serde_json::from_str::<Value>(&status.stdout).with_context(|| format!("{status:?}"))?["ticks"].take())
@@ -40,7 +44,7 @@ async fn ticks(site: &Site) -> Result<Value> {
 
 on_backends!(with_once_a_short_job_runs_on_one_of_five_and_silently);
 async fn with_once_a_short_job_runs_on_one_of_five_and_silently(site: Site) -> Result<()> {
-    let start = |id| Running::start(&cron(&site, &["--once", "--id", id], RARELY, "echo $ELECT_TICK >> ran"));
+    let start = |id| Running::start(&once(&site, &["--id", id], "echo $ELECT_TICK >> ran"));
     // Two have the same id, and the last starts when the others have gone.
     for hosts in [&["a", "a", "b", "c"][..], &["late"]] {
         for host in hosts.iter().copied().map(start).collect::<Result<Vec<_>>>()? {
@@ -65,25 +69,18 @@ async fn ticks_go_on_in_order_through_a_transfer_a_crash_and_ctrl_c() -> Result<
         let host = cron(&site, &["--at-most-once", "--id", id], "* * * * * *", script);
         Running::start(&wrapped(&["--default-signal"], &host))
     };
-    let runs_on = async |id: &str| {
-        let before = lines(&site, "ran").len();
-        until(format!("a tick on {id}"), PATIENCE, || async {
-            Ok(lines(&site, "ran").into_iter().skip(before).find(|line| line.contains(&format!(" {id} "))))
-        })
-        .await
-    };
+    let runs_on = async |id: &str| gains(&site, "ran", &format!(" {id} ")).await;
     let first = start("a")?;
     runs_on("a").await?;
     let second = start("b")?;
     site.candidates(&election, 2).await?;
-    let moved = finish(&site.elect(&["transfer", &election, "--to", "b"])).await?;
-    assert_eq!(moved.code, Some(0), "{moved:?}");
+    finish(&site.elect(&["transfer", &election, "--to", "b"])).await?.assert_code(0);
     runs_on("b").await?;
     second.kill()?;
     runs_on("a").await?;
     first.interrupt()?;
     assert_eq!(first.ended().await?.signal, Some(Signal::INT.as_raw()));
-    assert!(site.records(&election).await?.is_empty());
+    assert_eq!(site.queue_length().await?, 0);
 
     let ran = lines(&site, "ran");
     let column = |n| ran.iter().filter_map(move |line| line.split(' ').nth(n));
@@ -106,10 +103,9 @@ async fn an_interrupted_tick_goes_on_from_its_cursor_unless_it_runs_at_most_once
         (&["--once", "--at-most-once"], false, ""),
     ] {
         let site = Site::any().await?;
-        let first = Running::start(&cron(&site, &[options, &["--drain", "100ms"]].concat(), RARELY, &half))?;
-        first.prints("started").await?;
-        let second = Running::start(&cron(&site, &[options, &["--id", "b"]].concat(), RARELY, rest))?;
-        site.candidates(&site.election("e"), 2).await?;
+        let first =
+            Running::started(&cron(&site, &[options, &["--drain", "100ms"]].concat(), RARELY, &half)).await?;
+        let second = site.standby(&cron(&site, &[options, &["--id", "b"]].concat(), RARELY, rest)).await?;
         let _transfer = if by_transfer {
             Some(Running::start(&site.elect(&["transfer", &site.election("e")]))?)
         } else {
@@ -126,13 +122,10 @@ async fn an_interrupted_tick_goes_on_from_its_cursor_unless_it_runs_at_most_once
 #[tokio::test]
 async fn sighup_and_sigquit_interrupt_only_a_job_that_dies_of_them() -> Result<()> {
     let site = Site::any().await?;
-    let start = |script: &str| {
-        Running::start(&wrapped(&["--default-signal"], &cron(&site, &["--once"], RARELY, script)))
-    };
+    let start = |script: &str| Running::start(&wrapped(&["--default-signal"], &once(&site, &[], script)));
     let dies = start(UNTIL_GO)?;
     dies.prints("started").await?;
-    dies.signal(Signal::HUP)?;
-    assert_eq!(dies.ended().await?.signal, Some(Signal::HUP.as_raw()));
+    assert_eq!(dies.ended_after(Signal::HUP).await?.signal, Some(Signal::HUP.as_raw()));
     let status = status(&site).await?;
     assert!(status.stdout.contains("-02-29T00:00:00Z (unfinished)"), "{status:?}");
 
@@ -142,7 +135,7 @@ async fn sighup_and_sigquit_interrupt_only_a_job_that_dies_of_them() -> Result<(
         survives.signal(signal)?;
         survives.prints(says).await?;
     }
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     assert_eq!(survives.ended().await?.code, Some(0));
     assert_eq!(ticks(&site).await?["last"]["outcome"], "finished");
     Ok(())
@@ -154,16 +147,15 @@ async fn a_stop_after_the_end_of_the_job_leaves_its_tick_finished() -> Result<()
     for by_transfer in [false, true] {
         let site = Site::any().await?;
         let (election, url) = (site.election("e"), format!("{}&ttl=5m", site.url()));
-        let first = Running::start(&cron(&site, &["--once", "--url", &url], RARELY, &script))?;
+        let first = Running::start(&once(&site, &["--url", &url], &script))?;
         first.logs("has left processes behind").await?;
-        let second = Running::start(&cron(&site, &["--once", "--id", "b"], RARELY, "echo again"))?;
-        site.candidates(&election, 2).await?;
+        let second = site.standby(&once(&site, &["--id", "b"], "echo again")).await?;
         if by_transfer {
             finish(&site.elect(&["transfer", "--timeout", "1s", &election])).await?;
         } else {
             first.signal(Signal::TERM)?;
         }
-        fs::write(site.folder.path().join("go"), "")?;
+        site.go()?;
         assert_eq!(second.ended().await?.stdout, "", "{}", first.stderr());
         assert_eq!(first.ended().await?.stdout, "started\n");
     }
@@ -175,11 +167,10 @@ async fn when_cut_off_the_job_is_dead_before_its_tick_is_repeated_and_cron_stays
     let site = Site::any().await?;
     let (link, url) = site.proxied().await?;
     let stubborn = format!("trap '' TERM; {UNTIL_GO}");
-    let first = Running::start(&cron(&site, &["--url", &url], "* * * * * *", &stubborn))?;
-    first.prints("started").await?;
+    let first = Running::started(&cron(&site, &["--url", &url], "* * * * * *", &stubborn)).await?;
     let job = child_of(child_of(first.id())?)?;
-    let second = Running::start(&cron(&site, &["--id", "b"], "* * * * * *", "echo attempt $ELECT_ATTEMPT"))?;
-    site.candidates(&site.election("e"), 2).await?;
+    let second =
+        site.standby(&cron(&site, &["--id", "b"], "* * * * * *", "echo attempt $ELECT_ATTEMPT")).await?;
     link.sever();
     assert_eq!(second.prints("attempt").await?, "attempt 2");
     ensure_dead_in_time(&site, &[job])?;
@@ -191,16 +182,14 @@ async fn when_cut_off_the_job_is_dead_before_its_tick_is_repeated_and_cron_stays
 #[tokio::test]
 async fn a_job_that_fails_or_hangs_uses_up_its_attempts() -> Result<()> {
     let site = Site::any().await?;
-    let failed =
-        finish(&cron(&site, &["--once", "--attempts", "2"], RARELY, "echo $ELECT_ATTEMPT; exit 3")).await?;
+    let failed = finish(&once(&site, &["--attempts", "2"], "echo $ELECT_ATTEMPT; exit 3")).await?;
     assert_eq!((failed.code, &*failed.stdout), (Some(3), "1\n2\n"), "{failed:?}");
     let status = status(&site).await?;
     assert!(status.stdout.contains("-02-29T00:00:00Z  failed (attempt 2)  2"), "{status:?}");
 
     let site = Site::any().await?;
     let options = ["--once", "--attempts", "1", "--timeout", "100ms", "--stop-timeout", "100ms"];
-    let hung = finish(&cron(&site, &options, RARELY, "trap '' TERM; sleep 600")).await?;
-    assert_eq!(hung.code, Some(124), "{hung:?}");
+    finish(&cron(&site, &options, RARELY, "trap '' TERM; sleep 600")).await?.assert_code(124);
     assert_eq!(ticks(&site).await?["last"]["outcome"], "failed");
     Ok(())
 }
@@ -212,13 +201,14 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     let clock = WallClock::system();
     clock.step_forward(Duration::from_secs(86_400));
     let coordinator = election::connect(&site.url()).await?;
-    let job = coordinator.job(&election, "* * * * * *".parse()?)?.with_clock(clock).with_catch_up(1000);
+    let job =
+        Job::new(&coordinator, &election, "* * * * * *".parse()?)?.with_clock(clock).with_catch_up(1000);
     let work = |_| async { Ok::<(), Infallible>(()) };
-    job.run_once(pending::<()>(), Candidate::new("early")?, work).await?;
+    job.candidate(Candidate::new("early")?).run_once(work).await?;
 
     let host = Running::start(&cron(&site, &[], "* * * * * *", "echo ran"))?;
-    host.logs("--rewind").await?;
-    let status = finish(&site.elect(&["status", &election])).await?;
+    host.logs("rewind the schedule").await?;
+    let status = status(&site).await?;
     assert!(status.stdout.contains("Z here)") && status.stdout.contains("only if the clock"), "{status:?}");
     let remedy = status.stdout.split('`').nth(1).with_context(|| format!("{status:?}"))?;
     let mended = finish(&site.elect(&remedy.split(' ').skip(1).collect::<Vec<_>>())).await?;
@@ -227,7 +217,7 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     host.prints("ran").await?;
 
     let mistyped = finish(&site.elect(&["checkpoint", "--rewind", &site.election("f")])).await?;
-    assert!(mistyped.code == Some(0) && mistyped.stderr.contains("has no checkpoint"), "{mistyped:?}");
+    mistyped.assert_logs(0, "has no checkpoint");
     Ok(())
 }
 
@@ -237,7 +227,7 @@ async fn a_forgotten_time_zone_is_warned_of() -> Result<()> {
     // Its next tick is one to two hours away.
     let hour = WallClock::system().now().duration_since(UNIX_EPOCH)?.as_secs() / 3600;
     let daily = format!("0 {} * * *", (hour + 2) % 24);
-    finish(&cron(&site, &["--once", "--time-zone", "Asia/Tokyo"], RARELY, "true")).await?;
+    finish(&once(&site, &["--time-zone", "Asia/Tokyo"], "true")).await?;
     let ended = finish(&cron(&site, &["--once"], &daily, "true")).await?;
     for says in ["all hosts must", "CRON_TZ=Asia/Tokyo", &daily, "is long past"] {
         assert!(ended.stderr.contains(says), "{says}: {ended:?}");
@@ -259,15 +249,13 @@ async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
         (&["--at-most-once", "--attempts", "2"], RARELY, "cannot be used with"),
         (&["--once", "--linger", "1s"], RARELY, "--linger"),
     ] {
-        let ended = finish(&cron(&site, options, schedule, "touch ran")).await?;
-        assert!(ended.code == Some(125) && ended.stderr.contains(says), "{ended:?}");
+        finish(&cron(&site, options, schedule, "touch ran")).await?.assert_logs(125, says);
     }
-    let skipped = finish(&cron(&site, &["--once", "--max-lateness", "1s"], RARELY, "touch ran")).await?;
-    assert!(skipped.code == Some(1) && !fs::exists(site.folder.path().join("ran"))?, "{skipped:?}");
+    let skipped = finish(&once(&site, &["--max-lateness", "1s"], "touch ran")).await?;
+    assert!(skipped.code == Some(1) && !fs::exists(site.path("ran"))?, "{skipped:?}");
 
     let site = Site::any().await?;
-    let tokyo =
-        finish(&cron(&site, &["--once", "--time-zone", "Asia/Tokyo"], RARELY, "echo $ELECT_TICK")).await?;
+    let tokyo = finish(&once(&site, &["--time-zone", "Asia/Tokyo"], "echo $ELECT_TICK")).await?;
     assert!(tokyo.stdout.ends_with("-02-28T15:00:00Z\n"), "{tokyo:?}");
     Ok(())
 }
@@ -282,7 +270,7 @@ async fn sigterm_lets_the_tick_finish_unless_it_reaches_the_command() -> Result<
     for how in ["once", "transfer", "twice", "ctrl-c", "to the group"] {
         let site = Site::any().await?;
         let start = |id| {
-            let host = cron(&site, &["--once", "--drain", "1h", "--id", id], RARELY, &script);
+            let host = once(&site, &["--drain", "1h", "--id", id], &script);
             Running::start(&wrapped(&["--default-signal", "setsid"], &host))
         };
         let host = start("a")?;
@@ -303,7 +291,7 @@ async fn sigterm_lets_the_tick_finish_unless_it_reaches_the_command() -> Result<
         let finishes = ["once", "transfer"].contains(&how);
         if finishes {
             host.logs("draining").await?;
-            fs::write(site.folder.path().join("go"), "")?;
+            site.go()?;
         } else if how == "twice" {
             host.logs("draining").await?;
             host.signal(Signal::TERM)?;
@@ -319,10 +307,9 @@ async fn sigterm_lets_the_tick_finish_unless_it_reaches_the_command() -> Result<
 on_backends!(a_success_during_an_outage_is_recorded_afterwards);
 async fn a_success_during_an_outage_is_recorded_afterwards(site: Site) -> Result<()> {
     let (link, url) = site.proxied().await?;
-    let host = Running::start(&cron(&site, &["--once", "--attempts", "1", "--url", &url], RARELY, UNTIL_GO))?;
-    host.prints("started").await?;
+    let host = Running::started(&once(&site, &["--attempts", "1", "--url", &url], UNTIL_GO)).await?;
     link.sever();
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     host.logs("leadership was lost").await?;
     link.heal().await?;
     let ended = host.ended().await?;
@@ -346,7 +333,7 @@ async fn every_attempt_gets_the_whole_input_or_does_not_start() -> Result<()> {
         (r#"head -c 68000000 /dev/zero | "$@""#, "wc -c; exit 3", 3, "68000000\n"),
     ] {
         let site = Site::any().await?;
-        let host = cron(&site, &["--once", "--retry-delay", "0s"], RARELY, script);
+        let host = once(&site, &["--retry-delay", "0s"], script);
         let ended = finish(&wrapped(&["bash", "-c", shell, "bash"], &host)).await?;
         assert_eq!((ended.code, &*ended.stdout), (Some(code), expected), "{ended:?}");
     }
@@ -355,9 +342,8 @@ async fn every_attempt_gets_the_whole_input_or_does_not_start() -> Result<()> {
 
 on_backends!(a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job);
 async fn a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job(site: Site) -> Result<()> {
-    let failed =
-        finish(&cron(&site, &["--once", "--attempts", "1"], RARELY, "echo $ELECT_TICK; exit 3")).await?;
-    let restarted = finish(&cron(&site, &["--once"], RARELY, "echo ran")).await?;
+    let failed = finish(&once(&site, &["--attempts", "1"], "echo $ELECT_TICK; exit 3")).await?;
+    let restarted = finish(&once(&site, &[], "echo ran")).await?;
     site.assert_no_stall();
     assert_eq!((failed.code, restarted.code, &*restarted.stdout), (Some(3), Some(1), ""), "{restarted:?}");
     let tick = failed.stdout.trim();
@@ -367,13 +353,13 @@ async fn a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job(si
     site.candidates(&site.election("e"), 1).await?;
     let red = status(&site).await?;
     assert!(red.code == Some(1) && red.stdout.contains(&format!("{tick} has failed")), "{red:?}");
-    let rerun = cron(&site, &["--once", "--rerun", tick], RARELY, "echo $ELECT_TICK");
+    let rerun = once(&site, &["--rerun", tick], "echo $ELECT_TICK");
     let (first, second) = (finish(&rerun).await?, finish(&rerun).await?);
     site.assert_no_stall();
     assert_eq!((first.code, first.stdout.trim()), (Some(0), tick), "{first:?}");
-    assert!(second.code == Some(1) && second.stderr.contains("has finished"), "{second:?}");
-    until("a healthy job", PATIENCE, || async { Ok((status(&site).await?.code == Some(0)).then_some(())) })
-        .await?;
+    second.assert_logs(1, "has finished");
+    let status = site.elect(&["status", &site.election("e")]);
+    finish_until("a healthy job", &status, |status| status.code == Some(0)).await?;
     assert_eq!(resident.stdout(), "");
     Ok(())
 }
@@ -384,20 +370,20 @@ async fn a_one_shot_gives_up_behind_a_tick_that_hangs(site: Site) -> Result<()> 
     hangs.logs("the tick still runs").await?;
     let later = finish(&cron(&site, &["--once"], "* * * * * *", "echo ran")).await?;
     site.assert_no_stall();
-    assert!(later.code == Some(75) && later.stderr.contains("is still at the tick"), "{later:?}");
+    later.assert_logs(75, "is still at the tick");
     Ok(())
 }
 
 on_backends!(elect_run_cannot_destroy_the_record_and_the_job_names_it);
 async fn elect_run_cannot_destroy_the_record_and_the_job_names_it(site: Site) -> Result<()> {
-    finish(&cron(&site, &["--once"], RARELY, "true")).await?;
+    finish(&once(&site, &[], "true")).await?;
     assert_eq!(status(&site).await?.code, Some(0), "a one-shot job needs no leader");
     let script = format!(r#""$0" checkpoint --save 7; {UNTIL_GO}"#);
     let (election, url) = (site.election("e"), site.lasting_url());
     let worker = Running::start(
         &site.elect(&["run", "--url", &url, "--id", "w", &election, "--", "sh", "-c", &script, ELECT]),
     )?;
-    worker.logs("is the record of a scheduled job").await?;
+    worker.logs("is managed by `election::schedule`").await?;
     Running::start(&cron(&site, &[], RARELY, "true"))?.logs("\"w\", runs no scheduled job").await?;
     assert_eq!(ticks(&site).await?["last"]["outcome"], "finished");
     Ok(())
@@ -407,19 +393,14 @@ async fn elect_run_cannot_destroy_the_record_and_the_job_names_it(site: Site) ->
 async fn serve_has_the_metrics_of_a_job_whose_processes_have_gone() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
-    finish(&cron(&site, &["--once", "--attempts", "1"], RARELY, "false")).await?;
+    finish(&once(&site, &["--attempts", "1"], "false")).await?;
     let next: Tick = serde_json::from_value(ticks(&site).await?["next"].take())?;
-    let serve = Running::start(&site.elect(&["serve", "--listen", "127.0.0.1:0", &election]))?;
-    let url =
-        format!("{}/metrics", serve.logs("listening on").await?.rsplit(' ').next().context("no address")?);
-    let client = reqwest::Client::builder().no_proxy().build()?;
+    let server = Server::start(&site, &[&election]).await?;
     for line in [
         format!("election_job_due_timestamp_seconds{{election=\"{election}\"}} {}\n", next.unix_seconds()),
         format!("election_job_ticks_total{{election=\"{election}\",outcome=\"failed\"}} 1\n"),
     ] {
-        let has_line =
-            || async { Ok(client.get(&url).send().await?.text().await?.contains(&line).then_some(())) };
-        until(&line, PATIENCE, has_line).await?;
+        server.answers("/metrics", 200, &line).await?;
     }
     Ok(())
 }
@@ -427,9 +408,9 @@ async fn serve_has_the_metrics_of_a_job_whose_processes_have_gone() -> Result<()
 #[tokio::test]
 async fn the_death_of_elect_is_not_the_end_of_the_input() -> Result<()> {
     let site = Site::any().await?;
-    let host = cron(&site, &["--once"], RARELY, "trap '' TERM; echo started; cat; echo committed");
-    let host = Running::start(&wrapped(&["sh", "-c", r#"mkfifo slow; exec "$@" <> slow"#, "sh"], &host))?;
-    host.prints("started").await?;
+    let host = once(&site, &[], "trap '' TERM; echo started; cat; echo committed");
+    let host =
+        Running::started(&wrapped(&["sh", "-c", r#"mkfifo slow; exec "$@" <> slow"#, "sh"], &host)).await?;
     host.signal(Signal::KILL)?;
     site.candidates(&site.election("e"), 0).await?;
     assert_eq!(host.stdout(), "started\n");
@@ -449,7 +430,7 @@ async fn a_failure_during_the_drain_is_a_failure() -> Result<()> {
     site.candidates(&site.election("e"), 2).await?;
     let _transfer = Running::start(&site.elect(&["transfer", &site.election("e")]))?;
     first.logs("draining").await?;
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     assert_eq!((first.ended().await?.code, second.ended().await?.code), (Some(3), Some(1)));
     Ok(())
 }
@@ -460,8 +441,8 @@ async fn status_allows_for_a_timer_that_starts_the_job_late() -> Result<()> {
     let (election, clock) = (site.election("e"), WallClock::system());
     clock.step_back(Duration::from_secs(1800));
     let coordinator = election::connect(&site.url()).await?;
-    let job = coordinator.job(&election, "* * * * *".parse()?)?.with_clock(clock);
-    job.run_once(pending::<()>(), Candidate::new("timer")?, |_| async { Ok::<(), Infallible>(()) }).await?;
+    let job = Job::new(&coordinator, &election, "* * * * *".parse()?)?.with_clock(clock);
+    job.candidate(Candidate::new("timer")?).run_once(|_| async { Ok::<(), Infallible>(()) }).await?;
     for (delay, code) in [("20m", 1), ("1h", 0)] {
         let status = finish(&site.elect(&["status", "--start-delay", delay, &election])).await?;
         assert!(status.code == Some(code) && status.stdout.contains("overdue") == (code == 1), "{status:?}");
@@ -472,11 +453,11 @@ async fn status_allows_for_a_timer_that_starts_the_job_late() -> Result<()> {
 #[tokio::test]
 async fn a_person_is_told_why_nothing_runs_and_how_to_run_it() -> Result<()> {
     let site = Site::any().await?;
-    let mut once = cron(&site, &["--once"], RARELY, "echo ran");
-    finish(&once).await?;
-    let again = finish(once.env("SSH_CONNECTION", "")).await?;
+    let mut host = once(&site, &[], "echo ran");
+    finish(&host).await?;
+    let again = finish(host.env("SSH_CONNECTION", "")).await?;
     assert!(again.stdout.is_empty() && again.stderr.contains("add --now"), "{again:?}");
-    assert_eq!(finish(&cron(&site, &["--once", "--now"], RARELY, "echo ran")).await?.stdout, "ran\n");
+    assert_eq!(finish(&once(&site, &["--now"], "echo ran")).await?.stdout, "ran\n");
     Ok(())
 }
 
@@ -488,11 +469,8 @@ async fn hosts_with_different_rules_for_a_time_zone_run_a_local_time_once() -> R
         for hours in hours {
             // RFC 8536: a zone with one offset.
             let counts = [0, 0, 0, 0, 1, 4, hours * 3600].map(i32::to_be_bytes).concat();
-            fs::write(
-                site.folder.path().join("Poland"),
-                [&b"TZif"[..], &[0; 16], &counts, b"\0\0CET\0"].concat(),
-            )?;
-            let mut host = cron(&site, &["--once", "--time-zone", "Poland"], RARELY, "echo >> ran");
+            fs::write(site.path("Poland"), [&b"TZif"[..], &[0; 16], &counts, b"\0\0CET\0"].concat())?;
+            let mut host = once(&site, &["--time-zone", "Poland"], "echo >> ran");
             said = finish(host.env("TZDIR", site.folder.path())).await?.stderr;
         }
         assert!(lines(&site, "ran").len() == 1 && said.contains("update tzdata"), "{hours:?}: {said}");
@@ -504,7 +482,7 @@ async fn hosts_with_different_rules_for_a_time_zone_run_a_local_time_once() -> R
 on_backends!(a_command_learns_that_its_cursor_may_be_stale: paxos = Paxos);
 async fn a_command_learns_that_its_cursor_may_be_stale(site: Site) -> Result<()> {
     let script = r#"for _ in 1 2; do "$ELECT" checkpoint --json; "$ELECT" checkpoint --save 1; done"#;
-    let ended = finish(&cron(&site, &["--once"], RARELY, script)).await?;
+    let ended = finish(&once(&site, &[], script)).await?;
     let stale: Vec<_> = ended.stdout.lines().map(|line| line.contains(r#""may_be_stale":true"#)).collect();
     assert_eq!(stale, [true, false], "{ended:?}");
     Ok(())

@@ -16,7 +16,7 @@ use election_core::backend::url::without;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::{
-    need::{self, Tool},
+    need::Tool,
     process::{Usage, children},
     proxy::Direction,
     until,
@@ -30,8 +30,8 @@ use crate::{
     cron::RARELY,
     machine::Machine,
     run::{UNTIL_GO, wrapped},
-    supervised::{death_of, ensure_dead, ensure_dead_in_time, is_alive, lines, send},
-    support::{ELECT, Ended, PATIENCE, Running, Site, finish, on_backends},
+    supervised::{death_of, ensure_dead, ensure_dead_in_time, gains, has, is_alive, lines, send},
+    support::{ELECT, Ended, PATIENCE, Running, Site, finish, finish_until, on_backends},
 };
 
 /// A crontab's name that no other test uses.
@@ -44,7 +44,7 @@ fn election(site: &Site, job: &str) -> String {
 }
 
 fn write(site: &Site, file: &str, text: &str) -> Result<()> {
-    Ok(fs::write(site.folder.path().join(file), text)?)
+    Ok(fs::write(site.path(file), text)?)
 }
 
 /// The file has the host's name.
@@ -70,21 +70,26 @@ pub(crate) fn job(name: &str, command: &str) -> String {
     format!("# elect: --name {name}\n@every 1s {command}\n")
 }
 
-/// Waits until the file has `count` lines that contain `text`, and returns all lines.
-async fn has(site: &Site, file: &str, count: usize, text: &str) -> Result<Vec<String>> {
-    until(format!("{count} lines with {text:?} in {file}"), PATIENCE, || async {
-        let all = lines(site, file);
-        Ok((all.iter().filter(|line| line.contains(text)).count() >= count).then_some(all))
-    })
-    .await
+/// The election that all hosts of the crontab join.
+fn queue(site: &Site) -> String {
+    format!("{}.cron", name(site))
 }
 
 async fn status_until(site: &Site, is_it: impl Fn(&Ended) -> bool) -> Result<Ended> {
-    let status = site.elect(&["status", &format!("{}.cron", name(site))]);
-    let found =
-        until("the status", PATIENCE, || async { Ok(Some(finish(&status).await?).filter(&is_it)) }).await;
+    let status = site.elect(&["status", &queue(site)]);
+    let found = finish_until("the status", &status, is_it).await;
     let Err(error) = found else { return found };
     Err(error.context(format!("{:?}", finish(&status).await?)))
+}
+
+/// Waits until the crontab's status has the exit code 1 and contains `text`.
+async fn is_red(site: &Site, text: &str) -> Result<()> {
+    status_until(site, |status| status.code == Some(1) && status.stdout.contains(text)).await.map(drop)
+}
+
+/// `count` lines that have no tick during a test.
+pub(crate) fn idle_lines(count: usize) -> String {
+    (0..count).map(|n| format!("{RARELY} true {n}\n")).collect()
 }
 
 /// Each line begins with its tick.
@@ -96,7 +101,7 @@ fn assert_once_each(ran: &[String]) {
 on_backends!(each_line_runs_once_for_each_tick_on_one_of_the_hosts);
 async fn each_line_runs_once_for_each_tick_on_one_of_the_hosts(site: Site) -> Result<()> {
     // So many that Kubernetes stores the list apart from the queue.
-    let idle: String = (0..12).map(|n| format!("{RARELY} true {n}\n")).collect();
+    let idle = idle_lines(12);
     let text = job("pipe", "echo $ELECT_TICK $ELECT_ID | cat >> piped && echo out && printf err >&2")
         + "@every 1s (sleep 0.1; echo $ELECT_TICK $ELECT_ID >> late) > /dev/null 2>&1 &\n"
         + &idle;
@@ -106,8 +111,7 @@ async fn each_line_runs_once_for_each_tick_on_one_of_the_hosts(site: Site) -> Re
     first.logs(&format!("{pipe}: err")).await?;
     let second = start(&site, "b", &["--json"], &text)?;
     site.candidates(&pipe, 2).await?;
-    first.signal(Signal::TERM)?;
-    assert_eq!(first.ended().await?.signal, Some(Signal::TERM.as_raw()));
+    assert_eq!(first.ended_after(Signal::TERM).await?.signal, Some(Signal::TERM.as_raw()));
     for file in ["piped", "late"] {
         let ran = has(&site, file, 1, " b").await?;
         site.assert_no_stall();
@@ -137,8 +141,7 @@ async fn a_bad_job_harms_no_other() -> Result<()> {
     ];
     let host = start(&site, "a", &[], &text.concat())?;
     host.logs("is not a schedule's").await?;
-    status_until(&site, |status| status.code == Some(1) && status.stdout.contains("taken: the checkpoint"))
-        .await?;
+    is_red(&site, "taken: the checkpoint").await?;
     for (file, count, text) in [("retries", 1, "2"), ("kills", 2, ""), ("background", 1, "")] {
         has(&site, file, count, text).await.with_context(|| host.stderr())?;
     }
@@ -181,10 +184,7 @@ async fn a_killed_watchdog_costs_only_its_own_job() -> Result<()> {
 
 #[tokio::test]
 async fn a_process_that_cannot_be_killed_holds_up_only_its_own_job() -> Result<()> {
-    if !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
     let of_other_user = job("x", "echo $PPID $$ >> x.a; exec setpriv --reuid 65534 sleep 70");
     write(&site, "a", &(of_other_user + &stubborn("y")))?;
     let host = Running::start(&wrapped(&["setpriv", "--bounding-set=-kill"], &crontab(&site, "a", &[])))?;
@@ -254,7 +254,7 @@ async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site)
     let (first, second) = (start(&site, "a", &[], &old)?, start(&site, "b", &[], &old)?);
     site.candidates(&election(&site, "long"), 2).await?;
     has(&site, "long", 1, "").await?;
-    status_until(&site, |status| status.code == Some(1) && status.stdout.contains("fails: the tick")).await?;
+    is_red(&site, "fails: the tick").await?;
 
     reload(&site, &first, "a", &new)?;
     first.logs("has another file, and that file is in force").await?;
@@ -266,14 +266,14 @@ async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site)
         status.stdout.contains(&rarely) && status.stdout.contains("has missed the tick")
     })
     .await?;
-    let ran = has(&site, "ran", lines(&site, "ran").len() + 1, "").await?;
+    let ran = gains(&site, "ran", "").await?;
     site.assert_no_stall();
     assert!(ran.iter().all(|line| line.ends_with("old")) && lines(&site, "added").is_empty(), "{ran:?}");
 
     reload(&site, &second, "b", &new)?;
     assert_once_each(&has(&site, "ran", 1, "new").await?);
     has(&site, "added", 1, "").await?;
-    write(&site, "go", "")?;
+    site.go()?;
     let is_done = |status: &Ended| status.stdout.contains(RARELY) && !status.stdout.contains("not in force");
     let status = status_until(&site, |status| is_done(status) && !status.stdout.contains("fails")).await?;
     let long = status.stdout.lines().find(|line| line.contains(RARELY)).unwrap_or_default();
@@ -289,14 +289,12 @@ fn version(n: usize) -> String {
 
 /// Waits until version `n` has run another tick.
 async fn runs(site: &Site, n: usize) -> Result<()> {
-    let mark = format!("v{n}.");
-    let before = lines(site, "edited").iter().filter(|line| line.contains(&mark)).count();
-    has(site, "edited", before + 1, &mark).await.map(drop)
+    gains(site, "edited", &format!("v{n}.")).await.map(drop)
 }
 
 /// Checks that `kept` has had every tick, and that the versions of the other line ran in this order and shared no tick.
 async fn assert_rollouts(site: &Site, versions: &[usize]) -> Result<()> {
-    let mut kept = has(site, "kept", lines(site, "kept").len() + 1, "").await?;
+    let mut kept = gains(site, "kept", "").await?;
     site.assert_no_stall();
     // A crash may interrupt an attempt, and then its tick gets another.
     assert!(kept.is_sorted_by(|earlier, later| earlier < later), "{kept:?}");
@@ -315,11 +313,10 @@ async fn assert_rollouts(site: &Site, versions: &[usize]) -> Result<()> {
 #[tokio::test]
 async fn reloads_and_restarts_in_any_order_lose_and_repeat_no_tick() -> Result<()> {
     let site = Site::any().await?;
-    let queue = format!("{}.cron", name(&site));
     let mut hosts = Vec::new();
     for id in ["a", "b"] {
         hosts.push((id, start(&site, id, &[], &version(0))?));
-        site.candidates(&queue, hosts.len()).await?;
+        site.candidates(&queue(&site), hosts.len()).await?;
     }
     runs(&site, 0).await?;
     // The bits of `n` choose whether the leader goes first, and which hosts restart. `hosts` is in the order of the queue.
@@ -329,15 +326,14 @@ async fn reloads_and_restarts_in_any_order_lose_and_repeat_no_tick() -> Result<(
         }
         for ((id, host), (restarts, in_force)) in hosts.iter_mut().zip([(n & 2 > 0, n - 1), (n & 4 > 0, n)]) {
             if restarts {
-                host.signal(Signal::TERM)?;
-                host.ended().await?;
+                host.ended_after(Signal::TERM).await?;
                 *host = start(&site, id, &[], &version(n))?;
             } else {
                 reload(&site, host, id, &version(n))?;
             }
             host.logs(&format!("v{n}.")).await?;
             runs(&site, in_force).await?;
-            site.candidates(&queue, 2).await?;
+            site.candidates(&queue(&site), 2).await?;
         }
     }
     assert_rollouts(&site, &[0, 1, 2, 3, 4, 5, 6, 7, 8]).await
@@ -345,14 +341,13 @@ async fn reloads_and_restarts_in_any_order_lose_and_repeat_no_tick() -> Result<(
 
 on_backends!(a_crash_a_rollback_and_a_stale_host_lose_and_repeat_no_tick);
 async fn a_crash_a_rollback_and_a_stale_host_lose_and_repeat_no_tick(site: Site) -> Result<()> {
-    let queue = format!("{}.cron", name(&site));
     let (link, url) = site.proxied().await?;
     let crashes = start(&site, "crashes", &["--url", &site.url()], &version(1))?;
     runs(&site, 1).await?;
     let stale = start(&site, "stale", &["--url", &url], &version(2))?;
-    site.candidates(&queue, 2).await?;
+    site.candidates(&queue(&site), 2).await?;
     let current = start(&site, "current", &[], &version(3))?;
-    site.candidates(&queue, 3).await?;
+    site.candidates(&queue(&site), 3).await?;
     crashes.signal(Signal::KILL)?;
     runs(&site, 2).await?;
 
@@ -360,8 +355,7 @@ async fn a_crash_a_rollback_and_a_stale_host_lose_and_repeat_no_tick(site: Site)
     link.sever();
     runs(&site, 3).await?;
     link.heal().await?;
-    let is_stale = |status: &Ended| status.stdout.contains("on stale is not in force, and has missed");
-    status_until(&site, |status| status.code == Some(1) && is_stale(status)).await?;
+    is_red(&site, "on stale is not in force, and has missed").await?;
     runs(&site, 3).await.with_context(|| stale.stderr())?;
 
     // The rollback does not make up the ticks of version 3.
@@ -380,7 +374,7 @@ async fn a_new_job_overlaps_its_predecessors_last_run_and_a_rollback_repeats_no_
     reload(&site, &host, "a", &job("new", "echo $ELECT_TICK new >> ran"))?;
     has(&site, "ran", 2, "new").await?;
     reload(&site, &host, "a", &old)?;
-    write(&site, "go", "")?;
+    site.go()?;
     assert_once_each(&has(&site, "ran", 3, "old").await.with_context(|| host.stderr())?);
     Ok(())
 }
@@ -393,27 +387,22 @@ async fn a_record_is_removed_when_no_host_has_listed_it_for_thirty_days(site: Si
     for name in ["expired", "recent", "listed"] {
         has(&site, name, 1, "").await?;
     }
-    first.signal(Signal::TERM)?;
-    first.ended().await?;
-    let queue = format!("{}.cron", name(&site));
-    let blocker = coordinator.elector(&queue)?.campaign(Candidate::new("blocker")?).await?;
+    first.ended_after(Signal::TERM).await?;
+    let blocker = coordinator.elector(&queue(&site))?.campaign(Candidate::new("blocker")?).await?;
     for (name, days) in [("expired", 31), ("recent", 29), ("listed", 31)] {
         let clock = WallClock::system();
         clock.step_back(Duration::from_secs(days * 86_400));
-        schedule::retire(&*coordinator, &election(&site, name), Candidate::default(), &clock).await?;
+        schedule::retire(&coordinator, &election(&site, name), Candidate::default(), &clock).await?;
     }
     let leader = start(&site, "a", &[], "# no jobs\n")?;
-    site.candidates(&queue, 2).await?;
+    site.candidates(&queue(&site), 2).await?;
     let _stale = start(&site, "b", &[], &line("listed"))?;
-    site.candidates(&queue, 3).await?;
+    site.candidates(&queue(&site), 3).await?;
     blocker.resign().await?;
     assert!(leader.logs("removed the record").await?.contains("expired"));
     for (name, is_kept) in [("expired", false), ("recent", true), ("listed", true)] {
-        assert_eq!(
-            !coordinator.checkpoint(&election(&site, name)).await?.value.is_empty(),
-            is_kept,
-            "{name}"
-        );
+        let record = coordinator.checkpoint(&election(&site, name)).await?;
+        assert_eq!(!record.value.is_empty(), is_kept, "{name}");
     }
     let next = coordinator.elector(&election(&site, "expired"))?.campaign(Candidate::default()).await?;
     assert!(
@@ -429,8 +418,8 @@ async fn the_hosts_log_has_commands_and_local_times_and_the_backend_has_no_comma
     let host = start(&site, "a", &[], "CRON_TZ=Asia/Tokyo\n@daily true hunter2\n@every 1s false hunter2\n")?;
     assert!(host.logs("true hunter2").await?.contains("T00:00:00+09:00"), "{}", host.stderr());
     assert!(host.logs("has failed").await?.contains("false hunter2"), "{}", host.stderr());
-    let (coordinator, queue) = (election::connect(&site.url()).await?, format!("{}.cron", name(&site)));
-    let stored = format!("{:?}", coordinator.candidates(&queue).await?);
+    let coordinator = election::connect(&site.url()).await?;
+    let stored = format!("{:?}", coordinator.candidates(&queue(&site)).await?);
     assert!(stored.contains("Tokyo") && !stored.contains("hunter2"), "{stored}");
     Ok(())
 }
@@ -438,20 +427,16 @@ async fn the_hosts_log_has_commands_and_local_times_and_the_backend_has_no_comma
 #[tokio::test]
 async fn status_is_red_for_a_job_that_a_host_has_even_if_its_record_is_retired_or_missing() -> Result<()> {
     let site = Site::any().await?;
-    let is_red = async |text: &str| {
-        status_until(&site, |status| status.code == Some(1) && status.stdout.contains(text)).await
-    };
     let host = start(&site, "a", &[], &job("hangs", UNTIL_GO))?;
     host.prints("started").await?;
     reload(&site, &host, "a", "# no jobs\n")?;
     status_until(&site, |status| status.code == Some(0) && !status.stdout.contains("hangs")).await?;
     reload(&site, &host, "a", &job("hangs", UNTIL_GO))?;
-    is_red("(overdue)").await?;
-    let stranger =
-        Running::start(&site.elect(&["run", &election(&site, "taken"), "--", "sh", "-c", UNTIL_GO]))?;
-    stranger.prints("started").await?;
+    is_red(&site, "(overdue)").await?;
+    let stranger = site.elect(&["run", &election(&site, "taken"), "--", "sh", "-c", UNTIL_GO]);
+    let _stranger = Running::started(&stranger).await?;
     reload(&site, &host, "a", &job("taken", "true"))?;
-    is_red("taken: a host has this job").await.map(drop)
+    is_red(&site, "taken: a host has this job").await
 }
 
 #[tokio::test]
@@ -471,14 +456,12 @@ async fn only_the_shell_has_the_command_among_its_arguments() -> Result<()> {
     let site = Site::any().await?;
     let mark = name(&site).replace('-', "_");
     let _host = start(&site, "a", &[], &job("x", &format!(": {mark}; echo $$ >> pid; {UNTIL_GO}")))?;
-    let has_mark = |pid: &String| {
-        fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|all| all.contains(&mark))
-    };
+    let has_mark =
+        |pid: &str| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|all| all.contains(&mark));
     let shell = has(&site, "pid", 1, "").await?;
     let status = fs::read_to_string(format!("/proc/{}/status", shell[0]))?;
-    let watchdog =
-        status.lines().find_map(|line| line.strip_prefix("PPid:")).context("no parent")?.trim().to_owned();
-    assert!(has_mark(&shell[0]) && !has_mark(&watchdog));
+    let watchdog = status.lines().find_map(|line| line.strip_prefix("PPid:")).context("no parent")?;
+    assert!(has_mark(&shell[0]) && !has_mark(watchdog.trim()));
     Ok(())
 }
 
@@ -490,7 +473,7 @@ async fn a_slow_reader_loses_no_line_and_holds_up_only_its_own_stream() -> Resul
     rustix::io::ioctl_fionbio(&writer, true)?;
     let mut host = crontab(&site, "a", &[]);
     let host = tokio::process::Command::from({
-        host.stdout(writer).stderr(fs::File::create(site.folder.path().join("log"))?);
+        host.stdout(writer).stderr(fs::File::create(site.path("log"))?);
         host
     })
     .kill_on_drop(true)
@@ -521,8 +504,7 @@ async fn status_is_red_for_a_failed_job_until_its_line_is_removed_and_without_ho
     let site = Site::any().await?.on_own_server().await?;
     let listing = async |code, text: &str| {
         let is_it = |status: &Ended| status.code == Some(code) && status.stdout.contains(text);
-        until(text, PATIENCE, || async { Ok(Some(finish(&site.elect(&["status"])).await?).filter(is_it)) })
-            .await
+        finish_until(text, &site.elect(&["status"]), is_it).await
     };
     let idle = format!("{RARELY} true\n");
     let host = start(&site, "a", &[], &(job("fails", "exit 3") + &idle))?;
@@ -546,7 +528,7 @@ async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> 
     first.prints("started").await?;
     let second = start(&site, "c", &["--now", &election(&site, "x")], &text)?;
     site.candidates(&election(&site, "x"), 2).await?;
-    write(&site, "go", "")?;
+    site.go()?;
     let (first, second) = (first.ended().await?, second.ended().await?);
     assert!(
         first.code == Some(3) && second.code == Some(3) && first.stdout != second.stdout,
@@ -556,8 +538,7 @@ async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> 
     assert!(status.code == Some(0) && status.stdout.contains(" 0 finished  "), "{status:?}");
     assert!(status.stdout.contains("(by hand)  c ") && status.stdout.ends_with("  3\n"), "{status:?}");
 
-    let unknown = finish(&crontab(&site, "a", &["--now", "y"])).await?;
-    assert!(unknown.code == Some(125) && unknown.stderr.contains("one of x"), "{unknown:?}");
+    finish(&crontab(&site, "a", &["--now", "y"])).await?.assert_logs(125, "one of x");
     let check =
         finish(crontab(&site, "a", &["--check"]).env_remove("ELECT_URL").env("TZ", "Asia/Tokyo")).await?;
     assert!(
@@ -565,7 +546,7 @@ async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> 
         "{check:?}"
     );
     let check = finish(crontab(&site, "a", &["--check"]).env("TZ", "Europe/Berlim")).await?;
-    assert!(check.code == Some(125) && check.stderr.contains("a:2: this machine's time zone"), "{check:?}");
+    check.assert_logs(125, "a:2: this machine's time zone");
     Ok(())
 }
 
@@ -577,7 +558,7 @@ async fn a_signal_to_the_process_group_lets_every_tick_finish() -> Result<()> {
     tokio::try_join!(host.prints("x: started"), host.prints("y: started"))?;
     finish(Command::new("sh").args(["-c", &format!("kill -TERM -{}", host.id())])).await?;
     host.logs("draining").await?;
-    write(&site, "go", "")?;
+    site.go()?;
     host.ended().await?;
     let status = status_until(&site, |_| true).await?;
     assert_eq!(status.stdout.matches(" 1 finished").count(), 2, "{status:?}");
@@ -606,10 +587,7 @@ async fn a_line_means_what_it_means_to_debians_cron() -> Result<()> {
         "a", "a%", "a%b", "a%b%", "a%%", "a%b%%c", r"a\\%b", r"a\\\%b", r"a%b\\c", r"a%b\\%c", r"a%b\",
         r"a\n\", "'a%b' #c", "A=b  ",
     ];
-    if !need::has(Tool::Cron) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::Cron]).await? else { return Ok(()) };
     let folder = site.folder.path().display();
     let text = |program: &str, schedule: &str| {
         let cases = VARIABLES.iter().zip(COMMANDS).enumerate();
@@ -618,7 +596,7 @@ async fn a_line_means_what_it_means_to_debians_cron() -> Result<()> {
         });
         format!("SHELL=/usr/local/bin/record\nHOME={folder}/home\n{}", cases.collect::<String>())
     };
-    fs::create_dir(site.folder.path().join("home"))?;
+    fs::create_dir(site.path("home"))?;
     let machine = Machine::new("oracle")?;
     let record = r#"{ printf '[%s]' "$A" "$PWD" "$@"; cat; echo end; } > $OUT.new; mv $OUT.new ../$OUT"#;
     machine.install("/usr/local/bin/record", &format!("#!/bin/sh\n{record}\n"))?;
@@ -637,12 +615,7 @@ async fn a_line_means_what_it_means_to_debians_cron() -> Result<()> {
 
 /// Starts a host with lines that never run, and waits until it is idle.
 async fn idle_host(site: &Site, url: &str, count: usize) -> Result<Running> {
-    let host = start(
-        site,
-        "a",
-        &["--url", url],
-        &(0..count).map(|n| format!("{RARELY} true {n}\n")).collect::<String>(),
-    )?;
+    let host = start(site, "a", &["--url", url], &idle_lines(count))?;
     status_until(site, |status| status.stdout.matches(RARELY).count() == count).await?;
     sleep(site.service.ttl()).await;
     Ok(host)
@@ -660,8 +633,7 @@ async fn twenty_idle_lines_cost_at_most_twice_what_one_does(site: Site) -> Resul
         sleep(site.service.ttl() * 2).await;
         assert_eq!(children(host.id()), [0; 0]);
         costs.push([link.disturbed() - before, Usage::of(host.id())?.resident]);
-        host.signal(Signal::TERM)?;
-        host.ended().await?;
+        host.ended_after(Signal::TERM).await?;
     }
     println!(
         "{}: packets and bytes of memory, with 1 and 20 lines: {costs:?}",
@@ -688,7 +660,7 @@ async fn a_postgres_outage_repeats_neither_a_finished_nor_a_running_job() -> Res
         }
         let tick = has(&site, "ran", 1, "").await?.remove(0);
         link.cut().await?;
-        write(&site, "go", "")?;
+        site.go()?;
         sleep(Duration::from_secs(12)).await;
         link.heal().await?;
         assert_once_each(&has(&site, "ran", 2, "").await?);

@@ -3,12 +3,11 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use testkit::{
     kubernetes::{Access, Kubernetes, KubernetesOptions},
     need::{self, Tool},
-    process::children,
     until,
 };
 
@@ -16,6 +15,7 @@ use crate::{
     crontab,
     machine::{Machine, Systemd, UNITS, around},
     run::UNTIL_GO,
+    supervised::{child_of, send},
     support::{ELECT, PATIENCE, Running, Site, finish},
 };
 
@@ -36,10 +36,7 @@ fn tokens(output: &str) -> Vec<u64> {
 
 #[tokio::test]
 async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
-    if !need::has(Tool::Python) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::Python]).await? else { return Ok(()) };
     let (election, (link, url)) = (site.election("billing"), site.proxied().await?);
     let worker = |id| site.elect(&["run", "--id", id, &election, "--", "python3", "-c", WORKER]);
     let first = Running::start(worker("first").env("ELECT_URL", url))?;
@@ -60,7 +57,7 @@ async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
     assert!(tokens(&before)[0] < tokens(&second.stdout())[0], "SAFETY BROKEN: tokens out of order");
 
     // Without `elect run`'s signals, its own check stops it.
-    let expired = site.folder.path().join("deadline");
+    let expired = site.path("deadline");
     fs::write(&expired, "1")?;
     let alone =
         finish(Command::new("python3").args(["-c", WORKER]).env("ELECT_DEADLINE_FILE", expired)).await?;
@@ -83,11 +80,8 @@ async fn start_unit(name: &str, unit: &str, program: &str, url: &str, output: &P
 
 #[tokio::test]
 async fn the_systemd_unit_runs_its_program_on_one_of_two_machines() -> Result<()> {
-    if !need::has(Tool::Systemd) || !need::has(Tool::Python) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
-    let (election, output) = (site.election("billing"), site.folder.path().join("output"));
+    let Some(site) = Site::needing(&[Tool::Systemd, Tool::Python]).await? else { return Ok(()) };
+    let (election, output) = (site.election("billing"), site.path("output"));
     let unit =
         include_str!("../../examples/billing.service").replace("run billing", &format!("run {election}"));
     let first = start_unit("first", &unit, WORKER, &site.url(), &output).await?;
@@ -113,11 +107,8 @@ async fn the_systemd_unit_runs_its_program_on_one_of_two_machines() -> Result<()
 
 #[tokio::test]
 async fn the_systemd_unit_of_a_library_service_ends_its_session_after_a_crash() -> Result<()> {
-    if !need::has(Tool::Systemd) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
-    let (election, output) = (site.election("billing"), site.folder.path().join("output"));
+    let Some(site) = Site::needing(&[Tool::Systemd]).await? else { return Ok(()) };
+    let (election, output) = (site.election("billing"), site.path("output"));
     // The session would outlast the test's patience.
     let ttl = format!("ttl={}ms", site.service.ttl().as_millis());
     let url = site.url().replace(&ttl, "ttl=10m");
@@ -141,7 +132,7 @@ async fn the_crontabs_unit_reloads_and_lets_a_job_finish_and_the_default_kill_mo
     }
     for kill_mode in ["KillMode=mixed", ""] {
         let site = Site::any().await?;
-        let (name, output) = (crontab::name(&site), site.folder.path().join("output"));
+        let (name, output) = (crontab::name(&site), site.path("output"));
         let machine = Machine::new("first")?;
         let unit = include_str!("../../examples/elect-crontab@.service").replace("KillMode=mixed", kill_mode);
         machine.install(&format!("{UNITS}/elect-crontab@.service"), &unit)?;
@@ -161,7 +152,7 @@ async fn the_crontabs_unit_reloads_and_lets_a_job_finish_and_the_default_kill_mo
 
         systemd.systemctl(&["stop", "--no-block", &unit]).await?;
         appears(&output, "draining").await?;
-        fs::write(site.folder.path().join("go"), "")?;
+        site.go()?;
         systemd.systemctl(&["stop", &unit]).await?;
         assert_eq!(systemd.systemctl(&["show", "--value", "--property=Result", &unit]).await?, "success");
         let status = finish(&site.elect(&["status", &format!("{name}.cron.edit")])).await?;
@@ -172,11 +163,8 @@ async fn the_crontabs_unit_reloads_and_lets_a_job_finish_and_the_default_kill_mo
 
 #[tokio::test]
 async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
-    if !need::has(Tool::Cron) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
-    let (election, output) = (site.election("nightly-report"), site.folder.path().join("output"));
+    let Some(site) = Site::needing(&[Tool::Cron]).await? else { return Ok(()) };
+    let (election, output) = (site.election("nightly-report"), site.path("output"));
     let table = include_str!("../../examples/nightly-report.cron")
         .replace("postgres://reports:PASSWORD@db/reports?create=yes&max_ttl=60s", &site.url())
         .replace("nightly-report --", &format!("{election} --"))
@@ -195,21 +183,18 @@ async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
         machines.push((cron, machine));
     }
     site.candidates(&election, 5).await.with_context(|| machines[0].0.stderr())?;
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     site.candidates(&election, 0).await?;
     let ran = appears(&output, "host-").await?;
     assert_eq!(ran.lines().count(), 1, "{ran}");
-    let report = finish(Command::new("zcat").arg(site.folder.path().join("report.gz"))).await?;
+    let report = finish(Command::new("zcat").arg(site.path("report.gz"))).await?;
     assert_eq!(report.stdout, "started\n", "{report:?}");
     Ok(())
 }
 
 #[tokio::test]
 async fn the_debian_package_can_be_installed_run_and_removed() -> Result<()> {
-    if !need::has(Tool::Dpkg) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::Dpkg]).await? else { return Ok(()) };
     let script = r#"set -eux
         package=$(COMPRESSION_LEVEL=0 "$1/packaging/make-deb" "$2" /run/package)
         # The images of containers tell dpkg to leave out manuals.
@@ -268,8 +253,7 @@ async fn the_deployment_runs_its_worker_in_one_of_its_pods() -> Result<()> {
     assert_eq!(second.stdout(), "");
 
     // As when the pod is deleted.
-    let process_1 = children(first.id()).first().and_then(|pid| Pid::from_raw(pid.cast_signed()));
-    kill_process(process_1.context("the first pod has ended")?, Signal::TERM)?;
+    send(child_of(first.id()).context("the first pod has ended")?, Signal::TERM)?;
     second.prints("billing-b charges").await?;
     assert!(first.stdout().ends_with("stopped between two invoices\n"), "{}", first.stdout());
     assert_eq!(first.ended().await?.code, Some(0));

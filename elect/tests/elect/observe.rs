@@ -41,8 +41,7 @@ async fn observe_reports_leaders_and_no_old_one_during_an_outage(site: Site) -> 
     link.heal().await?;
     observer.prints("second").await?;
 
-    observer.signal(Signal::TERM)?;
-    assert_eq!(observer.ended().await?.code, Some(0));
+    assert_eq!(observer.ended_after(Signal::TERM).await?.code, Some(0));
     Ok(())
 }
 
@@ -143,7 +142,6 @@ async fn status_warns_if_etcd_does_not_compact_its_history() -> Result<()> {
         try_join_all((0..100).map(|_| admin.put("key", &[0; 500]))).await?;
     }
     let _leader = election::connect(&url).await?.elector("e")?.campaign(Candidate::default()).await?;
-    let status = finish(&elect(&["status", "--url", &url, "e"])).await?;
-    assert!(status.code == Some(0) && status.stderr.contains("--auto-compaction-retention"), "{status:?}");
+    finish(&elect(&["status", "--url", &url, "e"])).await?.assert_logs(0, "--auto-compaction-retention");
     Ok(())
 }

@@ -9,7 +9,7 @@ use testkit::{process::LineProcess, proxy::Proxy};
 use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
-    cron::{RARELY, cron},
+    cron::{RARELY, cron, once},
     crontab,
     serve::Server,
     shards::{join, join_failing},
@@ -134,8 +134,7 @@ async fn failing_shards_raise_the_alarm() -> Result<()> {
 #[ignore = "needs chromium: cargo xtask test page"]
 async fn a_one_shot_job_raises_the_alarm_by_its_ticks_and_not_by_its_leader() -> Result<()> {
     let site = Site::any().await?;
-    let tick =
-        finish(&cron(&site, &["--once", "--attempts", "1"], RARELY, "echo $ELECT_TICK; false")).await?.stdout;
+    let tick = finish(&once(&site, &["--attempts", "1"], "echo $ELECT_TICK; false")).await?.stdout;
     let server = Server::start(&site, &[&site.election("e")]).await?;
     let mut browser = Browser::open(&site, &server.address).await?;
     browser.shows(&["Unfinished ticks in", "has failed"]).await?;
@@ -152,7 +151,7 @@ async fn without_names_the_page_shows_the_last_run_of_each_job_as_jobs_come_and_
     let site = Site::any().await?.on_own_server().await?;
     let server = Server::start(&site, &["--refresh", "200ms"]).await?;
     let mut browser = Browser::open(&site, &server.address).await?;
-    let idle: String = (0..3).map(|n| format!("{RARELY} true {n}\n")).collect();
+    let idle = crontab::idle_lines(3);
     let host = crontab::start(&site, "app-1", &[], &(crontab::job("fails", "exit 3") + &idle))?;
     browser.shows(&["Unfinished ticks in", ".cron.fails", "\tapp-1\t", " s\t3\t"]).await?;
     crontab::reload(&site, &host, "app-1", &idle)?;

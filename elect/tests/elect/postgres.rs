@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 use election::{
     Candidate, Coordinator,
     postgres::{
-        Config, PostgresCoordinator, RecordFence,
+        Config, RecordFence,
         tokio_postgres::{self, NoTls},
     },
 };
@@ -20,7 +20,7 @@ use testkit::{
 
 use crate::{
     supervised::{child_of, send},
-    support::{Ended, PATIENCE, Running, elect, finish},
+    support::{Ended, PATIENCE, Running, elect, finish, finish_until},
 };
 
 /// A server, and its URL for `elect`.
@@ -53,7 +53,7 @@ async fn after_a_promotion_runs_that_give_up_early_add_up_to_max_ttl() -> Result
         if ended.code == Some(0) {
             return Ok(());
         }
-        assert_eq!(ended.code, Some(75), "{ended:?}");
+        ended.assert_code(75);
     }
     bail!("no run has led")
 }
@@ -63,7 +63,7 @@ async fn a_grace_time_above_the_schemas_limit_is_told_how_to_raise_it() -> Resul
     let Some((postgres, url)) = start().await? else { return Ok(()) };
     assert_eq!(run(&url, &[]).await?.code, Some(0));
     let refused = run(&url, &["--grace", "10s"]).await?;
-    assert_eq!(refused.code, Some(125), "{refused:?}");
+    refused.assert_code(125);
     postgres.sql(0, refused.stderr.split('`').nth(1).with_context(|| format!("{refused:?}"))?).await?;
     assert_eq!(run(&url, &["--grace", "10s"]).await?.code, Some(0));
     Ok(())
@@ -80,11 +80,8 @@ async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_wa
     tokio::spawn(async move { client.batch_execute("SELECT pg_sleep(300)").await });
     drop(leadership);
     let remedy = async {
-        let blocked = || async {
-            let status = finish(&elect(&["status", "--url", &url, "e"])).await?;
-            Ok(status.stdout.contains("blocked").then_some(status))
-        };
-        let status = until("a blocked election", PATIENCE, blocked).await?;
+        let status = elect(&["status", "--url", &url, "e"]);
+        let status = finish_until("a blocked election", &status, |it| it.stdout.contains("blocked")).await?;
         assert_eq!(status.code, Some(1));
         // The waiting candidate's next poll sees the same.
         tokio::time::sleep(slowed(Duration::from_secs(1))).await;
@@ -105,11 +102,7 @@ async fn own_client_process() -> Result<()> {
     let mut config = Config::default().with_client((url.parse::<tokio_postgres::Config>()?, NoTls));
     (config.create, config.session.ttl) = (true, Duration::from_secs(3600));
     let lead = async |election| {
-        PostgresCoordinator::connect(config.clone())
-            .await?
-            .elector(election)?
-            .campaign(Candidate::default())
-            .await
+        Coordinator::connect(config.clone()).await?.elector(election)?.campaign(Candidate::default()).await
     };
     let (fenced, _other) = (lead("e").await?, lead("f").await?);
     let (client, connection) = tokio_postgres::connect(&url, NoTls).await?;

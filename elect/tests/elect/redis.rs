@@ -18,8 +18,8 @@ async fn a_new_generation_gives_the_command_its_grace_time_but_a_deleted_record_
         let server = Redis::start(RedisOptions::new()).await?;
         server.open("election", Duration::from_secs(15)).await?;
         let url = format!("redis://{}", server.authority());
-        let run = Running::start(elect(&["run", "e", "--", "sh", "-c", script]).env("ELECT_URL", url))?;
-        run.prints("started").await?;
+        let run =
+            Running::started(elect(&["run", "e", "--", "sh", "-c", script]).env("ELECT_URL", url)).await?;
         if event == "restart" { server.restart(0).await } else { server.run(event).await }?;
         let ended = run.ended().await?;
         assert_eq!(

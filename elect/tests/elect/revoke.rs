@@ -56,14 +56,14 @@ impl Unit {
     /// Starts the service `a` in the unit, after `wrapper`.
     fn start(&self, site: &Site, url: &str, wrapper: &[&str]) -> Result<Running> {
         let enter = ["sh", "-c", r#"echo $$ > "$0" && exec "$@""#, &self.procs("main")];
-        service(site, url, &site.election("e"), "a", &[&enter, wrapper].concat())
+        service(site, url, "a", &[&enter, wrapper].concat())
     }
 
     /// Runs `elect revoke` in the unit, from another directory and with no URL.
     async fn stop_post(&self, site: &Site, subgroup: &str) -> Result<Ended> {
         let mut revoke = Command::new("sh");
         revoke.args(["-c", r#"echo $$ > "$0" && exec "$@""#, &self.procs(subgroup), ELECT, "revoke"]);
-        finish(revoke.arg(site.folder.path().join("a.session")).env_remove("ELECT_URL")).await
+        finish(revoke.arg(site.path("a.session")).env_remove("ELECT_URL")).await
     }
 }
 
@@ -77,9 +77,9 @@ fn assert_says(ended: &Ended, code: i32, says: &str) {
 
 /// Writes a changed copy of `a.session`.
 fn forge(site: &Site, name: &str, change: impl FnOnce(&mut Contents)) -> Result<()> {
-    let mut contents = Contents::read(&site.folder.path().join("a.session"))?;
+    let mut contents = Contents::read(&site.path("a.session"))?;
     change(&mut contents);
-    let path = site.folder.path().join(name);
+    let path = site.path(name);
     fs::write(&path, contents.encode())?;
     Ok(fs::set_permissions(path, fs::Permissions::from_mode(0o600))?)
 }
@@ -90,16 +90,15 @@ fn looks_dead(owner: &mut Owner) {
 
 on_backends!(as_an_entry_point_it_kills_the_orphans_and_ends_the_session);
 async fn as_an_entry_point_it_kills_the_orphans_and_ends_the_session(site: Site) -> Result<()> {
-    let election = site.election("e");
     let wrapper = [&[ELECT, "revoke", "a.session", "--"][..], &WITH_ORPHAN].concat();
-    let first = service(&site, &site.url(), &election, "a", &wrapper)?;
+    let first = service(&site, &site.url(), "a", &wrapper)?;
     let leader = claiming(&site, 0).await?;
-    let _second = service(&site, &site.url(), &election, "b", &[])?;
-    site.candidates(&election, 2).await?;
+    let _second = service(&site, &site.url(), "b", &[])?;
+    site.candidates(&site.election("e"), 2).await?;
     first.logs("found the session").await?;
     send(leader.pids[0], Signal::KILL)?;
     assert_says(&first.ended().await?, 137, "ended the session");
-    assert_eq!(site.records(&election).await?.len(), 1);
+    assert_eq!(site.queue_length().await?, 1);
     ensure_dead(&[orphan(&site)?]).context("SAFETY BROKEN")?;
     assert_eq!(claiming(&site, leader.token).await?.id, "b");
     Ok(())
@@ -112,7 +111,7 @@ async fn in_a_unit_it_ends_the_session_when_the_cgroup_is_empty(site: Site) -> R
     claiming(&site, 0).await?;
     first.kill()?;
     assert_says(&unit.stop_post(&site, "main").await?, 0, "the session has ended");
-    assert!(site.records(&site.election("e")).await?.is_empty());
+    assert_eq!(site.queue_length().await?, 0);
     assert_says(&unit.stop_post(&site, "main").await?, 0, "no session");
     Ok(())
 }
@@ -121,7 +120,7 @@ async fn in_a_unit_it_ends_the_session_when_the_cgroup_is_empty(site: Site) -> R
 async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> Result<()> {
     let site = Site::any().await?;
     let Some(unit) = Unit::create(&site)? else { return Ok(()) };
-    let (election, url) = (site.election("e"), format!("{}&ttl=5m", site.url()));
+    let url = format!("{}&ttl=5m", site.url());
     let first = unit.start(&site, &url, &WITH_ORPHAN)?;
     claiming(&site, 0).await?;
     let from_outside = async || finish(&site.elect(&["revoke", "--json", "a.session"])).await;
@@ -133,13 +132,13 @@ async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> 
     fs::write(unit.procs("workers"), orphan(&site)?.to_string())?;
     assert_says(&unit.stop_post(&site, ".control").await?, 1, "is not empty");
     assert_says(&from_outside().await?, 1, r#""outcome":"refused""#);
-    assert_eq!(site.records(&election).await?.len(), 1);
+    assert_eq!(site.queue_length().await?, 1);
 
     // systemd removes the cgroup of a unit that has stopped.
     unit.0.remove();
     death_of(&[orphan(&site)?]).await?;
     assert_says(&from_outside().await?, 0, r#""outcome":"ended""#);
-    assert!(site.records(&election).await?.is_empty());
+    assert_eq!(site.queue_length().await?, 0);
     Ok(())
 }
 
@@ -147,7 +146,7 @@ async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> 
 #[tokio::test]
 async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> Result<()> {
     let site = Site::any().await?;
-    let _leader = service(&site, &site.lasting_url(), &site.election("e"), "a", &[])?;
+    let _leader = service(&site, &site.lasting_url(), "a", &[])?;
     claiming(&site, 0).await?;
     type Change = fn(&mut Owner);
     let changes: [(Change, &str); 5] = [
@@ -169,13 +168,10 @@ async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> R
     assert_says(&finish(&site.elect(&["revoke", "forged"])).await?, 1, "refused");
     // A supervisor with no child left, which has the pid of the service's parent.
     let reuse = r#"sed "s/^ancestors .*/ancestors $PPID@1/" a.session > forged; exit 5"#;
-    assert_says(
-        &finish(&site.elect(&["revoke", "forged", "--", "sh", "-c", reuse])).await?,
-        5,
-        "was not started by",
-    );
+    let reused = finish(&site.elect(&["revoke", "forged", "--", "sh", "-c", reuse])).await?;
+    assert_says(&reused, 5, "was not started by");
     assert_says(&finish(&site.elect(&["revoke", "a.jsonl"])).await?, 125, "not a session file");
-    assert_eq!(site.records(&site.election("e")).await?.len(), 1);
+    assert_eq!(site.queue_length().await?, 1);
     Ok(())
 }
 
@@ -192,22 +188,17 @@ async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_servic
         let script =
             format!("mount -t {kind} none /sys/fs/cgroup && exec {ELECT} revoke {options} a.session");
         let mut revoke = Command::new("unshare");
-        finish(
-            revoke
-                .args(["--mount", "sh", "-c", &script])
-                .env_remove("ELECT_URL")
-                .current_dir(site.folder.path()),
-        )
-        .await
+        revoke.args(["--mount", "sh", "-c", &script]).env_remove("ELECT_URL");
+        finish(revoke.current_dir(site.folder.path())).await
     };
     assert_says(&with_mount("tmpfs", "").await?, 1, "no cgroup2 file system");
-    let file = site.folder.path().join("a.session");
+    let file = site.path("a.session");
     chown(&file, Some(65534), None)?;
     assert_says(&unit.stop_post(&site, ".control").await?, 1, "another user can write");
     chown(&file, Some(0), None)?;
     link.cut().await?;
     assert_says(&unit.stop_post(&site, ".control").await?, 75, "raft");
-    assert_eq!(site.records(&site.election("e")).await?.len(), 1);
+    assert_eq!(site.queue_length().await?, 1);
     link.heal().await?;
 
     // The layout without version 1.
@@ -215,7 +206,7 @@ async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_servic
     let options = format!("--linger {}ms", linger.as_millis());
     assert_says(&with_mount("cgroup2", &options).await?, 0, "the session has ended");
     assert!(Instant::now() >= before + linger, "SAFETY BROKEN: it did not wait for --linger");
-    assert!(site.records(&site.election("e")).await?.is_empty());
+    assert_eq!(site.queue_length().await?, 0);
     Ok(())
 }
 
@@ -238,32 +229,26 @@ async fn revoke_a_member(url: impl Fn(&str, usize) -> String) -> Result<()> {
     let member = |node: usize| {
         let (id, tls) = (format!("m{node}"), certificates.query(&format!("node-{node}")));
         let url = format!("{}&timeout=30s&node={node}&{tls}", url(&members, node));
-        let service = service(&site, &url, "e", &id, &[ELECT, "revoke", &format!("{id}.session"), "--"])?;
+        let service = service(&site, &url, &id, &[ELECT, "revoke", &format!("{id}.session"), "--"])?;
         anyhow::Ok((id, service))
     };
     let mut members = (1..=3).map(member).collect::<Result<HashMap<_, _>>>()?;
     let leader = claiming(&site, 0).await?;
     send(leader.pids[0], Signal::KILL)?;
-    assert_says(
-        &members.remove(&leader.id).context("no such member")?.ended().await?,
-        137,
-        "ended the session",
-    );
+    let crashed = members.remove(&leader.id).context("no such member")?;
+    assert_says(&crashed.ended().await?, 137, "ended the session");
     assert_ne!(claiming(&site, leader.token).await?.id, leader.id);
     Ok(())
 }
 
 #[tokio::test]
 async fn as_process_1_it_passes_on_sigterm_and_ends_the_session_after_a_crash() -> Result<()> {
-    if !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
-    let (election, mut token) = (site.election("e"), 0);
+    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let mut token = 0;
     let wrapper =
         ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", ELECT, "revoke", "a.session", "--"];
     for crashes in [true, false] {
-        let container = service(&site, &site.lasting_url(), &election, "a", &wrapper)?;
+        let container = service(&site, &site.lasting_url(), "a", &wrapper)?;
         token = claiming(&site, token).await?.token;
         let first = child_of(container.id())?;
         if crashes {
@@ -272,7 +257,7 @@ async fn as_process_1_it_passes_on_sigterm_and_ends_the_session_after_a_crash() 
             send(first, Signal::TERM)?;
         }
         assert_eq!(container.ended().await?.code, Some(if crashes { 137 } else { 0 }));
-        assert!(site.records(&election).await?.is_empty());
+        assert_eq!(site.queue_length().await?, 0);
     }
     Ok(())
 }
@@ -285,9 +270,9 @@ async fn a_service_that_was_started_before_it_is_neither_killed_nor_taken_for_de
         r#"timeout 60 "$@" &
         exec {ELECT} revoke a.session -- sh -c 'until [ -e go ] || [ ! -d "$PWD" ]; do sleep 0.02; done'"#
     );
-    let revoke = service(&site, &site.lasting_url(), &site.election("e"), "a", &["sh", "-c", &script, "sh"])?;
+    let revoke = service(&site, &site.lasting_url(), "a", &["sh", "-c", &script, "sh"])?;
     let leader = claiming(&site, 0).await?;
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     let ended = revoke.ended().await?;
     let records = site.records(&site.election("e")).await?;
     send(leader.pids[0], Signal::KILL)?;
@@ -302,8 +287,8 @@ async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
         return Ok(());
     }
     let (twin, election) = (site.on_own_server().await?, site.election("e"));
-    let _stranger = service(&twin, &twin.lasting_url(), &election, "a", &[])?;
-    let _leader = service(&site, &site.lasting_url(), &election, "a", &[])?;
+    let _stranger = service(&twin, &twin.lasting_url(), "a", &[])?;
+    let _leader = service(&site, &site.lasting_url(), "a", &[])?;
     tokio::try_join!(claiming(&site, 0), claiming(&twin, 0))?;
     for (url, code, says) in [
         (String::new(), 1, "has connected without a URL"),
@@ -334,7 +319,7 @@ async fn it_warns_if_the_session_gets_out_of_reach_and_a_signal_ends_its_wait() 
     let (link, url) = site.proxied().await?;
     let (url, wrapper) =
         (format!("{url}&ttl=5m&timeout=2s"), [ELECT, "revoke", "--linger", "5m", "a.session", "--"]);
-    let revoke = service(&site, &url, &site.election("e"), "a", &wrapper)?;
+    let revoke = service(&site, &url, "a", &wrapper)?;
     let pid = claiming(&site, 0).await?.pids[0];
     revoke.logs("found the session").await?;
     link.cut().await?;
@@ -361,8 +346,7 @@ async fn it_warns_if_no_session_appears_and_refuses_a_file_that_cannot_be_writte
     assert_says(&crashed, 137, "no session has appeared");
     let revoke = Running::start(&elect(&["revoke", "--", "sleep", "120"]))?;
     revoke.logs("no session has appeared").await?;
-    revoke.signal(Signal::TERM)?;
-    revoke.ended().await.map(drop)
+    revoke.ended_after(Signal::TERM).await.map(drop)
 }
 
 // The inner `elect` stands for any program that uses the library.
@@ -376,6 +360,6 @@ async fn a_campaign_behind_its_own_supervisor_fails_and_names_revoke(site: Site)
     // With another token, the variables are those of an earlier leadership, or of another service.
     let waits =
         nested(&["env", "ELECT_TOKEN=0", ELECT, "run", "--wait", "300ms", &election, "--", "true"]).await?;
-    assert_eq!(waits.code, Some(76), "{waits:?}");
+    waits.assert_code(76);
     Ok(())
 }

@@ -25,11 +25,11 @@ use crate::{
 pub(crate) const UNTIL_GO: &str = r#"echo started; until [ -e go ] || [ ! -d "$PWD" ]; do sleep 0.02; done"#;
 
 /// A ticker that leads through `url`, and one that waits.
-async fn two_tickers(site: &Site, url: &str, election: &str) -> Result<(Running, Leader, Running)> {
-    let first = ticker(site, url, election, "a")?;
+async fn two_tickers(site: &Site, url: &str) -> Result<(Running, Leader, Running)> {
+    let first = ticker(site, url, "a")?;
     let leader = ticking(site, 0).await?;
-    let second = ticker(site, &site.lasting_url(), election, "b")?;
-    site.candidates(election, 2).await?;
+    let second = ticker(site, &site.lasting_url(), "b")?;
+    site.candidates(&site.election("e"), 2).await?;
     Ok((first, leader, second))
 }
 
@@ -51,13 +51,11 @@ pub(crate) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
 
 on_backends!(a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead);
 async fn a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead(site: Site) -> Result<()> {
-    let election = site.election("e");
-    let (first, leader, _second) = two_tickers(&site, &site.lasting_url(), &election).await?;
+    let (first, leader, _second) = two_tickers(&site, &site.lasting_url()).await?;
     send(child_of(child_of(first.id())?)?, Signal::KILL)?;
-    let ended = first.ended().await?;
-    assert_eq!(ended.code, Some(137), "{ended:?}");
+    first.ended().await?.assert_code(137);
     ensure_dead(&leader.pids).context("SAFETY BROKEN")?;
-    assert_eq!(site.records(&election).await?.len(), 1);
+    assert_eq!(site.queue_length().await?, 1);
     assert_eq!(ticking(&site, leader.token).await?.id, "b");
     Ok(())
 }
@@ -65,13 +63,11 @@ async fn a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead(
 /// Lets a leader's COMMAND run `crash` while another waits. The TTL is longer than the test waits for the successor.
 async fn is_replaced_after(site: &Site, crash: &str, code: i32) -> Result<()> {
     let url = format!("{}&ttl=5m", site.url());
-    let first = Running::start(&shell(site, &["--url", &url, "--id", "a"], &format!("{UNTIL_GO}; {crash}")))?;
-    first.prints("started").await?;
-    let second = Running::start(&shell(site, &["--url", &url, "--id", "b"], "echo replaced"))?;
-    site.candidates(&site.election("e"), 2).await?;
-    fs::write(site.folder.path().join("go"), "")?;
-    let ended = first.ended().await?;
-    assert_eq!(ended.code, Some(code), "{ended:?}");
+    let script = format!("{UNTIL_GO}; {crash}");
+    let first = Running::started(&shell(site, &["--url", &url, "--id", "a"], &script)).await?;
+    let second = site.standby(&shell(site, &["--url", &url, "--id", "b"], "echo replaced")).await?;
+    site.go()?;
+    first.ended().await?.assert_code(code);
     second.prints("replaced").await?;
     assert_eq!(second.ended().await?.code, Some(0));
     Ok(())
@@ -85,10 +81,7 @@ async fn a_command_that_aborts_is_replaced_without_the_ttl() -> Result<()> {
 
 #[tokio::test]
 async fn a_command_that_runs_out_of_memory_is_replaced_without_the_ttl() -> Result<()> {
-    if !need::has(Tool::MemoryCgroup) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::MemoryCgroup]).await? else { return Ok(()) };
     let name = site.folder.path().file_name().context("a folder without a name")?;
     let cgroup = Cgroup(need::memory_cgroup().context("no memory cgroup")?.join(name));
     fs::create_dir(&cgroup.0)?;
@@ -108,13 +101,12 @@ async fn a_command_that_runs_out_of_memory_is_replaced_without_the_ttl() -> Resu
 
 on_backends!(when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session);
 async fn when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session(site: Site) -> Result<()> {
-    let election = site.election("e");
-    let (first, leader, _second) = two_tickers(&site, &site.lasting_url(), &election).await?;
+    let (first, leader, _second) = two_tickers(&site, &site.lasting_url()).await?;
     let watchdog = child_of(first.id())?;
     first.kill()?;
     death_of(&[watchdog]).await?;
     ensure_dead(&leader.pids).context("SAFETY BROKEN")?;
-    assert_eq!(site.records(&election).await?.len(), 1, "{}", first.stderr());
+    assert_eq!(site.queue_length().await?, 1, "{}", first.stderr());
     assert_eq!(ticking(&site, leader.token).await?.id, "b");
     Ok(())
 }
@@ -123,7 +115,7 @@ async fn when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_sessio
 async fn when_cut_off_all_processes_get_sigterm_and_are_dead_before_the_successor_starts() -> Result<()> {
     let site = Site::any().await?;
     let (link, url) = site.proxied().await?;
-    let (first, leader, _second) = two_tickers(&site, &url, &site.election("e")).await?;
+    let (first, leader, _second) = two_tickers(&site, &url).await?;
     link.sever();
     ticking(&site, leader.token).await?;
     ensure_dead_in_time(&site, &leader.pids)?;
@@ -131,15 +123,14 @@ async fn when_cut_off_all_processes_get_sigterm_and_are_dead_before_the_successo
     site.assert_no_stall();
     assert_eq!(lines(&site, "terminated"), vec![leader.token.to_string(); 2]);
     link.heal().await?;
-    let ended = first.ended().await?;
-    assert!(ended.code == Some(75) && ended.stderr.contains("the command was stopped"), "{ended:?}");
+    first.ended().await?.assert_logs(75, "the command was stopped");
     Ok(())
 }
 
 #[tokio::test]
 async fn when_elect_is_paused_its_watchdog_stops_the_command_before_the_successor_starts() -> Result<()> {
     let site = Site::any().await?;
-    let (first, leader, _second) = two_tickers(&site, &site.url(), &site.election("e")).await?;
+    let (first, leader, _second) = two_tickers(&site, &site.url()).await?;
     first.pause()?;
     ticking(&site, leader.token).await?;
     ensure_dead_in_time(&site, &leader.pids)?;
@@ -174,8 +165,7 @@ async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors
 #[tokio::test]
 async fn the_kernel_kills_the_command_when_both_supervisors_are_killed() -> Result<()> {
     let site = Site::any().await?;
-    let run = Running::start(&shell(&site, &[], UNTIL_GO))?;
-    run.prints("started").await?;
+    let run = Running::started(&shell(&site, &[], UNTIL_GO)).await?;
     let watchdog = child_of(run.id())?;
     let command = child_of(watchdog)?;
     run.pause()?;
@@ -188,11 +178,11 @@ async fn the_kernel_kills_the_command_when_both_supervisors_are_killed() -> Resu
 async fn a_deposed_command_gets_no_grace_time() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
-    let run = ticker(&site, &site.lasting_url(), &election, "a")?;
+    let run = ticker(&site, &site.lasting_url(), "a")?;
     let leader = ticking(&site, 0).await?;
     site.service.delete(&election.parse()?, &site.candidates(&election, 1).await?[0]).await?;
     let ended = run.ended().await?;
-    assert!(ended.code == Some(75) && ended.stderr.contains("record was deleted"), "{ended:?}");
+    ended.assert_logs(75, "record was deleted");
     assert!(ended.stderr.contains("sent SIGKILL"), "{ended:?}");
     assert!(lines(&site, "terminated").is_empty());
     ensure_dead(&leader.pids).context("SAFETY BROKEN")
@@ -206,7 +196,7 @@ async fn the_command_gets_its_flags_input_and_variables_and_gives_its_exit_code(
     let mut run = shell(&site, &["--id", "a", "--json"], script);
     run.args(["--help", "--id", "b", "--", "--json"]);
     let ended = finish(&wrapped(&["sh", "-c", r#"echo input | "$@""#, "sh"], &run)).await?;
-    assert_eq!(ended.code, Some(42), "{ended:?}");
+    ended.assert_code(42);
     let [input, arguments, token, check, too_long, file] = ended.stdout.lines().collect::<Vec<_>>()[..]
     else {
         panic!("{ended:?}")
@@ -265,14 +255,13 @@ async fn a_long_grace_time_lengthens_a_session_whose_ttl_is_not_given() -> Resul
     let url = election_core::backend::url::without(&site.url(), "ttl");
     let ended =
         finish(&shell(&site, &["--url", &url, "--grace", "20s"], r#""$ELECT" check --at-least 60s"#)).await?;
-    assert_eq!(ended.code, Some(0), "{ended:?}");
+    ended.assert_code(0);
     Ok(())
 }
 
 #[tokio::test]
 async fn signals_end_the_wait_and_reach_the_command_which_leads_until_it_ends() -> Result<()> {
     let site = Site::any().await?;
-    let election = site.election("e");
     let script = format!("for s in TERM INT HUP USR1; do trap \"echo got $s\" $s; done; {UNTIL_GO}; exit 3");
     // The tests may have been started with SIGINT ignored.
     let start = |options: &[&str], script: &str| {
@@ -282,18 +271,17 @@ async fn signals_end_the_wait_and_reach_the_command_which_leads_until_it_ends() 
     first.prints("started").await?;
     for signal in [Signal::INT, Signal::TERM] {
         let waiting = start(&[], "echo ran")?;
-        site.candidates(&election, 2).await?;
-        waiting.signal(signal)?;
-        let ended = waiting.ended().await?;
+        site.candidates(&site.election("e"), 2).await?;
+        let ended = waiting.ended_after(signal).await?;
         assert_eq!((ended.signal, &*ended.stdout), (Some(signal.as_raw()), ""));
-        assert_eq!(site.records(&election).await?.len(), 1);
+        assert_eq!(site.queue_length().await?, 1);
     }
     for (signal, name) in [(Signal::USR1, "USR1"), (Signal::INT, "INT"), (Signal::TERM, "TERM")] {
         first.signal(signal)?;
         first.prints(&format!("got {name}")).await?;
     }
-    assert_eq!(site.records(&election).await?.len(), 1);
-    fs::write(site.folder.path().join("go"), "")?;
+    assert_eq!(site.queue_length().await?, 1);
+    site.go()?;
     assert_eq!(first.ended().await?.code, Some(3));
 
     let unreachable = start(&["--url", "raft://127.0.0.1:1?timeout=1h"], "true")?;
@@ -310,13 +298,13 @@ async fn the_command_can_read_the_terminal_and_gets_ctrl_c_once() -> Result<()> 
     let command = r#"trap 'echo >> interrupts' INT; trap 'exit 7' USR1; read line; echo $line > read
         until [ -s interrupts ]; do sleep 0.02; done
         kill -USR1 $(cut -d' ' -f4 /proc/$PPID/stat); while :; do sleep 0.02; done"#;
-    fs::write(site.folder.path().join("command"), command)?;
+    fs::write(site.path("command"), command)?;
     let keys = r#"echo hello; until [ -s read ] || [ ! -d "$PWD" ]; do sleep 0.02; done; printf '\003'"#;
     let run = format!("exec {ELECT} run {} -- sh command", site.election("e"));
     let mut terminal = Command::new("env");
     terminal.args(["--default-signal", "sh", "-c", &format!("({keys}) | script -qec '{run}' /dev/null")]);
     let ended = finish(terminal.env("ELECT_URL", site.lasting_url()).current_dir(site.folder.path())).await?;
-    assert_eq!(ended.code, Some(7), "{ended:?}");
+    ended.assert_code(7);
     assert_eq!((lines(&site, "read"), lines(&site, "interrupts").len()), (vec!["hello".to_owned()], 1));
     Ok(())
 }
@@ -331,10 +319,10 @@ async fn with_wait_the_others_give_up_silently() -> Result<()> {
     // One of them has the leader's id.
     for other in [start("a", "500ms")?, start("b", "500ms")?, start("c", "500ms")?, start("d", "0s")?] {
         let ended = other.ended().await?;
-        assert_eq!(ended.code, Some(76), "{ended:?}");
+        ended.assert_code(76);
         assert!(!ended.stderr.contains("INFO"), "{ended:?}");
     }
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     assert_eq!(first.ended().await?.code, Some(0));
     assert_eq!(lines(&site, "ran"), ["a"]);
     assert_eq!(start("e", "0s")?.ended().await?.code, Some(0), "without a rival, no wait is too short");
@@ -345,17 +333,14 @@ async fn with_wait_the_others_give_up_silently() -> Result<()> {
 on_backends!(a_run_with_a_short_wait_replaces_a_dead_leader: kubernetes = Kubernetes, postgres = Postgres, redis = Redis, s3 = S3);
 async fn a_run_with_a_short_wait_replaces_a_dead_leader(site: Site) -> Result<()> {
     let (link, url) = site.proxied().await?;
-    let leader = Running::start(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO))?;
-    leader.prints("started").await?;
+    let leader = Running::started(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO)).await?;
     let run = shell(&site, &["--id", "b", "--wait", "0s"], "true");
     assert_eq!(finish(&run).await?.code, Some(76));
-    let waiting = Running::start(&shell(&site, &["--url", &url, "--id", "b"], "true"))?;
-    site.candidates(&site.election("e"), 2).await?;
+    let waiting = site.standby(&shell(&site, &["--url", &url, "--id", "b"], "true")).await?;
     link.sever();
     waiting.kill()?;
     leader.kill()?;
-    let ended = finish(&run).await?;
-    assert_eq!(ended.code, Some(0), "{ended:?}");
+    finish(&run).await?.assert_code(0);
     Ok(())
 }
 
@@ -364,13 +349,10 @@ async fn a_run_that_has_outstayed_its_wait_does_not_repeat_a_finished_job() -> R
     let Some(site) = Site::on(Backend::Kubernetes).await? else { return Ok(()) };
     // No renewal is due during the test.
     let url = site.url().replace("&ttl=", "&ttl=100");
-    let first = Running::start(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO))?;
-    first.prints("started").await?;
-    let second = Running::start(&shell(&site, &["--url", &url, "--id", "b", "--wait", "0s"], "true"))?;
-    site.candidates(&site.election("e"), 2).await?;
-    fs::write(site.folder.path().join("go"), "")?;
-    let ended = second.ended().await?;
-    assert_eq!(ended.code, Some(76), "{ended:?}");
+    let _first = Running::started(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO)).await?;
+    let second = site.standby(&shell(&site, &["--url", &url, "--id", "b", "--wait", "0s"], "true")).await?;
+    site.go()?;
+    second.ended().await?.assert_code(76);
     Ok(())
 }
 
@@ -378,9 +360,8 @@ async fn a_run_that_has_outstayed_its_wait_does_not_repeat_a_finished_job() -> R
 async fn a_log_that_nobody_reads_does_not_keep_the_leadership() -> Result<()> {
     let site = Site::any().await?;
     let unread = ["sh", "-c", r#"mkfifo log && exec "$@" 2<>log"#, "sh"];
-    let blocked =
-        Running::start(&wrapped(&unread, &shell(&site, &[], "echo started; timeout 1 cat /dev/zero >&2")))?;
-    blocked.prints("started").await?;
+    let script = "echo started; timeout 1 cat /dev/zero >&2";
+    let _blocked = Running::started(&wrapped(&unread, &shell(&site, &[], script))).await?;
     assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
     Ok(())
 }
@@ -408,9 +389,8 @@ async fn check_fails_as_soon_as_the_loss_is_known() -> Result<()> {
 async fn linger_delays_the_successor() -> Result<()> {
     let (site, delay) = (Site::any().await?, slowed(Duration::from_secs(1)));
     let before = Instant::now();
-    let first =
-        Running::start(&shell(&site, &["--linger", &format!("{}ms", delay.as_millis())], "echo started"))?;
-    first.prints("started").await?;
+    let linger = format!("{}ms", delay.as_millis());
+    let first = Running::started(&shell(&site, &["--linger", &linger], "echo started")).await?;
     assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
     assert!(Instant::now() >= before + delay, "SAFETY BROKEN: the successor did not wait for --linger");
     assert_eq!(first.ended().await?.code, Some(0));
@@ -419,10 +399,7 @@ async fn linger_delays_the_successor() -> Result<()> {
 
 #[tokio::test]
 async fn as_process_1_with_a_read_only_tmp_it_reaps_orphans_and_obeys_sigterm() -> Result<()> {
-    if !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
     let container = |script: &str| {
         let unshare = ["TMPDIR=/proc", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc"];
         Running::start(&wrapped(&unshare, &shell(&site, &[], script)))
@@ -437,9 +414,9 @@ async fn as_process_1_with_a_read_only_tmp_it_reaps_orphans_and_obeys_sigterm() 
         send(child_of(container.id())?, Signal::TERM)?;
         assert_eq!(container.ended().await?.code, Some(code));
     }
-    assert!(site.records(&site.election("e")).await?.is_empty());
+    assert_eq!(site.queue_length().await?, 0);
 
     let foreign = finish(&wrapped(&["unshare", "--pid", "--fork"], &shell(&site, &[], "true"))).await?;
-    assert!(foreign.code == Some(125) && foreign.stderr.contains("another pid namespace"), "{foreign:?}");
+    foreign.assert_logs(125, "another pid namespace");
     Ok(())
 }

@@ -1,21 +1,17 @@
 //! `elect serve`.
 
-use std::{fs, net::TcpListener, time::Duration};
+use std::{net::TcpListener, time::Duration};
 
 use anyhow::{Context, Result};
 use election::Candidate;
 use reqwest::{Client, Response};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::{
-    need::{self, Tool},
-    postgres::Postgres,
-    until,
-};
+use testkit::{need::Tool, postgres::Postgres, until};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    cron::{RARELY, cron},
+    cron::once,
     run::UNTIL_GO,
     support::{PATIENCE, Running, Site, finish, on_backends},
 };
@@ -115,8 +111,7 @@ async fn one_sidecar_leads_and_all_are_ready_and_name_it(site: Site) -> Result<(
     }
     first.answers("/metrics", 200, "election_won_total 1").await?;
 
-    first.process.signal(Signal::TERM)?;
-    assert_eq!(first.process.ended().await?.code, Some(0));
+    assert_eq!(first.process.ended_after(Signal::TERM).await?.code, Some(0));
     second.leader(200, "second").await?;
     Ok(())
 }
@@ -229,17 +224,16 @@ async fn a_sidecar_that_steps_down_keeps_its_answer_valid_and_waits_again() -> R
 async fn the_queue_is_watched_and_the_ticks_are_read() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
-    let first = Running::start(&cron(&site, &["--once"], RARELY, UNTIL_GO))?;
-    first.prints("started").await?;
+    let _first = Running::started(&once(&site, &[], UNTIL_GO)).await?;
     // Nothing is read by the clock during this test.
     let server = Server::start(&site, &["--refresh", "1h", &election]).await?;
     let mut events = Events::of(&server).await?;
     events
         .next(|report| report["state"] == "elected" && report["ticks"]["last"]["outcome"] == "started")
         .await?;
-    let _second = Running::start(&cron(&site, &["--once", "--id", "b", "--priority", "2"], RARELY, "true"))?;
+    let _second = Running::start(&once(&site, &["--id", "b", "--priority", "2"], "true"))?;
     events.next(|report| report["waiting"] == json!([{ "id": "b", "value": "", "priority": 2 }])).await?;
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     let report = events.next(|report| report["ticks"]["last"]["outcome"] == "finished").await?;
     assert!(report["ticks"]["next"].as_str() > report["ticks"]["last"]["tick"].as_str(), "{report}");
     Ok(())
@@ -247,10 +241,8 @@ async fn the_queue_is_watched_and_the_ticks_are_read() -> Result<()> {
 
 #[tokio::test]
 async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
-    let (site, postgres) = (Site::any().await?, Postgres::start().await?);
+    let Some(site) = Site::needing(&[Tool::Postgres]).await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let url = format!("postgres://postgres@{}/postgres?create=yes", postgres.endpoints()[0]);
     let arguments = ["--url", &url, "--campaign", "--valid-for", "1h", "billing"];
     let sidecar = Server::start(&site, &arguments).await?;
@@ -364,7 +356,6 @@ async fn it_starts_before_the_service_and_serves_a_page_that_loads_nothing() -> 
 async fn a_port_that_is_taken_is_named() -> Result<()> {
     let (site, taken) = (Site::any().await?, TcpListener::bind("127.0.0.1:0")?);
     let address = taken.local_addr()?.to_string();
-    let ended = finish(&site.elect(&["serve", "--listen", &address, "billing"])).await?;
-    assert!(ended.code == Some(125) && ended.stderr.contains(&address), "{ended:?}");
+    finish(&site.elect(&["serve", "--listen", &address, "billing"])).await?.assert_logs(125, &address);
     Ok(())
 }

@@ -1,58 +1,52 @@
 //! Shard groups in `elect status`, `elect observe` and `elect serve`.
 
-use std::{future::pending, sync::Arc, time::Duration};
+use std::{future::pending, time::Duration};
 
 use anyhow::Result;
-use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle};
+use election::{Candidate, Coordinator, LeadershipHandle, shards::ShardGroup};
 use serde_json::{Value, json};
-use testkit::until;
 use tokio::task::JoinSet;
 
 use crate::{
     serve::{Events, Server},
-    support::{Ended, PATIENCE, Running, Site, finish, on_backends},
+    support::{Ended, Running, Site, finish_until, on_backends},
 };
 
+/// A member's task, which ends when this is dropped.
+type Member = JoinSet<election::Result<()>>;
+
 /// A member of a group of 16 shards, until the result is dropped.
-pub(crate) async fn join(
-    url: &str,
-    group: &str,
-    id: &str,
-    limit: u32,
-) -> Result<JoinSet<election::Result<()>>> {
+pub(crate) async fn join(url: &str, group: &str, id: &str, limit: u32) -> Result<Member> {
     join_on(election::connect(url).await?, group, id, &[], limit)
 }
 
 /// The same without a limit, and with work that always fails on the shards 3 and 4.
-pub(crate) async fn join_failing(url: &str, group: &str) -> Result<JoinSet<election::Result<()>>> {
+pub(crate) async fn join_failing(url: &str, group: &str) -> Result<Member> {
     join_on(election::connect(url).await?, group, "broken", &[3, 4], 16)
 }
 
 fn join_on(
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     group: &str,
     id: &str,
     failing: &'static [u32],
     limit: u32,
-) -> Result<JoinSet<election::Result<()>>> {
-    let group = coordinator.shard_group(group, 16)?;
+) -> Result<Member> {
+    let group = ShardGroup::new(&coordinator, group, 16)?;
     let (group, candidate) =
         (group.with_limit(limit).with_settling_time(Duration::ZERO), Candidate::new(id)?);
     let work = move |shard: u32, leadership: LeadershipHandle| async move {
         anyhow::ensure!(!failing.contains(&shard), "a poisoned shard");
-        leadership.lost().await;
+        leadership.cancelled().await;
         anyhow::Ok(())
     };
-    Ok(JoinSet::from_iter([async move { group.lead_until(pending::<()>(), candidate, work).await }]))
+    Ok(JoinSet::from_iter([async move { group.candidate(candidate).spawn(work)?.join().await }]))
 }
 
 /// Repeats `elect status` until it prints `text`.
 async fn status(site: &Site, arguments: &[&str], text: &str) -> Result<Ended> {
-    until(format!("a status with {text:?}"), PATIENCE, || async {
-        let ended = finish(site.elect(&["status"]).args(arguments)).await?;
-        Ok(ended.stdout.contains(text).then_some(ended))
-    })
-    .await
+    let what = format!("a status with {text:?}");
+    finish_until(&what, site.elect(&["status"]).args(arguments), |ended| ended.stdout.contains(text)).await
 }
 
 /// Returns the cells of the rows that describe elections.
@@ -142,12 +136,11 @@ async fn a_group_with_failing_shards_is_not_healthy() -> Result<()> {
 async fn a_group_with_work_that_does_not_stop_is_not_healthy() -> Result<()> {
     let site = Site::any().await?;
     let name = site.election("billing");
-    let group = election::connect(&site.lasting_url()).await?.shard_group(&name, 16)?;
+    let group = ShardGroup::new(&election::connect(&site.lasting_url()).await?, &name, 16)?;
     let group = group.with_settling_time(Duration::ZERO).with_watchdog(Duration::from_secs(10));
     let hang = |_, _| pending::<election::Result<()>>();
     let candidate = Candidate::new("deadlocked")?;
-    let _first =
-        JoinSet::from_iter([async move { group.lead_until(pending::<()>(), candidate, hang).await }]);
+    let _first = JoinSet::from_iter([async move { group.candidate(candidate).spawn(hang)?.join().await }]);
     assert_eq!(status(&site, &[&name], "16/16  16").await?.code, Some(0));
     let _second = join(&site.lasting_url(), &name, "second", 16).await?;
     let named = status(&site, &[&name], "8/16   -").await?;

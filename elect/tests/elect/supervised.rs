@@ -19,20 +19,35 @@ const TICKER: &str = r#"
     eval "$tick"
 "#;
 
-/// Starts `elect run` with the ticker.
-pub(crate) fn ticker(site: &Site, url: &str, election: &str, id: &str) -> Result<Running> {
-    ticker_with(site, &["--url", url, "--id", id, election])
+/// Starts `elect run` with the ticker, in the election `e`.
+pub(crate) fn ticker(site: &Site, url: &str, id: &str) -> Result<Running> {
+    ticker_with(site, &["--url", url, "--id", id])
 }
 
-/// The same with any options, and the election.
-pub(crate) fn ticker_with(site: &Site, arguments: &[&str]) -> Result<Running> {
-    Running::start(site.elect(&["run"]).args(arguments).args(["--", "sh", "-c", TICKER]))
+/// The same with any options.
+pub(crate) fn ticker_with(site: &Site, options: &[&str]) -> Result<Running> {
+    Running::start(site.elect(&["run"]).args(options).args([&site.election("e"), "--", "sh", "-c", TICKER]))
 }
 
 /// The lines of a file in the test's folder.
 pub(crate) fn lines(site: &Site, name: &str) -> Vec<String> {
-    let text = fs::read_to_string(site.folder.path().join(name)).unwrap_or_default();
+    let text = fs::read_to_string(site.path(name)).unwrap_or_default();
     text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(str::to_owned).collect()
+}
+
+/// Waits until the file has `count` lines that contain `text`, and returns all lines.
+pub(crate) async fn has(site: &Site, file: &str, count: usize, text: &str) -> Result<Vec<String>> {
+    until(format!("{count} lines with {text:?} in {file}"), PATIENCE, || async {
+        let all = lines(site, file);
+        Ok((all.iter().filter(|line| line.contains(text)).count() >= count).then_some(all))
+    })
+    .await
+}
+
+/// Waits until the file gains a line that contains `text`, and returns all lines.
+pub(crate) async fn gains(site: &Site, file: &str, text: &str) -> Result<Vec<String>> {
+    let before = lines(site, file).iter().filter(|line| line.contains(text)).count();
+    has(site, file, before + 1, text).await
 }
 
 /// One leadership.
@@ -71,17 +86,15 @@ async fn service_process() -> Result<()> {
     worker::run(worker::Args::parse_from(arguments.split(' '))).await
 }
 
-/// A service that leads for as long as it can, with the session file `ID.session`. `wrapper` is put before it.
-pub(crate) fn service(site: &Site, url: &str, election: &str, id: &str, wrapper: &[&str]) -> Result<Running> {
+/// A service that leads `e` for as long as it can, with the session file `ID.session`. `wrapper` is put before it.
+pub(crate) fn service(site: &Site, url: &str, id: &str, wrapper: &[&str]) -> Result<Running> {
     let mut command = Command::new("env");
     if !wrapper.contains(&"revoke") {
         command.env("ELECT_SESSION_FILE", format!("{id}.session"));
     }
-    command.args(wrapper).arg(env::current_exe()?).args([
-        "--exact",
-        "supervised::service_process",
-        "--nocapture",
-    ]);
+    let test = ["--exact", "supervised::service_process", "--nocapture"];
+    command.args(wrapper).arg(env::current_exe()?).args(test);
+    let election = site.election("e");
     let arguments = format!(
         "worker --url {url} --election {election} --id {id} --history {id}.jsonl \
          --check-every 20ms --resign 0 --drop 0 --cancel 0 --by-lead 0"
@@ -96,7 +109,7 @@ pub(crate) async fn claiming(site: &Site, after: u64) -> Result<Leader> {
         let claim = events.into_iter().rfind(|event| (event.op, event.phase) == (Op::Check, Phase::Ok));
         Ok(claim.and_then(|claim| {
             let token = claim.token.filter(|token| *token > after)?;
-            let has_file = site.folder.path().join(format!("{}.session", claim.id)).exists();
+            let has_file = site.path(&format!("{}.session", claim.id)).exists();
             has_file.then_some(Leader { token, id: claim.id, pids: vec![claim.pid] })
         }))
     })

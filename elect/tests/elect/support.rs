@@ -5,6 +5,7 @@ use std::{
     fs::{self, File},
     ops::Deref,
     os::unix::process::ExitStatusExt,
+    path::PathBuf,
     process::{Command, Stdio},
     sync::{
         Arc, LazyLock, Weak,
@@ -14,12 +15,14 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
-use election_core::conformance::Stalls;
+use election_conformance::Stalls;
+use rustix::process::Signal;
 use testkit::{
     Backend, Record, WorkDir,
     etcd::Etcd,
     kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
     minio::{Minio, MinioService},
+    need::{self, Tool},
     postgres::Postgres,
     process::Process,
     proxy::Proxy,
@@ -98,6 +101,21 @@ impl Site {
         Self::on(Backend::Raft).await?.context("Raft needs no server")
     }
 
+    /// Like [`Site::any`], but `None` if one of the tools is missing.
+    pub(crate) async fn needing(tools: &[Tool]) -> Result<Option<Self>> {
+        if tools.iter().copied().all(need::has) { Self::any().await.map(Some) } else { Ok(None) }
+    }
+
+    /// The path of a file in the test's folder.
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.folder.path().join(name)
+    }
+
+    /// Creates the file `go`, which ends every `UNTIL_GO` script.
+    pub(crate) fn go(&self) -> Result<()> {
+        Ok(fs::write(self.path("go"), "")?)
+    }
+
     pub(crate) fn url(&self) -> String {
         self.service.url(&self.service.endpoints().join(","), &self.root)
     }
@@ -153,6 +171,18 @@ impl Site {
             Ok(records.filter(|records| records.len() == count))
         })
         .await
+    }
+
+    /// Starts a command, and waits until the election `e` has two candidates.
+    pub(crate) async fn standby(&self, command: &Command) -> Result<Running> {
+        let standby = Running::start(command)?;
+        self.candidates(&self.election("e"), 2).await?;
+        Ok(standby)
+    }
+
+    /// The number of candidates in the election `e` at this moment.
+    pub(crate) async fn queue_length(&self) -> Result<usize> {
+        Ok(self.records(&self.election("e")).await?.len())
     }
 }
 
@@ -221,6 +251,20 @@ pub(crate) struct Ended {
     pub(crate) stderr: String,
 }
 
+impl Ended {
+    /// Asserts that the process has exited with `code`.
+    #[track_caller]
+    pub(crate) fn assert_code(&self, code: i32) {
+        assert_eq!(self.code, Some(code), "{self:?}");
+    }
+
+    /// Asserts that the process has exited with `code`, and that its standard error contains `text`.
+    #[track_caller]
+    pub(crate) fn assert_logs(&self, code: i32, text: &str) {
+        assert!(self.code == Some(code) && self.stderr.contains(text), "{self:?}");
+    }
+}
+
 impl Running {
     pub(crate) fn start(command: &Command) -> Result<Self> {
         let folder = WorkDir::new("output-")?;
@@ -230,6 +274,13 @@ impl Running {
             command.stdin(Stdio::null()).stdout(stdout).stderr(stderr);
         })?;
         Ok(Self { process, folder })
+    }
+
+    /// Starts a command, and waits until it prints `started`.
+    pub(crate) async fn started(command: &Command) -> Result<Self> {
+        let running = Self::start(command)?;
+        running.prints("started").await?;
+        Ok(running)
     }
 
     /// Its standard output so far.
@@ -272,6 +323,12 @@ impl Running {
         })
     }
 
+    /// Sends the signal, and waits until the process has ended.
+    pub(crate) async fn ended_after(&self, signal: Signal) -> Result<Ended> {
+        self.process.signal(signal)?;
+        self.ended().await
+    }
+
     fn output(&self) -> String {
         format!("stdout:\n{}\nstderr:\n{}", self.stdout(), self.stderr())
     }
@@ -288,4 +345,13 @@ impl Deref for Running {
 /// Runs a command to its end.
 pub(crate) async fn finish(command: &Command) -> Result<Ended> {
     Running::start(command)?.ended().await
+}
+
+/// Repeats a command until `accept` is true of its result, and returns that result.
+pub(crate) async fn finish_until(
+    what: &str,
+    command: &Command,
+    accept: impl Fn(&Ended) -> bool,
+) -> Result<Ended> {
+    until(what, PATIENCE, || async { Ok(Some(finish(command).await?).filter(&accept)) }).await
 }

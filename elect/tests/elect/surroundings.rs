@@ -12,11 +12,7 @@ use std::{
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::{
-    Backend,
-    need::{self, Tool},
-    until,
-};
+use testkit::{Backend, need::Tool, until};
 
 use crate::{
     run::{UNTIL_GO, shell, wrapped},
@@ -47,7 +43,7 @@ async fn a_credential_plugin_keeps_its_exit_status_and_its_agent() -> Result<()>
     let plugin = format!("sleep 60 > /dev/null 2>&1 & echo $! >> agents; echo '{answer}'; sleep 0.3 &");
     config["users"][0]["user"] =
         json!({ "exec": { "apiVersion": version, "command": "sh", "args": ["-c", plugin] } });
-    fs::write(site.folder.path().join("kubeconfig"), config.to_string())?;
+    fs::write(site.path("kubeconfig"), config.to_string())?;
     let url = format!("{}&kubeconfig=kubeconfig", election_core::backend::url::without(&url, "kubeconfig"));
 
     for (script, code) in [("exit 3", 3), ("kill -KILL $PPID; sleep 60", 75)] {
@@ -63,10 +59,7 @@ async fn a_credential_plugin_keeps_its_exit_status_and_its_agent() -> Result<()>
 
 #[tokio::test]
 async fn processes_that_proc_hides_are_stopped_before_the_successor_starts() -> Result<()> {
-    if !need::has(Tool::HiddenProcesses) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::HiddenProcesses]).await? else { return Ok(()) };
     let (link, url) = site.proxied().await?;
     let hide = r#"set -e; cd /; mount -t proc -o hidepid=2 proc /proc; mount -t tmpfs none /mnt
         cp /bin/sh /mnt/sh; PATH=$PATH:/usr/sbin:/sbin setcap cap_net_bind_service+ep /mnt/sh; exec "$@""#;
@@ -89,7 +82,7 @@ async fn processes_that_proc_hides_are_stopped_before_the_successor_starts() -> 
         Ok((pids.len() == 2).then_some(pids))
     })
     .await?;
-    let _second = ticker(&site, &site.url(), &site.election("e"), "b")?;
+    let _second = ticker(&site, &site.url(), "b")?;
     link.sever();
     ticking(&site, 0).await?;
     ensure_dead_in_time(&site, &pids)?;
@@ -108,27 +101,24 @@ async fn with_a_full_standard_error_a_standby_takes_its_turn_and_obeys_signals()
     let start = |script: &str| {
         Running::start(&wrapped(&["RUST_LOG=debug", "sh", "-c", full, "sh"], &shell(&site, &[], script)))
     };
-    let leader = Running::start(&shell(&site, &[], UNTIL_GO))?;
-    leader.prints("started").await?;
+    let _leader = Running::started(&shell(&site, &[], UNTIL_GO)).await?;
     let leaving = start("true")?;
     site.candidates(&election, 2).await?;
-    leaving.signal(Signal::TERM)?;
-    assert_eq!(leaving.ended().await?.signal, Some(Signal::TERM.as_raw()));
+    assert_eq!(leaving.ended_after(Signal::TERM).await?.signal, Some(Signal::TERM.as_raw()));
 
     let standby = start("trap 'exit 7' TERM; echo leading; sleep 60 & wait")?;
     site.candidates(&election, 2).await?;
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     standby.prints("leading").await?;
-    standby.signal(Signal::TERM)?;
-    assert_eq!(standby.ended().await?.code, Some(7));
-    assert!(site.records(&election).await?.is_empty());
+    assert_eq!(standby.ended_after(Signal::TERM).await?.code, Some(7));
+    assert_eq!(site.queue_length().await?, 0);
     Ok(())
 }
 
 #[tokio::test]
 async fn a_standby_leads_whatever_has_become_of_its_temporary_folder() -> Result<()> {
     let site = Site::any().await?;
-    let (election, tmp) = (site.election("e"), site.folder.path().join("tmp"));
+    let tmp = site.path("tmp");
     type Change = fn(&Path) -> std::io::Result<()>;
     let changes: [Change; 3] = [
         |own| fs::remove_dir_all(own),
@@ -138,19 +128,17 @@ async fn a_standby_leads_whatever_has_become_of_its_temporary_folder() -> Result
     ];
     for change in changes {
         fs::create_dir_all(&tmp)?;
-        let leader = Running::start(&shell(&site, &[], "echo started; exec sleep 60"))?;
-        leader.prints("started").await?;
+        let leader = Running::started(&shell(&site, &[], "echo started; exec sleep 60")).await?;
         let script = r#""$ELECT" check && echo "$ELECT_DEADLINE_FILE""#;
-        let standby = Running::start(shell(&site, &[], script).env("TMPDIR", &tmp))?;
-        site.candidates(&election, 2).await?;
+        let standby = site.standby(shell(&site, &[], script).env("TMPDIR", &tmp)).await?;
         standby.pause()?;
         change(&fs::read_dir(&tmp)?.next().context("no temporary folder")??.path())?;
         standby.resume()?;
         leader.signal(Signal::TERM)?;
         let ended = standby.ended().await?;
-        assert_eq!(ended.code, Some(0), "{ended:?}");
+        ended.assert_code(0);
         assert!(!Path::new(ended.stdout.trim()).ancestors().nth(2).context("a folder")?.exists());
-        assert!(!site.folder.path().join("leading-0").exists() && !site.folder.path().join("ended").exists());
+        assert!(!site.path("leading-0").exists() && !site.path("ended").exists());
     }
     Ok(())
 }
@@ -174,16 +162,13 @@ async fn a_folder_that_is_cleaned_under_a_leader_gets_its_files_back() -> Result
         until [ -s "$folder/session" ] || [ ! -d "$PWD" ]; do sleep 0.02; done; "$ELECT" check"#;
     let ended = finish(&shell(&site, &[], script)).await?;
     assert!(ended.stdout.is_empty(), "{}", ended.stdout);
-    assert_eq!(ended.code, Some(0), "{ended:?}");
+    ended.assert_code(0);
     Ok(())
 }
 
 #[tokio::test]
 async fn any_limit_of_descriptors_or_threads_is_enough_or_is_named() -> Result<()> {
-    if !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
     let mut run = shell(&site, &["--url", &site.url()], "exit 3");
     run.env("TMPDIR", "/dev/shm").current_dir("/");
     let user = unused_user(1);

@@ -4,10 +4,7 @@ use std::{fs, process::Command};
 
 use anyhow::{Context, Result};
 use rustix::process::Signal;
-use testkit::{
-    need::{self, Tool},
-    until,
-};
+use testkit::{need::Tool, until};
 
 use crate::{
     run::{UNTIL_GO, shell, wrapped},
@@ -60,10 +57,7 @@ async fn output_of(site: &Site, script: &str, arguments: &[&str]) -> Result<Stri
 
 #[tokio::test]
 async fn a_script_sees_what_it_sees_with_flock_and_tini() -> Result<()> {
-    if !need::has(Tool::Tini) {
-        return Ok(());
-    }
-    let site = Site::any().await?;
+    let Some(site) = Site::needing(&[Tool::Tini]).await? else { return Ok(()) };
     let election = site.election("e");
     let mut differences = Vec::new();
     for (script, oracles) in SCRIPTS {
@@ -93,9 +87,8 @@ async fn it_dies_of_the_signal_that_ends_the_command() -> Result<()> {
     ] {
         let run = Running::start(&wrapped(&["--default-signal"], &shell(&site, &["--json"], script)))?;
         run.logs("started").await?;
-        run.signal(signal)?;
-        assert_eq!(run.ended().await?.signal, Some(signal.as_raw()), "{script}");
-        assert!(site.records(&site.election("e")).await?.is_empty());
+        assert_eq!(run.ended_after(signal).await?.signal, Some(signal.as_raw()), "{script}");
+        assert_eq!(site.queue_length().await?, 0);
     }
     Ok(())
 }
@@ -108,7 +101,7 @@ async fn a_worker_under_a_shell_gets_sigterm_and_leads_until_it_has_shut_down() 
         r#"trap 'echo stopping; {UNTIL_GO}; "$ELECT" check && echo stopped; exit' TERM
         echo working $$; while [ -d "$PWD" ]; do sleep 0.02; done"#
     );
-    fs::write(site.folder.path().join("worker"), worker)?;
+    fs::write(site.path("worker"), worker)?;
     let url = format!("{}&ttl=5m", site.url());
     let run = Running::start(&shell(&site, &["--url", &url], "sh worker; true"))?;
     // It is stopped, as after Ctrl-Z.
@@ -116,8 +109,8 @@ async fn a_worker_under_a_shell_gets_sigterm_and_leads_until_it_has_shut_down() 
     run.signal(Signal::TERM)?;
     run.prints("stopping").await?;
     run.logs("has left processes behind").await?;
-    assert_eq!(site.records(&site.election("e")).await?.len(), 1);
-    fs::write(site.folder.path().join("go"), "")?;
+    assert_eq!(site.queue_length().await?, 1);
+    site.go()?;
     let ended = run.ended().await?;
     assert!(ended.stdout.ends_with("stopped\n") && !ended.stderr.contains("SIGKILL"), "{ended:?}");
     Ok(())
@@ -136,7 +129,6 @@ async fn a_short_ttl_does_not_shorten_the_grace_time_of_what_is_left_behind() ->
 #[tokio::test]
 async fn what_is_left_behind_is_killed_before_the_deadline_even_if_elect_is_paused() -> Result<()> {
     let site = Site::any().await?;
-    let election = site.election("e");
     let ttl = site.service.ttl();
     // It ends itself shortly before its deadline, and leaves a process that outlives SIGTERM.
     let script = format!(
@@ -150,9 +142,9 @@ async fn what_is_left_behind_is_killed_before_the_deadline_even_if_elect_is_paus
         Ok(first.stdout().lines().find_map(|line| line.parse().ok()))
     })
     .await?;
-    let _second = ticker(&site, &site.url(), &election, "b")?;
+    let _second = ticker(&site, &site.url(), "b")?;
     first.pause()?;
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     ticking(&site, 0).await?;
     ensure_dead_in_time(&site, &[left])?;
     first.logs("sent SIGKILL").await.map(drop)

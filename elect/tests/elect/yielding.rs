@@ -5,12 +5,11 @@ use std::fs;
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use testkit::until;
 
 use crate::{
     run::{UNTIL_GO, shell, wrapped},
-    supervised::{death_of, ensure_dead, lines, ticker_with, ticking},
-    support::{PATIENCE, Running, Site, finish, on_backends},
+    supervised::{death_of, ensure_dead, has, lines, ticker, ticker_with, ticking},
+    support::{Running, Site, finish, on_backends},
 };
 
 /// Says where it goes on from, and saves its id when it is asked to end.
@@ -26,10 +25,7 @@ async fn worker(site: &Site, options: &[&str], count: usize) -> Result<Running> 
 
 /// Waits until `count` workers have started, and returns what they have said.
 async fn led(site: &Site, count: usize) -> Result<Vec<String>> {
-    until(format!("{count} leaderships"), PATIENCE, || async {
-        Ok(Some(lines(site, "led")).filter(|led| led.len() >= count))
-    })
-    .await
+    has(site, "led", count, "").await
 }
 
 on_backends!(a_transfer_stops_the_command_which_saves_and_its_machine_waits_again);
@@ -40,8 +36,7 @@ async fn a_transfer_stops_the_command_which_saves_and_its_machine_waits_again(si
     let _others = [worker(&site, &["--id", "b"], 2).await?, worker(&site, &["--id", "c"], 3).await?];
     let transfer = async |to| finish(&site.elect(&["transfer", &election, "--to", to])).await;
 
-    let unknown = transfer("typo").await?;
-    assert!(unknown.code == Some(1) && unknown.stderr.contains("typo"), "{unknown:?}");
+    transfer("typo").await?.assert_logs(1, "typo");
     for (to, count) in [("c", 2), ("a", 3)] {
         site.candidates(&election, 3).await?;
         let moved = transfer(to).await?;
@@ -57,12 +52,9 @@ async fn a_transfer_stops_the_command_which_saves_and_its_machine_waits_again(si
 async fn a_command_that_does_not_step_down_is_killed_before_the_successor_starts() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
-    let first = ticker_with(
-        &site,
-        &["--url", &site.lasting_url(), "--id", "a", "--stop-timeout", "100ms", &election],
-    )?;
+    let first = ticker_with(&site, &["--url", &site.lasting_url(), "--id", "a", "--stop-timeout", "100ms"])?;
     let leader = ticking(&site, 0).await?;
-    let _second = ticker_with(&site, &["--url", &site.lasting_url(), "--id", "b", &election])?;
+    let _second = ticker(&site, &site.lasting_url(), "b")?;
     site.candidates(&election, 2).await?;
     let transfer = Running::start(&site.elect(&["transfer", "--json", &election]))?;
     ticking(&site, leader.token).await?;
@@ -77,15 +69,13 @@ async fn a_command_that_does_not_step_down_is_killed_before_the_successor_starts
 async fn told_to_stop_while_it_steps_down_it_exits() -> Result<()> {
     let site = Site::any().await?;
     let script = format!("trap 'echo got TERM' TERM; trap 'echo got INT' INT; {UNTIL_GO}; exit 3");
-    let run = Running::start(&wrapped(&["--default-signal"], &shell(&site, &[], &script)))?;
-    run.prints("started").await?;
+    let run = Running::started(&wrapped(&["--default-signal"], &shell(&site, &[], &script))).await?;
     let _next = worker(&site, &["--id", "b"], 2).await?;
-    let transfer = ["transfer", &site.election("e")];
-    let _transfer = Running::start(&site.elect(&transfer))?;
+    let _transfer = Running::start(&site.elect(&["transfer", &site.election("e")]))?;
     run.prints("got TERM").await?;
     run.signal(Signal::INT)?;
     run.prints("got INT").await?;
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     assert_eq!(run.ended().await?.code, Some(3));
     Ok(())
 }
@@ -94,9 +84,8 @@ async fn told_to_stop_while_it_steps_down_it_exits() -> Result<()> {
 async fn after_a_signal_that_the_command_survives_it_steps_down_as_usual() -> Result<()> {
     let site = Site::any().await?;
     let script = format!("trap 'echo got QUIT' QUIT; {UNTIL_GO}");
-    let run =
-        Running::start(&wrapped(&["--default-signal"], &shell(&site, &["--stop-timeout", "1h"], &script)))?;
-    run.prints("started").await?;
+    let run = shell(&site, &["--stop-timeout", "1h"], &script);
+    let run = Running::started(&wrapped(&["--default-signal"], &run)).await?;
     run.signal(Signal::QUIT)?;
     run.prints("got QUIT").await?;
     let _next = worker(&site, &["--id", "b"], 2).await?;
@@ -129,7 +118,7 @@ async fn status_lists_all_elections_with_priorities_and_preemption_is_a_choice()
 #[tokio::test]
 async fn an_unfit_machine_steps_down_and_stays_out_until_it_is_fit() -> Result<()> {
     let site = Site::any().await?;
-    let (election, sick) = (site.election("e"), site.folder.path().join("sick"));
+    let (election, sick) = (site.election("e"), site.path("sick"));
     let health = ["--health-interval", "50ms", "--health-hold-down", "100ms", "--health-cmd"];
     let hanging = [&health[..], &["sleep 5", "--health-timeout", "100ms", "--id", "hangs"]].concat();
     let hanging = Running::start(&shell(&site, &hanging, WORKER))?;
@@ -142,7 +131,7 @@ async fn an_unfit_machine_steps_down_and_stays_out_until_it_is_fit() -> Result<(
     fs::write(&sick, "")?;
     assert_eq!(led(&site, 2).await?, ["a after ", "b after a"]);
     first.logs("unfit").await?;
-    assert_eq!(site.records(&election).await?.len(), 1);
+    assert_eq!(site.queue_length().await?, 1);
     fs::remove_file(&sick)?;
     site.candidates(&election, 2).await?;
     Ok(())
@@ -153,8 +142,8 @@ async fn no_process_of_a_health_check_outlives_the_check_or_elect() -> Result<()
     let site = Site::any().await?;
     let leaves = "setsid sleep 100 & echo $! >> pids";
     let pids = async |count| {
-        let pids = || lines(&site, "pids").iter().flat_map(|pid| pid.parse()).collect::<Vec<u32>>();
-        until("the checks", PATIENCE, || async { Ok(Some(pids()).filter(|pids| pids.len() >= count)) }).await
+        let pids = has(&site, "pids", count, "").await?;
+        anyhow::Ok(pids.iter().flat_map(|pid| pid.parse()).collect::<Vec<u32>>())
     };
     let start = |script: &str, timeout| {
         let options = ["--health-cmd", script, "--health-interval", "10ms", "--health-timeout", timeout];
@@ -164,7 +153,7 @@ async fn no_process_of_a_health_check_outlives_the_check_or_elect() -> Result<()
     let run = start(&format!("{leaves}; if [ -e once ]; then wait; fi; touch once"), "1h")?;
     let started = pids(2).await?;
     ensure_dead(&started[..1])?;
-    fs::write(site.folder.path().join("go"), "")?;
+    site.go()?;
     assert_eq!(run.ended().await?.code, Some(0));
     death_of(&started).await?;
 

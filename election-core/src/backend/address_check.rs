@@ -11,8 +11,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::error::Result;
-use crate::log_throttle::log_due;
-use crate::timer_slots::at_most;
+use crate::util::log_throttle::log_due;
+use crate::util::timer_slots::at_most;
 
 /// Limits the cost of a very short `max_ttl`.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
@@ -85,7 +85,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::error::Error;
+    use crate::error::{Error, ErrorExt};
 
     #[tokio::test(start_paused = true)]
     async fn failures_and_stale_dns_answers_are_ignored_but_a_rollback_is_not() {

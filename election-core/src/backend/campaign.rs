@@ -8,7 +8,7 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
@@ -19,14 +19,14 @@ use super::responder::respond_for;
 use super::shared::Shared;
 use super::yielding::Negotiator;
 use super::{Backend, CandidateRecord, Joined, Retry, supervisor};
-use crate::backoff::Backoff;
-use crate::candidacy_tracker::TrackedCandidacy;
-use crate::candidate::{Candidate, ElectionName};
-use crate::deadline::{Loss, SessionState};
-use crate::error::{Error, Kind, Operation, Result};
+use crate::candidate::{Candidate, CandidateExt, ElectionName};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::leadership::tracker::TrackedCandidacy;
 use crate::leadership::{LeaderRecord, Leadership};
-use crate::log_throttle::log_due;
-use crate::runtime::task_stopped;
+use crate::session::deadline::{Loss, SessionState};
+use crate::util::backoff::Backoff;
+use crate::util::log_throttle::log_due;
+use crate::util::runtime::task_stopped;
 
 /// On how many sessions a campaign tries to join, if the service answers that they have expired.
 const SESSIONS: usize = 3;
@@ -48,7 +48,7 @@ pub(super) async fn campaign_and_yield<B: Backend>(
             tracing::warn!(%election, reason, "unfit to lead: not campaigning");
             shared.sessions.check_process()?;
             tokio::select! {
-                () = shared.sessions.closed() => return Err(Error::new(Kind::Closed, Operation::Campaign)),
+                () = shared.sessions.closed() => return Err(Error::new(ErrorKind::Closed, Operation::Campaign)),
                 () = health.fit() => tracing::info!(%election, "fit to lead again: campaigning"),
             }
             since = None;
@@ -80,13 +80,13 @@ pub(super) async fn campaign_and_yield<B: Backend>(
 pub(super) async fn campaign<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
-    mut candidate: Candidate,
+    candidate: Candidate,
     behind: impl FnOnce(Negotiator<B>) + Send + 'static,
 ) -> Result<Leadership> {
     shared.sessions.check_process()?;
     let (sender, outcome) = oneshot::channel();
-    // Taken, because the leader's work may campaign elsewhere with a clone of its candidate.
-    let tracked = candidate.take_tracker().map(|tracker| Arc::new(tracker.track()));
+    let tracked = shared.statuses.track(election);
+    let mut abandoned = Abandoned(Arc::downgrade(&tracked));
     let campaign = Campaign { shared: shared.clone(), election: election.clone(), candidate, tracked };
     shared.runtime.spawn(Box::pin(async move {
         let mut caller = Caller(sender);
@@ -96,15 +96,26 @@ pub(super) async fn campaign<B: Backend>(
     }));
     let grant = outcome.await.unwrap_or_else(|_| Err(task_stopped()));
     let leadership = grant.map_err(|error| shared.classify(error, Operation::Campaign))?.collect()?;
+    abandoned.0 = Weak::new();
     respond_for(shared, &leadership);
     Ok(leadership)
+}
+
+/// Counts the candidacy as withdrawing as soon as its caller stops waiting for it. The campaign's task notices that only later,
+/// and a worker that shuts down must not return in between.
+struct Abandoned(Weak<TrackedCandidacy>);
+
+impl Drop for Abandoned {
+    fn drop(&mut self) {
+        self.0.upgrade().inspect(|tracked| tracked.withdraw());
+    }
 }
 
 struct Campaign<B: Backend> {
     shared: Arc<Shared<B>>,
     election: ElectionName,
     candidate: Candidate,
-    tracked: Option<Arc<TrackedCandidacy>>,
+    tracked: Arc<TrackedCandidacy>,
 }
 
 impl<B: Backend> Campaign<B> {
@@ -173,14 +184,12 @@ impl<B: Backend> Campaign<B> {
         if let Some(permit) = permit {
             permit.answered();
         }
-        if let Some(tracked) = tracked {
-            tracked.joined(state.clone());
-        }
+        tracked.joined(state.clone());
         Ok((candidacy, joined))
     }
 }
 
-/// Writes the candidate's [changing value](Candidate::with_values) into its waiting record.
+/// Writes the candidate's [changing value](crate::recipe::CandidateExt::with_values) into its waiting record.
 async fn follow_values<B: Backend>(candidacy: &Candidacy<B>, candidate: &Candidate) -> Infallible {
     let Some(mut values) = candidate.values() else { return pending().await };
     // `None` after a write whose outcome is unknown.
@@ -211,7 +220,7 @@ impl Caller {
     async fn unless_gone<T>(&mut self, step: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;
-            () = self.0.closed() => Err(Error::new(Kind::Closed, Operation::Campaign)),
+            () = self.0.closed() => Err(Error::new(ErrorKind::Closed, Operation::Campaign)),
             done = step => done,
         }
     }

@@ -13,32 +13,32 @@ use tokio::time::sleep;
 use super::shared::Shared;
 use super::yielding::Negotiator;
 use super::{Backend, CandidateRecord, RequestPermit};
-use crate::backoff::Backoff;
-use crate::candidacy_tracker::TrackedCandidacy;
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
-use crate::deadline::{Loss, SessionState};
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
+use crate::leadership::tracker::TrackedCandidacy;
 use crate::leadership::{LeaderRecord, Leadership, LeadershipHandle, Removed};
-use crate::mutex::Mutex;
-use crate::runtime::run_on;
+use crate::session::deadline::{Loss, SessionState};
 use crate::stop_reason::StepDown;
+use crate::util::backoff::Backoff;
+use crate::util::mutex::Mutex;
+use crate::util::runtime::run_on;
 
 /// Returns the record of a leadership on the backend `B`, for a fence that checks it. Copy what the fence needs, and
 /// do not keep the record.
 ///
 /// # Errors
-/// [`Kind::NotLeader`] if the leadership has ended; a request to stop the work does not count. [`Kind::InvalidConfig`] if it was
+/// [`ErrorKind::NotLeader`] if the leadership has ended; a request to stop the work does not count. [`ErrorKind::InvalidConfig`] if it was
 /// won on another backend.
 pub fn leader_record<B: Backend>(leadership: &LeadershipHandle) -> Result<Arc<B::Record>> {
     let error = |kind| {
         Error::new(kind, Operation::Fence).with_backend(B::BACKEND).with_election(leadership.election())
     };
-    let record = leadership.record().map_err(|loss| error(Kind::NotLeader).with_source(loss))?;
+    let record = leadership.record().map_err(|loss| error(ErrorKind::NotLeader).with_source(loss))?;
     record.downcast().map_err(|_| {
         let why = "the leadership was won on another backend: use that backend's fence, or one that compares tokens";
-        error(Kind::InvalidConfig).with_message(why)
+        error(ErrorKind::InvalidConfig).with_message(why)
     })
 }
 
@@ -63,10 +63,8 @@ pub(super) struct Candidacy<B: Backend> {
     /// Taken when the removal begins.
     record: Option<Arc<B::Record>>,
     context: Arc<Context<B>>,
-    /// Dropped when the removal has ended.
-    tracked: Option<Arc<TrackedCandidacy>>,
-    /// A worker's candidacy has none until it wins. It outlives the worker by a moment, and must not prevent the close.
-    in_use: Option<Arc<()>>,
+    /// The removal holds a clone until it has ended.
+    tracked: Arc<TrackedCandidacy>,
 }
 
 /// What a candidacy shares with the tasks that run its requests.
@@ -94,9 +92,8 @@ impl<B: Backend> Candidacy<B> {
         session: Arc<SessionState>,
         election: ElectionName,
         record: Arc<B::Record>,
-        tracked: Option<Arc<TrackedCandidacy>>,
+        tracked: Arc<TrackedCandidacy>,
     ) -> Self {
-        let in_use = tracked.is_none().then(|| coordinator.in_use.clone());
         let context = Context {
             session,
             election,
@@ -104,7 +101,7 @@ impl<B: Backend> Candidacy<B> {
             writing: tokio::sync::Mutex::default(),
             coordinator: coordinator.clone(),
         };
-        Self { record: Some(record), context: Arc::new(context), tracked, in_use }
+        Self { record: Some(record), context: Arc::new(context), tracked }
     }
 
     /// Returns the record.
@@ -113,8 +110,7 @@ impl<B: Backend> Candidacy<B> {
     }
 
     /// Converts the candidacy into a leadership. Fails if the session has ended.
-    pub(super) fn win(mut self, candidate: Candidate, token: FencingToken) -> Result<Leadership> {
-        self.in_use = Some(self.context.coordinator.in_use.clone());
+    pub(super) fn win(self, candidate: Candidate, token: FencingToken) -> Result<Leadership> {
         let Context { election, session, .. } = &*self.context;
         Leadership::new(election.clone(), candidate, token, session.clone(), Box::new(self))
     }
@@ -151,7 +147,8 @@ impl<B: Backend> Candidacy<B> {
         {
             // Registered before the spawn, so that a `close` right after this call waits for the removal.
             let removing = self.context.session.removing();
-            let (context, tracked) = (self.context.clone(), self.tracked.take());
+            let (context, tracked) = (self.context.clone(), self.tracked.clone());
+            tracked.withdraw();
             self.context.session.spawn(async move {
                 remove(&context, &*record, confirm).await;
                 drop((record, removing, tracked));
@@ -186,6 +183,10 @@ impl<B: Backend> LeaderRecord for Candidacy<B> {
 
     fn as_any(&self) -> Arc<dyn Any + Send + Sync> {
         self.record().clone()
+    }
+
+    fn removal_pending(&self) {
+        self.tracked.withdraw();
     }
 
     fn remove(mut self: Box<Self>) -> Removed {
@@ -263,7 +264,7 @@ async fn remove<B: Backend>(
 }
 
 fn unconfirmed() -> Error {
-    Error::new(Kind::Timeout, Operation::Resign).with_message(
+    Error::new(ErrorKind::Timeout, Operation::Resign).with_message(
         "the removal of the record is not confirmed; it is removed at the latest when the session expires",
     )
 }

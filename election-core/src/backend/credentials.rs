@@ -14,10 +14,10 @@ use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::credential::{Credential, Source, TlsOptions};
-use crate::error::{Error, Kind, Operation, Result};
-use crate::log_throttle::log_due;
-use crate::mutex::Mutex;
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::session::credential::{Credential, Source, TlsOptions, TlsOptionsExt};
+use crate::util::log_throttle::log_due;
+use crate::util::mutex::Mutex;
 #[cfg(feature = "tls")]
 pub use tls::crypto_provider;
 
@@ -85,7 +85,7 @@ impl<T: Send + Sync + 'static> Credentials<T> {
     /// as long as the contents stay the same, or have become invalid.
     ///
     /// # Errors
-    /// [`InvalidConfig`](Kind::InvalidConfig) if the contents have never been valid. [`Unavailable`](Kind::Unavailable)
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the contents have never been valid. [`Unavailable`](ErrorKind::Unavailable)
     /// if a callback fails, or takes 30 s.
     ///
     /// # Cancel safety
@@ -110,7 +110,7 @@ impl<T: Send + Sync + 'static> Credentials<T> {
     /// left to the first connection, since their service may start later.
     ///
     /// # Errors
-    /// [`InvalidConfig`](Kind::InvalidConfig), naming the setting and its file.
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig), naming the setting and its file.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -214,7 +214,7 @@ impl Secret {
     /// Returns the contents as text.
     ///
     /// # Errors
-    /// [`InvalidConfig`](Kind::InvalidConfig) if they are not UTF-8.
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if they are not UTF-8.
     pub fn text(&self) -> Result<&str> {
         str::from_utf8(self.bytes()).map_err(|_| self.invalid("it is not UTF-8"))
     }
@@ -233,5 +233,5 @@ impl PartialEq for Secret {
 }
 
 fn unavailable(message: impl Into<String>) -> Error {
-    Error::new(Kind::Unavailable, Operation::Connect).with_message(message)
+    Error::new(ErrorKind::Unavailable, Operation::Connect).with_message(message)
 }

@@ -10,10 +10,10 @@ use tokio::sync::watch;
 use crate::candidate::ElectionName;
 use crate::clock::Instant;
 use crate::elector::{LeaderEvent, LeaderEvents};
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
-use crate::leader::Leader;
-use crate::mutex::Mutex;
+use crate::leadership::leader::Leader;
+use crate::util::mutex::Mutex;
 
 /// The elections that are observed through one coordinator.
 #[derive(Default)]
@@ -134,7 +134,7 @@ impl LeaderFeed {
     pub fn publish(&mut self, leader: Option<Leader>) -> Result<()> {
         if let Some(Leader { token, .. }) = leader {
             if let Some(highest) = self.highest.filter(|highest| token < *highest) {
-                return Err(self.fail(Error::new(Kind::Unavailable, Operation::Observe).with_message(format!(
+                return Err(self.fail(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(format!(
                     "a leader has token {token}, after one with token {highest}: the service was re-created or restored from a \
                      backup. Observe again, and make sure that resources accept the lower tokens"
                 ))));
@@ -220,7 +220,7 @@ impl Observer {
             }
             if self.state.changed().await.is_err() {
                 // The task has panicked, or its runtime is shutting down.
-                return Err(Error::new(Kind::Closed, Operation::Observe));
+                return Err(Error::new(ErrorKind::Closed, Operation::Observe));
             }
         }
     }

@@ -6,10 +6,10 @@
 use std::sync::{Arc, Weak};
 
 use crate::clock::{Instant, rounded};
-use crate::deadline::Loss;
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::leadership::Leadership;
-use crate::mutex::Mutex;
+use crate::session::deadline::Loss;
+use crate::util::mutex::Mutex;
 
 /// Only one side can take the leadership, so one that is given up has never been checked.
 type Slot = Mutex<Option<Leadership>>;
@@ -21,7 +21,7 @@ impl Grant {
     /// Takes the leadership, unless it was given up.
     pub(super) fn collect(self) -> Result<Leadership> {
         self.0.lock().take().ok_or_else(|| {
-            Error::new(Kind::SessionLost, Operation::Campaign)
+            Error::new(ErrorKind::SessionLost, Operation::Campaign)
                 .with_message("it won, but was not polled for a TTL, so the next candidate got its turn")
                 .with_source(Loss::Stalled)
         })

@@ -6,8 +6,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep_until};
 
 use crate::clock::rounded;
-use crate::error::{Error, Kind, Operation, Result};
-use crate::mutex::Mutex;
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::util::mutex::Mutex;
 
 /// Bounds the number of requests in flight. Permits are granted in FIFO order.
 ///
@@ -34,7 +34,7 @@ impl RequestLimiter {
     /// Waits for a permit, as long as the service keeps answering other requests.
     ///
     /// # Errors
-    /// [`Kind::Unavailable`] if no request was answered for `timeout`.
+    /// [`ErrorKind::Unavailable`] if no request was answered for `timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe, except that the position in the queue is lost.
@@ -60,11 +60,11 @@ impl RequestLimiter {
             tokio::select! {
                 biased;
                 permit = &mut permit => {
-                    let permit = permit.map_err(|_| Error::new(Kind::Closed, Operation::Campaign))?;
+                    let permit = permit.map_err(|_| Error::new(ErrorKind::Closed, Operation::Campaign))?;
                     return Ok(RequestPermit { limiter: self, _permit: permit });
                 }
                 () = sleep_until(until) => if start.max(self.last_answer()) + timeout <= until {
-                    return Err(Error::new(Kind::Unavailable, Operation::Campaign).with_message(format!(
+                    return Err(Error::new(ErrorKind::Unavailable, Operation::Campaign).with_message(format!(
                         "no request was answered for {:?}: is the service up?",
                         rounded(timeout)
                     )));

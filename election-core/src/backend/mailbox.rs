@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::Notify;
 
-use crate::mutex::Mutex;
+use crate::util::mutex::Mutex;
 
 /// The maximum length of a request to yield, in bytes.
 pub const MAX_REQUEST_BYTES: usize = 256;

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, StreamExt, unfold};
+use futures::stream::{self, BoxStream, StreamExt, unfold};
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use super::shared::Shared;
 use super::{Backend, LeaderFeed};
-use crate::backoff::Backoff;
 use crate::candidate::ElectionName;
-use crate::elector::{CandidateLists, CandidateStatus, LeaderEvents};
-use crate::error::{Error, Kind, Operation, Result};
-use crate::log_throttle::log_due;
+use crate::elector::{CandidateStatus, LeaderEvents};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::util::backoff::Backoff;
+use crate::util::log_throttle::log_due;
 
 /// Implements [`Elector::observe`](crate::Elector::observe). The stream keeps the coordinator alive.
 pub(super) fn observe<B: Backend>(coordinator: Arc<Shared<B>>, election: ElectionName) -> LeaderEvents {
@@ -43,7 +43,7 @@ pub(super) fn observe<B: Backend>(coordinator: Arc<Shared<B>>, election: Electio
 async fn watch<B: Backend>(coordinator: Arc<Shared<B>>, election: ElectionName, mut feed: LeaderFeed) {
     let error = tokio::select! {
         biased;
-        () = coordinator.sessions.closed() => Error::new(Kind::Closed, Operation::Observe),
+        () = coordinator.sessions.closed() => Error::new(ErrorKind::Closed, Operation::Observe),
         () = feed.unobserved() => return,
         error = follow(&coordinator, &election, &mut feed) => error,
     };
@@ -98,7 +98,7 @@ type Latest = watch::Sender<Option<Result<Vec<CandidateStatus>>>>;
 pub(super) fn observe_candidates<B: Backend>(
     coordinator: Arc<Shared<B>>,
     election: ElectionName,
-) -> CandidateLists {
+) -> BoxStream<'static, Result<Vec<CandidateStatus>>> {
     if let Err(error) = coordinator.sessions.check_process() {
         return stream::iter([Err(error.within(B::BACKEND, Operation::Observe, election.as_str()))]).boxed();
     }
@@ -106,7 +106,7 @@ pub(super) fn observe_candidates<B: Backend>(
     coordinator.runtime.clone().spawn(async move {
         let error = tokio::select! {
             biased;
-            () = coordinator.sessions.closed() => Error::new(Kind::Closed, Operation::Observe),
+            () = coordinator.sessions.closed() => Error::new(ErrorKind::Closed, Operation::Observe),
             () = latest.closed() => return,
             error = follow_queue(&coordinator, &election, &latest) => error,
         };

@@ -4,14 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use tokio::time::Instant;
 
-use crate::error::{Error, Kind};
-use crate::mutex::Mutex;
+use crate::error::{Error, ErrorExt, ErrorKind};
+use crate::util::mutex::Mutex;
 
 #[derive(Debug, Default)]
 pub(super) struct Outage {
     was_accepted: AtomicBool,
     is_ongoing: AtomicBool,
-    /// Lets a job tell an outage, after which the previous leader will probably return, from a crash of that leader.
+    /// Lets a recipe tell an outage, after which the previous leader will probably return, from a crash of that leader.
     pub(super) last_seen: Mutex<Option<Instant>>,
 }
 
@@ -28,7 +28,7 @@ impl Outage {
             return error;
         }
         let advice = match error.kind() {
-            Kind::PermissionDenied => {
+            ErrorKind::PermissionDenied => {
                 ". Credential files are read again, but a new password in the URL needs a restart"
             }
             _ => "",
@@ -37,7 +37,7 @@ impl Outage {
             "the service accepted this process earlier, but refuses it now: {}{advice}",
             error.reason()
         );
-        error.with_kind(Kind::Unavailable).with_message(why)
+        error.with_kind(ErrorKind::Unavailable).with_message(why)
     }
 
     /// Notes a lost session, or a failure to connect or to campaign. The outage lasts until a candidate has

@@ -4,7 +4,7 @@
 //! format 2. Raise the format only for a change that could make an older version lead at the same time as a newer one,
 //! or wait forever.
 
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 
 /// Returns the candidate's id from a record name, without any fields or format suffix.
 pub fn record_id(name: &str) -> &str {
@@ -14,11 +14,11 @@ pub fn record_id(name: &str) -> &str {
 /// Checks that this version understands the record of a candidate ahead in the queue.
 ///
 /// # Errors
-/// [`Kind::Unexpected`] if the record has a newer format.
+/// [`ErrorKind::Unexpected`] if the record has a newer format.
 pub fn check_record_format(name: &str) -> Result<()> {
     let Some((id, rest)) = name.split_once('!') else { return Ok(()) };
     let format = record_id(rest);
-    Err(Error::new(Kind::Unexpected, Operation::Campaign).with_message(format!(
+    Err(Error::new(ErrorKind::Unexpected, Operation::Campaign).with_message(format!(
         "the record of candidate {id:?}, which is ahead, has format {format}, and this version reads format 1: upgrade this \
          process"
     )))

@@ -10,6 +10,7 @@ use super::mailbox::Responder;
 use super::shared::Shared;
 use super::yielding::{Request, send_to_key, transfer_lock, warn};
 use super::{Backend, CandidateRecord};
+use crate::leadership::ext::LeadershipExt;
 use crate::leadership::{Leadership, LeadershipHandle};
 
 /// Lets a leadership that the application has collected answer pings, and learn that a candidate waits for its turn.

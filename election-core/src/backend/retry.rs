@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::backoff::Backoff;
-use crate::error::{Error, Kind, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Result};
+use crate::util::backoff::Backoff;
 
 /// Decides whether a failed attempt is repeated, and pauses before the next one.
 ///
-/// By default, [`Unavailable`](Kind::Unavailable) and [`Timeout`](Kind::Timeout) are repeated, and any other error is a
+/// By default, [`Unavailable`](ErrorKind::Unavailable) and [`Timeout`](ErrorKind::Timeout) are repeated, and any other error is a
 /// refusal, which is final.
 #[derive(Debug)]
 #[must_use]
@@ -34,7 +34,7 @@ impl Retry {
             started: Instant::now(),
             limit,
             backoff: Backoff::default(),
-            is_transient: |error| matches!(error.kind(), Kind::Unavailable | Kind::Timeout),
+            is_transient: |error| matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout),
             servers: 1,
             failures: 0,
             refusals: 0,
@@ -94,7 +94,7 @@ impl Retry {
         if pause >= self.left() {
             return Err(self.last_transient.take().unwrap_or_else(|| {
                 let why = "one server refused, and there was no time left to ask the others";
-                Error::new(Kind::Unavailable, error.operation()).with_message(why).with_source(error)
+                Error::new(ErrorKind::Unavailable, error.operation()).with_message(why).with_source(error)
             }));
         }
         if ends_round {

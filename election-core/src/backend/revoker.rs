@@ -6,9 +6,9 @@ use std::sync::Arc;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
 
-use super::Backend;
-use crate::error::{Operation, Result};
-use crate::runtime::run_on;
+use super::{Backend, BackendConfig, SessionService};
+use crate::error::{ErrorExt, Operation, Result};
+use crate::util::runtime::run_on;
 
 /// A backend's requests about another process's session, which its [`handle`](super::SessionService::handle) names.
 ///
@@ -47,11 +47,19 @@ pub struct Revoker {
 }
 
 impl Revoker {
-    pub(super) async fn new<B: Backend>(config: B::Config) -> Result<Self> {
-        let runtime = B::runtime()?;
-        let requests = run_on(&runtime, B::revoker(config)).await;
-        let requests = Arc::new(requests.map_err(|error| error.with_backend(B::BACKEND))?);
-        Ok(Self { requests, runtime, backend: B::BACKEND })
+    /// Returns a revoker for the service that `config` names. It does not wait for the service, and starts no member of
+    /// an embedded group.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if a setting or a file cannot be used.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it changes nothing.
+    pub async fn new<C: BackendConfig>(config: C) -> Result<Self> {
+        let runtime = C::Backend::runtime()?;
+        let requests = run_on(&runtime, C::Backend::revoker(config)).await;
+        let requests = Arc::new(requests.map_err(|error| error.with_backend(C::Backend::BACKEND))?);
+        Ok(Self { requests, runtime, backend: C::Backend::BACKEND })
     }
 
     /// Returns whether this service has the session. If not, the session has ended, or is in another database or cluster.
@@ -60,7 +68,7 @@ impl Revoker {
     /// Call it while the process lives: that opens the connection, for which a takeover would otherwise wait.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if `handle` is another backend's. Otherwise, if the service rejects
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if `handle` is another backend's. Otherwise, if the service rejects
     /// the credentials, or does not answer within the timeout.
     ///
     /// # Cancel safety

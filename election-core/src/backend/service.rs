@@ -14,12 +14,12 @@ use crate::checkpoint::Checkpoint;
 use crate::elector::CandidateStatus;
 use crate::error::{Error, Operation, Result};
 use crate::fencing::FencingToken;
-use crate::leader::Leader;
 use crate::leadership::LeadershipHandle;
-use crate::runtime::try_runtime;
-use crate::session_options::SessionOptions;
+use crate::leadership::leader::Leader;
+use crate::session::options::SessionOptions;
+use crate::util::runtime::try_runtime;
 
-/// A coordination service, as [`GenericCoordinator`](super::GenericCoordinator) uses it: its requests, its proof of renewal and its errors.
+/// A coordination service, as a [`Coordinator`](crate::Coordinator) uses it: its requests, its proof of renewal and its errors.
 ///
 /// All methods run on the backend's [`runtime`](Self::runtime), and go on if the application's is blocked. Their errors
 /// need not name the backend, the operation or the election: the coordinator adds these.
@@ -33,8 +33,8 @@ pub trait Backend: SessionService + Sized {
     /// A candidate's record in the service.
     type Record: CandidateRecord;
 
-    /// How many shards of a group a process owns at most, unless the user [says otherwise](crate::shards::ShardGroup::with_limit).
-    const SHARD_LIMIT: u32 = 1000;
+    /// How many leaderships one session renews easily. By default, a recipe takes no more than this in one process.
+    const MAX_LEADERSHIPS: u32 = 1000;
 
     /// The longest value to which a waiting candidacy can change. At least 256.
     const MAX_WAITING_VALUE_BYTES: usize = crate::MAX_VALUE_BYTES;
@@ -55,7 +55,7 @@ pub trait Backend: SessionService + Sized {
     /// Finds out whether the service accepts this process. By default, waits for the first session.
     ///
     /// # Errors
-    /// A retryable error is only logged. Any other fails [`connect`](super::GenericCoordinator::connect).
+    /// A retryable error is only logged. Any other fails [`connect`](crate::Coordinator::connect).
     fn connected(&self, sessions: &Sessions<Self>) -> impl Future<Output = Result<()>> + Send {
         async { sessions.current(Operation::Connect).await.map(drop) }
     }
@@ -221,6 +221,12 @@ pub trait Backend: SessionService + Sized {
     }
 }
 
+/// A backend's settings. Their type selects the backend in [`Coordinator::connect`](crate::Coordinator::connect).
+pub trait BackendConfig: Send + Sized + 'static {
+    /// The backend that these settings are for.
+    type Backend: Backend<Config = Self>;
+}
+
 /// The requests that create, update and remove a candidate's record in the coordination service.
 ///
 /// A candidate has won when the service has shown, at a single revision, that its record exists **and** is first in the
@@ -244,7 +250,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// the session ends.
     ///
     /// # Errors
-    /// [`SessionLost`](crate::Kind::SessionLost) as soon as the record is known to be gone.
+    /// [`SessionLost`](crate::ErrorKind::SessionLost) as soon as the record is known to be gone.
     fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send;
 
     /// Takes the leadership that the record has won. [`depose`](super::depose) it as soon as the record is gone, which
@@ -257,7 +263,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// recreates a removed one. A delayed request must not overwrite a later one.
     ///
     /// # Errors
-    /// [`NotLeader`](crate::Kind::NotLeader) if the record is gone. After a retryable error it is called again.
+    /// [`NotLeader`](crate::ErrorKind::NotLeader) if the record is gone. After a retryable error it is called again.
     fn set_value(&self, value: Bytes) -> impl Future<Output = Result<()>> + Send;
 
     /// Makes one attempt to read the checkpoint for the leader, as [`Backend::checkpoint`] does. The record may remember
@@ -275,7 +281,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// or empty, and must not hold up renewals.
     ///
     /// # Errors
-    /// [`NotLeader`](crate::Kind::NotLeader) if the record is gone. After a retryable error it is called again with the
+    /// [`NotLeader`](crate::ErrorKind::NotLeader) if the record is gone. After a retryable error it is called again with the
     /// same arguments, and succeeds also if the earlier attempt has taken effect.
     fn save_checkpoint(
         &self,
@@ -295,7 +301,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// its request may yet arrive, and must not leave a record either.
     ///
     /// Return [`Break`](ControlFlow::Break) when done: the record is gone, is certain to expire with its session, or
-    /// was already gone ([`NotLeader`](crate::Kind::NotLeader)). Return [`Continue`](ControlFlow::Continue) to be called again.
+    /// was already gone ([`NotLeader`](crate::ErrorKind::NotLeader)). Return [`Continue`](ControlFlow::Continue) to be called again.
     fn remove(&self) -> impl Future<Output = ControlFlow<Result<()>, Error>> + Send;
 
     /// Returns the limiter, if any, for joins ([`Operation::Campaign`]), for [`Operation::SetValue`],

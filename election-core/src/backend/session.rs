@@ -14,16 +14,16 @@ use tokio::time::{self, Instant, sleep, timeout_at};
 use super::grant::Grants;
 use super::outage::Outage;
 use super::retry::Retry;
-use crate::backoff::Backoff;
 use crate::clock::rounded;
-use crate::deadline::{Loss, SessionState};
-use crate::error::{Error, Kind, Operation, Result};
-use crate::log_throttle::log_due;
-use crate::mutex::Mutex;
-use crate::runtime::Process;
-use crate::session_file::SessionFile;
-use crate::shutdown::Shutdowns;
-use crate::timer_slots::at_most;
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::session::deadline::{Loss, SessionState};
+use crate::session::file::SessionFile;
+use crate::session::shutdowns::Shutdowns;
+use crate::util::backoff::Backoff;
+use crate::util::log_throttle::log_due;
+use crate::util::mutex::Mutex;
+use crate::util::runtime::Process;
+use crate::util::timer_slots::at_most;
 
 /// How many ended sessions a coordinator keeps trying to remove. Later ones expire with their TTL: in a long outage, only the
 /// first sessions have records.
@@ -44,7 +44,7 @@ pub trait SessionService: Send + Sync + 'static {
     ///
     /// # Errors
     /// A retryable error is retried with backoff. Any other error fails the waiting campaigns immediately, and the next
-    /// campaign triggers a new attempt. After [`Kind::Closed`] there are no further attempts.
+    /// campaign triggers a new attempt. After [`ErrorKind::Closed`] there are no further attempts.
     fn open(&self) -> impl Future<Output = Result<Self::Session>> + Send;
 
     /// Makes one attempt to renew the session.
@@ -81,7 +81,7 @@ pub trait SessionService: Send + Sync + 'static {
     ///
     /// Return `false` for a permission that a successful `connect` does not demonstrate, such as access to one election.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
-        error.kind() == Kind::PermissionDenied
+        error.kind() == ErrorKind::PermissionDenied
     }
 
     /// Where workers report their shutdowns. Only a backend whose process is part of the service needs to know.
@@ -171,7 +171,7 @@ impl<S: SessionService> Sessions<S> {
     /// Returns the current session, waiting for one if necessary.
     ///
     /// # Errors
-    /// [`Kind::Closed`] if the coordinator is closed. Otherwise the error of the last attempt to open a session: after
+    /// [`ErrorKind::Closed`] if the coordinator is closed. Otherwise the error of the last attempt to open a session: after
     /// the timeout if it is retryable, immediately if not.
     ///
     /// # Cancel safety
@@ -205,7 +205,7 @@ impl<S: SessionService> Sessions<S> {
                 Ok(Err(_)) => return Err(closed()),
                 Err(_) if overdue => {
                     let timeout = rounded(self.timeout);
-                    return Err(Error::new(Kind::Unavailable, Operation::Connect)
+                    return Err(Error::new(ErrorKind::Unavailable, Operation::Connect)
                         .with_message(format!("no session could be opened within {timeout:?}")));
                 }
                 // The timeout has passed. Extend it once, so that the attempt in progress can finish: its error names
@@ -234,12 +234,11 @@ impl<S: SessionService> Sessions<S> {
         }
         let mut phases = self.phase.clone();
         let phase = phases.wait_for(|phase| matches!(phase, Phase::Closed(Some(_)))).await;
-        let outcome =
-            match phase.as_deref() {
-                Ok(Phase::Closed(Some(outcome))) => outcome.clone(),
-                _ => Err(Error::new(Kind::Unexpected, Operation::Close)
-                    .with_message("the session task has stopped")),
-            };
+        let outcome = match phase.as_deref() {
+            Ok(Phase::Closed(Some(outcome))) => outcome.clone(),
+            _ => Err(Error::new(ErrorKind::Unexpected, Operation::Close)
+                .with_message("the session task has stopped")),
+        };
         outcome.map_err(|error| error.with_backend(S::BACKEND).during(Operation::Close))
     }
 
@@ -276,7 +275,7 @@ fn state<S: SessionService>(session: &Arc<S::Session>) -> &Arc<SessionState> {
 }
 
 fn closed() -> Error {
-    Error::new(Kind::Closed, Operation::Connect)
+    Error::new(ErrorKind::Closed, Operation::Connect)
 }
 
 /// The one task that owns a coordinator's session.
@@ -388,10 +387,10 @@ impl<S: SessionService> SessionTask<S> {
                     Ok(_) => {
                         // The service has just answered, so the next attempt need not wait for long.
                         backoff.reset();
-                        Error::new(Kind::Timeout, Operation::Connect)
+                        Error::new(ErrorKind::Timeout, Operation::Connect)
                             .with_message("opening a session took longer than its TTL")
                     }
-                    Err(error) if error.kind() == Kind::Closed => return None,
+                    Err(error) if error.kind() == ErrorKind::Closed => return None,
                     Err(error) => {
                         self.outage.classify(error, |error| self.service.is_temporary_refusal(error))
                     }
@@ -575,13 +574,14 @@ impl SessionCleanup {
         let ended = async {
             let mut outcome = Ok(());
             while let Some(ended) = self.0.join_next().await {
-                let panicked = |error| Err(Error::new(Kind::Unexpected, Operation::Close).with_source(error));
+                let panicked =
+                    |error| Err(Error::new(ErrorKind::Unexpected, Operation::Close).with_source(error));
                 outcome = outcome.and(ended.unwrap_or_else(panicked));
             }
             outcome
         };
         time::timeout(within, ended).await.unwrap_or_else(|_| {
-            Err(Error::new(Kind::Timeout, Operation::Close).with_message(format!(
+            Err(Error::new(ErrorKind::Timeout, Operation::Close).with_message(format!(
                 "not confirmed within {within:?}: the session and its records expire with the TTL"
             )))
         })

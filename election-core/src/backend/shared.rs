@@ -7,11 +7,13 @@ use tokio::runtime::Handle;
 use super::feed::Observers;
 use super::{Backend, Sessions};
 use crate::candidate::ElectionName;
-use crate::clock::Clock;
+use crate::clock::{BootClock, Clock};
 use crate::elector::CandidateStatus;
-use crate::error::{Error, Kind, Operation, Result};
-use crate::leader_status::Statuses;
-use crate::runtime::run_on;
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::leadership::registry::Registry;
+use crate::leadership::status::Statuses;
+use crate::session::options::SessionOptionsExt;
+use crate::util::runtime::run_on;
 
 /// Kept alive by the coordinator and by each of its electors, candidacies and observers.
 pub(crate) struct Shared<B: Backend> {
@@ -20,12 +22,37 @@ pub(crate) struct Shared<B: Backend> {
     pub(super) runtime: Handle,
     pub(super) observers: Observers,
     pub(super) statuses: Statuses,
-    /// Each running worker, each leadership and each campaign outside a worker holds a clone.
-    pub(super) in_use: Arc<()>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
 impl<B: Backend> Shared<B> {
+    /// Implements [`Coordinator::connect`](crate::Coordinator::connect).
+    pub(crate) async fn connect(config: B::Config) -> Result<Arc<Self>> {
+        let connect = async {
+            let shared = Self::start(B::new(config).await?, Arc::new(BootClock));
+            match shared.backend.connected(&shared.sessions).await {
+                Err(error) if error.is_retryable() => {
+                    tracing::warn!(%error, "not connected yet: retrying in the background");
+                    shared.sessions.outage.begin();
+                }
+                Err(error) => return Err(error),
+                Ok(()) => shared.sessions.outage.accepted(),
+            }
+            Ok(shared)
+        };
+        run_on(&B::runtime()?, connect).await.map_err(|error| error.with_backend(B::BACKEND))
+    }
+
+    /// Starts a coordinator on the current runtime.
+    pub(crate) fn start(backend: B, clock: Arc<dyn Clock>) -> Arc<Self> {
+        let (backend, runtime) = (Arc::new(backend), Handle::current());
+        let options = backend.options();
+        let sessions = Sessions::spawn(backend.clone(), options.timeout, options.session_file());
+        let statuses =
+            Statuses::new(Registry::new(runtime.clone(), options.timeout, backend.shutdowns().cloned()));
+        Arc::new(Self { backend, sessions, runtime, observers: Observers::default(), statuses, clock })
+    }
+
     /// Makes a [temporary refusal](super::SessionService::is_temporary_refusal) retryable. Every error of the backend passes
     /// through here on its way to the application.
     pub(super) fn classify(&self, error: Error, operation: Operation) -> Error {
@@ -47,7 +74,7 @@ impl<B: Backend> Shared<B> {
         let confirm = async move {
             tokio::select! {
                 biased;
-                () = shared.sessions.closed() => Err(Error::new(Kind::Closed, Operation::Observe)),
+                () = shared.sessions.closed() => Err(Error::new(ErrorKind::Closed, Operation::Observe)),
                 is_alive = shared.backend.confirm_leader(&shared.sessions, &name) => is_alive,
             }
         };

@@ -8,9 +8,9 @@ use tokio::time::sleep;
 
 use super::Backend;
 use super::shared::Shared;
-use crate::backoff::Backoff;
 use crate::candidate::ElectionName;
-use crate::error::Error;
+use crate::error::{Error, ErrorExt};
+use crate::util::backoff::Backoff;
 
 /// Returns only if the leadership that the environment names is that of `election`. It lasts until this process has ended.
 pub(super) async fn leads<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> Error {

@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::url::{Parameter, decode, duration, encode, parameters};
 use super::{RequestLimiter, check_record_format, record_id};
-use crate::{Error, Kind, Result};
+use crate::{Error, ErrorKind, Result};
 
 const TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -36,10 +36,10 @@ async fn requests_wait_as_long_as_others_are_answered() {
 async fn a_request_of_any_weight_gets_its_turn() {
     let limiter = RequestLimiter::new(4);
     let light = limiter.acquire(TIMEOUT).await.unwrap();
-    assert_eq!(limiter.acquire_many(100, TIMEOUT).await.unwrap_err().kind(), Kind::Unavailable);
+    assert_eq!(limiter.acquire_many(100, TIMEOUT).await.unwrap_err().kind(), ErrorKind::Unavailable);
     drop(light);
     let heavy = limiter.acquire_many(100, TIMEOUT).await.unwrap();
-    assert_eq!(limiter.acquire(TIMEOUT).await.unwrap_err().kind(), Kind::Unavailable);
+    assert_eq!(limiter.acquire(TIMEOUT).await.unwrap_err().kind(), ErrorKind::Unavailable);
     drop(heavy);
     limiter.acquire(TIMEOUT).await.unwrap();
 }
@@ -49,7 +49,7 @@ async fn requests_fail_when_none_is_answered() {
     let limiter = RequestLimiter::new(1);
     let _in_flight = limiter.acquire(TIMEOUT).await.unwrap();
     let start = Instant::now();
-    assert_eq!(limiter.acquire(TIMEOUT).await.unwrap_err().kind(), Kind::Unavailable);
+    assert_eq!(limiter.acquire(TIMEOUT).await.unwrap_err().kind(), ErrorKind::Unavailable);
     assert_eq!(start.elapsed(), TIMEOUT);
 }
 
@@ -81,7 +81,7 @@ fn a_bare_percent_sign_stays_and_a_decoding_error_does_not_quote_the_value() {
     }
     for text in ["hush%ff", "%c3hush"] {
         let error = decode("password", text).unwrap_err();
-        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         let says = format!("{error} {error:?}");
         assert!(says.contains("password is not percent-encoded") && !says.contains("hush"), "{says}");
     }

@@ -9,19 +9,18 @@ use tokio::time::{sleep, timeout};
 use super::candidacy::leader_record;
 use super::shared::Shared;
 use super::yielding::{Request, place_of, send};
-use super::{Backend, CandidateRecord, GenericCoordinator};
-use crate::backoff::Backoff;
+use super::{Backend, CandidateRecord};
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
 use crate::elector::{CandidateStatus, Elector};
-use crate::error::{Error, Kind, Operation, Result};
-use crate::leader::Leader;
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::leadership::Leadership;
-use crate::shards::{existing_group, group_of};
+use crate::leadership::leader::Leader;
+use crate::util::backoff::Backoff;
 
 /// Implements [`Coordinator::transfer`](crate::Coordinator::transfer). `lock` is the elector of the transfer's lock.
 pub(super) async fn transfer<B: Backend>(
-    coordinator: &GenericCoordinator<B>,
+    shared: &Arc<Shared<B>>,
     election: &ElectionName,
     lock: &dyn Elector,
     to: Option<&str>,
@@ -35,7 +34,7 @@ pub(super) async fn transfer<B: Backend>(
     };
     let attempts = async {
         loop {
-            if let Some(leader) = attempt(coordinator, election, lock, to, &mut progress).await? {
+            if let Some(leader) = attempt(shared, election, lock, to, &mut progress).await? {
                 return Ok(leader);
             }
             // The lock names a candidacy that is gone.
@@ -51,7 +50,7 @@ pub(super) async fn transfer<B: Backend>(
         let _ = lock.resign().await;
     }
     outcome.unwrap_or_else(|_| {
-        Err(Error::new(Kind::Timeout, Operation::Transfer).with_message(format!(
+        Err(Error::new(ErrorKind::Timeout, Operation::Transfer).with_message(format!(
             "not done within {:?}: {}",
             rounded(limit),
             progress.obstacle
@@ -71,22 +70,18 @@ struct Progress {
 /// Transfers without a time limit. Returns `None` if the target must be chosen again: it has joined the queue anew, or
 /// none was named and the chosen one is gone.
 async fn attempt<B: Backend>(
-    coordinator: &GenericCoordinator<B>,
+    shared: &Arc<Shared<B>>,
     election: &ElectionName,
     lock: &dyn Elector,
     to: Option<&str>,
     progress: &mut Progress,
 ) -> Result<Option<Leader>> {
-    let shared = &coordinator.0;
     let queue = shared.list(election).await?;
-    // An election with candidates may have the name of a group.
-    if (queue.is_empty() || group_of(election.as_str()).is_some())
-        && let Some(group) = existing_group(coordinator, election.as_str()).await
-    {
-        return Err(refused(format!(
-            "{group:?} is a shard group, whose members balance its shards: to move a member's shards, stop it or \
-             make it unfit; `elect status {group}` shows the members"
-        )));
+    if queue.first().is_some_and(|first| first.is_managed) {
+        return Err(refused(
+            "the election belongs to a recipe that moves its leaderships by itself: to move this one, stop its leader or \
+             make it unfit",
+        ));
     }
     let Some(leader) = queue.first().and_then(CandidateStatus::as_leader) else {
         if let (Some(_), Some(next)) = (&progress.old, queue.first()) {
@@ -136,7 +131,7 @@ async fn attempt<B: Backend>(
         }
     };
     match elect.await {
-        Err(gone) if gone.kind() == Kind::Refused => {
+        Err(gone) if gone.kind() == ErrorKind::Refused => {
             *obstacle = gone.reason();
             let is_needed = place > 0 && (to.is_some() || queue.len() == 2);
             let has_rejoined = is_needed && rejoins(shared, election, &queue[place], &leader).await;
@@ -393,5 +388,5 @@ impl<'a> Goal<'a> {
 }
 
 fn refused(message: impl Into<String>) -> Error {
-    Error::new(Kind::Refused, Operation::Transfer).with_message(message)
+    Error::new(ErrorKind::Refused, Operation::Transfer).with_message(message)
 }

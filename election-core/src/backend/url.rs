@@ -12,11 +12,11 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
-use crate::credential::{Credential, TlsOptions};
-use crate::error::{Error, Result};
-pub use crate::query::{decode, encode, parameters, without};
-use crate::session_file::SessionFile;
-use crate::session_options::SessionOptions;
+use crate::error::{Error, ErrorExt, Result};
+use crate::session::credential::{Credential, TlsOptions};
+use crate::session::file::SessionFile;
+use crate::session::options::SessionOptions;
+pub use crate::util::query::{decode, encode, parameters, without};
 pub use address::Address;
 
 /// The longest duration that is parsed: any clock can add it.
@@ -67,7 +67,7 @@ impl Syntax {
     /// Parses a URL, lets `read` take the settings from it, and checks that none is left.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the invalid part. It never contains the password.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the invalid part. It never contains the password.
     pub fn parse<C>(&self, text: &str, read: impl FnOnce(&mut Url<'_>) -> Result<C>) -> Result<C> {
         let parse = || {
             let mut url = self.split(text)?;
@@ -155,7 +155,7 @@ impl<'a> Url<'a> {
     /// Takes the parameter `name`.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if its value is not a `T`.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if its value is not a `T`.
     pub fn take<T: Parameter>(&mut self, name: &'static str) -> Result<Option<T>> {
         self.asked.push(name);
         let mut last = None;
@@ -207,7 +207,7 @@ impl<'a> Url<'a> {
     /// password before the `@` counts as `password`, and the user as `user`.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if both are given.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if both are given.
     pub fn secret(&mut self, name: &'static str, file_name: &'static str) -> Result<Option<Credential>> {
         match (self.take::<String>(name)?, self.take(file_name)?) {
             (Some(_), Some(_)) => {
@@ -220,7 +220,7 @@ impl<'a> Url<'a> {
     /// Takes `ca`, `cert` and `key`. Returns `None` if TLS is off.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if one of them is given with the scheme for plain text.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if one of them is given with the scheme for plain text.
     pub fn tls(&mut self) -> Result<Option<TlsOptions>> {
         let tls = TlsOptions { ca: self.take("ca")?, cert: self.take("cert")?, key: self.take("key")? };
         let is_given = tls.ca.is_some() || tls.cert.is_some() || tls.key.is_some();
@@ -247,7 +247,7 @@ impl<'a> Url<'a> {
     /// Call it before quoting an unknown name, which may be the end of a password with an `&`.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig), without the name, if it directly follows a password.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), without the name, if it directly follows a password.
     pub fn check_quotable(&self, name: &str) -> Result<()> {
         let mut following = self.text.split("password=").skip(1).filter_map(|after| after.split('&').nth(1));
         if following.any(|pair| pair.split('=').next() == Some(name)) {
@@ -288,7 +288,7 @@ pub trait Parameter: Sized {
     /// Parses the decoded value of the parameter `name`.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the parameter, its value and what it may be.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the parameter, its value and what it may be.
     fn parse(name: &str, value: String) -> Result<Self>;
 }
 
@@ -347,7 +347,7 @@ impl Parameter for f64 {
 /// Parses a duration with a unit: `200ms`, `6s`, `1m 30s`. It is at most 100 years.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`](crate::Kind::InvalidConfig), quoting `name` and `text`.
+/// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig), quoting `name` and `text`.
 pub fn duration(name: &str, text: &str) -> Result<Duration> {
     // The parser panics if the sum is exactly 2^64 s, which a short text without long numbers cannot reach. It skips
     // spaces inside a number.

@@ -19,12 +19,12 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shared::Shared;
 use super::{Backend, CandidateRecord, Mailbox};
-use crate::backoff::Backoff;
-use crate::candidate::{Candidate, ElectionName};
+use crate::candidate::{Candidate, CandidateExt, ElectionName};
 use crate::elector::CandidateStatus;
-use crate::error::{Error, Operation, Result};
-use crate::log_throttle::log_due;
+use crate::error::{Error, ErrorExt, Operation, Result};
 use crate::stop_reason::StepDown;
+use crate::util::backoff::Backoff;
+use crate::util::log_throttle::log_due;
 
 /// A request to yield. The receiver ignores one that it cannot parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

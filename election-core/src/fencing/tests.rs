@@ -6,6 +6,7 @@ use std::sync::Mutex;
 use proptest::prelude::*;
 
 use super::*;
+use crate::error::ErrorExt;
 
 fn name(name: &str) -> ElectionName {
     ElectionName::new(name).unwrap()
@@ -71,11 +72,11 @@ fn a_refusal_is_not_leader_not_retryable_and_says_both_tokens() {
     let mut fence = MemoryFence::default();
     fence.check_token(&name("billing"), token(9)).unwrap();
     let error = fence.check_token(&name("billing"), token(8)).unwrap_err();
-    assert_eq!(error.kind(), Kind::NotLeader);
+    assert_eq!(error.kind(), ErrorKind::NotLeader);
     assert!(!error.is_retryable());
     assert_eq!(error.election(), Some("billing"));
     assert!(error.to_string().contains("token 8 is below 9"), "{error}");
-    assert_eq!(Error::new(Kind::NotLeader, Operation::Fence).downcast_ref::<Fenced>(), None);
+    assert_eq!(Error::new(ErrorKind::NotLeader, Operation::Fence).downcast_ref::<Fenced>(), None);
 }
 
 /// Defect: rejects every different token, not only lower ones.

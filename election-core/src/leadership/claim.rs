@@ -13,14 +13,14 @@ use tokio::task::coop::unconstrained;
 use tokio::time::sleep;
 
 use super::watchdog::Watchdog;
-use crate::candidate::{Candidate, ElectionName};
+use crate::candidate::{Candidate, CandidateExt, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::clock::Instant;
-use crate::deadline::{Loss, SessionState};
 use crate::error::Result;
 use crate::fencing::FencingToken;
-use crate::mutex::Mutex;
+use crate::session::deadline::{Loss, SessionState};
 use crate::stop_reason::StepDown;
+use crate::util::mutex::Mutex;
 
 /// A type-erased `Candidacy`: the leader's record in the coordination service.
 pub(crate) trait LeaderRecord: Send + Sync {
@@ -43,6 +43,9 @@ pub(crate) trait LeaderRecord: Send + Sync {
 
     /// Returns the backend's record.
     fn as_any(&self) -> Arc<dyn Any + Send + Sync>;
+
+    /// Announces that [`remove`](Self::remove) will be called after a delay, so that a worker's shutdown waits for it.
+    fn removal_pending(&self) {}
 
     /// Removes the record in the background once the leadership has ended. Called by `resign`, by `Drop` or by the
     /// watchdog; not called if the session has passed its deadline.
@@ -81,9 +84,9 @@ pub(super) struct Extras {
     pub(super) saves: AtomicU64,
     /// Held through a save and its retries, so that none follows a later save.
     pub(super) saving: tokio::sync::Mutex<()>,
-    /// Whether the checkpoint is known to be a job's record, which only its scheduler may save.
-    pub(super) is_reserved: AtomicBool,
-    /// Whether the checkpoint has been loaded, which shows whether it is such a record.
+    /// The recipe that manages the checkpoint, if one is known to.
+    pub(super) recipe: OnceLock<String>,
+    /// Whether the checkpoint has been loaded, which shows whether a recipe manages it.
     pub(super) is_loaded: AtomicBool,
     /// Why the leader was asked to step down.
     pub(super) step_down: SetOnce<StepDown>,
@@ -208,6 +211,7 @@ impl Claim {
         let record = self.record.lock().take()?;
         if lost == Some(Loss::Deposed) && self.session.valid().is_ok() {
             let margin = self.session.timing().margin;
+            record.removal_pending();
             self.session.spawn(async move {
                 sleep(margin).await;
                 drop(record.remove());
@@ -228,7 +232,7 @@ impl Claim {
         let before = self.watchdog.swap(due, Ordering::SeqCst);
         drop(countdown);
         if due < before {
-            // The deadline moved closer: tasks in `lost` must reset their timers.
+            // The deadline moved closer: tasks in `ended` must reset their timers.
             self.changed.notify_waiters();
         }
         changed
@@ -242,6 +246,7 @@ impl Claim {
                 election = %self.election, token = %self.token, ?timeout,
                 "the watchdog was not restarted in time: giving up the leadership"
             );
+            self.record.lock().iter().for_each(|record| record.removal_pending());
             sleep(self.session.timing().margin.max(timeout / 100)).await;
             let record = self.record.lock().take();
             if let Some(record) = record {

@@ -16,11 +16,11 @@ use super::claim::Claim;
 use super::watchdog::{Wait, Watchdog};
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
-use crate::deadline::Loss;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorExt, Result};
 use crate::fencing::FencingToken;
+use crate::session::deadline::Loss;
+use crate::session::timing::Timing;
 use crate::stop_reason::{StepDown, StopReason};
-use crate::timing::Timing;
 
 /// A cloneable view of a [`Leadership`](crate::Leadership), for the tasks that do the leader's work.
 ///
@@ -32,7 +32,7 @@ use crate::timing::Timing;
 /// both alike. [`claim`](Self::claim) returns a handle that reports only the first.
 pub struct LeadershipHandle {
     pub(super) claim: Arc<Claim>,
-    stop: Arc<Stop>,
+    pub(super) stop: Arc<Stop>,
     /// Whether [`claim`](Self::claim) has returned this handle, or the one that it is a clone of.
     ignores_stop: bool,
     /// Whether this handle is counted in [`Watchdog::busy`]. Changed only under the watchdog's lock.
@@ -41,15 +41,15 @@ pub struct LeadershipHandle {
 
 /// The request to stop one run of work. A handle shares it with its clones.
 #[derive(Default)]
-struct Stop {
+pub(super) struct Stop {
     /// The stop of the run that this one is a part of. It stops this one too.
-    parent: Option<Arc<Stop>>,
-    reason: OnceLock<StopReason>,
-    /// See [`LeadershipHandle::reported`].
-    reported: OnceLock<Loss>,
+    pub(super) parent: Option<Arc<Stop>>,
+    pub(super) reason: OnceLock<StopReason>,
+    /// See [`LeadershipExt::reported`](super::ext::LeadershipExt::reported).
+    pub(super) reported: OnceLock<Loss>,
     /// Created on first use.
     #[cfg(feature = "tokio-util")]
-    cancelled: OnceLock<CancellationToken>,
+    pub(super) cancelled: OnceLock<CancellationToken>,
 }
 
 impl Stop {
@@ -64,14 +64,6 @@ impl LeadershipHandle {
         Self { claim, stop: Arc::default(), ignores_stop: false, is_busy: AtomicBool::new(false) }
     }
 
-    /// Returns a handle for a part of the work. It is told to stop with this one, and can also be stopped alone.
-    #[cfg(feature = "schedule")]
-    pub(crate) fn child(&self) -> Self {
-        let mut child = Self::new(self.claim.clone());
-        child.stop = Arc::new(Stop { parent: Some(self.stop.clone()), ..Stop::default() });
-        child
-    }
-
     /// Returns the fencing token if the leadership is valid at the moment of the call.
     ///
     /// This compares the deadline with the clock, so the result is correct even if the process was just paused. It
@@ -82,7 +74,7 @@ impl LeadershipHandle {
     ///
     /// # Errors
     /// The reason the leadership ended, or [`Loss::Stopped`] if the work was told to stop (see
-    /// [`lead_until`](crate::ElectorExt::lead_until)). Once a check has failed, all later checks fail.
+    /// [`Worker`](crate::Worker)). Once a check has failed, all later checks fail.
     #[inline]
     pub fn check(&self) -> Result<FencingToken, Loss> {
         self.valid_until().map(|_| self.claim.token)
@@ -108,14 +100,14 @@ impl LeadershipHandle {
     }
 
     /// Returns a handle to the same leadership that is not told to stop with this one. Its [`check`](Self::check) fails
-    /// only when the leadership has ended, so it can guard the last steps of work that is stopping. Nor does a job's
-    /// attempt count as stopped because this handle has shown it a [request to step down](Self::step_down_requested).
+    /// only when the leadership has ended, so it can guard the last steps of work that is stopping. Nor does the work
+    /// count as stopped because this handle has shown it a [request to step down](Self::step_down_requested).
     ///
     /// ```
     /// # use election_core::{LeadershipHandle, Result};
     /// # async fn flush(_: election_core::FencingToken) {}
     /// async fn work(leadership: LeadershipHandle) -> Result<()> {
-    ///     leadership.lost().await;
+    ///     leadership.cancelled().await;
     ///     flush(leadership.claim().check()?).await; // at a shutdown, this process still leads
     ///     Ok(())
     /// }
@@ -127,25 +119,11 @@ impl LeadershipHandle {
         claim
     }
 
-    /// Tells the work that has this handle, or a clone of it, to stop. The leadership stays valid. The first reason is kept.
-    pub(crate) fn stop(&self, why: StopReason) {
-        if self.stop.reason.set(why).is_ok() {
-            self.claim.changed.notify_waiters();
-        }
-    }
-
     /// Notes that a caller is told to stop.
     #[cold]
     pub(super) fn report(&self, loss: Loss) -> Loss {
         let _ = self.stop.reported.set(loss);
         loss
-    }
-
-    /// Returns the first reason to stop that a method of this handle, or of a clone, has returned. Work that was given none
-    /// cannot have ended early because of one.
-    #[cfg(feature = "schedule")]
-    pub(crate) fn reported(&self) -> Option<Loss> {
-        self.stop.reported.get().copied()
     }
 
     /// Returns the timing of the leadership's session, with the TTL that the service granted.
@@ -154,14 +132,27 @@ impl LeadershipHandle {
         self.claim.session.timing()
     }
 
-    /// Waits until [`check`](Self::check) fails, and returns the reason. Returns immediately if it already does.
+    /// Waits until the work must stop, because it was [told to](Loss::Stopped) or the leadership has ended, and returns the
+    /// reason. This is when [`check`](Self::check) begins to fail. Returns immediately if it already does.
+    ///
+    /// After a request to stop, the process still leads until the work has returned. To wait only for the end of the
+    /// leadership, use [`ended`](Self::ended).
     ///
     /// This is advisory, because the waiting task may be scheduled late. Only [`check`](Self::check) is never late.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
-    pub async fn lost(&self) -> Loss {
+    pub async fn cancelled(&self) -> Loss {
         self.claim.until_err(|| self.valid_until()).await
+    }
+
+    /// Waits until the leadership has ended, and returns the reason. Unlike [`cancelled`](Self::cancelled), this ignores a
+    /// request to stop. A worker resigns only after its work has returned, so the work must not wait for this alone.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it holds no state.
+    pub async fn ended(&self) -> Loss {
+        self.report(self.claim.ended().await)
     }
 
     /// Waits for `duration` between two units of work. Returns early if the leadership ends or the work is told to
@@ -237,14 +228,14 @@ impl LeadershipHandle {
         };
         tokio::select! {
             biased;
-            loss = self.lost() => Err(loss),
+            loss = self.cancelled() => Err(loss),
             output = future => Ok(output),
             never = announce => never,
         }
     }
 
     /// Returns whether the handle was busy before.
-    fn set_busy(&self, watchdog: &mut Watchdog, busy: bool) -> bool {
+    pub(super) fn set_busy(&self, watchdog: &mut Watchdog, busy: bool) -> bool {
         let was_busy = self.is_busy.swap(busy, Ordering::Relaxed);
         watchdog.busy = watchdog.busy + usize::from(busy) - usize::from(was_busy);
         was_busy
@@ -253,10 +244,10 @@ impl LeadershipHandle {
     /// Returns a [`CancellationToken`] that is cancelled when the leadership ends or the work is told to stop.
     ///
     /// Each call returns a new child token: cancelling it affects neither the leadership nor other tokens. Like
-    /// [`lost`](Self::lost), it is advisory.
+    /// [`cancelled`](Self::cancelled), it is advisory.
     ///
     /// ```
-    /// # use election_core::{memory, Candidate, Coordinator, ElectorExt};
+    /// # use election_core::{Candidate, memory};
     /// # tokio::runtime::Runtime::new().unwrap().block_on(async {
     /// # let coordinator = memory::Service::default().connect();
     /// # let elector = coordinator.elector("billing")?;
@@ -276,7 +267,7 @@ impl LeadershipHandle {
             let cancelled = CancellationToken::new();
             let cancel = cancelled.clone();
             self.claim.session.spawn(async move {
-                handle.lost().await;
+                handle.cancelled().await;
                 cancel.cancel();
             });
             cancelled
@@ -349,12 +340,7 @@ impl LeadershipHandle {
         self.restart(timeout, false);
     }
 
-    /// Restarts the watchdog for the library's own loop. This timeout does not limit the wait for guards.
-    pub(crate) fn restart_internal_watchdog(&self, timeout: Duration) {
-        self.restart(timeout, true);
-    }
-
-    fn restart(&self, timeout: Duration, is_internal: bool) {
+    pub(super) fn restart(&self, timeout: Duration, is_internal: bool) {
         if self.claim.valid().is_err() {
             return;
         }
@@ -384,12 +370,6 @@ impl LeadershipHandle {
         });
     }
 
-    /// Lets other handles pause the watchdog, as if this one were dropped, until it restarts the watchdog again.
-    #[cfg(feature = "schedule")]
-    pub(crate) fn leave_watchdog(&self) {
-        self.claim.update_watchdog(|watchdog| self.set_busy(watchdog, false));
-    }
-
     /// Runs `step`, which may block, under a watchdog of one TTL. Only for the time before the work starts its own.
     pub(crate) fn under_watchdog(&self, step: impl FnOnce()) {
         let ttl = self.timing().ttl;
@@ -402,23 +382,14 @@ impl LeadershipHandle {
         }
     }
 
-    /// Ends the leadership as if a watchdog with this timeout had fired.
-    pub(crate) fn stall(&self, timeout: Duration) {
-        if self.claim.valid().is_ok() && self.claim.end(Loss::Stalled) {
-            // The record's removal is delayed by a share of this timeout, not of a longer one that the work has set.
-            self.claim.update_watchdog(|watchdog| watchdog.restart(timeout));
-            self.claim.session.spawn(self.claim.clone().give_up_if_stalled(timeout));
-        }
-    }
-
     /// Waits until this leader is asked to step down: by a [transfer](crate::Coordinator::transfer), by a candidate that
     /// [preempts](Candidate::with_preemption), or by its own [health](Candidate::with_health). Later calls return the
     /// same reason.
     ///
-    /// The request does not end the leadership. [`lead_until`](crate::ElectorExt::lead_until) handles it for you: it
+    /// The request does not end the leadership. A [`Worker`](crate::Worker) handles it for you: it
     /// stops the work as at a shutdown, resigns, and campaigns again. If you use `lead` or hold a [`Leadership`](crate::Leadership), do
     /// that yourself, or ignore the request. This does not return when the leadership ends, so wait for
-    /// [`lost`](Self::lost) as well.
+    /// [`cancelled`](Self::cancelled) as well.
     ///
     /// # Cancel safety
     /// Not cancel safe: in a loop with `select!`, create and pin the future before the loop. It takes two round trips
@@ -432,24 +403,7 @@ impl LeadershipHandle {
         why
     }
 
-    /// Returns why the leader was asked to step down, if it was.
-    pub(crate) fn step_down(&self) -> Option<StepDown> {
-        self.claim.step_down()
-    }
-
-    /// Grants a [request for a turn](Self::turn_requested), and tells the work to stop.
-    pub(crate) fn grant_turn(&self) {
-        let _ = self.claim.extras().step_down.set(StepDown::Rebalanced);
-        self.stop(StopReason::StepDown(StepDown::Rebalanced));
-    }
-
-    /// Waits until a waiting candidate asks for its turn, or has since the last call. Unlike a request to step down, that
-    /// is not verified, and the leader grants it only when it suits.
-    pub(crate) async fn turn_requested(&self) {
-        self.claim.extras().turn_requested.notified().await;
-    }
-
-    /// Delivers such a request.
+    /// Delivers a request for a turn.
     pub(crate) fn request_turn(&self) {
         self.claim.extras().turn_requested.notify_one();
     }

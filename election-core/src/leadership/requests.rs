@@ -9,10 +9,10 @@ use tokio::time::{sleep, timeout};
 
 use super::claim::LeaderRecord;
 use super::handle::{LeadershipHandle, depose};
-use crate::backoff::Backoff;
 use crate::checkpoint::{Checkpoint, check_size};
-use crate::deadline::Loss;
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::session::deadline::Loss;
+use crate::util::backoff::Backoff;
 
 impl LeadershipHandle {
     /// Changes the value that observers see. The leader and its token stay the same.
@@ -29,10 +29,10 @@ impl LeadershipHandle {
     /// ```
     ///
     /// # Errors
-    /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended. A successor's value
+    /// - [`NotLeader`](ErrorKind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended. A successor's value
     ///   is never changed.
-    /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_VALUE_BYTES`](crate::MAX_VALUE_BYTES).
-    /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the value exceeds [`MAX_VALUE_BYTES`](crate::MAX_VALUE_BYTES).
+    /// - [`Unavailable`](ErrorKind::Unavailable) or [`Timeout`](ErrorKind::Timeout) if the leadership is still valid, but the
     ///   service did not confirm the value by the [deadline](Self::valid_until) in force at the time of the call.
     ///   Observers may see the old or the new value.
     ///
@@ -67,26 +67,24 @@ impl LeadershipHandle {
     pub async fn load_checkpoint(&self) -> Result<Checkpoint> {
         let load = self.request(Operation::Checkpoint, |record| record.load_checkpoint());
         let checkpoint = self.while_held(Operation::Checkpoint, load).await?;
-        if checkpoint.schedule_format().is_some() {
-            self.reserve_checkpoint();
-        }
+        self.note_recipe(&checkpoint);
         self.claim.extras().is_loaded.store(true, Ordering::SeqCst);
         Ok(checkpoint)
     }
 
     /// Saves the election's [`Checkpoint`], and returns when the service has committed it. That is one request, which is
     /// repeated if its response is lost. Concurrent saves are made one by one, in the order in which they were first polled.
-    /// A leadership that has not loaded the checkpoint does so first, to see that it is not a scheduled job's.
+    /// A leadership that has not loaded the checkpoint does so first, to see that no recipe manages it.
     ///
     /// It also works after the work was told to stop, when [`check`](Self::check) already fails, so the work can save its
     /// final progress for the next leader.
     ///
     /// # Errors
-    /// - [`InvalidConfig`](Kind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
-    ///   [`PermissionDenied`](Kind::PermissionDenied) if a permission is missing. The checkpoint is unchanged.
-    /// - [`Refused`](Kind::Refused) if the checkpoint is the record of a scheduled job.
-    /// - [`NotLeader`](Kind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
-    /// - [`Unavailable`](Kind::Unavailable) or [`Timeout`](Kind::Timeout) if the leadership is still valid, but the
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
+    ///   [`PermissionDenied`](ErrorKind::PermissionDenied) if a permission is missing. The checkpoint is unchanged.
+    /// - [`Refused`](ErrorKind::Refused) if a recipe manages the checkpoint, as a scheduled job does.
+    /// - [`NotLeader`](ErrorKind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
+    /// - [`Unavailable`](ErrorKind::Unavailable) or [`Timeout`](ErrorKind::Timeout) if the leadership is still valid, but the
     ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.
     ///
     /// After the last two, the save may or may not take effect, but never after a later save or a successor's load.
@@ -98,24 +96,24 @@ impl LeadershipHandle {
             if !self.claim.extras().is_loaded.load(Ordering::SeqCst) {
                 self.load_checkpoint().await?;
             }
-            self.refuse_if_reserved()
+            self.refuse_if_managed()
         };
         self.save_if(permission, value.into()).await
     }
 
-    /// Keeps the application from overwriting a job's record.
-    pub(crate) fn reserve_checkpoint(&self) {
-        self.claim.extras().is_reserved.store(true, Ordering::SeqCst);
+    /// Keeps the application from overwriting `checkpoint`, if a recipe manages it.
+    pub(super) fn note_recipe(&self, checkpoint: &Checkpoint) {
+        if let Some(recipe) = checkpoint.recipe() {
+            let _ = self.claim.extras().recipe.set(recipe);
+        }
     }
 
-    fn refuse_if_reserved(&self) -> Result<()> {
-        if !self.claim.extras().is_reserved.load(Ordering::SeqCst) {
-            return Ok(());
-        }
-        Err(Error::new(Kind::Refused, Operation::Checkpoint).with_election(self.election()).with_message(
-            "the checkpoint is the record of a scheduled job, and is left unchanged: give other work an election of its \
-             own; the job itself saves with `Run::save_cursor`",
-        ))
+    fn refuse_if_managed(&self) -> Result<()> {
+        let Some(recipe) = self.claim.extras().recipe.get() else { return Ok(()) };
+        Err(Error::new(ErrorKind::Refused, Operation::Checkpoint).with_election(self.election()).with_message(format!(
+            "the checkpoint is managed by `election::{recipe}`, and is left unchanged: save progress through that module, \
+             and give other work an election of its own"
+        )))
     }
 
     fn next_sequence(&self, value: &[u8]) -> Result<u64> {
@@ -124,13 +122,12 @@ impl LeadershipHandle {
         Ok(self.claim.extras().saves.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
-    #[cfg(feature = "schedule")]
-    pub(crate) async fn save_even_if_reserved(&self, value: Bytes) -> Result<()> {
-        self.save_if(async { Ok(()) }, value).await
-    }
-
     /// Awaits `permission` once it is this save's turn, so that saves keep their order.
-    async fn save_if(&self, permission: impl Future<Output = Result<()>>, value: Bytes) -> Result<()> {
+    pub(super) async fn save_if(
+        &self,
+        permission: impl Future<Output = Result<()>>,
+        value: Bytes,
+    ) -> Result<()> {
         let save = async {
             let _saving = self.claim.extras().saving.lock().await;
             let sequence = self.next_sequence(&value)?;
@@ -161,14 +158,14 @@ impl LeadershipHandle {
         let ended = |loss| not_leader(self.report(loss), operation);
         let until = self.claim.valid().map_err(ended)?;
         let mut backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(250));
-        let mut last = Error::new(Kind::Timeout, operation);
+        let mut last = Error::new(ErrorKind::Timeout, operation);
         loop {
             let answer = self.claim.record.lock().as_deref().map(&attempt);
             let answer = answer.ok_or_else(|| ended(self.claim.valid().err().unwrap_or(Loss::Resigned)))?;
             let left = until.saturating_duration_since(self.now());
             match timeout(left, answer).await {
                 Ok(Err(error)) if error.is_retryable() => last = error,
-                Ok(Err(error)) if error.kind() == Kind::NotLeader => {
+                Ok(Err(error)) if error.kind() == ErrorKind::NotLeader => {
                     depose(self);
                     return Err(ended(self.claim.valid().err().unwrap_or(Loss::Deposed)));
                 }
@@ -186,7 +183,7 @@ impl LeadershipHandle {
 
 /// The error of an operation on a leadership that has ended.
 pub(super) fn not_leader(loss: Loss, operation: Operation) -> Error {
-    Error::new(Kind::NotLeader, operation)
+    Error::new(ErrorKind::NotLeader, operation)
         .with_message("the leadership has ended: campaign again to lead")
         .with_source(loss)
 }
@@ -194,9 +191,9 @@ pub(super) fn not_leader(loss: Loss, operation: Operation) -> Error {
 /// Returns the sequence number for a save of the checkpoint that the backend offers itself, as in the user's transaction.
 ///
 /// # Errors
-/// [`Kind::InvalidConfig`] if `value` is too large. [`Kind::NotLeader`] if the leadership has ended; a request to stop
-/// the work does not count. [`Kind::Refused`] if the checkpoint is a scheduled job's.
+/// [`ErrorKind::InvalidConfig`] if `value` is too large. [`ErrorKind::NotLeader`] if the leadership has ended; a request to stop
+/// the work does not count. [`ErrorKind::Refused`] if a recipe manages the checkpoint.
 pub fn next_save(leadership: &LeadershipHandle, value: &[u8]) -> Result<u64> {
-    leadership.refuse_if_reserved()?;
+    leadership.refuse_if_managed()?;
     leadership.next_sequence(value)
 }

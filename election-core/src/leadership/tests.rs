@@ -13,8 +13,8 @@ use tokio::time::sleep;
 use super::*;
 use crate::checkpoint::Checkpoint;
 use crate::clock::{Instant, ManualClock};
+use crate::session::timing::{Timing, TimingExt};
 use crate::stop_reason::StepDown;
-use crate::timing::Timing;
 
 const START: Instant = Instant::from_nanos(1_000_000_000);
 const SECOND: Duration = Duration::from_secs(1);
@@ -143,7 +143,7 @@ async fn after_the_deadline_removal_is_left_to_the_session() {
     let (dropped, resigned) = (fixture.win().unwrap(), fixture.win().unwrap());
     fixture.clock.advance(SECOND);
     drop(dropped);
-    assert_eq!(resigned.resign().await.unwrap_err().kind(), Kind::NotLeader);
+    assert_eq!(resigned.resign().await.unwrap_err().kind(), ErrorKind::NotLeader);
     assert_eq!(fixture.released(), 0);
 }
 
@@ -171,14 +171,14 @@ async fn a_late_resign_is_not_leader_and_still_removes_the_record() {
     depose(&leadership);
     let error = leadership.resign().await.unwrap_err();
     sleep(SECOND).await;
-    assert_eq!((error.kind(), fixture.released()), (Kind::NotLeader, 1));
+    assert_eq!((error.kind(), fixture.released()), (ErrorKind::NotLeader, 1));
 }
 
 #[test]
 fn a_win_on_an_ended_session_is_no_leadership_and_leaves_no_record() {
     let fixture = Fixture::new();
     fixture.session.end(Loss::SessionExpired);
-    assert_eq!(fixture.win().unwrap_err().kind(), Kind::SessionLost);
+    assert_eq!(fixture.win().unwrap_err().kind(), ErrorKind::SessionLost);
     assert_eq!(fixture.released(), 1);
 }
 
@@ -196,12 +196,12 @@ async fn lost_fires_on_an_early_end_and_is_resolved_when_asked_late() {
     let leadership = fixture.win().unwrap();
     let waiting = tokio::spawn({
         let handle = leadership.handle();
-        async move { handle.lost().await }
+        async move { handle.cancelled().await }
     });
     tokio::task::yield_now().await;
     fixture.session.end(Loss::SessionExpired);
     assert_eq!(waiting.await.unwrap(), Loss::SessionExpired);
-    assert_eq!(leadership.lost().await, Loss::SessionExpired);
+    assert_eq!(leadership.cancelled().await, Loss::SessionExpired);
 }
 
 #[test]

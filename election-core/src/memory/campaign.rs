@@ -11,10 +11,10 @@ use super::state::{SessionId, State, Status, Ticket, key};
 use crate::backend::{CandidateRecord, Joined, Mailbox, Retry, SessionState, depose};
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
-use crate::deadline::Loss;
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
+use crate::session::deadline::Loss;
 
 /// A session of the memory backend.
 #[derive(Debug)]
@@ -110,7 +110,7 @@ impl CandidateRecord for Record {
         tokio::spawn(async move {
             let gone = async { while record.is_first_after_change(leadership.token()).await.is_ok() {} };
             tokio::select! {
-                _ = leadership.lost() => {}
+                _ = leadership.cancelled() => {}
                 () = gone => depose(&leadership),
             }
         });
@@ -119,7 +119,7 @@ impl CandidateRecord for Record {
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let set = |state: &mut State, _| state.set_value(self.session.id, self.ticket, value);
         let exists = self.connection.call(Operation::SetValue, set).await?;
-        if exists { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::SetValue)) }
+        if exists { Ok(()) } else { Err(Error::new(ErrorKind::NotLeader, Operation::SetValue)) }
     }
 
     async fn load_checkpoint(&self) -> Result<Checkpoint> {
@@ -129,7 +129,7 @@ impl CandidateRecord for Record {
     async fn save_checkpoint(&self, token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
         let save = |state: &mut State, _| state.save(&self.election, token, sequence, value);
         let leads = self.connection.call(Operation::Checkpoint, save).await?;
-        if leads { Ok(()) } else { Err(Error::new(Kind::NotLeader, Operation::Checkpoint)) }
+        if leads { Ok(()) } else { Err(Error::new(ErrorKind::NotLeader, Operation::Checkpoint)) }
     }
 
     fn key(&self) -> String {

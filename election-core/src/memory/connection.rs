@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::task::yield_now;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::service::Inner;
 use super::state::State;
 use crate::clock::Instant;
-use crate::error::{Error, Kind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::util::mutex::Mutex;
 
 /// A connection that can be cut. Requests and responses are then held back, as with TCP, until the attempt times out.
 pub(super) struct Connection {
@@ -20,11 +21,20 @@ pub(super) struct Connection {
     up: watch::Sender<bool>,
     crashed: AtomicBool,
     attempt_timeout: Duration,
+    pub(super) delay: Mutex<Option<Delay>>,
 }
+
+pub(super) type Delay = Arc<dyn Fn(Operation) -> Duration + Send + Sync>;
 
 impl Connection {
     pub(super) fn new(service: Arc<Inner>, attempt_timeout: Duration) -> Self {
-        Self { service, up: watch::Sender::new(true), crashed: AtomicBool::new(false), attempt_timeout }
+        Self {
+            service,
+            up: watch::Sender::new(true),
+            crashed: AtomicBool::new(false),
+            attempt_timeout,
+            delay: Mutex::default(),
+        }
     }
 
     pub(super) fn service(&self) -> &Arc<Inner> {
@@ -62,15 +72,20 @@ impl Connection {
     ) -> Result<T> {
         let exchange = async {
             self.until_up().await;
-            yield_now().await;
-            let stopped = || Error::new(Kind::Unavailable, operation);
+            self.travel(operation).await;
+            let stopped = || Error::new(ErrorKind::Unavailable, operation);
             let answer = self.service.serve(request).ok_or_else(stopped)?;
-            yield_now().await;
+            self.travel(operation).await;
             self.until_up().await;
             Ok(answer)
         };
-        let late = |_| Err(Error::new(Kind::Timeout, operation));
+        let late = |_| Err(Error::new(ErrorKind::Timeout, operation));
         timeout(self.attempt_timeout, exchange).await.unwrap_or_else(late)
+    }
+
+    async fn travel(&self, operation: Operation) {
+        let delay = self.delay.lock().clone().map_or(Duration::ZERO, |delay| delay(operation));
+        if delay.is_zero() { yield_now().await } else { sleep(delay).await }
     }
 
     async fn until_up(&self) {

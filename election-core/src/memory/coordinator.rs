@@ -1,33 +1,30 @@
-//! [`MemoryCoordinator`]: a simulated client process of a [`Service`].
+//! [`Memory`]: a simulated client process of a [`Service`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use tokio::sync::Notify;
 
 use super::campaign::{Record, Session};
 use super::connection::Connection;
 use super::service::Service;
+use crate::backend::shared::Shared;
 use crate::backend::{
-    Backend, GenericCoordinator, LeaderFeed, Revoke, SessionService, SessionState, Sessions, malformed_handle,
+    Backend, BackendConfig, LeaderFeed, Revoke, SessionService, SessionState, Sessions, malformed_handle,
 };
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
-use crate::deadline::Loss;
+use crate::coordinator::Coordinator;
 use crate::elector::CandidateStatus;
-use crate::error::{Error, Kind, Operation, Result};
-use crate::leader::Leader;
-use crate::session_file::SessionFile;
-use crate::session_options::{SessionOptions, SourceUrl};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::leadership::leader::Leader;
+use crate::session::deadline::Loss;
+use crate::session::file::SessionFile;
+use crate::session::options::{SessionOptions, SessionOptionsExt, SourceUrl};
 
-/// A simulated client process of a [`Service`], with its own connection and session.
-///
-/// Besides being a [`Coordinator`](crate::Coordinator), it can inject faults: cut and restore its connection, expire its
-/// session, or crash.
-pub type MemoryCoordinator = GenericCoordinator<Memory>;
-
-/// The backend of a [`MemoryCoordinator`].
+/// The in-memory backend: a simulated client process of a [`Service`], with its own connection and session.
 #[derive(Debug)]
 pub struct Memory {
     connection: Arc<Connection>,
@@ -42,8 +39,8 @@ impl Service {
     /// # Panics
     /// If called outside a tokio runtime.
     #[must_use]
-    pub fn connect(&self) -> Arc<MemoryCoordinator> {
-        GenericCoordinator::start(Memory::of(self, None), self.clock())
+    pub fn connect(&self) -> Coordinator {
+        Coordinator::start(Memory::of(self, None), self.clock())
     }
 
     /// Like [`connect`](Self::connect), for a process that keeps its session in `file`.
@@ -51,8 +48,8 @@ impl Service {
     /// # Panics
     /// If called outside a tokio runtime.
     #[must_use]
-    pub fn connect_with_session_file(&self, file: SessionFile) -> Arc<MemoryCoordinator> {
-        GenericCoordinator::start(Memory::of(self, Some(file)), self.clock())
+    pub fn connect_with_session_file(&self, file: SessionFile) -> Coordinator {
+        Coordinator::start(Memory::of(self, Some(file)), self.clock())
     }
 }
 
@@ -69,28 +66,47 @@ impl Revoke for Service {
     }
 }
 
-impl MemoryCoordinator {
-    /// Cuts the connection without notifying either side: requests and responses are held back.
-    pub fn sever(&self) {
-        self.backend().connection.sever();
-    }
+fn process(coordinator: &Coordinator) -> &Shared<Memory> {
+    coordinator.shared().expect("faults can only be injected into the memory backend")
+}
 
-    /// Restores the connection, unless the process has crashed.
-    pub fn heal(&self) {
-        self.backend().connection.heal();
-    }
+/// Cuts a coordinator's connection without notifying either side: requests and responses are held back.
+///
+/// # Panics
+/// If the coordinator uses another backend, as do the other functions of this module.
+pub fn sever(coordinator: &Coordinator) {
+    process(coordinator).backend.connection.sever();
+}
 
-    /// Simulates a crash: the process sends nothing more, and its session is left to expire.
-    pub fn crash(&self) {
-        self.backend().connection.crash();
-        self.0.sessions.crash();
-    }
+/// Restores a coordinator's connection, unless its process has crashed.
+pub fn heal(coordinator: &Coordinator) {
+    process(coordinator).backend.connection.heal();
+}
 
-    /// Expires this process's session in the service, as an administrator could. Returns `false` if it has none.
-    pub fn expire(&self) -> bool {
-        let service = self.backend().connection.service();
-        self.0.sessions.get().is_some_and(|session| service.with_state(|state| state.close(session.id)))
-    }
+/// Delays each request of a coordinator, and then its response, by the time that `delay` returns.
+pub fn delay_requests(
+    coordinator: &Coordinator,
+    delay: impl Fn(Operation) -> Duration + Send + Sync + 'static,
+) {
+    *process(coordinator).backend.connection.delay.lock() = Some(Arc::new(delay));
+}
+
+/// Simulates a crash: the coordinator sends nothing more, and its session is left to expire.
+pub fn crash(coordinator: &Coordinator) {
+    process(coordinator).backend.connection.crash();
+    process(coordinator).sessions.crash();
+}
+
+/// Expires a coordinator's session in the service, as an administrator could. Returns `false` if it has none.
+pub fn expire(coordinator: &Coordinator) -> bool {
+    let Shared { backend, sessions, .. } = process(coordinator);
+    sessions
+        .get()
+        .is_some_and(|session| backend.connection.service().with_state(|state| state.close(session.id)))
+}
+
+impl BackendConfig for Service {
+    type Backend = Memory;
 }
 
 impl Memory {
@@ -148,7 +164,7 @@ impl Backend for Memory {
                 // Cannot fail: the service keeps an election while it has observers.
                 _ = changes.changed() => {}
                 () = feed.read_requested() => {}
-                () = connection.broken() => return Err(Error::new(Kind::Unavailable, Operation::Observe)),
+                () = connection.broken() => return Err(Error::new(ErrorKind::Unavailable, Operation::Observe)),
             }
         }
     }
@@ -160,7 +176,7 @@ impl Backend for Memory {
             tokio::select! {
                 biased;
                 _ = changes.changed() => {}
-                () = self.connection.broken() => return Err(Error::new(Kind::Unavailable, Operation::Observe)),
+                () = self.connection.broken() => return Err(Error::new(ErrorKind::Unavailable, Operation::Observe)),
             }
         }
     }

@@ -1,16 +1,15 @@
 //! A property test: the contract holds after every step of a random sequence of campaigns and faults.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use proptest::prelude::*;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
+use super::Service;
 use super::tests::service;
-use super::{MemoryCoordinator, Service};
-use crate::{Candidate, Coordinator, ElectionName, FencingToken, Leadership, Loss, Result};
+use crate::{Candidate, Coordinator, ElectionName, FencingToken, Leadership, Loss, Result, memory};
 
 const PROCESSES: usize = 3;
 
@@ -62,7 +61,7 @@ struct Owned<T> {
 struct World {
     service: Service,
     election: ElectionName,
-    processes: Vec<Arc<MemoryCoordinator>>,
+    processes: Vec<Coordinator>,
     campaigns: Vec<Owned<JoinHandle<Result<Leadership>>>>,
     /// Includes lost leaderships and those of crashed processes, which must stay lost.
     leaderships: Vec<Owned<Leadership>>,
@@ -99,15 +98,15 @@ impl World {
                     drop(tokio::spawn(self.leaderships.swap_remove(at).value.resign()));
                 }
             }
-            Step::Sever(i) => self.processes[i].sever(),
-            Step::Heal(i) => self.processes[i].heal(),
+            Step::Sever(i) => memory::sever(&self.processes[i]),
+            Step::Heal(i) => memory::heal(&self.processes[i]),
             Step::Expire(i) => {
-                self.processes[i].expire();
+                memory::expire(&self.processes[i]);
                 self.campaigns.iter_mut().filter(|e| e.owner == i).for_each(|e| e.revoked = true);
                 self.leaderships.iter_mut().filter(|e| e.owner == i).for_each(|e| e.revoked = true);
             }
             Step::Crash(i) => {
-                self.processes[i].crash();
+                memory::crash(&self.processes[i]);
                 self.abandon(i);
                 self.processes[i] = self.service.connect();
             }
@@ -161,7 +160,7 @@ impl World {
     /// Heals all faults, then checks that a campaign wins and that no record or session leaks.
     async fn end(mut self) -> std::result::Result<(), TestCaseError> {
         self.service.start();
-        self.processes.iter().for_each(|process| process.heal());
+        self.processes.iter().for_each(memory::heal);
         let ttl = self.service.timing().ttl;
         sleep(ttl * 2).await;
         self.check().await?;

@@ -13,8 +13,8 @@ use crate::checkpoint::Checkpoint;
 use crate::clock::{BootClock, Clock, Instant};
 use crate::error::Result;
 use crate::fencing::FencingToken;
-use crate::mutex::Mutex;
-use crate::timing::Timing;
+use crate::session::timing::{Timing, TimingExt};
+use crate::util::mutex::Mutex;
 
 /// An in-memory coordination service. Clones share the same state.
 ///
@@ -50,7 +50,7 @@ impl Builder {
     /// Builds the service.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if the TTL is out of range: see [`Timing::validate`].
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the TTL is out of range. The message names the limit.
     pub fn build(self) -> Result<Service> {
         self.timing.validate(0)?;
         Ok(Service::with(self))

@@ -13,7 +13,7 @@ use crate::checkpoint::Checkpoint;
 use crate::clock::Instant;
 use crate::elector::CandidateStatus;
 use crate::fencing::FencingToken;
-use crate::leader::Leader;
+use crate::leadership::leader::Leader;
 
 pub(super) type SessionId = u64;
 

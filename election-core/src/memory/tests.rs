@@ -1,13 +1,12 @@
 //! Tests of the in-memory backend, in paused time.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::{MemoryCoordinator, Service};
+use super::Service;
 use crate::clock::TokioClock;
-use crate::{Candidate, Checkpoint, Coordinator, ElectorExt, Kind, Leadership, Loss, Result};
+use crate::{Candidate, Checkpoint, Coordinator, ElectorExt, ErrorKind, Leadership, Loss, Result, memory};
 
 const TTL: Duration = Duration::from_secs(10);
 
@@ -19,14 +18,14 @@ fn candidate() -> Candidate {
     Candidate::new("c").unwrap()
 }
 
-async fn campaign(process: &MemoryCoordinator, election: &str) -> Result<Leadership> {
+async fn campaign(process: &Coordinator, election: &str) -> Result<Leadership> {
     process.elector(election)?.campaign(candidate()).await
 }
 
 /// Spawns a campaign, and waits until it has joined the queue.
 async fn queued(
     service: &Service,
-    process: &Arc<MemoryCoordinator>,
+    process: &Coordinator,
     election: &str,
 ) -> tokio::task::JoinHandle<Result<Leadership>> {
     let elector = process.elector(election).unwrap();
@@ -52,7 +51,7 @@ async fn a_partitioned_leader_stops_before_its_session_expires() {
     let (first, second) = (service.connect(), service.connect());
     let leader = campaign(&first, "e").await.unwrap();
     let successor = queued(&service, &second, "e").await;
-    first.sever();
+    memory::sever(&first);
     // Sample the first leader's check at the timer's resolution.
     let severed = service.clock().now();
     let mut last_claim = severed;
@@ -73,10 +72,10 @@ async fn a_partitioned_leader_stops_before_its_session_expires() {
 #[tokio::test(start_paused = true)]
 async fn a_campaign_in_a_process_whose_task_has_ended_is_refused() {
     let process = service().connect();
-    process.crash();
+    memory::crash(&process);
     settle().await;
     let refused = tokio::time::timeout(Duration::from_secs(60), campaign(&process, "e")).await;
-    assert_eq!(refused.unwrap().unwrap_err().kind(), Kind::Closed);
+    assert_eq!(refused.unwrap().unwrap_err().kind(), ErrorKind::Closed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -86,7 +85,7 @@ async fn a_stopped_service_rejects_campaigns_and_keeps_sessions() {
     let leader = campaign(&first, "e").await.unwrap();
     let waiting = queued(&service, &second, "e").await;
     service.stop();
-    assert_eq!(campaign(&third, "e").await.unwrap_err().kind(), Kind::Unavailable);
+    assert_eq!(campaign(&third, "e").await.unwrap_err().kind(), ErrorKind::Unavailable);
     sleep(TTL / 2).await;
     service.start();
     sleep(TTL / 2).await;
@@ -99,16 +98,16 @@ async fn a_stopped_service_rejects_campaigns_and_keeps_sessions() {
 async fn an_unreachable_service_is_an_error_within_an_attempts_time() {
     let service = service();
     let process = service.connect();
-    process.sever();
+    memory::sever(&process);
     let error = timeout(service.timing().attempt_timeout * 2, campaign(&process, "e")).await.unwrap();
-    assert_eq!(error.unwrap_err().kind(), Kind::Timeout);
+    assert_eq!(error.unwrap_err().kind(), ErrorKind::Timeout);
     let led = tokio::spawn({
         let elector = process.elector("e").unwrap();
         async move { elector.lead(candidate(), |leadership| async move { leadership.check().is_ok() }).await }
     });
     sleep(TTL * 3).await;
     assert!(!led.is_finished());
-    process.heal();
+    memory::heal(&process);
     assert!(led.await.unwrap().unwrap());
 }
 
@@ -144,12 +143,12 @@ async fn a_checkpoint_that_was_rolled_back_has_an_age_until_it_is_saved() {
 #[tokio::test]
 async fn a_url_names_a_service_of_the_process_and_warns() -> crate::Result<()> {
     let attempt = async |url: &str| {
-        let coordinator = super::MemoryCoordinator::connect(url.parse()?).await?;
+        let coordinator = Coordinator::connect(url.parse::<Service>()?).await?;
         coordinator.elector("e")?.try_campaign(candidate()).await
     };
-    crate::test_log::start();
+    crate::util::test_log::start();
     let leader = attempt("memory://?ttl=10m").await?.unwrap();
-    crate::test_log::assert_logged("every process with this URL leads, and forgets");
+    crate::util::test_log::assert_logged("every process with this URL leads, and forgets");
     assert!(attempt("memory://").await?.is_none());
     // A new service is what a restart leaves.
     assert!(attempt("memory://new").await?.unwrap().token() > leader.token());

@@ -8,8 +8,8 @@ use super::service::Service;
 use crate::backend::url::Syntax;
 use crate::candidate::ElectionName;
 use crate::clock::unix_micros;
-use crate::error::{Error, Result};
-use crate::mutex::Mutex;
+use crate::error::{Error, ErrorExt, Result};
+use crate::util::mutex::Mutex;
 
 const SYNTAX: Syntax = Syntax::new("memory", &["memory"]);
 
@@ -43,7 +43,7 @@ impl FromStr for Service {
         }
         tracing::warn!(
             "memory:// elects within this process only: every process with this URL leads, and forgets its checkpoints \
-             and the ticks of its jobs when it exits. Run only one instance. A fence that has seen its tokens must be reset \
+             when it exits. Run only one instance. A fence that has seen its tokens must be reset \
              before you change to another backend"
         );
         Ok(service)

@@ -1,249 +1,302 @@
 //! [`Worker`]: the handle to a worker in the background.
 
 use std::fmt;
-use std::ops::{Deref, DerefMut};
+use std::future::pending;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::status::WorkerStatus;
-use super::warn_if_dropped;
-use crate::candidate::{Candidate, ElectionName};
-use crate::elector::Coordinator;
-use crate::error::{Error, Operation, Result};
-use crate::runtime::task_stopped;
-use crate::shutdown::{ShutdownNotice, is_signalled, shutdown_signal, signalled};
+use super::context::{Trigger, WorkerContext};
+use super::signals::shutdown_signal;
+use crate::candidate::{Candidate, CandidateExt, ElectionName};
+use crate::elector::{Elector, LeaderEvent};
+use crate::error::{Error, ErrorExt, Operation, Result};
+use crate::leadership::registry::{Phase, Progress};
+use crate::leadership::status::LeaderStatus;
+use crate::session::shutdowns::ShutdownNotice;
+use crate::util::runtime::task_stopped;
+
+/// How long a campaign may take to return after an observer has seen its record lead.
+const CAMPAIGN_LAG: Duration = Duration::from_secs(1);
 
 /// A task that campaigns in the background, and runs the leader's work whenever it is elected.
 ///
-/// | the work runs | start it with | it gets |
-/// | --- | --- | --- |
-/// | in one process | [`coordinator.spawn(name, work)`](Coordinator#method.spawn) | a [`LeadershipHandle`](crate::LeadershipHandle) |
-/// | in your own tasks, which ask whether they lead | [`coordinator.spawn_flag(name)`](Coordinator#method.spawn_flag) | |
-/// | once per tick (feature `schedule`) | `coordinator.job(name, schedule)?.spawn(work)` | a `Run` |
-/// | in one process per shard | [`coordinator.shard_group(name, shards)?.spawn(work)`](crate::shards::ShardGroup::spawn) | the shard and a `LeadershipHandle` |
+/// Start one with [`Coordinator::spawn`](crate::Coordinator::spawn), or with a [`WorkerBuilder`](crate::WorkerBuilder) for
+/// more settings or for a flag without work. The recipes in `election::schedule` and `election::shards` return this type too.
 ///
 /// ```no_run
 /// # use election_core::{Coordinator, LeadershipHandle, Result};
 /// # async fn work(_: LeadershipHandle) -> Result<()> { Ok(()) }
-/// # async fn run(coordinator: &dyn Coordinator) -> Result<()> {
+/// # async fn run(coordinator: Coordinator) -> Result<()> {
 /// let worker = coordinator.spawn("billing", work)?;
-/// worker.stopping().await; // or pass it to your server's graceful shutdown
-/// worker.shutdown().await
+/// worker.stopping_on_signal().await; // or pass it to your server's graceful shutdown
+/// worker.shutdown().await?;
+/// coordinator.close().await
 /// # }
 /// ```
 ///
-/// It dereferences to its [`WorkerStatus`], which says whether it leads.
-///
 /// # Work that does not stop
-/// A worker does not resign while its work runs or a [guard](WorkerStatus::leadership) is held, because the next leader would
+/// A worker does not resign while its work runs or a [guard](LeaderStatus::leadership) is held, because the next leader would
 /// run beside them. It waits, and warns every ten seconds. Only a watchdog gives up the leadership meanwhile: one that
-/// [you have set](crate::LeadershipHandle::restart_watchdog), or that of a flag, job or shard group whose runtime hangs.
+/// [you have set](crate::LeadershipHandle::restart_watchdog), or that of a flag or a recipe whose runtime hangs.
 ///
-/// The *stop timeout* is five minutes, plus the timeout of the watchdog or of a job's tick, which by default has no limit. It
-/// applies to the work at a shutdown, unless that blocks its task, and again to guards whenever the work has ended. When it
-/// expires, or at another Ctrl-C, the worker fails: [`stopping`](Self::stopping) completes, and [`shutdown`](Self::shutdown)
-/// returns an error. The work is not dropped, and the process keeps the leadership. So exit, and do not close the coordinator.
-/// If the work and the guards end while the runtime still runs, the worker resigns after all.
+/// The *stop timeout* is five minutes plus the timeout of the watchdog, which a recipe may set to no limit. It applies to the
+/// work at a shutdown, unless the work blocks its task, and again to guards whenever the work has ended. When it expires, or at
+/// another Ctrl-C, the worker fails: [`stopping`](Self::stopping) completes, and [`shutdown`](Self::shutdown) returns an error.
+/// The work is not dropped, and the process keeps the leadership, even if you close the coordinator. So exit the process. If
+/// the work and the guards end while the runtime still runs, the worker resigns after all.
 ///
 /// # Dropping it
 /// Call [`shutdown`](Self::shutdown) before `main` returns. Dropping the handle instead drops the work at its current
 /// `await`, resigns in the background, and logs a warning: if the process exits first, the next leader waits for a TTL.
 #[must_use = "dropping a worker stops it: keep it, and await its `shutdown` before the process exits"]
 pub struct Worker {
-    status: WorkerStatus,
+    elector: Arc<dyn Elector>,
+    candidate: Candidate,
+    status: LeaderStatus,
+    progress: Progress,
     /// Sent when the loop ends. The task then waits until the records are removed.
     outcome: oneshot::Receiver<Result<()>>,
     task: JoinHandle<()>,
-    coordinator: Arc<dyn Coordinator>,
-    election: ElectionName,
-    /// Whether a future of [`stopping_on`](Self::stopping_on) has completed.
-    is_exiting: Arc<AtomicBool>,
+    /// Polls the application's trigger even after a failure, in case the future has effects of its own.
+    trigger: JoinHandle<()>,
+    runtime: Handle,
     /// Outlasts the loop, so that the other members of an embedded group keep the quorum until this one has closed.
     _notice: Arc<ShutdownNotice>,
 }
 
 impl Worker {
-    /// Calls `lead` with the new status, the shutdown future and the candidate, and spawns the loop that it returns.
-    pub(crate) fn spawn(
-        coordinator: Arc<dyn Coordinator>,
-        election: ElectionName,
-        candidate: Candidate,
-        lead: impl FnOnce(WorkerStatus, BoxFuture<'static, ()>, Candidate) -> BoxFuture<'static, Result<()>>,
-    ) -> Result<Self> {
-        let profile = coordinator.profile()?;
+    /// Spawns the future that `main` returns.
+    pub(super) fn spawn<F>(
+        context: WorkerContext,
+        trigger: Trigger,
+        main: impl FnOnce(WorkerContext) -> Result<F>,
+    ) -> Result<Self>
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
         let runtime = Handle::try_current().map_err(|_| {
             Error::invalid_config(
                 "a worker needs a tokio runtime: spawn it in async code, or after Runtime::enter",
             )
         })?;
-        let status = WorkerStatus::new(candidate.health().cloned());
-        let candidate = candidate.with_tracker(status.candidacies.clone());
-        let notice = Arc::new(coordinator.elector(election.as_str())?.status().shutdown_notice());
-        let shutdown = stop_on(status.clone(), signalled()).map({
-            let notice = notice.clone();
-            move |()| notice.give()
-        });
-        let lead = lead(status.clone(), shutdown.boxed(), candidate);
-        let running = Running { status: status.clone(), _in_use: profile.in_use.upgrade() };
+        let WorkerContext { elector, candidate, status, notice, .. } = context.clone();
+        let progress = context.registration.progress.clone();
         let (report, outcome) = oneshot::channel();
-        let task = run(lead, running, report, election.clone(), profile.timeout);
-        let task = runtime.spawn(warn_if_dropped(election.clone(), task));
-        Ok(Self { status, outcome, task, coordinator, election, is_exiting: Arc::default(), _notice: notice })
+        let election = elector.election().clone();
+        let task = run(main(context)?, Running(status.clone()), report, election.clone());
+        let task = runtime.spawn(warn_if_dropped(Some(election), task));
+        let stopper = progress.clone();
+        let trigger = runtime.spawn(trigger.map(move |()| stopper.stop()));
+        Ok(Self { elector, candidate, status, progress, outcome, task, trigger, runtime, _notice: notice })
     }
 
-    /// Returns a view of this worker that can be cloned, and moved into other tasks.
+    /// Returns a view that tells whether this worker leads. It can be cloned, and moved into other tasks.
     #[must_use]
-    pub fn status(&self) -> WorkerStatus {
-        self.status.subscribe()
+    pub fn status(&self) -> LeaderStatus {
+        self.status.clone()
     }
 
-    /// Completes when the process should stop: on Ctrl-C or SIGTERM, or when the worker has ended, as after an error that
-    /// no retry can fix. Then call [`shutdown`](Self::shutdown), which returns that error.
+    /// Waits until this worker has become the leader or a standby for the first time, and returns whether it leads.
     ///
-    /// From this call on, the library handles those signals: see [`shutdown_signal`]. At a signal, all workers of the
-    /// process begin to stop, so the next leader does not wait until your server has closed its connections.
+    /// Right after a worker starts, [`is_leader`](LeaderStatus::is_leader) is `false` even if it is about to win. Await this
+    /// first where the difference matters, as before a first periodic task. The worker is a standby if another candidate leads,
+    /// if it is [unfit](crate::Health), or if it has ended.
+    ///
+    /// This waits for as long as the service is unreachable. If the leader has the same id as this worker's candidate, the
+    /// answer takes another second. For a recipe with several leaderships, use [`LeaderStatus::changed`] instead.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    pub async fn first_verdict(&self) -> bool {
+        let another_leads = async {
+            let mut events = self.elector.observe();
+            while let Some(event) = events.next().await {
+                match event {
+                    Ok(LeaderEvent::Elected(leader)) if leader.id != self.candidate.id().as_str() => return,
+                    Ok(LeaderEvent::Elected(_)) => return sleep(CAMPAIGN_LAG).await,
+                    _ => {}
+                }
+            }
+            pending().await
+        };
+        let mut status = self.status();
+        if !status.has_led() {
+            tokio::select! {
+                biased;
+                _ = status.changed() => {}
+                _ = self.candidate.unfit() => {}
+                () = another_leads => {}
+            }
+        }
+        status.is_leader()
+    }
+
+    /// Completes when the worker has been told to stop, or has failed with an error that no retry can fix. Then call
+    /// [`shutdown`](Self::shutdown), which returns that error.
+    ///
+    /// This installs no signal handler. An application with its own shutdown token connects the two in both directions:
+    ///
+    /// ```
+    /// # use election_core::{Coordinator, LeadershipHandle, Result};
+    /// # use tokio_util::sync::CancellationToken;
+    /// # async fn work(_: LeadershipHandle) -> Result<()> { Ok(()) }
+    /// # async fn run(coordinator: Coordinator, token: CancellationToken) -> Result<()> {
+    /// let worker = coordinator.worker("billing").stop_on(token.clone().cancelled_owned()).spawn(work)?;
+    /// worker.stopping().await;
+    /// token.cancel(); // if the worker has failed, the rest of the application stops too
+    /// worker.shutdown().await
+    /// # }
+    /// ```
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    pub fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.progress.reached(Phase::Stopping)
+    }
+
+    /// Installs handlers for Ctrl-C and SIGTERM, makes this worker stop at either signal, and returns [`stopping`](Self::stopping).
+    ///
+    /// The worker begins to stop at the signal, whether or not the future is polled. So the next leader does not wait until
+    /// your server has closed its connections. See [`shutdown_signal`] for the handlers.
     ///
     /// # Panics
     /// If a signal handler cannot be installed.
     ///
     /// # Cancel safety
     /// Cancel safe.
-    pub fn stopping(&self) -> impl Future<Output = ()> + Send + use<> {
-        self.stopping_on(shutdown_signal())
+    pub fn stopping_on_signal(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (signal, progress) = (shutdown_signal(), self.progress.clone());
+        self.runtime.spawn(async move {
+            tokio::select! {
+                () = progress.reached(Phase::Stopping) => {}
+                () = signal => progress.stop(),
+            }
+        });
+        self.stopping()
     }
 
-    /// Like [`stopping`](Self::stopping), for an application that handles the signals itself: `shutdown` completes when the
-    /// process is to exit, and this worker begins to stop then. This installs no signal handler.
-    ///
-    /// With two workers, `first.stopping_on(second.stopping())` also completes if either one fails. Shut both down before
-    /// you return the error of one.
-    ///
-    /// # Cancel safety
-    /// Dropping the future drops `shutdown`, and the worker keeps running.
-    pub fn stopping_on<S: Future>(&self, shutdown: S) -> impl Future<Output = ()> + use<S> {
-        let is_exiting = self.is_exiting.clone();
-        stop_on(self.status(), shutdown).map(move |()| is_exiting.store(true, Ordering::SeqCst))
-    }
-
-    /// Stops the worker, and waits until it has resigned or left the queue. The process may exit when this has returned.
+    /// Stops the worker, and waits until it has resigned or left the queue.
     ///
     /// The work is told to stop, and the worker resigns once the work has returned and every
-    /// [guard](WorkerStatus::leadership) is dropped. This waits until the [stop timeout](Self#work-that-does-not-stop).
+    /// [guard](LeaderStatus::leadership) is dropped. This waits until the [stop timeout](Self#work-that-does-not-stop).
     ///
-    /// After a signal, or when [`stopping`](Self::stopping) or [`stopping_on`](Self::stopping_on) has completed, the
-    /// process is about to exit. This then also [closes](Coordinator::close) the coordinator, unless another worker,
-    /// campaign or leadership still uses it. At any other time the coordinator stays open. A member of a Raft or Paxos group
-    /// must then close it before it exits.
+    /// The coordinator stays open. [Close](crate::Coordinator::close) it before the process exits: that ends the session, and
+    /// lets a member of a Raft or Paxos group leave without taking the quorum from others that are stopping.
     ///
     /// # Errors
-    /// The error that has ended the worker, or that occurs while it stops: those of
-    /// [`lead_until`](crate::ElectorExt::lead_until), or of the job's or the shard group's. Exit the process with it. An
-    /// unconfirmed resignation is only logged, because the session then expires.
+    /// The error that has ended the worker, or that occurs while it stops. Exit the process with it; otherwise the process
+    /// would keep running and never lead again.
+    ///
+    /// - The non-retryable errors of [`campaign`](Elector::campaign), and those of the worker's recipe.
+    /// - [`Unexpected`](crate::ErrorKind::Unexpected) at the stop timeout, or if the work fails or panics during the shutdown, for
+    ///   example in its last flush. Returning the error of `leadership.check()?` is not a failure, nor is any error that has
+    ///   that [`Loss`](crate::Loss) as a cause or includes its message.
+    /// - [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership is lost during the shutdown, for example while the work's
+    ///   last save waits for an unreachable service.
+    ///
+    /// An unconfirmed resignation is only logged, because the session then expires.
     ///
     /// # Cancel safety
     /// Dropping the future [drops the worker](Self#dropping-it).
     pub async fn shutdown(mut self) -> Result<()> {
-        self.status.stop();
+        self.progress.stop();
         let outcome = tokio::select! {
             biased;
             outcome = &mut self.outcome => {
-                self.leave().await;
+                let _ = (&mut self.task).await;
                 outcome.unwrap_or_else(|_| Err(task_stopped().during(Operation::Lead)))
             }
-            () = self.status.timed_out() => Ok(()),
+            error = self.progress.timed_out() => Err(error),
         };
-        self.status.timeout_error().map_or(outcome, Err)
+        self.progress.timeout_error().map_or(outcome, Err)
     }
 
-    /// Waits until the records are removed. The last worker of a process that exits closes the coordinator.
-    async fn leave(&mut self) {
-        let is_exiting = is_signalled() || self.is_exiting.load(Ordering::SeqCst);
-        if is_exiting
-            && self.coordinator.profile().is_ok_and(|profile| profile.in_use.strong_count() == 1)
-            && let Err(error) = self.coordinator.close().await
-        {
-            tracing::warn!(%error, "the session is left to expire");
-        }
-        // After the close, so that in an outage their timeouts do not add up.
-        let _ = (&mut self.task).await;
-    }
-}
-
-/// Waits until the worker is stopping. If `shutdown` completes first, tells it to stop.
-async fn stop_on(status: WorkerStatus, shutdown: impl Future) {
-    tokio::select! {
-        () = status.stop_requested() => {}
-        _ = shutdown => status.stop(),
+    /// Waits until the worker is [stopping](Self::stopping), and then [shuts it down](Self::shutdown).
+    ///
+    /// # Errors
+    /// Those of [`shutdown`](Self::shutdown).
+    ///
+    /// # Cancel safety
+    /// Dropping the future [drops the worker](Self#dropping-it).
+    pub async fn join(self) -> Result<()> {
+        self.stopping().await;
+        self.shutdown().await
     }
 }
 
 /// The worker's task.
 async fn run(
-    lead: BoxFuture<'static, Result<()>>,
+    main: impl Future<Output = Result<()>>,
     running: Running,
     report: oneshot::Sender<Result<()>>,
     election: ElectionName,
-    request_timeout: Duration,
 ) {
-    let outcome = lead.await;
+    let outcome = main.await;
     if let Err(error) = &outcome {
         tracing::error!(%election, %error, "the worker has failed, and campaigns no more");
     }
-    let candidacies = running.status.candidacies.clone();
+    let registry = running.0.election.registry.clone();
     drop(running);
     let _ = report.send(outcome);
     // A waiting record that outlives its process would hold up the candidates behind it.
-    if timeout(request_timeout, candidacies.withdrawn()).await.is_err() {
+    if timeout(registry.timeout, registry.withdrawals.finished()).await.is_err() {
         tracing::warn!(%election, "leaving the queue is not confirmed: the next leader may wait for a TTL");
     }
 }
 
 /// Held while the loop runs. Ends the status also if the task panics, or its runtime shuts down.
-struct Running {
-    status: WorkerStatus,
-    _in_use: Option<Arc<()>>,
-}
+struct Running(LeaderStatus);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        self.status.end();
+        self.0.end();
     }
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
         // After the stop timeout the task stays, to resign if the work ends before the process does.
-        if self.status.timeout_error().is_none() {
+        if self.progress.timeout_error().is_none() {
             self.task.abort();
         }
+        self.trigger.abort();
         self.status.end();
-    }
-}
-
-impl Deref for Worker {
-    type Target = WorkerStatus;
-
-    fn deref(&self) -> &WorkerStatus {
-        &self.status
-    }
-}
-
-impl DerefMut for Worker {
-    fn deref_mut(&mut self) -> &mut WorkerStatus {
-        &mut self.status
     }
 }
 
 impl fmt::Debug for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Worker").field("election", &self.election).field("status", &self.status).finish()
+        f.debug_struct("Worker")
+            .field("election", self.elector.election())
+            .field("status", &self.status)
+            .finish()
     }
+}
+
+/// Awaits a worker's loop, and warns if it is dropped before its end, as when `main` returns.
+pub(super) fn warn_if_dropped<F: Future>(
+    election: Option<ElectionName>,
+    worker: F,
+) -> impl Future<Output = F::Output> {
+    struct Warning(Option<ElectionName>);
+
+    impl Drop for Warning {
+        fn drop(&mut self) {
+            let Some(election) = &self.0 else { return };
+            tracing::warn!(
+                %election,
+                "the worker was dropped, which stops its work. If the process exits now, the next leader may wait for a \
+                 TTL: keep the worker, and await its shutdown"
+            );
+        }
+    }
+
+    let mut warning = Warning(election);
+    worker.inspect(move |_| drop(warning.0.take()))
 }

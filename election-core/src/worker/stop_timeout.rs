@@ -9,32 +9,28 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::status::{Awaited, WorkerStatus};
+use super::published::PublishedLeadership;
 use crate::clock::rounded;
-use crate::error::{Error, Kind, Operation};
-use crate::leader_status::PublishedLeadership;
-use crate::shutdown::next_ctrl_c;
+use crate::error::{Error, ErrorExt, ErrorKind, Operation};
+use crate::leadership::registry::{Awaited, Phase, Progress, STOP_TIMEOUT};
 use crate::stop_reason::StopReason;
-
-/// The watchdog's timeout is added. An exit in the middle of a step is no better than being killed, so this is longer than
-/// systemd (90 s) and Kubernetes (30 s) wait by default.
-const STOP_TIMEOUT: Duration = Duration::from_secs(300);
+use crate::worker::signals::next_ctrl_c;
 
 /// One Ctrl-C can arrive twice within this time: from the terminal, and from a parent that forwards it.
 const SAME_CTRL_C: Duration = Duration::from_secs(1);
 
 /// The stop timeout of one leadership. `None` without a worker, and once it has expired.
-pub(super) struct StopTimeout<'a>(Option<(&'a WorkerStatus, Awaited<'a>)>);
+pub(super) struct StopTimeout<'a>(Option<Awaited<'a>>);
 
 impl<'a> StopTimeout<'a> {
-    pub(super) fn new(status: Option<&'a WorkerStatus>) -> Self {
-        Self(status.map(|status| (status, status.awaited())))
+    pub(super) fn new(worker: Option<&'a Progress>) -> Self {
+        Self(worker.map(Progress::awaited))
     }
 
     /// A step-down can wait, because the work is still being done. It counts only from a shutdown on.
     pub(super) async fn for_work(&mut self, leadership: &PublishedLeadership, why: StopReason) -> Infallible {
-        if let (Some((status, _)), StopReason::StepDown(_)) = (&self.0, why) {
-            status.stop_requested().await;
+        if let (Some(Awaited(worker)), StopReason::StepDown(_)) = (&self.0, why) {
+            worker.reached(Phase::Stopping).await;
         }
         let remedy =
             "Return when leadership.check() fails, and wait with leadership.sleep or leadership.idle";
@@ -47,14 +43,14 @@ impl<'a> StopTimeout<'a> {
     }
 
     async fn run(&mut self, leadership: &PublishedLeadership, fault: &str, remedy: &str) -> Infallible {
-        let Some((status, _)) = self.0 else { return pending().await };
+        let Some(Awaited(worker)) = self.0 else { return pending().await };
         let (handle, began) = (leadership.handle(), Instant::now());
         let timeout = async {
             sleep(STOP_TIMEOUT).await;
             sleep(handle.watchdog_timeout().unwrap_or_default()).await;
         };
         let ctrl_c_again = async {
-            status.stop_requested().await;
+            worker.reached(Phase::Stopping).await;
             sleep(SAME_CTRL_C).await;
             next_ctrl_c().await;
         };
@@ -62,7 +58,7 @@ impl<'a> StopTimeout<'a> {
             () = timeout => {}
             () = ctrl_c_again => {}
         }
-        let error = Error::new(Kind::Unexpected, Operation::Lead)
+        let error = Error::new(ErrorKind::Unexpected, Operation::Lead)
             .with_election(handle.election())
             .with_message(format!(
                 "{fault} after {:?} of waiting, so no other process can lead until this one exits (with \
@@ -72,7 +68,7 @@ impl<'a> StopTimeout<'a> {
             ));
         leadership.keep();
         tracing::error!(election = %handle.election(), %error, "the worker has failed, and campaigns no more");
-        status.time_out(error);
+        worker.time_out(error);
         self.0 = None;
         pending().await
     }

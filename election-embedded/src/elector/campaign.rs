@@ -7,9 +7,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter, log_waiting};
+use election_core::backend::{CandidateRecord, ErrorExt, Joined, Mailbox, RequestLimiter, log_waiting};
 use election_core::{
-    Candidate, Checkpoint, ElectionName, Error, FencingToken, Kind, LeadershipHandle, Loss, Operation, Result,
+    Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
+    Result,
 };
 use futures::future::pending;
 use tokio::sync::Semaphore;
@@ -137,7 +138,7 @@ impl Record {
     /// Sends a command that takes effect only while the record is queued.
     async fn update(&self, command: Command, operation: Operation) -> Result<()> {
         let request = Request::Write { key: self.session.key, command };
-        let not_leader = || Error::new(Kind::NotLeader, operation);
+        let not_leader = || Error::new(ErrorKind::NotLeader, operation);
         Err(match self.campaigns.group.call(request, self.session.timeout).await {
             Ok(Response::Written { outcome: Outcome::Queued { .. } | Outcome::Saved, .. }) => return Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) => not_leader(),
@@ -175,7 +176,7 @@ impl Record {
 }
 
 fn session_lost(why: impl Into<String>) -> Error {
-    Error::new(Kind::SessionLost, Operation::Campaign).with_message(why)
+    Error::new(ErrorKind::SessionLost, Operation::Campaign).with_message(why)
 }
 
 impl CandidateRecord for Record {
@@ -247,7 +248,8 @@ impl CandidateRecord for Record {
         let mut repeated = self.withdrawn.load(Ordering::Relaxed);
         let answer = self.campaigns.group.send(request, self.session.timing.ttl, &mut repeated).await;
         self.withdrawn.store(repeated, Ordering::Relaxed);
-        let not_leader = |why: String| Err(Error::new(Kind::NotLeader, Operation::Resign).with_message(why));
+        let not_leader =
+            |why: String| Err(Error::new(ErrorKind::NotLeader, Operation::Resign).with_message(why));
         let outcome = match answer.map(|(response, _)| response) {
             Ok(Response::Written { outcome: Outcome::Removed, .. }) => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) if repeated => Ok(()),

@@ -3,9 +3,9 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use election_core::backend::{LeaderFeed, log_due};
+use election_core::backend::{ErrorExt, LeaderFeed, log_due};
 use election_core::clock::Instant;
-use election_core::{Backoff, Error, FencingToken, Kind, Leader, Operation, Result};
+use election_core::{Backoff, Error, ErrorKind, FencingToken, Leader, Operation, Result};
 use futures::FutureExt;
 
 use crate::error;
@@ -54,8 +54,9 @@ impl LeaderWatch<'_> {
                         if view.at < streamed {
                             let why =
                                 "the group was formed again, and its tokens have restarted: observe again";
-                            return Err(feed
-                                .fail(Error::new(Kind::Unavailable, Operation::Observe).with_message(why)));
+                            return Err(feed.fail(
+                                Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(why),
+                            ));
                         }
                         streamed = view.at;
                         backoff.reset();

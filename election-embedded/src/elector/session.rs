@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Revoke, SessionState, malformed_handle};
+use election_core::backend::{ErrorExt, Revoke, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant, rounded};
-use election_core::{Error, Kind, Loss, Operation, Result, Timing};
+use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 
@@ -243,7 +243,7 @@ impl Revoke for SessionClient {
         };
         match tokio::time::timeout(self.timeout, items.next()).await {
             Ok(Some(Item::Session(event))) => Ok(event != SessionEvent::Gone),
-            _ => Err(Error::new(Kind::Unavailable, Operation::Close)
+            _ => Err(Error::new(ErrorKind::Unavailable, Operation::Close)
                 .with_message("the group's leader has not answered")),
         }
     }
@@ -263,6 +263,8 @@ fn parse_handle(handle: &str) -> Option<(SessionId, SessionKey)> {
 #[cfg(test)]
 mod tests {
     use election_core::backend::Mutex;
+
+    use election_core::backend::TimingExt;
 
     use super::*;
     use crate::network::{Failure, Security};

@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use election_core::backend::{
-    Backend, CandidateRecord, GenericCoordinator, LeaderFeed, Mailbox, SessionService,
+    Backend, BackendConfig, CandidateRecord, LeaderFeed, Mailbox, SessionOptionsExt, SessionService,
 };
 use election_core::clock::Instant;
 use election_core::{
-    Candidate, Coordinator, ElectionName, Error, Kind, LeaderEvent, Loss, Result, SessionOptions,
+    Candidate, Coordinator, ElectionName, Error, ErrorKind, LeaderEvent, Loss, Result, SessionOptions,
 };
 use futures::StreamExt;
 use tokio::sync::mpsc;
@@ -38,9 +38,13 @@ impl Fake {
         }
     }
 
-    async fn connect(self) -> Arc<GenericCoordinator<Embedded<Self>>> {
-        GenericCoordinator::connect(self).await.unwrap()
+    async fn connect(self) -> Coordinator {
+        Coordinator::connect(self).await.unwrap()
     }
+}
+
+impl BackendConfig for Fake {
+    type Backend = Embedded<Self>;
 }
 
 impl GroupConfig for Fake {
@@ -91,7 +95,8 @@ async fn an_unrenewed_session_is_closed_no_sooner_than_a_margin_after_its_deadli
     let mut config = Fake::new(ttl, answers).await;
     config.session.margin = Some(margin);
     let coordinator = config.connect().await;
-    let deadline = coordinator.backend().newest_session().unwrap().valid().unwrap();
+    let deadline =
+        coordinator.backend::<Embedded<Fake>>().unwrap().newest_session().unwrap().valid().unwrap();
     let ended = tokio::time::timeout(ttl * 10, endings.recv()).await.unwrap().unwrap();
     assert!(ended >= deadline + margin, "{:?} before", deadline.saturating_duration_since(ended));
 }
@@ -107,7 +112,7 @@ async fn a_session_that_cannot_be_watched_ends() {
         _ => Err(Failure::LimitExceeded { what: "the streams".into() }),
     };
     let coordinator = Fake::new(Duration::from_millis(900), answers).await.connect().await;
-    let session = coordinator.backend().newest_session().unwrap();
+    let session = coordinator.backend::<Embedded<Fake>>().unwrap().newest_session().unwrap();
     let ended = tokio::time::timeout(Duration::from_secs(30), session.ended()).await;
     assert_eq!(ended, Ok(Loss::Unproven));
 }
@@ -155,7 +160,7 @@ async fn a_rejected_session_key_fails_the_campaign_with_session_lost() {
     let election = ElectionName::new("e").unwrap();
     let record = backend.record(&session, &election, &Candidate::new("c").unwrap()).await.unwrap();
     let error = record.join().await.break_value().unwrap().unwrap_err();
-    assert_eq!((error.kind(), session.state.valid()), (Kind::SessionLost, Err(Loss::SessionExpired)));
+    assert_eq!((error.kind(), session.state.valid()), (ErrorKind::SessionLost, Err(Loss::SessionExpired)));
 }
 
 /// The floor lets the group forget the tombstones of a session.
@@ -223,7 +228,7 @@ async fn an_observation_over_the_stream_limit_fails_and_is_not_reopened() {
     let (mut feed, mut events) = LeaderFeed::with_observer();
     let error = follow(&group, &mut feed).await;
     assert_eq!(events.next().await.unwrap().unwrap(), LeaderEvent::Vacant);
-    assert_eq!(error.kind(), Kind::Unavailable, "{error}");
+    assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     assert!(error.to_string().contains("a connection has 7 streams"), "{error}");
     // The request itself is retried until its timeout. After that the observation must not be reopened.
     let before = asked.load(Ordering::Relaxed);

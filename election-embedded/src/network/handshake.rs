@@ -5,6 +5,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use election_core::backend::ErrorExt;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::error::{CallError, TlsError};

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Credentials, Mutex, Secrets, log_due};
+use election_core::backend::{Credentials, ErrorExt, Mutex, Secrets, log_due};
 use election_core::clock::Instant;
-use election_core::{Error, Kind, Operation, Result, TlsOptions};
+use election_core::{Error, ErrorKind, Operation, Result, TlsOptions};
 use tokio_rustls::rustls::pki_types::UnixTime;
 use tokio_rustls::server::TlsStream;
 
@@ -95,7 +95,7 @@ impl Certificates {
         credentials.check().await?;
         let handshakes = node.map(|_| HandshakeThread::start()).transpose().map_err(|error| {
             let why = format!("cannot start the thread for TLS handshakes: {error}");
-            Error::new(Kind::Unavailable, Operation::Connect).with_message(why)
+            Error::new(ErrorKind::Unavailable, Operation::Connect).with_message(why)
         })?;
         Ok(Self { credentials, node, loaded: Mutex::default(), handshakes })
     }
@@ -130,7 +130,7 @@ impl Certificates {
             patience = RELOAD_INTERVAL;
         }
         let late =
-            |_| Err(Error::new(Kind::Timeout, Operation::Connect).with_message("reading them is slow"));
+            |_| Err(Error::new(ErrorKind::Timeout, Operation::Connect).with_message("reading them is slow"));
         let read = tokio::time::timeout(patience, self.credentials.load()).await.unwrap_or_else(late);
         let mut loaded = self.loaded.lock();
         let config = match (read, &*loaded) {

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::{Candidate, CoordinatorExt, LeadershipHandle};
+use election::LeadershipHandle;
+use election::shards::ShardGroup;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -12,7 +13,7 @@ async fn main() -> anyhow::Result<()> {
 
     let coordinator = election::connect(&url).await?;
     // Each of the three shards is a permit. A process takes at most one, as soon as one is free.
-    let permits = coordinator.shard_group("exports", 3)?;
+    let permits = ShardGroup::new(&coordinator, "exports", 3)?;
     let permits = permits.with_limit(1).with_settling_time(Duration::ZERO);
 
     let (is_done, mut done) = tokio::sync::watch::channel(false);
@@ -22,13 +23,13 @@ async fn main() -> anyhow::Result<()> {
             // The process may get another permit before it has left the group.
             if !*is_done.borrow() {
                 export(permit, &leadership).await?;
-                is_done.send(true)?; // makes `lead_until` give up the permit and return
+                is_done.send(true)?; // makes the worker give up the permit and stop
             }
-            leadership.lost().await; // work that returns before that is started again
+            leadership.cancelled().await; // work that returns before that is started again
             anyhow::Ok(())
         }
     };
-    permits.lead_until(done.changed(), Candidate::default(), work).await?;
+    permits.stop_on(async move { done.changed().await }).spawn(work)?.join().await?;
     coordinator.close().await.ok(); // if this fails, the session expires by itself
     Ok(())
 }

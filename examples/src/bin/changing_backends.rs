@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use election::fencing::SqlFence;
-use election::{Candidate, Elector, ElectorExt, LeadershipHandle, shutdown_signal};
+use election::{Elector, LeadershipHandle, shutdown_signal};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -12,17 +12,16 @@ async fn main() -> anyhow::Result<()> {
     let ([database, name, url] | [database, name, url, _, _]) = &args[..] else {
         anyhow::bail!("usage: changing_backends DATABASE ELECTION URL [NEW_ELECTION NEW_URL]");
     };
-    let me = Candidate::default();
     let coordinator = election::connect(url).await?;
-    let elector = coordinator.elector(name)?;
+    let worker = coordinator.worker(name).stop_on(shutdown_signal());
 
     if let [new_name, new_url] = &args[3..] {
         let new_coordinator = election::connect(new_url).await?;
         let new = new_coordinator.elector(new_name)?;
-        elector.lead_until(shutdown_signal(), me, |old| hold_both(old, &*new, database)).await?;
+        worker.run(|old| hold_both(old, &*new, database)).await?;
         new_coordinator.close().await.ok();
     } else {
-        elector.lead_until(shutdown_signal(), me, |only| work(vec![only], database)).await?;
+        worker.run(|only| work(vec![only], database)).await?;
     }
     coordinator.close().await.ok(); // if this fails, the session expires by itself
     Ok(())
@@ -33,7 +32,7 @@ async fn hold_both(old: LeadershipHandle, new: &dyn Elector, database: &str) -> 
     let new = old.idle(new.campaign(old.candidate().clone())).await??;
     tokio::select! {
         done = work(vec![old, new.handle()], database) => done,
-        loss = new.lost() => Err(loss.into()),
+        loss = new.cancelled() => Err(loss.into()),
     }
 }
 

@@ -8,8 +8,8 @@ use anyhow::Context;
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
-use election::kubernetes::{Config, KubernetesCoordinator};
-use election::{LeadershipHandle, WorkerStatus};
+use election::kubernetes::Config;
+use election::{Coordinator, LeaderStatus, LeadershipHandle};
 use futures::{FutureExt, StreamExt};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::runtime::controller::{Action, Controller};
@@ -36,18 +36,19 @@ async fn main() -> anyhow::Result<()> {
     let config = config.with_client(client.default_namespace(), open, async |client, request| {
         client.send(request.map(Into::into)).await
     });
-    let coordinator = KubernetesCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let worker = coordinator.spawn("controller", move |leadership| control(maps.clone(), leadership))?;
-    let probe = |test: fn(&WorkerStatus) -> bool| {
+    let probe = |test: fn(&LeaderStatus) -> bool| {
         let status = worker.status();
         get(async move || if test(&status) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE })
     };
     let app = Router::new()
-        .route("/readyz", probe(WorkerStatus::is_ready)) // it leads, or could take over
-        .route("/leader", probe(WorkerStatus::is_leader));
+        .route("/readyz", probe(LeaderStatus::is_ready)) // it leads, or could take over
+        .route("/leader", probe(LeaderStatus::is_leader));
     tokio::spawn(axum::serve(listener, app).into_future());
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// The leader's work. Each leadership gets a new controller, which lists all objects afresh.
@@ -66,7 +67,7 @@ async fn control(maps: Api<ConfigMap>, leadership: LeadershipHandle) -> anyhow::
     tokio::select! {
         () = run => {}
         // Until the first list has arrived, nothing is reconciled, and kube's graceful shutdown would never end.
-        None = stop.lost().map(|_| store.wait_until_ready().now_or_never()) => {}
+        None = stop.cancelled().map(|_| store.wait_until_ready().now_or_never()) => {}
     }
     Ok(())
 }

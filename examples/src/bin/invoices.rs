@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::LeadershipHandle;
-use election::postgres::{Config, PostgresCoordinator, RecordFence};
+use election::postgres::{Config, RecordFence};
+use election::{Coordinator, LeadershipHandle};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -14,10 +14,11 @@ async fn main() -> anyhow::Result<()> {
     let mut config: Config = url.parse()?;
     config.create = true; // creates the schema `election` if it is missing
 
-    let coordinator = PostgresCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let worker = coordinator.spawn("invoices", move |leadership| work(database.clone(), leadership))?;
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS invoices (number bigint PRIMARY KEY)";

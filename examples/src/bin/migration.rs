@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::postgres::{Config, PostgresCoordinator, RecordFence};
+use election::postgres::{Config, RecordFence};
 use election::{Candidate, Coordinator, ElectorExt, LeadershipHandle};
 
 const MIGRATIONS: [&str; 2] =
@@ -16,7 +16,7 @@ async fn main() -> anyhow::Result<()> {
     let mut config: Config = url.parse()?;
     config.create = true; // creates the schema `election` if it is missing
 
-    let coordinator = PostgresCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let lock = coordinator.elector("migration")?;
     // The first `?` is for a lost lock, the second for a failed migration.
     lock.lead(Candidate::default(), |leadership| migrate(&url, leadership)).await??;

@@ -35,8 +35,9 @@ async fn main() -> anyhow::Result<()> {
     let url = std::env::args().nth(1).context("usage: opentelemetry URL")?;
     let coordinator = election::connect(&url).await?;
     let worker = coordinator.spawn("telemetry", work)?;
-    worker.stopping().await;
+    worker.stopping_on_signal().await;
     worker.shutdown().await?;
+    coordinator.close().await?;
 
     // Flush pending telemetry.
     tracers.shutdown()?;

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use election::CoordinatorExt;
-use election::schedule::Run;
+use election::schedule::{Job, Run};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -12,10 +11,11 @@ async fn main() -> anyhow::Result<()> {
     let [url, schedule] = &args[..] else { anyhow::bail!("usage: scheduler URL SCHEDULE") };
 
     let coordinator = election::connect(url).await?;
-    let job = coordinator.job("scheduler", schedule.parse()?)?.with_timeout(Duration::from_secs(60));
+    let job = Job::new(&coordinator, "scheduler", schedule.parse()?)?.with_timeout(Duration::from_secs(60));
     let worker = job.spawn(report)?;
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Runs for each tick, in one of the processes.

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use axum::{Router, routing::get};
-use election::LeadershipHandle;
-use election::postgres::{Config, PostgresCoordinator};
+use election::{Coordinator, LeadershipHandle, postgres::Config};
 use sqlx::PgPool;
 
 #[tokio::main]
@@ -18,10 +17,11 @@ async fn main() -> anyhow::Result<()> {
 
     let mut config = Config::default().with_client(pool.clone());
     config.create = true; // creates the schema `election` if it is missing
-    let coordinator = PostgresCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let worker = coordinator.spawn("report", move |leadership| report(pool.clone(), leadership))?;
-    axum::serve(listener, app).with_graceful_shutdown(worker.stopping()).await?;
-    Ok(worker.shutdown().await?)
+    axum::serve(listener, app).with_graceful_shutdown(worker.stopping_on_signal()).await?;
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Runs each time that this process is elected.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::{CoordinatorExt, LeadershipHandle};
+use election::{LeadershipHandle, shards::ShardGroup};
 use tracing_subscriber::{filter::Targets, prelude::*};
 
 #[tokio::main]
@@ -14,10 +14,11 @@ async fn main() -> anyhow::Result<()> {
     let url = std::env::args().nth(1).context("usage: sharded_worker URL")?;
 
     let coordinator = election::connect(&url).await?;
-    let group = coordinator.shard_group("billing", 12)?;
+    let group = ShardGroup::new(&coordinator, "billing", 12)?;
     let worker = group.spawn(work)?;
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Runs for each shard that this process owns, in a task of its own.

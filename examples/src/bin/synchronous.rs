@@ -14,9 +14,11 @@ fn main() -> anyhow::Result<()> {
     let runtime = Runtime::new()?;
     let on_a_thread = async |leadership| spawn_blocking(move || work(&leadership)).await?;
     let outcome = runtime.block_on(async {
-        let worker = election::connect(&url).await?.spawn("importer", on_a_thread)?;
-        worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-        worker.shutdown().await
+        let coordinator = election::connect(&url).await?;
+        let worker = coordinator.spawn("importer", on_a_thread)?;
+        worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+        worker.shutdown().await?;
+        coordinator.close().await
     });
     runtime.shutdown_background(); // dropping it would wait forever for work that hangs
     Ok(outcome?)

@@ -22,18 +22,19 @@ async fn main() -> anyhow::Result<()> {
     // The value tells the other processes where to forward to.
     let me = Candidate::default().with_value(address.clone())?;
     // No pause before it resigns: the layer holds a guard for each request.
-    let worker = coordinator.spawn_flag_with("web", me, Duration::ZERO)?;
+    let worker = coordinator.worker("web").candidate(me).flag_pause(Duration::ZERO).spawn_flag()?;
     let on_the_leader = LeaderLayer::new(coordinator.elector("web")?, NotLeader::Forward);
     let app = Router::new()
         .route("/charge", post(charge).route_layer(on_the_leader))
         .route("/health", get(async || "ok\n"))
         .with_state(address);
     tokio::select! {
-        served = axum::serve(listener, app).with_graceful_shutdown(worker.stopping()) => served?,
+        served = axum::serve(listener, app).with_graceful_shutdown(worker.stopping_on_signal()) => served?,
         // axum would wait forever for a client that never finishes its request.
         () = async { worker.stopping().await; tokio::time::sleep(Duration::from_secs(10)).await } => {}
     }
-    Ok(worker.shutdown().await?)
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Runs only on the leader.

@@ -20,8 +20,9 @@ async fn main() -> anyhow::Result<()> {
 
     let coordinator = election::connect(&url).await?;
     let worker = coordinator.spawn("example-worker", work)?;
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?) // waits for `work` to return, then resigns
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?; // waits for `work` to return, then resigns
+    Ok(coordinator.close().await?)
 }
 
 /// Runs each time this process is elected.

@@ -1,9 +1,9 @@
 //! A flag for tasks that the service already has. See `docs/guide/service.md`.
 
-use election::WorkerStatus;
+use election::LeaderStatus;
 
 /// A step of a task that runs in every process.
-async fn send_reminders(status: &WorkerStatus) -> bool {
+async fn send_reminders(status: &LeaderStatus) -> bool {
     let Some(_guard) = status.leadership() else { return false };
     // Send them here. The next leader waits until the guard is dropped.
     true
@@ -12,7 +12,7 @@ async fn send_reminders(status: &WorkerStatus) -> bool {
 #[tokio::test]
 async fn only_the_leader_sends_reminders() -> election::Result<()> {
     let coordinator = election::connect("memory://").await?;
-    let worker = coordinator.spawn_flag("reminders")?;
+    let worker = coordinator.worker("reminders").spawn_flag()?;
     let mut status = worker.status(); // clone it into your tasks and handlers
 
     assert_eq!(status.changed().await, Some(true));

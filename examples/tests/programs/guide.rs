@@ -199,7 +199,7 @@ async fn three_sharded_workers_share_twelve_shards_and_go_on_from_the_checkpoint
     let mut workers = [reader.start(0)?, reader.start(1)?, reader.start(2)?];
     reader.lines(12).await?;
     let client = election::connect(&format!("raft://{}", addresses.join(","))).await?;
-    let group = election::CoordinatorExt::shard_group(&*client, "billing", 12)?;
+    let group = election::shards::ShardGroup::new(&client, "billing", 12)?;
     let shares_are = async |expected: &[usize]| {
         until(format!("the shares {expected:?}"), READY_WITHIN, || async {
             let Ok(summary) = group.summary().await else { return Ok(None) };

@@ -108,7 +108,7 @@ async fn hands_over(signal: Signal) {
 }
 
 /// Starts a single-node group and an observer that proxies to the leader. The last item is the observer's address.
-async fn routed(data: &std::path::Path) -> (Arc<dyn Coordinator>, Arc<dyn Elector>, Program, String) {
+async fn routed(data: &std::path::Path) -> (Coordinator, Arc<dyn Elector>, Program, String) {
     let (members, node) = single_node(data);
     let coordinator = election::connect(&node).await.unwrap();
     let elector = coordinator.elector("routed").unwrap();

@@ -1,17 +1,16 @@
 //! How an application tests itself without a server. See `docs/guide/testing.md`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use election::clock::TokioClock;
 use election::memory::Service;
-use election::{Coordinator, LeadershipHandle, Worker};
+use election::{Coordinator, LeadershipHandle, Worker, memory};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 type Charges = UnboundedSender<(&'static str, u64)>;
 
 /// Starts your worker. In production, its coordinator comes from `election::connect`.
-fn start(coordinator: Arc<dyn Coordinator>, id: &'static str, charges: Charges) -> election::Result<Worker> {
+fn start(coordinator: Coordinator, id: &'static str, charges: Charges) -> election::Result<Worker> {
     coordinator.spawn("billing", move |leadership| charge(leadership, id, charges.clone()))
 }
 
@@ -40,9 +39,9 @@ async fn the_standby_goes_on_where_a_leader_was_cut_off() -> anyhow::Result<()> 
     assert_eq!(charged.recv().await, Some(("first", 2)));
 
     tokio::time::sleep(Duration::from_secs(600)).await;
-    first.sever();
+    memory::sever(&first);
     assert_eq!(charged.recv().await, Some(("second", 3)));
-    first.heal();
+    memory::heal(&first);
     assert_eq!(charged.recv().await, Some(("second", 4)));
     Ok(())
 }

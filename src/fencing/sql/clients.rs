@@ -1,7 +1,8 @@
 //! [`SqlFence`] in the transactions of rusqlite, tokio-postgres and sqlx.
 
+use election_core::backend::ErrorExt;
 use election_core::fencing::Fenced;
-use election_core::{ElectionName, Error, FencingToken, Kind, Operation, Result};
+use election_core::{ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 
 use super::{SqlFence, to_column};
 
@@ -32,7 +33,7 @@ mod sqlite {
         /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`Kind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
+        /// [`ErrorKind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
         /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
         pub fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
@@ -59,19 +60,19 @@ mod sqlite {
 
     fn failed(error: rusqlite::Error) -> Error {
         let kind = match error.sqlite_error_code() {
-            Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => Kind::Timeout,
+            Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => ErrorKind::Timeout,
             Some(
                 ErrorCode::DiskFull
                 | ErrorCode::SystemIoFailure
                 | ErrorCode::CannotOpen
                 | ErrorCode::OutOfMemory,
-            ) => Kind::Unavailable,
+            ) => ErrorKind::Unavailable,
             Some(
                 ErrorCode::PermissionDenied
                 | ErrorCode::ReadOnly
                 | ErrorCode::AuthorizationForStatementDenied,
-            ) => Kind::PermissionDenied,
-            _ => Kind::Unexpected,
+            ) => ErrorKind::PermissionDenied,
+            _ => ErrorKind::Unexpected,
         };
         database_error(kind, error)
     }
@@ -99,7 +100,7 @@ mod tokio_postgres {
         /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`Kind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
+        /// [`ErrorKind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
         /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
         ///
         /// # Cancel safety
@@ -127,7 +128,7 @@ mod tokio_postgres {
     }
 
     fn failed(error: PostgresError) -> Error {
-        let kind = error.code().map_or(Kind::Unavailable, |state| classify(state.code()));
+        let kind = error.code().map_or(ErrorKind::Unavailable, |state| classify(state.code()));
         database_error(kind, error)
     }
 }
@@ -152,7 +153,7 @@ mod sqlx {
         /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`Kind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
+        /// [`ErrorKind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
         /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
         ///
         /// # Cancel safety
@@ -197,8 +198,8 @@ mod sqlx {
     fn failed(error: SqlxError) -> Error {
         let kind = match &error {
             SqlxError::Database(error) => classify(&error.code().unwrap_or_default()),
-            SqlxError::Io(_) | SqlxError::Tls(_) | SqlxError::WorkerCrashed => Kind::Unavailable,
-            _ => Kind::Unexpected,
+            SqlxError::Io(_) | SqlxError::Tls(_) | SqlxError::WorkerCrashed => ErrorKind::Unavailable,
+            _ => ErrorKind::Unexpected,
         };
         database_error(kind, error)
     }
@@ -217,34 +218,34 @@ fn fenced(election: &ElectionName, token: FencingToken, highest: FencingToken) -
 
 fn from_column(column: i64) -> Result<FencingToken> {
     u64::try_from(column).map(FencingToken::new).map_err(|_| {
-        Error::new(Kind::Unexpected, Operation::Fence)
+        Error::new(ErrorKind::Unexpected, Operation::Fence)
             .with_message(format!("election_fence holds the token {column}: another program wrote it"))
     })
 }
 
 /// Classifies a Postgres SQLSTATE or an SQLite result code.
 #[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
-fn classify(code: &str) -> Kind {
+fn classify(code: &str) -> ErrorKind {
     match code {
         // Serialization failure, deadlock, lock or statement timeout; SQLITE_BUSY, SQLITE_BUSY_SNAPSHOT.
-        "40001" | "40P01" | "55P03" | "57014" | "5" | "517" => Kind::Timeout,
+        "40001" | "40P01" | "55P03" | "57014" | "5" | "517" => ErrorKind::Timeout,
         // Insufficient privilege, read-only transaction.
-        "42501" | "25006" => Kind::PermissionDenied,
+        "42501" | "25006" => ErrorKind::PermissionDenied,
         // Idle-in-transaction timeout: the server closed the connection.
-        "25P03" => Kind::Unavailable,
+        "25P03" => ErrorKind::Unavailable,
         // Connection exceptions, insufficient resources, shutdown, system errors.
-        _ if ["08", "53", "57P", "58"].iter().any(|class| code.starts_with(class)) => Kind::Unavailable,
-        _ => Kind::Unexpected,
+        _ if ["08", "53", "57P", "58"].iter().any(|class| code.starts_with(class)) => ErrorKind::Unavailable,
+        _ => ErrorKind::Unexpected,
     }
 }
 
-fn database_error(kind: Kind, error: impl std::error::Error + Send + Sync + 'static) -> Error {
+fn database_error(kind: ErrorKind, error: impl std::error::Error + Send + Sync + 'static) -> Error {
     let message = match kind {
-        Kind::Timeout => {
+        ErrorKind::Timeout => {
             "the database was busy, or the transaction conflicted with another: roll back and retry"
         }
-        Kind::Unavailable => "the database cannot be reached or cannot write: check it, then retry",
-        Kind::PermissionDenied => "the database denied the write: check the permissions",
+        ErrorKind::Unavailable => "the database cannot be reached or cannot write: check it, then retry",
+        ErrorKind::PermissionDenied => "the database denied the write: check the permissions",
         _ => "the database rejected the fence's statement: was its table created?",
     };
     Error::new(kind, Operation::Fence).with_message(message).with_source(error)

@@ -5,10 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use bytes::Bytes;
 use election::clock::TokioClock;
 use election::memory::Service;
-use election::schedule::{Once, Run, Schedule, State, WallClock, rewind};
-use election::{
-    Candidate, Checkpoint, Coordinator, CoordinatorExt, ElectorExt, Kind, LeadershipHandle, Result,
-};
+use election::schedule::{Job, Once, Run, Schedule, State, WallClock, rewind};
+use election::{Candidate, Checkpoint, ElectorExt, ErrorKind, LeadershipHandle, Result};
 use tokio::runtime::Builder;
 use tokio::time::sleep;
 
@@ -19,7 +17,7 @@ const SCHEDULE: &str = "@every 1h";
 const NOW: Duration = Duration::from_secs(4 * 24 * 60 * 60);
 
 const RECORD: &str = concat!(
-    r#"schedule/1 {"schedule":"SCHEDULE","last":{"tick":"1970-01-04T03:00:00Z","outcome":"started","#,
+    r#"election-recipe=schedule/1 {"schedule":"SCHEDULE","last":{"tick":"1970-01-04T03:00:00Z","outcome":"started","#,
     r#""attempts":2,"stopped":1,"fruitless":1},"last_success":"1970-01-04T00:00:00Z","#,
     r#""counts":{"finished":1,"failed":2,"interrupted":3,"skipped":4},"gaps":[{"first":"1970-01-03T00:00:00Z","#,
     r#""last":"1970-01-03T05:00:00Z","reason":"missed"}],"is_resident":false,"#,
@@ -34,7 +32,7 @@ pub fn check(input: &[u8]) {
         Ok(Some(state)) => state,
         Ok(None) => return,
         Err(error) => {
-            assert_eq!(error.kind(), Kind::Refused);
+            assert_eq!(error.kind(), ErrorKind::Refused);
             return;
         }
     };
@@ -64,11 +62,16 @@ async fn take_over(record: Bytes) -> Result<Option<State>> {
     coordinator.elector(ELECTION)?.lead(candidate.clone(), save).await??;
 
     let clock = WallClock::starting_at(UNIX_EPOCH + NOW);
-    rewind(&*coordinator, ELECTION, candidate.clone(), &clock).await?;
-    let job = coordinator.job(ELECTION, SCHEDULE.parse()?)?.with_catch_up(2).with_clock(clock);
+    rewind(&coordinator, ELECTION, candidate.clone(), &clock).await?;
+    let job = Job::new(&coordinator, ELECTION, SCHEDULE.parse()?)?.with_catch_up(2).with_clock(clock);
     let mut runs = 0;
     for _ in 0..2 {
-        let once = job.run_once(sleep(Duration::from_secs(10)), candidate.clone(), work).await;
+        let once = job
+            .clone()
+            .candidate(candidate.clone())
+            .stop_on(sleep(Duration::from_secs(10)))
+            .run_once(work)
+            .await;
         runs += u32::from(matches!(once, Ok(Once::Ran(_))));
     }
     assert!(runs <= 1, "a finished tick has run again");

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hasher};
 use std::str::FromStr;
 
-use election::{Error, Kind, Result, etcd, kubernetes, paxos, postgres, raft, redis, s3, zk};
+use election::{Error, ErrorKind, Result, etcd, kubernetes, paxos, postgres, raft, redis, s3, zk};
 
 const SEEDS: &[&str] = &[
     "etcd://h1,[::1]:2379?root=/a%20b&ttl=10s&timeout=1m30s&drift=0.01&margin=100ms",
@@ -37,7 +37,7 @@ pub fn check(input: &[u8]) {
     for url in [url, as_login.as_str(), as_parameter.as_str()] {
         for parsed in parse(url) {
             let shown = parsed.unwrap_or_else(|error| {
-                assert_eq!(error.kind(), Kind::InvalidConfig, "{url:?}: {error}");
+                assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{url:?}: {error}");
                 format!("{error} {error:?}")
             });
             assert!(!shown.contains(&password), "the password of {url:?} is in: {shown}");

@@ -15,7 +15,7 @@ pub enum Op {
     Campaign,
     /// One `check()`, started at `began_ns`: `ok` or `fail`. Every check is recorded.
     Check,
-    /// `lost()` has fired.
+    /// `cancelled()` has fired.
     Lost,
     /// A resignation: the claim ends between `invoke` and `info`; `ok` or `fail` is the result.
     Resign,
@@ -214,7 +214,7 @@ pub struct Event {
     /// The tokens of the records, in queue order.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub records: Option<Vec<u64>>,
-    /// Why it failed, in one word: a `Loss`, a `Kind` or `fenced`.
+    /// Why it failed, in one word: a `Loss`, an `ErrorKind` or `fenced`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Free text for a human reader.

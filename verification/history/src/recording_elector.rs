@@ -16,8 +16,8 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use election_core::{
-    Candidate, ElectionName, Elector, Error, FencingToken, Kind, LeaderEvents, LeaderStatus, Leadership,
-    LeadershipHandle, Loss, Operation, fencing::Fenced,
+    Candidate, ElectionName, Elector, Error, ErrorKind, FencingToken, LeaderEvents, LeaderStatus, Leadership,
+    LeadershipHandle, Loss, Operation, backend::ErrorExt, fencing::Fenced,
 };
 use futures::FutureExt;
 use rand::RngExt;
@@ -130,7 +130,7 @@ impl RecordedHandle {
     /// # Errors
     /// If a check or the loss cannot be recorded.
     pub async fn hold<T>(&self, check_every: Duration, end: impl Future<Output = T>) -> Result<Option<T>> {
-        let (mut lost, mut end) = (pin!(self.leadership.lost().fuse()), pin!(end));
+        let (mut lost, mut end) = (pin!(self.leadership.ended().fuse()), pin!(end));
         let mut is_lost = false;
         let mut ticks = interval(check_every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -235,7 +235,7 @@ impl RecordedHandle {
 /// Returns `None` after an outage or the loss of the leadership.
 fn answered<T>(answer: election_core::Result<T>) -> Result<Option<T>> {
     match answer {
-        Err(error) if error.is_retryable() || error.kind() == Kind::NotLeader => Ok(None),
+        Err(error) if error.is_retryable() || error.kind() == ErrorKind::NotLeader => Ok(None),
         answer => Ok(Some(answer?)),
     }
 }
@@ -354,7 +354,7 @@ impl<'a> RecordingElector<'a> {
 
 /// An incomplete history proves nothing, so a failed write becomes a non-retryable error, which ends the process.
 fn recording_error(error: anyhow::Error) -> Error {
-    Error::new(Kind::InvalidConfig, Operation::Campaign).with_message(format!("{error:#}"))
+    Error::new(ErrorKind::InvalidConfig, Operation::Campaign).with_message(format!("{error:#}"))
 }
 
 #[async_trait]

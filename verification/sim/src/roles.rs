@@ -8,7 +8,7 @@ mod observer;
 use std::fmt::Display;
 use std::time::Duration;
 
-use election_core::{Coordinator, Error, Kind};
+use election_core::{Coordinator, Error, ErrorKind};
 use futures::future::{join, join_all};
 use history::{Event, Op, Phase};
 use rand::rngs::StdRng;
@@ -92,7 +92,7 @@ pub(crate) async fn run(
     };
     // After its member has failed the process exits at once.
     let wait = if failure.is_none() { CLOSE_WITHIN } else { Duration::ZERO };
-    close(&*coordinator, wait, &shared, &recorder).await;
+    close(&coordinator, wait, &shared, &recorder).await;
     match failure {
         None => end(&shared, &recorder, !role.campaigns()),
         Some(error) => fail(&shared, &recorder, &error),
@@ -100,7 +100,7 @@ pub(crate) async fn run(
 }
 
 /// Closes the coordinator, which resigns any leadership that is still held.
-async fn close(coordinator: &dyn Coordinator, wait: Duration, shared: &Shared, recorder: &Recorder) {
+async fn close(coordinator: &Coordinator, wait: Duration, shared: &Shared, recorder: &Recorder) {
     let record = |phase| {
         let elections = shared.settings.elections.iter();
         elections.for_each(|election| recorder.record(election.as_str(), Event::new(Op::Close, phase)));
@@ -142,7 +142,7 @@ async fn connect(
             () = wait_for_stop(&mut stop, |stop| must_stop(role, machine, stop)) => return None,
         };
         match connected {
-            Err(error) if !role.is_member() && error.kind() != Kind::InvalidConfig => {
+            Err(error) if !role.is_member() && error.kind() != ErrorKind::InvalidConfig => {
                 recorder.note(&format!("cannot connect: {error}"));
                 sleep(Duration::from_millis(rng.random_range(5..50))).await;
             }

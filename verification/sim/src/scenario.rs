@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use election_core::backend::SessionOptionsExt;
 use election_core::{ElectionName, SessionOptions};
 use election_paxos::MAX_TTL;
 use election_raft::{Join, Profile};

@@ -16,10 +16,8 @@ use std::{
 
 use anyhow::{Context, Result};
 use async_trait::async_trait;
-use election_core::{
-    Candidate, Coordinator, ElectionName, FencingToken,
-    conformance::{Fixture, Process},
-};
+use election_conformance::{Fixture, Process};
+use election_core::{Candidate, Coordinator, ElectionName, FencingToken};
 use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
@@ -44,7 +42,7 @@ pub struct ServerFixture<S> {
 }
 
 /// Makes a process's coordinator from its URL.
-pub type Connect = fn(String) -> BoxFuture<'static, election::Result<Arc<dyn Coordinator>>>;
+pub type Connect = fn(String) -> BoxFuture<'static, election::Result<Coordinator>>;
 
 impl<S: Service> ServerFixture<S> {
     /// A fixture whose elections live under a root (path prefix) that no other fixture of this program uses. With
@@ -121,7 +119,7 @@ impl<S: Service> Fixture for ServerFixture<S> {
         Some(self.start_process(url).await)
     }
 
-    async fn revoker(&self) -> election::Revoker {
+    async fn revoker(&self) -> election::revoke::Revoker {
         let url = self.service.url(&self.service.endpoints().join(","), &self.root);
         election::revoker(&url).await.expect("a revoker")
     }
@@ -173,16 +171,13 @@ impl<S: Service> Fixture for ServerFixture<S> {
     }
 
     async fn stop_service(&self) {
-        let servers = 0..self.service.endpoints().len();
-        servers.into_iter().try_for_each(|i| self.service.node(i).kill()).expect("the end of the servers");
+        let servers = self.service.servers();
+        (0..servers.nodes()).try_for_each(|i| servers.kill(i)).expect("the end of the servers");
     }
 
     async fn start_service(&self) {
-        let servers = 0..self.service.endpoints().len();
-        servers
-            .into_iter()
-            .try_for_each(|i| self.service.node(i).restart())
-            .expect("the start of the servers");
+        let servers = self.service.servers();
+        (0..servers.nodes()).try_for_each(|i| servers.restart_unready(i)).expect("the start of the servers");
         self.service.ready().await.expect("servers that serve");
     }
 }
@@ -191,7 +186,7 @@ struct ServerProcess<S> {
     service: Arc<S>,
     root: String,
     // Dropped before the links, so that its last requests still get through.
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     /// One proxy per server.
     links: Vec<Proxy>,
     /// Once set, its links are never healed.
@@ -215,7 +210,7 @@ impl<S: Service> ServerProcess<S> {
 
 #[async_trait]
 impl<S: Service> Process for ServerProcess<S> {
-    fn coordinator(&self) -> &Arc<dyn Coordinator> {
+    fn coordinator(&self) -> &Coordinator {
         &self.coordinator
     }
 
@@ -247,7 +242,7 @@ impl<S: Service> Process for ServerProcess<S> {
 /// The laws on etcd, with the shortest sessions that default flags grant.
 #[cfg(feature = "etcd")]
 pub mod etcd {
-    use election_core::conformance::Needs;
+    use election_conformance::Needs;
 
     use super::ServerFixture;
     use crate::{
@@ -294,7 +289,7 @@ pub mod etcd {
         }
         let ttl = slowed(options.minimum_ttl());
         let servers = shared.get(needs, async || Etcd::start(options).await).await.expect("etcd");
-        Some(ServerFixture::new(EtcdService::new(servers, ttl)))
+        Some(ServerFixture::new(EtcdService::over(servers, ttl)))
     }
 }
 
@@ -303,7 +298,7 @@ pub mod etcd {
 pub mod zk {
     use std::time::Duration;
 
-    use election_core::conformance::Needs;
+    use election_conformance::Needs;
 
     use super::ServerFixture;
     use crate::{
@@ -344,7 +339,7 @@ pub mod zk {
         let options = options.fast().tick(slowed(Duration::from_millis(tick_ms)));
         let ttl = options.maximum_session();
         let servers = shared.get(needs, async || Zk::start(options).await).await.expect("ZooKeeper");
-        Some(ServerFixture::new(ZkService::new(servers, ttl)))
+        Some(ServerFixture::new(ZkService::over(servers, ttl)))
     }
 }
 
@@ -353,7 +348,7 @@ pub mod zk {
 pub mod postgres {
     use std::time::Duration;
 
-    use election_core::conformance::Needs;
+    use election_conformance::Needs;
 
     use super::ServerFixture;
     use crate::{
@@ -399,7 +394,7 @@ pub mod postgres {
 pub mod kubernetes {
     use std::time::Duration;
 
-    use election_core::conformance::Needs;
+    use election_conformance::Needs;
 
     use super::ServerFixture;
     use crate::{
@@ -419,7 +414,7 @@ pub mod kubernetes {
         }
         let start = async || Kubernetes::start(KubernetesOptions::new()).await;
         let server = SERVER.get(needs, start).await.expect("an API server");
-        Some(ServerFixture::new(KubernetesService::new(server, slowed(ttl)).await.expect("a namespace")))
+        Some(ServerFixture::new(KubernetesService::over(server, slowed(ttl)).await.expect("a namespace")))
     }
 }
 
@@ -428,7 +423,7 @@ pub mod kubernetes {
 pub mod redis {
     use std::time::Duration;
 
-    use election_core::conformance::Needs;
+    use election_conformance::Needs;
 
     use super::ServerFixture;
     use crate::{
@@ -464,7 +459,7 @@ pub mod redis {
         }
         let ttl = slowed(Duration::from_millis(1600));
         let server = shared.get(needs, async || Redis::start(options).await).await.expect("Redis");
-        let fixture = ServerFixture::new(RedisService::new(server, ttl));
+        let fixture = ServerFixture::new(RedisService::over(server, ttl));
         fixture.service.server().open(&fixture.root, ttl).await.expect("an open root");
         Some(fixture)
     }
@@ -475,7 +470,7 @@ pub mod redis {
 pub mod minio {
     use std::time::Duration;
 
-    use election_core::conformance::Needs;
+    use election_conformance::Needs;
 
     use super::ServerFixture;
     use crate::{
@@ -494,27 +489,23 @@ pub mod minio {
             return None;
         }
         let server = SERVER.get(needs, async || Minio::start().await).await.expect("MinIO");
-        Some(ServerFixture::new(MinioService::new(server, slowed(ttl))))
+        Some(ServerFixture::new(MinioService::over(server, slowed(ttl))))
     }
 }
 
 /// The laws on the embedded groups, with TLS between all processes.
 #[cfg(feature = "raft")]
 pub mod raft {
-    use std::{
-        env,
-        path::Path,
-        sync::{Arc, Mutex, OnceLock, PoisonError},
-        time::Duration,
-    };
+    use std::env;
+    use std::path::Path;
+    use std::sync::{Mutex, OnceLock, PoisonError};
+    use std::time::Duration;
 
     use anyhow::{Context, Result};
     use async_trait::async_trait;
     use election::paxos::MAX_TTL;
-    use election_core::{
-        Candidate, Coordinator, ElectionName, FencingToken,
-        conformance::{Fixture, Needs, Process},
-    };
+    use election_conformance::{Fixture, Needs, Process};
+    use election_core::{Candidate, Coordinator, ElectionName, FencingToken};
     use election_raft::{Admin, CandidateRecord};
     use futures::future::try_join_all;
 
@@ -552,7 +543,7 @@ pub mod raft {
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Raft group");
         // A test that runs alone waits for no expiry, so its sessions can outlast a stall of a large group.
         let ttl = slowed(if needs == Needs::Alone && members.nodes() > 3 { TTL * 4 } else { TTL });
-        Some(ServerFixture::new(RaftService::new(members, ttl).await.expect("a valid configuration")))
+        Some(ServerFixture::new(RaftService::over(members, ttl).await.expect("a valid configuration")))
     }
 
     /// The same on a Paxos group of three. `program` is the path of `testkit-paxos-node`.
@@ -565,7 +556,7 @@ pub mod raft {
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Paxos group");
         let ttl = slowed(TTL).min(MAX_TTL);
-        Some(ServerFixture::new(RaftService::new(members, ttl).await.expect("a valid configuration")))
+        Some(ServerFixture::new(RaftService::over(members, ttl).await.expect("a valid configuration")))
     }
 
     /// A fixture whose first process embeds the group leader; later processes are clients.
@@ -575,9 +566,9 @@ pub mod raft {
     pub struct Members {
         admin: Admin,
         /// The group leader, until a law asks for its first process.
-        leader: Mutex<Option<Arc<dyn Coordinator>>>,
+        leader: Mutex<Option<Coordinator>>,
         /// The other members, which keep the group alive after the first process has closed.
-        _others: Vec<Arc<dyn Coordinator>>,
+        _others: Vec<Coordinator>,
         /// The URL of a client.
         client: String,
         _ports: Vec<Port>,
@@ -689,7 +680,7 @@ pub mod raft {
     }
 
     struct MemberProcess {
-        coordinator: Arc<dyn Coordinator>,
+        coordinator: Coordinator,
         admin: Admin,
     }
 
@@ -708,7 +699,7 @@ pub mod raft {
 
     #[async_trait]
     impl Process for MemberProcess {
-        fn coordinator(&self) -> &Arc<dyn Coordinator> {
+        fn coordinator(&self) -> &Coordinator {
             &self.coordinator
         }
 

@@ -3,7 +3,7 @@
 #[cfg(feature = "etcd")]
 mod admin;
 
-use std::{net::SocketAddr, ops::Deref, path::Path, sync::Arc, time::Duration};
+use std::{net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 
@@ -15,7 +15,7 @@ use crate::{
     net::Host,
     ports::Port,
     probed_servers::{Probe, ProbedServers},
-    server::{Extra, Launch},
+    server::{Extra, Launch, Servers},
     tls::Certificates,
     until,
 };
@@ -117,8 +117,9 @@ impl EtcdOptions {
 }
 
 /// Running servers, ended when dropped. Kill, pause and restart them as [`ProbedServers`].
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Etcd {
+    #[deref]
     servers: ProbedServers,
     ports: Vec<Ports>,
     options: EtcdOptions,
@@ -126,7 +127,6 @@ pub struct Etcd {
 
 #[derive(Debug)]
 struct Ports {
-    client: Port,
     peer: Port,
     metrics: Port,
 }
@@ -153,27 +153,24 @@ impl Etcd {
     /// # Errors
     /// When etcd is not installed, ends by itself (its log is in the message) or is not ready in time.
     pub async fn start(options: EtcdOptions) -> Result<Self> {
-        let ports = |host: &Arc<Host>| {
-            Ok(Ports { client: host.port(2379)?, peer: host.port(2380)?, metrics: host.port(2381)? })
-        };
+        let ports = |host: &Arc<Host>| Ok(Ports { peer: host.port(2380)?, metrics: host.port(2381)? });
         let ports = options.hosts.iter().map(ports).collect::<Result<Vec<_>>>()?;
-        let mut etcd = Self { servers: ProbedServers::in_folder("etcd-")?, ports, options };
+        let servers = ProbedServers::new(Servers::new("etcd-", &options.hosts, 2379)?);
+        let mut etcd = Self { servers, ports, options };
         for i in 0..etcd.ports.len() {
-            let Ports { client, metrics, .. } = &etcd.ports[i];
             // etcd answers "healthy" only after a read through its Raft log.
             let (request, ready) = ("GET /health HTTP/1.0\r\nHost: etcd\r\n\r\n", r#""health":"true""#);
-            let probe = Probe { address: metrics.address(), request, ready };
-            etcd.servers.start(etcd.launch(i)?, client.address(), probe)?;
+            let probe = Probe { address: etcd.ports[i].metrics.address(), request, ready };
+            etcd.servers.start(etcd.launch(i)?, probe)?;
         }
         etcd.wait_ready().await?;
         Ok(etcd)
     }
 
     fn launch(&self, i: usize) -> Result<Launch> {
-        let (Ports { client, peer, metrics }, options, folder) =
-            (&self.ports[i], &self.options, self.folder());
+        let (Ports { peer, metrics }, options, folder) = (&self.ports[i], &self.options, self.folder());
         let url = |scheme: &str, address: SocketAddr| format!("{scheme}://{address}");
-        let client = url(if options.certificates.is_some() { "https" } else { "http" }, client.address());
+        let client = url(if options.certificates.is_some() { "https" } else { "http" }, self.address(i));
         let peer = url("http", peer.address());
         let cluster = self.ports.iter().enumerate();
         let cluster = cluster.map(|(i, ports)| format!("n{i}={}", url("http", ports.peer.address())));
@@ -264,13 +261,5 @@ impl Etcd {
             Ok(values.reduce(|sum, value| sum + value))
         })
         .await
-    }
-}
-
-impl Deref for Etcd {
-    type Target = ProbedServers;
-
-    fn deref(&self) -> &ProbedServers {
-        &self.servers
     }
 }

@@ -1,6 +1,6 @@
 //! A real MinIO server with one bucket.
 
-use std::{fs, ops::Deref, sync::Arc, time::Duration};
+use std::{fs, slice, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
@@ -11,9 +11,8 @@ use tokio::process::Command;
 use crate::{
     READY_WITHIN, need,
     net::Host,
-    ports::Port,
     probed_servers::{Probe, ProbedServers},
-    server::Launch,
+    server::{Launch, Servers},
     service::slowed,
     store::{Cells, StoreService, decode, encode},
     tls::Certificates,
@@ -31,11 +30,11 @@ pub const SECRET: &str = "testkit-secret";
 pub type MinioService = StoreService<Minio>;
 
 /// A running server, ended when dropped. Kill, pause and restart it as number 0 of [`ProbedServers`].
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Minio {
+    #[deref]
     servers: ProbedServers,
     client: Client,
-    _port: Port,
 }
 
 impl Minio {
@@ -49,8 +48,8 @@ impl Minio {
 
     /// The same on that host.
     pub(crate) async fn start_on(host: Arc<Host>) -> Result<Self> {
-        let (port, mut servers) = (host.port(9000)?, ProbedServers::in_folder("minio-")?);
-        let (folder, address) = (servers.folder().display().to_string(), port.address());
+        let mut servers = ProbedServers::new(Servers::new("minio-", slice::from_ref(&host), 9000)?);
+        let (folder, address) = (servers.folder().display().to_string(), servers.address(0));
         let env =
             [("ROOT_USER", ACCESS_KEY), ("ROOT_PASSWORD", SECRET), ("BROWSER", "off"), ("UPDATE", "off")];
         let launch = Launch {
@@ -67,7 +66,7 @@ impl Minio {
             host,
         };
         let request = "GET /minio/health/cluster HTTP/1.0\r\nHost: minio\r\n\r\n";
-        servers.start(launch, address, Probe { address, request, ready: "200 OK" })?;
+        servers.start(launch, Probe { address, request, ready: "200 OK" })?;
         servers.wait_ready().await?;
 
         let objects = [format!("arn:aws:s3:::{BUCKET}"), format!("arn:aws:s3:::{BUCKET}/*")];
@@ -78,7 +77,7 @@ impl Minio {
         // Tests share the server, and a pooled connection would end with the runtime that opened it.
         let client =
             Client::builder().no_proxy().pool_max_idle_per_host(0).timeout(slowed(Duration::from_secs(3)));
-        Ok(Self { servers, client: client.build()?, _port: port })
+        Ok(Self { servers, client: client.build()? })
     }
 
     /// Restarts the server with HTTPS only. Its [`Cells`] are then out of the administrator's reach.
@@ -108,14 +107,6 @@ async fn curl(arguments: &[&str]) -> Result<()> {
     let output = command.output().await.context("cannot run curl")?;
     ensure!(output.status.success(), "SET-UP: {}", String::from_utf8_lossy(&output.stderr));
     Ok(())
-}
-
-impl Deref for Minio {
-    type Target = ProbedServers;
-
-    fn deref(&self) -> &ProbedServers {
-        &self.servers
-    }
 }
 
 #[async_trait]

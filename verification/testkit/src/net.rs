@@ -37,7 +37,7 @@ use anyhow::{Context, Result, bail, ensure};
 use crate::{
     need,
     ports::{Port, try_lease},
-    process::Process,
+    process::{self, Process},
     proxy::ProxyThread,
 };
 
@@ -130,6 +130,8 @@ impl Net {
 }
 
 /// Where servers and clients run: this machine's loopback, or a namespace with an address on the bridge of a [`Net`].
+#[derive(derive_more::Display)]
+#[display("{name}")]
 pub struct Host {
     name: String,
     address: IpAddr,
@@ -228,12 +230,6 @@ impl Host {
 impl fmt::Debug for Host {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} ({})", self.name, self.address)
-    }
-}
-
-impl fmt::Display for Host {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.name)
     }
 }
 
@@ -412,13 +408,7 @@ impl Namespace {
         let mut wrapped = Command::new("nsenter");
         wrapped.arg(format!("--net=/proc/{}/ns/net", self.id()));
         wrapped.arg(format!("--mount=/proc/{}/ns/mnt", self.id()));
-        wrapped.arg("--").arg(command.get_program()).args(command.get_args());
-        for (name, value) in command.get_envs() {
-            match value {
-                Some(value) => wrapped.env(name, value),
-                None => wrapped.env_remove(name),
-            };
-        }
+        process::append(wrapped.arg("--"), command);
         wrapped
     }
 

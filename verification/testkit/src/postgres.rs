@@ -2,8 +2,6 @@
 
 use std::{
     fs::{self, Permissions},
-    net::SocketAddr,
-    ops::Deref,
     os::unix::fs::{PermissionsExt, chown},
     path::{Path, PathBuf},
     sync::{
@@ -18,7 +16,6 @@ use tokio::process::Command;
 use crate::{
     READY_WITHIN, need,
     net::Host,
-    ports::Port,
     server::{Launch, Servers},
     tls::Certificates,
     until,
@@ -93,10 +90,10 @@ impl PostgresOptions {
 }
 
 /// Running Postgres servers, ended when dropped. Nothing fails over by itself: see [`promote`](Self::promote).
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Postgres {
+    #[deref]
     servers: Servers,
-    ports: Vec<Port>,
     primary: AtomicUsize,
     synchronous: bool,
 }
@@ -115,16 +112,15 @@ impl Postgres {
     /// # Errors
     /// When Postgres is not installed, ends by itself (its log is in the message) or is not ready in time.
     pub async fn start_with(options: PostgresOptions) -> Result<Self> {
-        let ports = options.hosts.iter().map(|host| host.port(5432)).collect::<Result<_>>()?;
-        let servers = Servers::in_folder("postgres-")?;
+        let servers = Servers::new("postgres-", &options.hosts, 5432)?;
         give_away(servers.folder())?;
-        let mut postgres = Self { servers, ports, primary: 0.into(), synchronous: options.synchronous };
+        let mut postgres = Self { servers, primary: 0.into(), synchronous: options.synchronous };
         postgres.create(&options).await?;
         for (i, host) in options.hosts.iter().enumerate() {
             if i > 0 {
                 postgres.copy_primary(i).await?;
             }
-            let (name, address) = (format!("postgres-{i}"), postgres.ports[i].address());
+            let (name, address) = (format!("postgres-{i}"), postgres.address(i));
             let (data, ip, port) = (postgres.data(i), address.ip().to_string(), address.port().to_string());
             let cluster_name = format!("--cluster-name=node{i}");
             let settings = ["-D", &data.to_string_lossy(), "-h", &ip, "-p", &port, &cluster_name];
@@ -136,7 +132,7 @@ impl Postgres {
                 env: Vec::new(),
                 host: host.clone(),
             })?;
-            postgres.wait_for(i).await?;
+            wait_for(&postgres.servers, i).await?;
         }
         postgres.await_standbys().await?;
         Ok(postgres)
@@ -241,19 +237,13 @@ impl Postgres {
     /// When it is not ready in time.
     pub async fn restart(&self, i: usize) -> Result<()> {
         self.restart_unready(i)?;
-        self.wait_for(i).await
+        wait_for(&self.servers, i).await
     }
 
     /// The server that was promoted last, or the first one.
     #[must_use]
     pub fn primary(&self) -> usize {
         self.primary.load(Ordering::SeqCst)
-    }
-
-    /// The servers, as `host:port`.
-    #[must_use]
-    pub fn endpoints(&self) -> Vec<String> {
-        self.ports.iter().map(|port| port.address().to_string()).collect()
     }
 
     /// `postgres://<user>@<ip>:<port>/<database>` of the primary, with the rights of its administrator.
@@ -265,7 +255,7 @@ impl Postgres {
     /// The same for any server.
     #[must_use]
     pub fn url_of(&self, i: usize) -> String {
-        format!("postgres://postgres@{}/postgres", self.ports[i].address())
+        format!("postgres://postgres@{}/postgres", self.address(i))
     }
 
     /// Runs statements on one server with `psql`, and returns their output.
@@ -291,13 +281,9 @@ impl Postgres {
     /// When one has ended, or is not ready in time.
     pub async fn wait_ready(&self) -> Result<()> {
         for i in 0..self.nodes() {
-            self.wait_for(i).await?;
+            wait_for(&self.servers, i).await?;
         }
         Ok(())
-    }
-
-    async fn wait_for(&self, i: usize) -> Result<()> {
-        wait_for(&self.servers, i, self.ports[i].address()).await
     }
 
     fn data(&self, i: usize) -> PathBuf {
@@ -310,14 +296,6 @@ impl Postgres {
         if let Some(id) = lock.lines().nth(6).and_then(|line| line.split_whitespace().nth(1)) {
             let _ = std::process::Command::new("ipcrm").args(["-m", id]).output();
         }
-    }
-}
-
-impl Deref for Postgres {
-    type Target = Servers;
-
-    fn deref(&self) -> &Servers {
-        &self.servers
     }
 }
 
@@ -334,7 +312,6 @@ impl Drop for Postgres {
 #[derive(Debug)]
 pub struct PgBouncer {
     servers: Servers,
-    port: Port,
 }
 
 impl PgBouncer {
@@ -351,9 +328,8 @@ impl PgBouncer {
     /// # Errors
     /// As [`start`](Self::start).
     pub async fn start_with(postgres: &Postgres, connections: usize, auth_type: &str) -> Result<Self> {
-        let (mut servers, port) = (Servers::in_folder("pgbouncer-")?, Port::lease()?);
-        let (primary, file) =
-            (postgres.ports[postgres.primary()].address(), servers.folder().join("pgbouncer.ini"));
+        let mut servers = Servers::new("pgbouncer-", &[Host::loopback()], 6432)?;
+        let (primary, file) = (postgres.address(postgres.primary()), servers.folder().join("pgbouncer.ini"));
         let users = servers.folder().join("users");
         fs::write(&users, "\"postgres\" \"secret\"\n")?;
         let settings = format!(
@@ -363,7 +339,7 @@ impl PgBouncer {
              ignore_startup_parameters = extra_float_digits\n",
             primary.ip(),
             primary.port(),
-            port.number(),
+            servers.address(0).port(),
             users.display()
         );
         fs::write(&file, settings)?;
@@ -377,9 +353,8 @@ impl PgBouncer {
             log: servers.folder().join("log"),
             host: Host::loopback(),
         })?;
-        let pooler = Self { servers, port };
-        wait_for(&pooler.servers, 0, pooler.port.address()).await?;
-        Ok(pooler)
+        wait_for(&servers, 0).await?;
+        Ok(Self { servers })
     }
 
     /// Replaces the text `from` in its configuration file, and restarts it.
@@ -390,18 +365,18 @@ impl PgBouncer {
         let file = self.servers.folder().join("pgbouncer.ini");
         fs::write(&file, fs::read_to_string(&file)?.replace(from, to))?;
         self.servers.restart_unready(0)?;
-        wait_for(&self.servers, 0, self.port.address()).await
+        wait_for(&self.servers, 0).await
     }
 
     /// Its address, as `host:port`.
     #[must_use]
     pub fn endpoint(&self) -> String {
-        self.port.address().to_string()
+        self.servers.authority()
     }
 }
 
-async fn wait_for(servers: &Servers, i: usize, address: SocketAddr) -> Result<()> {
-    let (node, url) = (servers.node(i), format!("postgres://postgres@{address}/postgres"));
+async fn wait_for(servers: &Servers, i: usize) -> Result<()> {
+    let (node, url) = (servers.node(i), format!("postgres://postgres@{}/postgres", servers.address(i)));
     let ready = until(format!("{} to be ready", node.name()), READY_WITHIN, || async {
         node.expect_not_ended()?;
         Ok(run("pg_isready", &["-d", &url]).await.ok().map(drop))

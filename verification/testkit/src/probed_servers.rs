@@ -1,6 +1,6 @@
 //! [`ProbedServers`]: servers that report their readiness in answer to one plain-text request, as etcd and ZooKeeper do.
 
-use std::{net::SocketAddr, ops::Deref};
+use std::net::SocketAddr;
 
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
@@ -20,36 +20,23 @@ pub(crate) struct Probe {
     pub(crate) ready: &'static str,
 }
 
-/// [`Servers`] that know their client addresses, and can be awaited until they serve.
-#[derive(Debug)]
+/// [`Servers`] that can be awaited until they serve.
+#[derive(Debug, derive_more::Deref)]
 pub struct ProbedServers {
+    #[deref]
     servers: Servers,
-    endpoints: Vec<SocketAddr>,
     probes: Vec<Probe>,
 }
 
 impl ProbedServers {
-    pub(crate) fn in_folder(prefix: &str) -> Result<Self> {
-        Ok(Self { servers: Servers::in_folder(prefix)?, endpoints: Vec::new(), probes: Vec::new() })
+    pub(crate) fn new(servers: Servers) -> Self {
+        Self { servers, probes: Vec::new() }
     }
 
-    pub(crate) fn start(&mut self, launch: Launch, endpoint: SocketAddr, probe: Probe) -> Result<()> {
+    pub(crate) fn start(&mut self, launch: Launch, probe: Probe) -> Result<()> {
         self.servers.start(launch)?;
-        self.endpoints.push(endpoint);
         self.probes.push(probe);
         Ok(())
-    }
-
-    /// The servers' client addresses, as `<ip>:<port>`.
-    #[must_use]
-    pub fn endpoints(&self) -> Vec<String> {
-        self.endpoints.iter().map(ToString::to_string).collect()
-    }
-
-    /// The comma-separated [`endpoints`](Self::endpoints): the authority of a URL.
-    #[must_use]
-    pub fn authority(&self) -> String {
-        self.endpoints().join(",")
     }
 
     /// Starts a server again with its data and ports, after a kill if it still runs, and waits until it is ready; with a
@@ -80,13 +67,5 @@ impl ProbedServers {
         ready
             .await
             .with_context(|| format!("SET-UP: the server did not start; its log ends:\n{}", node.log_tail()))
-    }
-}
-
-impl Deref for ProbedServers {
-    type Target = Servers;
-
-    fn deref(&self) -> &Servers {
-        &self.servers
     }
 }

@@ -206,17 +206,23 @@ pub(crate) fn is_stopped(pid: u32) -> bool {
 fn bound_to_us(command: &Command) -> Command {
     let mut wrapped = Command::new("setpriv");
     wrapped.args(["--pdeathsig", "KILL", "--", "sh", "-c", ONLY_WITH_PARENT]);
-    wrapped.arg(std::process::id().to_string()).arg(command.get_program()).args(command.get_args());
-    for (name, value) in command.get_envs() {
-        match value {
-            Some(value) => wrapped.env(name, value),
-            None => wrapped.env_remove(name),
-        };
-    }
+    wrapped.arg(std::process::id().to_string());
+    append(&mut wrapped, command);
     if let Some(folder) = command.get_current_dir() {
         wrapped.current_dir(folder);
     }
     wrapped
+}
+
+/// Hands the program, the arguments and the environment of `command` to a wrapper that runs it.
+pub(crate) fn append(wrapper: &mut Command, command: &Command) {
+    wrapper.arg(command.get_program()).args(command.get_args());
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => wrapper.env(name, value),
+            None => wrapper.env_remove(name),
+        };
+    }
 }
 
 struct SpawnRequest {

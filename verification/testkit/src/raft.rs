@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    ops::Deref,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -14,7 +13,6 @@ use futures::future::try_join_all;
 use crate::{
     Backend, READY_WITHIN,
     net::Host,
-    ports::Port,
     server::{Launch, Servers},
     tls::RaftCertificates,
     until,
@@ -113,9 +111,10 @@ impl RaftOptions {
 /// A running Raft group, ended when dropped.
 ///
 /// Kill, pause and restart them as [`Servers`], which numbers them from 0; their own ids, in URLs and logs, are from 1.
+#[derive(derive_more::Deref)]
 pub struct RaftCluster {
+    #[deref]
     servers: Servers,
-    ports: Vec<Port>,
     options: RaftOptions,
     certificates: Option<RaftCertificates>,
 }
@@ -128,15 +127,10 @@ impl RaftCluster {
     /// # Errors
     /// When a member ends by itself (its log is in the message) or is not ready in time.
     pub async fn start(options: RaftOptions) -> Result<Self> {
-        let ports = options.hosts.iter().map(|host| host.port(7001)).collect::<Result<Vec<_>>>()?;
-        let certificates = options.secure.then(|| RaftCertificates::new(ports.len())).transpose()?;
-        let mut cluster = Self {
-            servers: Servers::in_folder(&format!("{}-", options.backend))?,
-            ports,
-            options,
-            certificates,
-        };
-        for i in 0..cluster.ports.len() {
+        let servers = Servers::new(&format!("{}-", options.backend), &options.hosts, 7001)?;
+        let certificates = options.secure.then(|| RaftCertificates::new(options.hosts.len())).transpose()?;
+        let mut cluster = Self { servers, options, certificates };
+        for i in 0..cluster.options.hosts.len() {
             let data = cluster.data(i);
             fs::create_dir_all(&data)?;
             // Mount the disk only here, not on restarts: a restarted member must find what it wrote.
@@ -161,29 +155,18 @@ impl RaftCluster {
         let RaftOptions { profile, extra, .. } = options;
         let url =
             format!("{}://{members}?node={id}{of_raft}&profile={profile}&{query}{extra}", self.scheme());
+        let args = match &options.arguments {
+            Some(arguments) => arguments(i, url),
+            None => vec![url],
+        };
         Launch {
             name: format!("{}-node-{id}", options.backend),
             program: options.program.clone(),
-            args: options
-                .arguments
-                .as_ref()
-                .map_or_else(|| vec![url.clone()], |arguments| arguments(i, url.clone())),
+            args,
             env: vec![("RUST_LOG".to_owned(), "info".to_owned())],
             log: self.folder().join(format!("n{id}.log")),
             host: options.hosts[i].clone(),
         }
-    }
-
-    /// The members' addresses, as `<ip>:<port>`.
-    #[must_use]
-    pub fn endpoints(&self) -> Vec<String> {
-        self.ports.iter().map(|port| port.address().to_string()).collect()
-    }
-
-    /// The comma-separated endpoints: the authority of a `raft://…` URL.
-    #[must_use]
-    pub fn authority(&self) -> String {
-        self.endpoints().join(",")
     }
 
     /// The scheme, for the URL of a client.
@@ -265,13 +248,5 @@ impl RaftCluster {
     #[must_use]
     pub fn data(&self, i: usize) -> PathBuf {
         self.folder().join(format!("n{}", i + 1))
-    }
-}
-
-impl Deref for RaftCluster {
-    type Target = Servers;
-
-    fn deref(&self) -> &Servers {
-        &self.servers
     }
 }

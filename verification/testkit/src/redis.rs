@@ -2,9 +2,9 @@
 
 use std::{
     fs,
-    ops::Deref,
     os::unix::fs::symlink,
     path::PathBuf,
+    slice,
     sync::Arc,
     time::{Duration, UNIX_EPOCH},
 };
@@ -17,9 +17,8 @@ use serde_json::json;
 use crate::{
     need,
     net::Host,
-    ports::Port,
     probed_servers::{Probe, ProbedServers},
-    server::Launch,
+    server::{Launch, Servers},
     service::slowed,
     store::{Cells, StoreService, encode},
     within,
@@ -76,10 +75,9 @@ impl RedisOptions {
 }
 
 /// A running server, ended when dropped. Kill, pause and restart it as number 0 of [`ProbedServers`].
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Redis {
     servers: ProbedServers,
-    _port: Port,
 }
 
 impl Redis {
@@ -89,10 +87,10 @@ impl Redis {
     /// When it is not installed, ends by itself or is not ready in time.
     pub async fn start(options: RedisOptions) -> Result<Self> {
         let host = options.host.unwrap_or_else(Host::loopback);
-        let (port, mut servers) = (host.port(6379)?, ProbedServers::in_folder("redis-")?);
+        let mut servers = ProbedServers::new(Servers::new("redis-", slice::from_ref(&host), 6379)?);
         let (name, installed) =
             if options.is_valkey { ("valkey", need::valkey()) } else { ("redis", need::redis()) };
-        let (folder, address) = (servers.folder().to_owned(), port.address());
+        let (folder, address) = (servers.folder().to_owned(), servers.address(0));
         // The program's name decides whether it is a server.
         let program = folder.join(format!("{name}-server"));
         symlink(installed.with_context(|| format!("{name} is not installed"))?, &program)?;
@@ -107,9 +105,9 @@ impl Redis {
         let launch =
             Launch { name: name.into(), program, args, env: Vec::new(), log: folder.join("log"), host };
         // The malformed request makes it close the connection, in any mode.
-        servers.start(launch, address, Probe { address, request: "PING\r\n*x\r\n", ready: "+PONG" })?;
+        servers.start(launch, Probe { address, request: "PING\r\n*x\r\n", ready: "+PONG" })?;
         servers.wait_ready().await?;
-        Ok(Self { servers, _port: port })
+        Ok(Self { servers })
     }
 
     /// Its Unix socket.
@@ -183,14 +181,6 @@ impl Redis {
 
 fn sha1(text: &str) -> String {
     Script::new(text).get_hash().into()
-}
-
-impl Deref for Redis {
-    type Target = ProbedServers;
-
-    fn deref(&self) -> &ProbedServers {
-        &self.servers
-    }
 }
 
 #[async_trait]

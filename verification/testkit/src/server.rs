@@ -4,6 +4,7 @@ use std::{
     env, fmt,
     fs::{self, File},
     io::Write,
+    net::SocketAddr,
     path::{Path, PathBuf},
     process::{Command, ExitStatus, Stdio},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -14,6 +15,7 @@ use rustix::process::Signal;
 
 use crate::{
     net::Host,
+    ports::Port,
     process::{Process, is_stopped},
     work_dir::WorkDir,
 };
@@ -239,12 +241,32 @@ impl Extra {
 pub struct Servers {
     // Fields drop in order: the servers must end before their directory is removed.
     nodes: Vec<Arc<Node>>,
+    /// The port for clients of each server.
+    ports: Vec<Port>,
     folder: WorkDir,
 }
 
 impl Servers {
-    pub(crate) fn in_folder(prefix: &str) -> Result<Self> {
-        Ok(Self { nodes: Vec::new(), folder: WorkDir::new(prefix)? })
+    /// Reserves a folder, and a port for clients on each host: see [`Host::port`]. No server runs yet.
+    pub(crate) fn new(prefix: &str, hosts: &[Arc<Host>], usual_port: u16) -> Result<Self> {
+        let ports = hosts.iter().map(|host| host.port(usual_port)).collect::<Result<_>>()?;
+        Ok(Self { nodes: Vec::new(), ports, folder: WorkDir::new(prefix)? })
+    }
+
+    pub(crate) fn address(&self, i: usize) -> SocketAddr {
+        self.ports[i].address()
+    }
+
+    /// The servers' client addresses, as `<ip>:<port>`.
+    #[must_use]
+    pub fn endpoints(&self) -> Vec<String> {
+        self.ports.iter().map(|port| port.address().to_string()).collect()
+    }
+
+    /// The comma-separated [`endpoints`](Self::endpoints): the authority of a URL.
+    #[must_use]
+    pub fn authority(&self) -> String {
+        self.endpoints().join(",")
     }
 
     pub(crate) fn start(&mut self, launch: Launch) -> Result<()> {

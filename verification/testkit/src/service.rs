@@ -2,7 +2,6 @@
 
 use std::{
     env,
-    ops::Deref,
     path::PathBuf,
     sync::{Arc, OnceLock, Weak},
     time::Duration,
@@ -12,20 +11,35 @@ use std::{
 use anyhow::Context;
 use anyhow::{Result, bail};
 use async_trait::async_trait;
-use election_core::{ElectionName, conformance::Needs};
+use election_conformance::Needs;
+use election_core::ElectionName;
 #[cfg(feature = "raft")]
 use election_raft::{Admin, CandidateRecord, MemberStatus, Profile};
 use tokio::sync::{Mutex, Semaphore, SemaphorePermit};
+#[cfg(feature = "postgres")]
+use {
+    tokio::time::timeout,
+    tokio_postgres::{Client, NoTls, Row, error::SqlState},
+};
 
-use crate::{READY_WITHIN, Record, server::Node, until};
+use crate::{
+    READY_WITHIN, Record,
+    server::{Node, Servers},
+    until,
+};
 
 /// How to connect to a service, and what its administrator can do.
 ///
 /// `root` is a path or name prefix, so that tests which share servers can use the same election names.
 #[async_trait]
 pub trait Service: Send + Sync + 'static {
+    /// The servers' processes.
+    fn servers(&self) -> &Servers;
+
     /// The servers, as `host:port`.
-    fn endpoints(&self) -> Vec<String>;
+    fn endpoints(&self) -> Vec<String> {
+        self.servers().endpoints()
+    }
 
     /// The URL for a backend that reaches the servers at `authority`: their own addresses, or those of proxies.
     fn url(&self, authority: &str, root: &str) -> String;
@@ -36,7 +50,9 @@ pub trait Service: Send + Sync + 'static {
     }
 
     /// The process of one server; there are as many as [`endpoints`](Self::endpoints).
-    fn node(&self, i: usize) -> &Arc<Node>;
+    fn node(&self, i: usize) -> &Arc<Node> {
+        self.servers().node(i)
+    }
 
     /// The number of the server that leads the others at present.
     async fn leader(&self) -> Result<usize>;
@@ -158,8 +174,10 @@ impl<T> Shared<T> {
 }
 
 /// A test's reference to shared or exclusive servers.
-pub(crate) struct Used<T> {
+#[derive(derive_more::Deref)]
+pub struct Used<T> {
     // Dropped before the permit, so that the next test starts after these servers have ended.
+    #[deref(forward)]
     servers: Arc<T>,
     _permit: Option<SemaphorePermit<'static>>,
 }
@@ -167,14 +185,6 @@ pub(crate) struct Used<T> {
 impl<T> From<T> for Used<T> {
     fn from(servers: T) -> Self {
         Self { servers: Arc::new(servers), _permit: None }
-    }
-}
-
-impl<T> Deref for Used<T> {
-    type Target = T;
-
-    fn deref(&self) -> &T {
-        &self.servers
     }
 }
 
@@ -223,12 +233,8 @@ pub struct EtcdService {
 impl EtcdService {
     /// These servers, with sessions of that TTL.
     #[must_use]
-    pub fn over(servers: crate::etcd::Etcd, ttl: Duration) -> Self {
-        Self::new(servers.into(), ttl)
-    }
-
-    pub(crate) fn new(servers: Used<crate::etcd::Etcd>, ttl: Duration) -> Self {
-        Self { servers, ttl, admin: Reconnecting::default() }
+    pub fn over(servers: impl Into<Used<crate::etcd::Etcd>>, ttl: Duration) -> Self {
+        Self { servers: servers.into(), ttl, admin: Reconnecting::default() }
     }
 
     async fn ask<T>(&self, question: impl AsyncFnOnce(&crate::etcd::EtcdAdmin) -> Result<T>) -> Result<T> {
@@ -239,17 +245,13 @@ impl EtcdService {
 #[cfg(feature = "etcd")]
 #[async_trait]
 impl Service for EtcdService {
-    fn endpoints(&self) -> Vec<String> {
-        self.servers.endpoints()
-    }
-
     fn url(&self, authority: &str, root: &str) -> String {
         let (ttl, timeout) = (self.ttl.as_secs(), slowed(Duration::from_secs(1)).as_secs());
         format!("etcd://{authority}?root=/{root}&ttl={ttl}s&timeout={timeout}s")
     }
 
-    fn node(&self, i: usize) -> &Arc<Node> {
-        self.servers.node(i)
+    fn servers(&self) -> &Servers {
+        &self.servers
     }
 
     async fn leader(&self) -> Result<usize> {
@@ -314,12 +316,8 @@ pub struct ZkService {
 impl ZkService {
     /// These servers, with sessions of that timeout.
     #[must_use]
-    pub fn over(servers: crate::zk::Zk, ttl: Duration) -> Self {
-        Self::new(servers.into(), ttl)
-    }
-
-    pub(crate) fn new(servers: Used<crate::zk::Zk>, ttl: Duration) -> Self {
-        Self { servers, ttl, admin: Reconnecting::default() }
+    pub fn over(servers: impl Into<Used<crate::zk::Zk>>, ttl: Duration) -> Self {
+        Self { servers: servers.into(), ttl, admin: Reconnecting::default() }
     }
 
     async fn ask<T>(&self, question: impl AsyncFnOnce(&crate::zk::ZkAdmin) -> Result<T>) -> Result<T> {
@@ -330,17 +328,13 @@ impl ZkService {
 #[cfg(feature = "zk")]
 #[async_trait]
 impl Service for ZkService {
-    fn endpoints(&self) -> Vec<String> {
-        self.servers.endpoints()
-    }
-
     fn url(&self, authority: &str, root: &str) -> String {
         let (ttl, timeout) = (self.ttl.as_millis(), slowed(Duration::from_secs(1)).as_millis());
         format!("zk://{authority}?root=/{root}&ttl={ttl}ms&timeout={timeout}ms")
     }
 
-    fn node(&self, i: usize) -> &Arc<Node> {
-        self.servers.node(i)
+    fn servers(&self) -> &Servers {
+        &self.servers
     }
 
     async fn leader(&self) -> Result<usize> {
@@ -429,11 +423,8 @@ impl RaftService {
     ///
     /// # Errors
     /// When the addresses of the members make no group.
-    pub async fn over(members: crate::raft::RaftCluster, ttl: Duration) -> Result<Self> {
-        Self::new(members.into(), ttl).await
-    }
-
-    pub(crate) async fn new(members: Used<crate::raft::RaftCluster>, ttl: Duration) -> Result<Self> {
+    pub async fn over(members: impl Into<Used<crate::raft::RaftCluster>>, ttl: Duration) -> Result<Self> {
+        let members: Used<crate::raft::RaftCluster> = members.into();
         let url = format!("{}://{}?{}", members.scheme(), members.authority(), members.query("admin"));
         Ok(Self { members, ttl, admin: embedded_admin(&url).await? })
     }
@@ -442,10 +433,6 @@ impl RaftService {
 #[cfg(feature = "raft")]
 #[async_trait]
 impl Service for RaftService {
-    fn endpoints(&self) -> Vec<String> {
-        self.members.endpoints()
-    }
-
     fn url(&self, authority: &str, _root: &str) -> String {
         let (ttl, timeout) = (self.ttl.as_millis(), slowed(Duration::from_secs(2)).as_millis());
         let (scheme, who) = (self.members.scheme(), self.members.query("client"));
@@ -456,8 +443,8 @@ impl Service for RaftService {
         self.url(authority, root).replace(&self.members.query("client"), &self.members.query("admin"))
     }
 
-    fn node(&self, i: usize) -> &Arc<Node> {
-        self.members.node(i)
+    fn servers(&self) -> &Servers {
+        &self.members
     }
 
     fn data(&self, i: usize) -> Option<PathBuf> {
@@ -563,7 +550,7 @@ pub struct PostgresService {
     servers: Used<crate::postgres::Postgres>,
     ttl: Duration,
     /// One for each server.
-    admins: Vec<Reconnecting<tokio_postgres::Client>>,
+    admins: Vec<Reconnecting<Client>>,
 }
 
 #[cfg(feature = "postgres")]
@@ -588,25 +575,16 @@ impl PostgresService {
     }
 
     /// Runs a statement on the primary. A schema that no process has created yet counts as empty.
-    async fn ask(&self, sql: &str) -> Result<Vec<tokio_postgres::Row>> {
+    async fn ask(&self, sql: &str) -> Result<Vec<Row>> {
         let (primary, within) = (self.servers.primary(), slowed(Duration::from_secs(3)));
         let connect = async || {
             let url = self.servers.url_of(primary);
-            let connected =
-                tokio::time::timeout(within, tokio_postgres::connect(&url, tokio_postgres::NoTls));
-            let (client, connection) = connected.await??;
+            let (client, connection) = timeout(within, tokio_postgres::connect(&url, NoTls)).await??;
             tokio::spawn(connection);
             Ok(client)
         };
-        let question = async |client: &tokio_postgres::Client| match tokio::time::timeout(
-            within,
-            client.query_typed(sql, &[]),
-        )
-        .await?
-        {
-            Err(error) if error.code() == Some(&tokio_postgres::error::SqlState::UNDEFINED_TABLE) => {
-                Ok(Vec::new())
-            }
+        let question = async |client: &Client| match timeout(within, client.query_typed(sql, &[])).await? {
+            Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(Vec::new()),
             rows => Ok(rows?),
         };
         self.admins[primary].ask(connect, question).await
@@ -628,8 +606,8 @@ impl Service for PostgresService {
         )
     }
 
-    fn node(&self, i: usize) -> &Arc<Node> {
-        self.servers.node(i)
+    fn servers(&self) -> &Servers {
+        &self.servers
     }
 
     async fn leader(&self) -> Result<usize> {
@@ -662,7 +640,7 @@ impl Service for PostgresService {
         let sql = format!(
             "SELECT session, serial, value, token FROM {schema}.candidates WHERE election = '{election}' ORDER BY token"
         );
-        let record = |row: &tokio_postgres::Row| {
+        let record = |row: &Row| {
             let (session, serial): (i64, i64) = (row.get(0), row.get(1));
             Record {
                 key: format!("{schema}/{session}/{serial}"),

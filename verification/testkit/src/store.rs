@@ -1,6 +1,6 @@
 //! [`StoreService`]: an administrator's view of the cells that `election-store` keeps on Redis or MinIO.
 
-use std::{collections::HashMap, ops::Deref, sync::Arc, time::Duration};
+use std::{collections::HashMap, ops::Deref, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use async_trait::async_trait;
@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::Mutex;
 
 use crate::{
-    Node, ProbedServers, Record,
+    ProbedServers, Record, Servers,
     service::{Service, Used, slowed},
 };
 
@@ -60,12 +60,8 @@ pub struct StoreService<C> {
 impl<C: Cells> StoreService<C> {
     /// This server, with sessions of that TTL.
     #[must_use]
-    pub fn over(server: C, ttl: Duration) -> Self {
-        Self::new(server.into(), ttl)
-    }
-
-    pub(crate) fn new(server: Used<C>, ttl: Duration) -> Self {
-        Self { server, ttl, sessions: Mutex::default() }
+    pub fn over(server: impl Into<Used<C>>, ttl: Duration) -> Self {
+        Self { server: server.into(), ttl, sessions: Mutex::default() }
     }
 
     /// The server.
@@ -106,18 +102,14 @@ fn queue(root: &str, cell: &[u8]) -> Result<Vec<(Record, String)>> {
 
 #[async_trait]
 impl<C: Cells> Service for StoreService<C> {
-    fn endpoints(&self) -> Vec<String> {
-        self.server.endpoints()
-    }
-
     fn url(&self, authority: &str, root: &str) -> String {
         // One request may take half of it.
         let timeout = slowed(Duration::from_secs(2)).as_millis();
         format!("{}&timeout={timeout}ms", self.server.url(authority, root, self.ttl))
     }
 
-    fn node(&self, i: usize) -> &Arc<Node> {
-        self.server.node(i)
+    fn servers(&self) -> &Servers {
+        &self.server
     }
 
     async fn leader(&self) -> Result<usize> {

@@ -182,7 +182,7 @@ async fn observe(args: &Args, recorder: &Recorder, mut stop: Stop, mut rng: StdR
 
 /// The worker's coordinator and elector. Not a session of the service: the coordinator may go through many of those.
 struct Session {
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     elector: Arc<dyn Elector>,
 }
 
@@ -257,8 +257,9 @@ impl Stop {
     }
 
     /// Waits until the process is asked to stop campaigning or to exit.
-    async fn asked(&mut self) {
-        self.at_least(Order::Rest).await;
+    fn asked(&self) -> impl Future<Output = ()> + use<> {
+        let mut stop = Self(self.0.clone());
+        async move { stop.at_least(Order::Rest).await }
     }
 
     fn is_asked(&self) -> bool {

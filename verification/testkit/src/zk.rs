@@ -7,8 +7,6 @@ mod expire_session;
 
 use std::{
     fs,
-    net::SocketAddr,
-    ops::Deref,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -24,7 +22,7 @@ use crate::{
     net::Host,
     ports::Port,
     probed_servers::{Probe, ProbedServers},
-    server::{Extra, Launch},
+    server::{Extra, Launch, Servers},
     tls::Certificates,
     until,
 };
@@ -206,8 +204,9 @@ impl ZkOptions {
 }
 
 /// Running servers, ended when dropped. Kill, pause and restart them as [`ProbedServers`]; ZooKeeper's own ids are from 1.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Zk {
+    #[deref]
     servers: ProbedServers,
     ports: Vec<Ports>,
     options: ZkOptions,
@@ -215,7 +214,6 @@ pub struct Zk {
 
 #[derive(Debug)]
 struct Ports {
-    client: Port,
     secure: Port,
     quorum: Port,
     election: Port,
@@ -245,15 +243,15 @@ impl Zk {
     /// time.
     pub async fn start(options: ZkOptions) -> Result<Self> {
         let ports = |host: &Arc<Host>| {
-            let (client, secure) = (host.port(2181)?, host.port(2281)?);
-            Ok(Ports { client, secure, quorum: host.port(2888)?, election: host.port(3888)? })
+            Ok(Ports { secure: host.port(2281)?, quorum: host.port(2888)?, election: host.port(3888)? })
         };
         let ports = options.hosts.iter().map(ports).collect::<Result<Vec<_>>>()?;
-        let mut zk = Self { servers: ProbedServers::in_folder("zk-")?, ports, options };
+        let servers = ProbedServers::new(Servers::new("zk-", &options.hosts, 2181)?);
+        let mut zk = Self { servers, ports, options };
         for i in 0..zk.ports.len() {
             // A server without a quorum answers too, but has no mode.
             let probe = Probe { address: zk.address(i), request: "srvr", ready: "\nMode: " };
-            zk.servers.start(zk.launch(i)?, probe.address, probe)?;
+            zk.servers.start(zk.launch(i)?, probe)?;
         }
         zk.wait_ready().await?;
         Ok(zk)
@@ -310,8 +308,8 @@ impl Zk {
             format!("initLimit={}", options.init_limit),
             format!("syncLimit={}", options.sync_limit),
             format!("dataDir={}", data.display()),
-            format!("clientPortAddress={}", own.client.address().ip()),
-            format!("clientPort={}", own.client.number()),
+            format!("clientPortAddress={}", self.address(i).ip()),
+            format!("clientPort={}", self.address(i).port()),
             "4lw.commands.whitelist=*".to_owned(),
             // Every client of a test comes from one address.
             "maxClientCnxns=0".to_owned(),
@@ -370,21 +368,9 @@ impl Zk {
         ask(self.address(i), word).await
     }
 
-    fn address(&self, i: usize) -> SocketAddr {
-        self.ports[i].client.address()
-    }
-
     async fn mode(&self, i: usize) -> Result<String> {
         let answer = self.four_letter_word(i, "srvr").await?;
         let mode = answer.lines().find_map(|line| line.strip_prefix("Mode: "));
         Ok(mode.context("the server is not serving")?.to_owned())
-    }
-}
-
-impl Deref for Zk {
-    type Target = ProbedServers;
-
-    fn deref(&self) -> &ProbedServers {
-        &self.servers
     }
 }

@@ -10,6 +10,8 @@ use crate::{
 /// The arrows of ARCHITECTURE.md: for each of our packages, which of the others it may depend on.
 const ARROWS: &[(&str, &[&str])] = &[
     ("election-core", &[]),
+    ("election-recipes", &["election-core"]),
+    ("election-conformance", &["election-core", "election-recipes"]),
     ("election-etcd", &["election-core"]),
     ("election-zk", &["election-core"]),
     ("election-postgres", &["election-core"]),
@@ -22,6 +24,7 @@ const ARROWS: &[(&str, &[&str])] = &[
         "election",
         &[
             "election-core",
+            "election-recipes",
             "election-paxos",
             "election-etcd",
             "election-zk",
@@ -33,7 +36,18 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("elect", &["election", "election-core"]),
     ("history", &["election-core"]),
-    ("testkit", &["election", "election-core", "election-etcd", "election-zk", "election-raft", "history"]),
+    (
+        "testkit",
+        &[
+            "election",
+            "election-conformance",
+            "election-core",
+            "election-etcd",
+            "election-zk",
+            "election-raft",
+            "history",
+        ],
+    ),
     ("fuzz", &["election", "election-embedded"]),
     ("models", &[]),
     ("sim", &["election-core", "election-embedded", "election-paxos", "election-raft", "history"]),

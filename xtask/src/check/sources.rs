@@ -8,7 +8,13 @@ use crate::run;
 
 /// The crates whose public signatures must not name a coordination service's types. They may not name them at all,
 /// which is simpler to check and stricter.
-const NEUTRAL: &[&str] = &["election-core/src/", "src/", "examples/src/"];
+const NEUTRAL: &[&str] = &[
+    "election-core/src/",
+    "election-recipes/src/",
+    "verification/conformance/src/",
+    "src/",
+    "examples/src/",
+];
 
 /// The client libraries, by their crate names.
 const FOREIGN: &[&str] = &["etcd_client", "zookeeper_client", "openraft", "tonic"];
@@ -62,11 +68,8 @@ fn rust_problems(file: &str, line: &str, mut found: impl FnMut(&str)) {
         }
     }
     let is_product = ["backend-", "election-embedded/"].iter().any(|folder| file.starts_with(folder));
-    if is_product
-        && line.starts_with("impl")
-        && [" Coordinator for ", " Elector for "].iter().any(|it| line.contains(it))
-    {
-        found("only core implements Coordinator and Elector: implement Backend");
+    if is_product && line.starts_with("impl") && line.contains(" Elector for ") {
+        found("only core implements Elector: implement Backend");
     }
     let may_lift_the_ban = file.ends_with("/clock.rs") || file == "xtask/src/check/sources.rs";
     if line.contains("clippy::disallowed_methods") && !may_lift_the_ban {
@@ -101,8 +104,8 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_with_a_coordinator_of_its_own_is_found() {
-        assert_eq!(problems("backend-etcd/src/lib.rs", "impl<T> Coordinator for Etcd<T> {").len(), 1);
+    fn a_backend_with_an_elector_of_its_own_is_found() {
+        assert_eq!(problems("backend-etcd/src/lib.rs", "impl<T> Elector for Etcd<T> {").len(), 1);
         assert!(problems("backend-etcd/src/lib.rs", "impl Backend for Etcd {").is_empty());
     }
 

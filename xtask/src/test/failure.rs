@@ -19,7 +19,7 @@ const KNOWN: &[&str] = &[
     "TIMING",
     "SET-UP",
     "not exercised",
-    // The helpers that wait with a bound, and `Kind::Timeout`.
+    // The helpers that wait with a bound, and `ErrorKind::Timeout`.
     "timed out",
     // tokio's `Elapsed`. Here and below, `unwrap` prints the first form and `?` the second.
     "Elapsed(())",
@@ -274,7 +274,7 @@ mod tests {
 
     #[test]
     fn the_words_are_those_of_the_sources() {
-        let laws = include_str!("../../../election-core/src/conformance/helpers.rs");
+        let laws = include_str!("../../../verification/conformance/src/helpers.rs");
         let testkit = include_str!("../../../verification/testkit/src/lib.rs");
         let errors = include_str!("../../../election-core/src/error.rs");
         for (source, words) in [

@@ -169,10 +169,10 @@ const GATE: Suite = Suite {
             ],
         ),
         ("election-paxos paxos", &["config::*", "group::*"]),
-        ("election-core conformance_memory", &["*", "!*::a_handover_is_far_faster_*"]),
+        ("election-conformance memory", &["*", "!*::a_handover_is_far_faster_*"]),
         ("examples billing", &["*", "!on_*"]),
         ("election *", ALL),
-        ("election-core lib", &["*", "!*::a_broken_member_that_keeps_restarting_*"]),
+        ("election-recipes lib", &["*", "!*::a_broken_member_that_keeps_restarting_*"]),
         ("election-core *", ALL),
         ("bench lib", &[]),
         ("* lib", ALL),
@@ -203,7 +203,13 @@ const SUITES: &[Suite] = &[
     Suite {
         name: "seeds",
         about: "all unit tests, with many more cases, and fresh ones for the properties",
-        programs: &[("bench lib", &[]), ("* lib", ALL), ("election-core *", ALL), ("sim *", ALL)],
+        programs: &[
+            ("bench lib", &[]),
+            ("* lib", ALL),
+            ("election-core *", ALL),
+            ("election-conformance *", ALL),
+            ("sim *", ALL),
+        ],
         ..LONG
     },
     Suite {
@@ -529,6 +535,7 @@ mod tests {
                 "-rqF",
                 &format!("(\"{name}\""),
                 "../election-core/src",
+                "../election-recipes/src",
                 "../backend-store/src",
                 "../verification/sim",
             ];

@@ -139,7 +139,7 @@ async fn a_cluster_that_stays_behind_a_seen_revision_ends_the_observation() {
     fixture.watch.send(WatchEvent::Watching(fixture.admin.revision().await.unwrap() + 1_000)).unwrap();
     assert!(matches!(fixture.next().await, LeaderEvent::Disconnected { .. }));
     let error = tokio::time::timeout(STALE_LIMIT * 3, fixture.following).await.unwrap().unwrap().unwrap_err();
-    assert_eq!(error.kind(), Kind::Unavailable);
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("restored from a backup"), "{error}");
 }
 

@@ -1,7 +1,6 @@
-use election_core::Kind;
+use election_core::{Coordinator, ErrorKind};
 
 use super::*;
-use crate::PostgresCoordinator;
 
 #[cfg(unix)]
 #[test]
@@ -62,10 +61,10 @@ async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
         ("h?sslrootcert=missing.pem", "missing.pem"),
     ] {
         let connect =
-            async { PostgresCoordinator::connect(format!("postgres://me:secret@{rest}").parse()?).await };
+            async { Coordinator::connect(format!("postgres://me:secret@{rest}").parse::<Config>()?).await };
         let error = connect.await.unwrap_err();
         let text = error.to_string();
-        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(text.contains(reason) && !text.contains("secret"), "{rest}: {text}");
     }
     assert!(!"postgres://me:secret/db".parse::<Config>().unwrap_err().to_string().contains("secret"));
@@ -75,15 +74,15 @@ async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
 async fn a_url_without_a_host_means_the_local_socket_and_the_default_has_no_server() {
     let config: Config = "postgres://:6000/shop?host=".parse().unwrap();
     assert_eq!(config.servers, [format!("{}:6000", crate::libpq::DEFAULT_HOST)]);
-    let error = PostgresCoordinator::connect(Config::default()).await.unwrap_err();
+    let error = Coordinator::connect(Config::default()).await.unwrap_err();
     assert!(error.to_string().contains("no server is given"), "{error}");
 }
 
 #[cfg(windows)]
 #[tokio::test]
 async fn windows_refuses_a_socket_and_has_the_files_of_libpq_in_appdata() {
-    let connect = async { PostgresCoordinator::connect("postgres://me@%2Frun%2Fpg/shop".parse()?).await };
-    assert_eq!(connect.await.unwrap_err().kind(), Kind::InvalidConfig);
+    let connect = async { Coordinator::connect("postgres://me@%2Frun%2Fpg/shop".parse::<Config>()?).await };
+    assert_eq!(connect.await.unwrap_err().kind(), ErrorKind::InvalidConfig);
     let error = "postgres://?service=none".parse::<Config>().unwrap_err().to_string();
     assert!(error.contains(r"Roaming\\postgresql\\.pg_service.conf"), "{error}");
 }

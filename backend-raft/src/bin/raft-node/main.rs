@@ -8,7 +8,8 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use cli::{Arguments, Command, MemberAddress};
-use election_core::{ElectionName, Error, Kind};
+use election_core::backend::ErrorExt;
+use election_core::{ElectionName, Error, ErrorKind};
 use election_raft::{Admin, Config};
 
 const SUCCESS: u8 = 0;
@@ -26,7 +27,7 @@ async fn main() -> ExitCode {
     ExitCode::from(done.unwrap_or_else(|error| {
         eprintln!("raft-node: {error}");
         match error.downcast_ref::<Error>().map(Error::kind) {
-            Some(Kind::Unavailable | Kind::Timeout) => RETRY,
+            Some(ErrorKind::Unavailable | ErrorKind::Timeout) => RETRY,
             _ => FAILED,
         }
     }))

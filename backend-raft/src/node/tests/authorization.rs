@@ -14,7 +14,7 @@ use openraft::impls::leader_id_adv::LeaderId as AdvLeaderId;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{BasicNode, ChangeMembers};
 
-use super::{Disk, TIMEOUT, ask, campaign, open, single_node, start_serving, write, written};
+use super::{Disk, TIMEOUT, ask, campaign, eventually, open, single_node, start_serving, write, written};
 use crate::node::Node;
 use crate::raft_messages::{self, RaftRequest, SnapshotChunk, TransferLeader};
 use crate::types::{SnapshotMeta, Vote};
@@ -90,12 +90,10 @@ async fn closing_a_large_session_removes_all_its_candidacies() {
     entered.buffered(100).try_for_each(|_| async { Ok(()) }).await.unwrap();
     let closed = write(&node, 1, Command::CloseSession { session }).await.unwrap();
     assert_eq!(closed, Outcome::Removed);
-    let gone = async {
-        while !matches!(ask(&node, Request::Status).await, Ok(Response::Status(now)) if now.elections == 0) {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, gone).await.unwrap();
+    eventually(|| async {
+        matches!(ask(&node, Request::Status).await, Ok(Response::Status(now)) if now.elections == 0)
+    })
+    .await;
     node.shutdown().await;
 }
 
@@ -175,12 +173,7 @@ async fn the_request_limit_of_one_client_does_not_affect_others() {
         let asked = ask_as(&node, &busy, open(key));
         tokio::time::timeout(Duration::from_micros(1), asked).await.ok();
     }
-    let given_back = async {
-        while busy.quota.writes.available_permits() < left {
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-    };
-    tokio::time::timeout(TIMEOUT, given_back).await.unwrap();
+    eventually(|| async { busy.quota.writes.available_permits() >= left }).await;
     node.shutdown().await;
 }
 

@@ -16,7 +16,7 @@ use openraft::async_runtime::WatchReceiver;
 use openraft::{BasicNode, ChangeMembers, EntryPayload, Membership};
 use testkit::ports::Port;
 
-use super::{TIMEOUT, ask, single_node, start_serving};
+use super::{TIMEOUT, ask, serving, single_node, start_serving};
 use crate::config::{Config, Join, NodeConfig};
 use crate::node::Node;
 use crate::store::tests::faulty_disk::Disk;
@@ -216,15 +216,7 @@ async fn rejections_by_a_removed_member_are_ignored() {
         Node::start(config, NodeConfig::new(id, dir.path().join(id.to_string())), Security::Plaintext)
     };
     let mut nodes = try_join_all((1..=3).map(start)).await.unwrap();
-    let leads = async {
-        loop {
-            match nodes.iter().position(|node| node.service.is_serving()) {
-                Some(place) => return place,
-                None => tokio::time::sleep(Duration::from_millis(5)).await,
-            }
-        }
-    };
-    let leader = tokio::time::timeout(TIMEOUT, leads).await.unwrap();
+    let leader = serving(&nodes, None).await;
     let place = (leader + 1) % 3;
     let change = MembershipChange::Remove { node: place as u64 + 1, force: false };
     assert_eq!(changed(&nodes, change).await.len(), 2);

@@ -8,8 +8,11 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
-use crate::backend::{GenericCoordinator, LeaderFeed, Mailbox, SessionService, Sessions};
+use crate::backend::{LeaderFeed, Mailbox, SessionService, Sessions};
 use crate::clock::{Clock, TokioClock};
+use crate::error::ErrorExt;
+use crate::session::options::SessionOptionsExt;
+use crate::session::timing::TimingExt;
 use crate::{
     CandidateStatus, Checkpoint, Coordinator, Elector, FencingToken, Leader, LeadershipHandle,
     SessionOptions, Timing,
@@ -23,8 +26,8 @@ const ROUND_TRIP: Duration = Duration::from_secs(1);
 struct Scripted {
     clock: Arc<TokioClock>,
     options: SessionOptions,
-    joins: Mutex<VecDeque<Kind>>,
-    removals: Mutex<VecDeque<Kind>>,
+    joins: Mutex<VecDeque<ErrorKind>>,
+    removals: Mutex<VecDeque<ErrorKind>>,
     log: Mutex<Vec<&'static str>>,
 }
 
@@ -141,7 +144,7 @@ impl CandidateRecord for Record {
         self.0.request("join", "joined").await;
         match self.0.joins.lock().unwrap().pop_front() {
             None => ControlFlow::Break(Ok(Joined::First(FencingToken::new(1)))),
-            Some(Kind::SessionLost) => {
+            Some(ErrorKind::SessionLost) => {
                 self.1.end(Loss::SessionExpired);
                 ControlFlow::Break(Err(Loss::SessionExpired.into()))
             }
@@ -185,12 +188,12 @@ impl CandidateRecord for Record {
 }
 
 struct Fixture {
-    coordinator: Arc<GenericCoordinator<Scripted>>,
+    coordinator: Coordinator,
     elector: Arc<dyn Elector>,
 }
 
 impl Fixture {
-    fn new(joins: &[Kind], removals: &[Kind]) -> Self {
+    fn new(joins: &[ErrorKind], removals: &[ErrorKind]) -> Self {
         let clock = Arc::new(TokioClock::new());
         let backend = Scripted {
             clock: clock.clone(),
@@ -199,7 +202,7 @@ impl Fixture {
             removals: Mutex::new(removals.to_vec().into()),
             log: Mutex::default(),
         };
-        let coordinator = GenericCoordinator::start(backend, clock);
+        let coordinator = Coordinator::start(backend, clock);
         Self { elector: coordinator.elector("billing").unwrap(), coordinator }
     }
 
@@ -210,13 +213,13 @@ impl Fixture {
     /// Returns the requests, once all have ended.
     async fn log(&self) -> Vec<&'static str> {
         sleep(TTL / 2).await;
-        self.coordinator.backend().log.lock().unwrap().clone()
+        self.coordinator.backend::<Scripted>().unwrap().log.lock().unwrap().clone()
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_campaign_finishes_its_join_and_starts_no_other() {
-    for joins in [&[][..], &[Kind::Timeout]] {
+    for joins in [&[][..], &[ErrorKind::Timeout]] {
         let fixture = Fixture::new(joins, &[]);
         timeout(ROUND_TRIP / 2, fixture.campaign()).await.unwrap_err();
         assert_eq!(fixture.log().await, ["join", "joined", "remove", "removed"]);
@@ -225,9 +228,9 @@ async fn a_dropped_campaign_finishes_its_join_and_starts_no_other() {
 
 #[tokio::test(start_paused = true)]
 async fn a_join_is_retried_until_the_timeout_and_then_withdrawn() {
-    Fixture::new(&[Kind::Timeout; 3], &[]).campaign().await.unwrap().resign().await.unwrap();
+    Fixture::new(&[ErrorKind::Timeout; 3], &[]).campaign().await.unwrap().resign().await.unwrap();
 
-    let fixture = Fixture::new(&[Kind::Unavailable; 100], &[]);
+    let fixture = Fixture::new(&[ErrorKind::Unavailable; 100], &[]);
     let start = Instant::now();
     let error = fixture.campaign().await.unwrap_err();
     assert!(
@@ -244,15 +247,15 @@ async fn a_join_is_retried_until_the_timeout_and_then_withdrawn() {
 
 #[tokio::test(start_paused = true)]
 async fn a_join_that_finds_its_session_expired_uses_the_next_one_but_not_for_ever() {
-    let fixture = Fixture::new(&[Kind::SessionLost; SESSIONS - 1], &[]);
+    let fixture = Fixture::new(&[ErrorKind::SessionLost; SESSIONS - 1], &[]);
     assert!(fixture.campaign().await.unwrap().check().is_ok());
-    let fixture = Fixture::new(&[Kind::SessionLost; SESSIONS], &[]);
-    assert_eq!(fixture.campaign().await.unwrap_err().kind(), Kind::SessionLost);
+    let fixture = Fixture::new(&[ErrorKind::SessionLost; SESSIONS], &[]);
+    assert_eq!(fixture.campaign().await.unwrap_err().kind(), ErrorKind::SessionLost);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_resignation_times_out_while_the_removal_is_retried_until_it_succeeds() {
-    let fixture = Fixture::new(&[], &[Kind::Unavailable; 20]);
+    let fixture = Fixture::new(&[], &[ErrorKind::Unavailable; 20]);
     let leadership = fixture.campaign().await.unwrap();
     let start = Instant::now();
     let error = leadership.resign().await.unwrap_err();
@@ -268,7 +271,7 @@ async fn a_resignation_times_out_while_the_removal_is_retried_until_it_succeeds(
 async fn expiry_cancels_a_removal_but_close_does_not() {
     let fixture = Fixture::new(&[], &[]);
     let resigned = fixture.campaign().await.unwrap().resign();
-    fixture.coordinator.0.sessions.get().unwrap().0.end(Loss::SessionExpired);
+    fixture.coordinator.shared::<Scripted>().unwrap().sessions.get().unwrap().0.end(Loss::SessionExpired);
     resigned.await.unwrap_err();
     assert!(!fixture.log().await.contains(&"removed"));
 

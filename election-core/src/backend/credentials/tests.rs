@@ -4,6 +4,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 use super::*;
+use crate::error::ErrorExt;
 
 /// Credentials that build the password's text, and reject the password `bad`.
 fn password(credential: &Credential) -> Credentials<String> {
@@ -23,7 +24,7 @@ async fn a_file_is_read_for_each_connection_and_its_last_valid_contents_stay() {
     let path = folder.path().join("password");
     let credentials = password(&Credential::file(&path));
     let error = credentials.check().await.unwrap_err();
-    assert_eq!(error.kind(), Kind::InvalidConfig);
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
     assert!(error.reason().contains(&format!("{}: cannot be read", path.display())), "{error}");
 
     std::fs::write(&path, "one \r\n").unwrap();

@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, RootCertStore};
 
 use super::{Secret, Secrets};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorExt, Result};
 
 /// The providers that the application has named by a feature. ring comes first, as in sqlx and tonic.
 #[allow(deprecated)] // Later releases of rustls discourage ring: see SECURITY.md.
@@ -24,7 +24,7 @@ const NAMED: &[fn() -> CryptoProvider] = &[
 /// Pass it to every builder of rustls. Those without a provider install one, or panic if two are compiled in.
 ///
 /// # Errors
-/// [`InvalidConfig`](crate::Kind::InvalidConfig) if there is neither. The message names the features.
+/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if there is neither. The message names the features.
 pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
     let named = || NAMED.first().map(|provider| Arc::new(provider()));
     CryptoProvider::get_default().cloned().or_else(named).ok_or_else(|| {
@@ -39,7 +39,7 @@ impl Secret {
     /// Parses a chain or a bundle of certificates.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) unless it is PEM with at least one certificate.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) unless it is PEM with at least one certificate.
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
         match CertificateDer::pem_slice_iter(self.bytes()).collect::<Result<Vec<_>, _>>() {
             Ok(found) if !found.is_empty() => Ok(found),
@@ -51,7 +51,7 @@ impl Secret {
     /// Parses the certificates of authorities. Those that rustls cannot use are skipped, as bundles have a few.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) if none can be used.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if none can be used.
     pub fn roots(&self) -> Result<RootCertStore> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(self.certificates()?);
@@ -61,7 +61,7 @@ impl Secret {
     /// Parses a private key.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig) unless it is an unencrypted key in PEM form.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) unless it is an unencrypted key in PEM form.
     pub fn private_key(&self) -> Result<PrivateKeyDer<'static>> {
         PrivateKeyDer::from_pem_slice(self.bytes())
             .map_err(|_| self.invalid("it is not a private key in PEM form, or is encrypted"))
@@ -73,7 +73,7 @@ impl Secrets {
     /// itself, call it all the same: few of them say what is wrong with a file.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig), naming the setting that cannot be used, or the key if it does not
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the setting that cannot be used, or the key if it does not
     /// belong to the certificate. Also as [`crypto_provider`].
     pub fn tls_client(&self) -> Result<Option<ClientConfig>> {
         self.ca.as_ref().map(|ca| self.tls_client_with(ca.roots()?)).transpose()

@@ -1,12 +1,12 @@
 use std::cell::RefCell;
 
 use super::*;
-use crate::error::Operation;
+use crate::error::{ErrorExt, Operation};
 
 const LIMIT: Duration = Duration::from_secs(3);
 
 /// Sends one request to servers that always answer the same. Returns its outcome, and the servers that were asked.
-async fn call(answers: &[Option<Kind>]) -> (Result<usize, Kind>, Vec<usize>) {
+async fn call(answers: &[Option<ErrorKind>]) -> (Result<usize, ErrorKind>, Vec<usize>) {
     let servers = ServerList::new(answers.to_vec());
     let asked = RefCell::new(Vec::new());
     let attempt = |index: usize, _| {
@@ -20,21 +20,24 @@ async fn call(answers: &[Option<Kind>]) -> (Result<usize, Kind>, Vec<usize>) {
 #[tokio::test(start_paused = true)]
 async fn the_next_server_is_tried_without_a_pause() {
     let start = Instant::now();
-    let (outcome, asked) = call(&[Some(Kind::Timeout), Some(Kind::PermissionDenied), None]).await;
+    let (outcome, asked) = call(&[Some(ErrorKind::Timeout), Some(ErrorKind::PermissionDenied), None]).await;
     assert_eq!((outcome, asked, start.elapsed()), (Ok(2), vec![0, 1, 2], Duration::ZERO));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_is_final_when_all_servers_refuse() {
-    assert_eq!(call(&[Some(Kind::PermissionDenied); 3]).await, (Err(Kind::PermissionDenied), vec![0, 1, 2]));
+    assert_eq!(
+        call(&[Some(ErrorKind::PermissionDenied); 3]).await,
+        (Err(ErrorKind::PermissionDenied), vec![0, 1, 2])
+    );
 }
 
 #[tokio::test(start_paused = true)]
 async fn the_refusal_of_one_server_is_not_reported_while_another_is_down() {
-    let (down, refusing) = (Some(Kind::Unavailable), Some(Kind::PermissionDenied));
+    let (down, refusing) = (Some(ErrorKind::Unavailable), Some(ErrorKind::PermissionDenied));
     for answers in [[down, refusing], [refusing, down]] {
         let start = Instant::now();
-        assert_eq!(call(&answers).await.0, Err(Kind::Unavailable));
+        assert_eq!(call(&answers).await.0, Err(ErrorKind::Unavailable));
         assert!((LIMIT * 7 / 8..=LIMIT).contains(&start.elapsed()), "{:?}", start.elapsed());
     }
 }
@@ -49,7 +52,7 @@ fn requests_that_fail_together_move_by_one_server() {
 
 #[tokio::test(start_paused = true)]
 async fn other_requests_do_not_make_one_refusal_count_twice() {
-    let servers = ServerList::new(vec![Kind::PermissionDenied, Kind::Unavailable]);
+    let servers = ServerList::new(vec![ErrorKind::PermissionDenied, ErrorKind::Unavailable]);
     servers.prefer(1);
     let attempt =
         |index: usize, _| std::future::ready(Err::<(), _>(Error::new(servers[index], Operation::Connect)));
@@ -64,16 +67,16 @@ async fn other_requests_do_not_make_one_refusal_count_twice() {
         outcome = servers.call(Retry::within(LIMIT), attempt) => outcome,
         never = other_requests => never,
     };
-    assert_eq!(outcome.unwrap_err().kind(), Kind::Unavailable);
+    assert_eq!(outcome.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_refusal_that_uses_up_the_time_is_not_final() {
     let attempt = |_, left| async move {
         sleep(left).await;
-        Err::<(), _>(Error::new(Kind::PermissionDenied, Operation::Connect))
+        Err::<(), _>(Error::new(ErrorKind::PermissionDenied, Operation::Connect))
     };
     let error =
         ServerList::new(vec!["slow", "never asked"]).call(Retry::within(LIMIT), attempt).await.unwrap_err();
-    assert_eq!(error.kind(), Kind::Unavailable);
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
 }

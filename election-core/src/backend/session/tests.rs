@@ -5,7 +5,8 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::clock::{Clock, TokioClock};
-use crate::timing::Timing;
+use crate::error::ErrorExt;
+use crate::session::timing::{Timing, TimingExt};
 
 const TTL: Duration = Duration::from_secs(12);
 const MARGIN: Duration = Duration::from_millis(250);
@@ -15,7 +16,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone)]
 struct Service {
     clock: Arc<TokioClock>,
-    error: Arc<Mutex<Option<Kind>>>,
+    error: Arc<Mutex<Option<ErrorKind>>>,
     renews: bool,
     /// How long `open` takes.
     open_delay: Duration,
@@ -63,7 +64,7 @@ impl SessionService for Service {
         let sent = self.clock.now();
         self.record("renew")?;
         if !self.renews {
-            return Err(Error::new(Kind::Unavailable, Operation::Renew));
+            return Err(Error::new(ErrorKind::Unavailable, Operation::Renew));
         }
         session.0.prove(sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
     }
@@ -107,17 +108,17 @@ async fn a_used_session_is_renewed_and_an_unused_one_is_closed() {
 #[tokio::test(start_paused = true)]
 async fn a_non_retryable_error_fails_fast_and_only_a_campaign_retries() {
     let service = Service::new();
-    *service.error.lock().unwrap() = Some(Kind::PermissionDenied);
+    *service.error.lock().unwrap() = Some(ErrorKind::PermissionDenied);
     let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     assert_eq!(
         sessions.current(Operation::Connect).await.map(drop).unwrap_err().kind(),
-        Kind::PermissionDenied
+        ErrorKind::PermissionDenied
     );
     sleep(TTL).await;
     assert_eq!(service.count("open"), 1);
     let start = Instant::now();
     let refused = sessions.current(Operation::Campaign).await.map(drop).unwrap_err();
-    assert_eq!((refused.kind(), start.elapsed()), (Kind::PermissionDenied, Duration::ZERO));
+    assert_eq!((refused.kind(), start.elapsed()), (ErrorKind::PermissionDenied, Duration::ZERO));
     *service.error.lock().unwrap() = None;
     sessions.current(Operation::Campaign).await.unwrap();
     assert_eq!(service.count("open"), 3);
@@ -129,7 +130,7 @@ async fn a_late_rotation_is_retried_with_backoff_and_the_lost_session_is_removed
     let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     let lost = sessions.current(Operation::Campaign).await.unwrap();
     sessions.outage.accepted();
-    *service.error.lock().unwrap() = Some(Kind::PermissionDenied);
+    *service.error.lock().unwrap() = Some(ErrorKind::PermissionDenied);
     sleep(TTL * 2).await;
     assert!(sessions.current(Operation::Campaign).await.map(drop).unwrap_err().is_retryable());
     assert!((10..50).contains(&service.count("open")));
@@ -143,7 +144,7 @@ async fn a_late_rotation_is_retried_with_backoff_and_the_lost_session_is_removed
 #[tokio::test(start_paused = true)]
 async fn connecting_tolerates_an_outage_and_recovers() {
     let service = Service::new();
-    *service.error.lock().unwrap() = Some(Kind::Unavailable);
+    *service.error.lock().unwrap() = Some(ErrorKind::Unavailable);
     let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     let start = Instant::now();
     assert!(sessions.current(Operation::Connect).await.map(drop).unwrap_err().is_retryable());
@@ -184,15 +185,15 @@ async fn close_ends_the_claims_first_and_reports_to_every_caller() {
     let service = Service::new();
     let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, None);
     let session = sessions.current(Operation::Campaign).await.unwrap();
-    *service.error.lock().unwrap() = Some(Kind::Unavailable);
+    *service.error.lock().unwrap() = Some(ErrorKind::Unavailable);
     let closing = sessions.close();
     tokio::pin!(closing);
     assert!((&mut closing).now_or_never().is_none());
     assert_eq!(session.0.valid(), Err(Loss::Closed));
-    assert_eq!(closing.await.unwrap_err().kind(), Kind::Unavailable);
-    assert_eq!(sessions.close().await.unwrap_err().kind(), Kind::Unavailable);
+    assert_eq!(closing.await.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(sessions.close().await.unwrap_err().kind(), ErrorKind::Unavailable);
     let refused = sessions.current(Operation::Campaign).await.map(drop).unwrap_err();
-    assert_eq!(refused.kind(), Kind::Closed);
+    assert_eq!(refused.kind(), ErrorKind::Closed);
 }
 
 #[tokio::test(start_paused = true)]
@@ -206,7 +207,7 @@ async fn a_dropped_coordinator_closes_its_session() {
 }
 
 fn failure() -> Result<()> {
-    Err(Error::new(Kind::Unavailable, Operation::Close))
+    Err(Error::new(ErrorKind::Unavailable, Operation::Close))
 }
 
 #[tokio::test(start_paused = true)]
@@ -226,9 +227,9 @@ async fn cleanup_reports_failures_and_times_out() {
     let (start, mut cleanup) = (Instant::now(), SessionCleanup::default());
     cleanup.begin(Duration::ZERO, ready(failure()));
     sleep(TIMEOUT).await;
-    assert_eq!(cleanup.finish(TIMEOUT).await.unwrap_err().kind(), Kind::Unavailable);
+    assert_eq!(cleanup.finish(TIMEOUT).await.unwrap_err().kind(), ErrorKind::Unavailable);
     cleanup.begin(Duration::ZERO, pending());
-    assert_eq!(cleanup.finish(TIMEOUT).await.unwrap_err().kind(), Kind::Timeout);
+    assert_eq!(cleanup.finish(TIMEOUT).await.unwrap_err().kind(), ErrorKind::Timeout);
     assert_eq!(start.elapsed(), 2 * TIMEOUT);
 }
 

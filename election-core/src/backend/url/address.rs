@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::Ipv6Addr;
 
 use super::Syntax;
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorExt, Result};
 
 /// The address of a server. `Display` gives `host:port`, with an IPv6 address in brackets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ impl Syntax {
     /// Parses `host:port` or `[IPv6 address]:port`. The port may be left out if there is a default.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::Kind::InvalidConfig). It quotes nothing after a `:` or an `@`: if the URL lacks its `@`,
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig). It quotes nothing after a `:` or an `@`: if the URL lacks its `@`,
     /// that is the password.
     pub fn address(&self, text: &str) -> Result<Address> {
         let invalid = |why: &str| {

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 use super::{Syntax, encode};
-use crate::error::Error;
+use crate::error::{Error, ErrorExt};
 
 impl Syntax {
     /// Implements `Deserialize` for a `Config`. It accepts a URL, or a map whose keys are the URL's parameters, `servers`

@@ -3,8 +3,9 @@ use serde::{Deserialize, Deserializer};
 use serde_json::json;
 
 use super::*;
-use crate::credential::Source;
-use crate::error::Kind;
+use crate::error::ErrorKind;
+use crate::session::credential::Source;
+use crate::session::options::SessionOptionsExt;
 
 const SYNTAX: Syntax = Syntax::new("test", &["kv"]).with_tls_scheme("kvs").with_default_port(7).with_login();
 
@@ -84,7 +85,7 @@ fn an_invalid_url_gets_a_remedy_and_shows_no_secret() {
     ] {
         let error = url.parse::<Config>().unwrap_err();
         let text = format!("{error} {error:?}");
-        assert_eq!(error.kind(), Kind::InvalidConfig);
+        assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(error.to_string().contains(reason) && !text.contains("hush"), "{url}: {text}");
     }
 }

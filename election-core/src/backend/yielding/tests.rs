@@ -10,11 +10,13 @@ use rand::{RngExt, SeedableRng};
 use tokio::task::{JoinHandle, yield_now};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use crate::candidate::CandidateExt;
 use crate::clock::TokioClock;
-use crate::memory::{MemoryCoordinator, Service};
-use crate::mutex::Mutex;
-use crate::shards::ShardGroup;
-use crate::{Candidate, CandidateStatus, Coordinator, ElectorExt, Health, Kind, LeadershipHandle};
+use crate::error::ErrorExt;
+use crate::memory::Service;
+use crate::util::mutex::Mutex;
+use crate::worker::builder::WorkerBuilder;
+use crate::{Candidate, CandidateStatus, Coordinator, ErrorKind, Health, LeadershipHandle, memory};
 
 const TTL: Duration = Duration::from_secs(10);
 const SECOND: Duration = Duration::from_secs(1);
@@ -23,11 +25,11 @@ fn candidate(id: &str, priority: u64) -> Candidate {
     Candidate::new(id).unwrap().with_priority(priority)
 }
 
-/// Processes in `lead_until`, by id.
+/// Processes that run a worker, by id.
 struct World {
     service: Service,
-    operator: Arc<MemoryCoordinator>,
-    workers: BTreeMap<String, (Arc<MemoryCoordinator>, JoinHandle<()>)>,
+    operator: Coordinator,
+    workers: BTreeMap<String, (Coordinator, JoinHandle<()>)>,
     /// Every leadership, with its start.
     leaders: Arc<Mutex<Vec<(Instant, LeadershipHandle)>>>,
     overlaps: Arc<Mutex<usize>>,
@@ -54,11 +56,13 @@ impl World {
         let work = move |leadership: LeadershipHandle| {
             *overlaps.lock() += leaders.lock().iter().filter(|(_, old)| old.claim().check().is_ok()).count();
             leaders.lock().push((Instant::now(), leadership.clone()));
-            async move { Err::<(), _>(leadership.lost().await) }
+            async move { Err::<(), _>(leadership.cancelled().await) }
         };
         let id = candidate.id().to_string();
         let worker =
-            tokio::spawn(async move { elector.lead_until(pending::<()>(), candidate, work).await.unwrap() });
+            tokio::spawn(
+                async move { WorkerBuilder::new(elector).candidate(candidate).run(work).await.unwrap() },
+            );
         assert!(self.workers.insert(id, (process, worker)).is_none());
         sleep(SECOND / 100).await;
     }
@@ -68,7 +72,7 @@ impl World {
     }
 
     fn crash(&mut self, id: &str) {
-        self.workers[id].0.crash();
+        memory::crash(&self.workers[id].0);
         self.stop(id);
     }
 
@@ -107,8 +111,8 @@ async fn random_run(seed: u64) {
         match rng.random_range(0..8) {
             0 => world.crash(&id),
             1 => world.stop(&id),
-            2 => world.workers[&id].0.sever(),
-            3 => world.workers.values().for_each(|(process, _)| process.heal()),
+            2 => memory::sever(&world.workers[&id].0),
+            3 => world.workers.values().for_each(|(process, _)| memory::heal(process)),
             4 => health[n].set_unfit("sick"),
             5 => health.iter().for_each(Health::set_fit),
             _ => {
@@ -119,7 +123,7 @@ async fn random_run(seed: u64) {
                     tokio::select! {
                         biased;
                         _ = requester.transfer("e", to.as_deref(), TTL * 2) => {}
-                        () = sleep(dies_after) => requester.crash(),
+                        () = sleep(dies_after) => memory::crash(&requester),
                     }
                 });
             }
@@ -129,7 +133,7 @@ async fn random_run(seed: u64) {
         }
         sleep(SECOND / 10 * [0, 1, 20, 120][rng.random_range(0..4)]).await;
     }
-    world.workers.values().for_each(|(process, _)| process.heal());
+    world.workers.values().for_each(|(process, _)| memory::heal(process));
     health.iter().for_each(Health::set_fit);
     sleep(TTL * 12).await;
 
@@ -196,10 +200,10 @@ async fn a_preferred_candidate_that_is_dead_or_cut_off_moves_no_other() {
         if is_dead {
             world.crash("preferred")
         } else {
-            world.workers["preferred"].0.sever()
+            memory::sever(&world.workers["preferred"].0)
         }
         let error = world.operator.transfer("e", Some("preferred"), TTL / 2).await.unwrap_err();
-        assert!(error.kind() == Kind::Timeout && error.to_string().contains("\"preferred\""), "{error}");
+        assert!(error.kind() == ErrorKind::Timeout && error.to_string().contains("\"preferred\""), "{error}");
         let stopped = Instant::now();
         world.stop("a");
         sleep(TTL * 2).await;
@@ -236,7 +240,7 @@ async fn a_transfer_without_a_name_does_not_make_way_for_a_dead_candidate() {
     world.start(candidate("dead", 0)).await;
     world.crash("dead");
     let error = world.operator.transfer("e", None, TTL * 2).await.unwrap_err();
-    assert!(error.kind() == Kind::Refused && error.to_string().contains("\"dead\""), "{error}");
+    assert!(error.kind() == ErrorKind::Refused && error.to_string().contains("\"dead\""), "{error}");
     assert_eq!(world.led(), ["a"]);
 }
 
@@ -257,7 +261,7 @@ async fn a_target_that_dies_or_hangs_while_the_leader_stops_fails_a_transfer_onl
                 _ = old.step_down_requested() => {}
             }
             if dies {
-                target.crash();
+                memory::crash(&target);
             }
             old.resign().await.unwrap();
         };
@@ -267,14 +271,14 @@ async fn a_target_that_dies_or_hangs_while_the_leader_stops_fails_a_transfer_onl
             continue;
         }
         let error = outcome.unwrap_err();
-        assert_eq!(error.kind(), Kind::Refused, "{error}");
+        assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
         assert!(error.reason().contains("\"b\" was not seen to lead"), "{error}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_transfer_to_a_dead_leader_fails() {
-    for (limit, kind) in [(TTL / 2, Kind::Timeout), (TTL * 2, Kind::Refused)] {
+    for (limit, kind) in [(TTL / 2, ErrorKind::Timeout), (TTL * 2, ErrorKind::Refused)] {
         let mut world = World::new();
         world.start(candidate("a", 0)).await;
         world.crash("a");
@@ -315,28 +319,6 @@ async fn a_transfer_accepts_the_record_of_a_leader_that_takes_no_requests() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_transfer_of_shards_is_refused_only_if_their_group_exists() {
-    let mut world = World::new();
-    let group = ShardGroup::new(world.service.connect(), "e", 4).unwrap();
-    let work = |_: u32, _: LeadershipHandle| pending::<crate::Result<()>>();
-    tokio::spawn(async move { group.lead_until(pending::<()>(), candidate("member", 0), work).await });
-    sleep(TTL * 2).await;
-    for (names, advice) in [
-        (["e", "e.shards", "e.shards.3"], "`elect status e`"),
-        (["other", "other.shards.3", "e.shards.4"], "has no leader"),
-    ] {
-        for name in names {
-            let error = world.operator.transfer(name, None, SECOND).await.unwrap_err();
-            assert!(error.kind() == Kind::Refused && error.reason().contains(advice), "{error}");
-        }
-    }
-    // An election may have the name of a group.
-    world.start(candidate("a", 0)).await;
-    world.start(candidate("b", 0)).await;
-    assert_eq!(world.operator.transfer("e", None, TTL).await.unwrap().id, "b");
-}
-
 /// A candidate that yields to a higher priority leaves the queue and joins again. The transfer may just have chosen it.
 #[tokio::test(start_paused = true)]
 async fn a_transfer_outlasts_a_target_that_goes_to_the_back_at_that_moment() {
@@ -365,17 +347,17 @@ async fn a_transfer_waits_a_third_of_the_ttl_for_its_target_to_join_again() {
         for id in ["a", "b", "c"] {
             world.start(candidate(id, 0)).await;
         }
-        world.workers["c"].0.sever();
+        memory::sever(&world.workers["c"].0);
         let operator = world.operator.clone();
         let restart = async {
             sleep(SECOND).await;
-            world.workers["c"].0.expire();
+            memory::expire(&world.workers["c"].0);
             world.stop("c");
             sleep(away).await;
             world.start(candidate("c", 0)).await;
         };
         let (outcome, ()) = tokio::join!(operator.transfer("e", Some("c"), TTL), restart);
-        assert_eq!(outcome.err().map(|error| error.kind()), (led == ["a"]).then_some(Kind::Refused));
+        assert_eq!(outcome.err().map(|error| error.kind()), (led == ["a"]).then_some(ErrorKind::Refused));
         assert_eq!(world.led(), led);
     }
 }
@@ -391,7 +373,7 @@ async fn a_transfer_expires_with_its_requester() {
     let requester = world.service.connect();
     tokio::select! {
         _ = requester.transfer("e", Some("b"), TTL) => panic!("a dead leader has stepped down"),
-        () = async { sleep(SECOND).await; requester.crash() } => {}
+        () = async { sleep(SECOND).await; memory::crash(&requester) } => {}
     }
     let error = world.operator.transfer("e", Some("c"), TTL).await.unwrap_err();
     assert!(error.to_string().contains("another transfer"), "{error}");
@@ -423,7 +405,7 @@ async fn work_that_does_not_stop_is_named_and_ended_by_its_watchdog() {
         leadership.restart_watchdog(TTL * 2);
         pending::<crate::Result<()>>().await
     };
-    tokio::spawn(async move { elector.lead_until(pending::<()>(), candidate("hangs", 0), hang).await });
+    tokio::spawn(async move { WorkerBuilder::new(elector).candidate(candidate("hangs", 0)).run(hang).await });
     sleep(SECOND).await;
     world.start(candidate("standby", 0)).await;
     let error = world.operator.transfer("e", None, TTL).await.unwrap_err();

@@ -1,25 +1,25 @@
 //! The successor waits for the margin, unless the leadership was resigned.
 
 use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use crate::clock::TokioClock;
 use crate::leadership::depose;
-use crate::memory::{MemoryCoordinator, Service};
-use crate::worker::work_and_resign;
+use crate::leadership::ext::LeadershipExt;
+use crate::memory::Service;
+use crate::worker::lead::work_and_resign;
 use crate::{Candidate, Coordinator, Leadership, Loss};
 
 const MARGIN: Duration = Duration::from_secs(10);
 
-async fn lead(process: &MemoryCoordinator, election: &str) -> Leadership {
+async fn lead(process: &Coordinator, election: &str) -> Leadership {
     process.elector(election).unwrap().campaign(Candidate::new("a").unwrap()).await.unwrap()
 }
 
 /// Returns the whole seconds from the call of `end` to the election of the successor.
-async fn handover(end: impl AsyncFnOnce(Arc<MemoryCoordinator>, Leadership)) -> Duration {
+async fn handover(end: impl AsyncFnOnce(Coordinator, Leadership)) -> Duration {
     let service = Service::builder().ttl(MARGIN * 100).clock(TokioClock::default()).build().unwrap();
     let (first, second) = (service.connect(), service.connect());
     let leadership = lead(&first, "e").await;

@@ -1,29 +1,29 @@
 use std::future::pending;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::clock::TokioClock;
-use crate::memory::{MemoryCoordinator, Service};
-use crate::{Candidate, Coordinator, ElectorExt, Leadership, LeadershipHandle, Loss};
+use crate::memory::Service;
+use crate::worker::builder::WorkerBuilder;
+use crate::{Candidate, Coordinator, Leadership, LeadershipHandle, Loss, memory};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn process() -> Arc<MemoryCoordinator> {
+fn process() -> Coordinator {
     Service::builder().ttl(HOUR).clock(TokioClock::default()).build().unwrap().connect()
 }
 
-async fn lead(process: &MemoryCoordinator) -> Leadership {
+async fn lead(process: &Coordinator) -> Leadership {
     process.elector("e").unwrap().campaign(Candidate::new("a").unwrap()).await.unwrap()
 }
 
 async fn stalls_after(leadership: &LeadershipHandle, seconds: u64) {
     let began = Instant::now();
-    assert_eq!(timeout(HOUR * 10, leadership.lost()).await, Ok(Loss::Stalled));
+    assert_eq!(timeout(HOUR * 10, leadership.cancelled()).await, Ok(Loss::Stalled));
     assert_eq!(began.elapsed().as_secs(), seconds);
 }
 
@@ -40,7 +40,12 @@ async fn an_hourly_job_runs_once_an_hour_and_a_shutdown_does_not_wait_for_it() {
             leadership.sleep(HOUR).await?;
         }
     };
-    elector.lead_until(sleep(HOUR * 5 / 2), Candidate::new("a").unwrap(), work).await.unwrap();
+    WorkerBuilder::new(elector)
+        .candidate(Candidate::new("a").unwrap())
+        .stop_on(sleep(HOUR * 5 / 2))
+        .run(work)
+        .await
+        .unwrap();
     assert_eq!(*runs.lock().unwrap(), [0, 3600, 7200]);
     assert_eq!(began.elapsed().as_secs(), 9000);
 }
@@ -51,7 +56,7 @@ async fn a_wait_ends_with_the_leadership() {
     let leadership = lead(&process).await;
     let expire = async {
         sleep(SECOND).await;
-        assert!(process.expire());
+        assert!(memory::expire(&process));
     };
     let (slept, idled, ()) = tokio::join!(leadership.sleep(HOUR), leadership.idle(pending::<()>()), expire);
     assert_eq!([slept, idled], [Err(Loss::SessionExpired); 2]);

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use election_core::backend::ErrorExt;
 use election_core::{Credential, TlsOptions};
 use tempfile::TempDir;
 use tokio_rustls::rustls::pki_types::pem::PemObject;

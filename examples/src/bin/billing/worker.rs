@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use election::{Candidate, ElectorExt, LeadershipHandle};
+use election::{Candidate, LeadershipHandle};
 
 use crate::bank::Client;
 
@@ -10,12 +10,11 @@ pub(crate) async fn run(
     name: &str,
     url: &str,
     bank: &str,
-    shutdown: impl Future<Output = ()> + Send,
+    shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> anyhow::Result<()> {
     let coordinator = election::connect(url).await?;
-    let elector = coordinator.elector("billing")?;
     let work = |leadership| charge_invoices(leadership, name.to_owned(), bank);
-    elector.lead_until(shutdown, Candidate::new(name)?, work).await?;
+    coordinator.worker("billing").candidate(Candidate::new(name)?).stop_on(shutdown).run(work).await?;
     // An unconfirmed close is harmless: the session expires with its TTL.
     coordinator.close().await.unwrap_or_else(|error| tracing::warn!("{error}"));
     Ok(())

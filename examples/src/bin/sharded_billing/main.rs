@@ -14,7 +14,6 @@ mod worker;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
@@ -78,7 +77,7 @@ async fn run(has_fence: bool) -> Result<ExitCode> {
 struct Demo {
     workers: Processes,
     bank: Bank,
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     group: ShardGroup,
     frame: Frame,
     /// When this step began.
@@ -96,7 +95,7 @@ impl Demo {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let workers = Processes::new(directory, listener.local_addr()?)?;
         let coordinator = election::connect(&workers.url).await?;
-        let group = worker::group(coordinator.clone())?;
+        let group = worker::group(&coordinator)?;
         let bank = Bank::new(group.clone(), has_fence);
         tokio::spawn(bank.clone().serve(listener));
         Ok(Self {

@@ -1,10 +1,9 @@
 //! The billing service. Each process charges the customers of the shards that it owns.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use election::shards::ShardGroup;
-use election::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle};
+use election::{Candidate, Coordinator, LeadershipHandle};
 
 use crate::bank::{Client, Invoice};
 
@@ -13,8 +12,8 @@ pub(crate) const CUSTOMERS: u32 = 1000;
 /// The default of 10 s suits a real deployment, but is long to watch.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(2);
 
-pub(crate) fn group(coordinator: Arc<dyn Coordinator>) -> election::Result<ShardGroup> {
-    Ok(coordinator.shard_group("billing", 64)?.with_settling_time(SETTLING_TIME))
+pub(crate) fn group(coordinator: &Coordinator) -> election::Result<ShardGroup> {
+    Ok(ShardGroup::new(coordinator, "billing", 64)?.with_settling_time(SETTLING_TIME))
 }
 
 /// A service would pass [`election::shutdown_signal`] as `shutdown`.
@@ -22,15 +21,15 @@ pub(crate) async fn run(
     name: &str,
     url: &str,
     bank: String,
-    shutdown: impl Future + Send,
+    shutdown: impl Future + Send + 'static,
 ) -> anyhow::Result<()> {
     let coordinator = election::connect(url).await?;
-    let group = group(coordinator.clone())?;
+    let group = group(&coordinator)?;
     let work = {
         let group = group.clone();
         move |shard, leadership| charge(invoices(&group, shard), leadership, bank.clone())
     };
-    group.lead_until(shutdown, Candidate::new(name)?, work).await?;
+    group.candidate(Candidate::new(name)?).stop_on(shutdown).spawn(work)?.join().await?;
     Ok(coordinator.close().await?)
 }
 

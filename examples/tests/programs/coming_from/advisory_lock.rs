@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::Context;
-use election::LeadershipHandle;
-use election::postgres::{Config, PostgresCoordinator};
+use election::postgres::Config;
+use election::{Coordinator, LeadershipHandle};
 use sqlx::postgres::PgAdvisoryLock;
 use sqlx::{Connection, PgConnection, PgPool};
 use tokio::time::{sleep, timeout};
@@ -15,10 +15,11 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     let pool = PgPool::connect(&std::env::var("DATABASE_URL").context("set DATABASE_URL")?).await?;
     let mut config = Config::default().with_client(pool.clone());
     config.create = true; // creates the schema `election` if it is missing
-    let coordinator = PostgresCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let worker = coordinator.spawn("report", move |leadership| hold_both(pool.clone(), leadership))?;
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Takes the old lock too, and works until either ends.

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use election::WorkerStatus;
-use election::kubernetes::{Config, KubernetesCoordinator};
+use election::kubernetes::Config;
+use election::{Coordinator, LeaderStatus};
 
 #[tokio::main]
 pub(crate) async fn main() -> anyhow::Result<()> {
@@ -13,15 +13,16 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     let open = move || kube::Client::try_from(cluster.clone());
     let config = Config::default()
         .with_client(&namespace, open, async |client, request| client.send(request.map(Into::into)).await);
-    let coordinator = KubernetesCoordinator::connect(config).await?;
-    let worker = coordinator.spawn_flag("report")?; // your `lease_name`
+    let coordinator = Coordinator::connect(config).await?;
+    let worker = coordinator.worker("report").spawn_flag()?; // your `lease_name`
     tokio::spawn(report(worker.status()));
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Runs in every process. `status` replaces the `AtomicBool` that your renewal loop has set.
-async fn report(status: WorkerStatus) {
+async fn report(status: LeaderStatus) {
     loop {
         if let Some(guard) = status.leadership() {
             println!("reporting with token {}", guard.token()); // a shutdown waits for the guard

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use election::LeadershipHandle;
-use election::kubernetes::{Config, KubernetesCoordinator};
+use election::kubernetes::Config;
+use election::{Coordinator, LeadershipHandle};
 
 #[tokio::main]
 pub(crate) async fn main() -> anyhow::Result<()> {
@@ -13,10 +13,11 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     let open = move || kube::Client::try_from(cluster.clone());
     let config = Config::default()
         .with_client(&namespace, open, async |client, request| client.send(request.map(Into::into)).await);
-    let coordinator = KubernetesCoordinator::connect(config).await?;
+    let coordinator = Coordinator::connect(config).await?;
     let worker = coordinator.spawn("report", report)?; // the name of your Lease
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// The leader's work.

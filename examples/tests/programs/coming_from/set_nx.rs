@@ -18,8 +18,9 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     let client = Client::open(url.as_str())?;
     let coordinator = election::connect(&url).await?;
     let worker = coordinator.spawn("report", move |leadership| hold_both(client.clone(), leadership))?;
-    worker.stopping().await; // Ctrl-C, SIGTERM or a fatal error
-    Ok(worker.shutdown().await?)
+    worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
+    worker.shutdown().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Takes the old key too, and works until either ends. If the leadership is lost, the key is left to expire.

@@ -283,7 +283,7 @@ fn wrongful_deletions(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
     let mut violations = Vec::new();
     let mut notified = HashSet::new();
     for (event, &process) in run.events.iter().zip(&run.writer) {
-        // A check can notice the loss before the task awaiting `lost()` runs.
+        // A check can notice the loss before the task awaiting `cancelled()` runs.
         let is_notified = event.op == Op::Lost || (event.op, event.phase) == (Op::Check, Phase::Fail);
         if !is_notified || event.reason.as_deref() != Some("Deposed") || !notified.insert(event.token) {
             continue;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use election_core::{ElectionName, Error, Kind};
+use election_core::{ElectionName, Error, ErrorKind};
 use election_embedded::Admin;
 use history::{Effect, Fault, Phase};
 use rand::RngExt;
@@ -50,7 +50,7 @@ where
 {
     loop {
         match ask().await {
-            Err(error) if error.kind() != Kind::InvalidConfig => recorder.note(&error.to_string()),
+            Err(error) if error.kind() != ErrorKind::InvalidConfig => recorder.note(&error.to_string()),
             answer => return answer,
         }
         sleep(Duration::from_millis(rng.random_range(5..50))).await;

@@ -1,11 +1,9 @@
 //! What differs between the engines for a process: its configuration and its coordinator.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use election_core::{Coordinator, Error};
-use election_paxos::PaxosCoordinator;
-use election_raft::{Join, RaftCoordinator};
+use election_raft::Join;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
@@ -14,7 +12,7 @@ use crate::scenario::{Engine, Role};
 use crate::shared::Shared;
 
 /// A coordinator, and a future that completes if its member stops for good.
-pub(super) type Connected = (Arc<dyn Coordinator>, BoxFuture<'static, Error>);
+pub(super) type Connected = (Coordinator, BoxFuture<'static, Error>);
 
 /// The configuration of a process. In Raft, initial members always get the initial member list; all others get the
 /// membership at the time they start.
@@ -51,12 +49,18 @@ pub(super) fn config(role: Role, machine: usize, shared: &Shared) -> Engine {
 pub(super) async fn connect(engine: &Engine) -> Result<Connected, Error> {
     Ok(match engine {
         Engine::Raft { config, .. } => {
-            let coordinator = RaftCoordinator::connect(config.clone()).await?;
-            (coordinator.clone(), async move { coordinator.backend().member_failed().await }.boxed())
+            let coordinator = Coordinator::connect(config.clone()).await?;
+            let failed = |it: Coordinator| async move {
+                it.backend::<election_raft::Raft>().expect("Raft").member_failed().await
+            };
+            (coordinator.clone(), failed(coordinator).boxed())
         }
         Engine::Paxos(config) => {
-            let coordinator = PaxosCoordinator::connect(config.clone()).await?;
-            (coordinator.clone(), async move { coordinator.backend().member_failed().await }.boxed())
+            let coordinator = Coordinator::connect(config.clone()).await?;
+            let failed = |it: Coordinator| async move {
+                it.backend::<election_paxos::Paxos>().expect("Paxos").member_failed().await
+            };
+            (coordinator.clone(), failed(coordinator).boxed())
         }
     })
 }

@@ -1,7 +1,6 @@
 //! [`Worker`]: one worker process, on its host, with a clock that may be wrong.
 
 use std::{
-    fmt,
     fs::{self, OpenOptions},
     io::Write,
     net::Ipv4Addr,
@@ -124,6 +123,8 @@ pub(super) fn arguments(
 }
 
 /// A process that campaigns or observes on its own host, and keeps its id across restarts.
+#[derive(derive_more::Display)]
+#[display("{id}")]
 pub struct Worker {
     id: String,
     host: Arc<Host>,
@@ -366,12 +367,6 @@ impl Worker {
 
     fn node(&self) -> MutexGuard<'_, Option<Arc<Node>>> {
         self.node.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl fmt::Display for Worker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.id)
     }
 }
 

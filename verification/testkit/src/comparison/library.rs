@@ -28,6 +28,7 @@ use crate::{
     net::{Host, Net},
     peers::{self, RustPeer},
     postgres,
+    server::Servers,
     service::Service,
 };
 
@@ -347,21 +348,21 @@ fn versioned(jar: &Path) -> Result<String> {
 fn hashicorp(settings: Settings, folder: &Path) -> Result<Cluster> {
     let (net, settings) = (Net::of(settings.family)?, Arc::new(settings));
     let hosts = net.hosts("member", CANDIDATES)?;
-    let addresses: Vec<String> = hosts.iter().map(|host| format!("{}:{PORT}", host.address())).collect();
-    let mut nodes = Vec::new();
+    let mut members = Servers::new("hashicorp", &hosts, PORT)?;
     for (i, host) in hosts.iter().enumerate() {
         let data = folder.join(format!("{}.data", id(i)));
         fs::create_dir_all(&data)?;
-        let args = [vec![data.display().to_string(), i.to_string()], addresses.clone()].concat();
-        nodes.push(Arc::new(Node::start(Library::HashicorpRaft.launch(i, host, args, folder)?)?));
+        let args = [vec![data.display().to_string(), i.to_string()], members.endpoints()].concat();
+        members.start(Library::HashicorpRaft.launch(i, host, args, folder)?)?;
     }
-    let candidates = hosts.iter().zip(&nodes).enumerate();
-    let candidates =
-        candidates.map(|(i, (host, node))| Worker::fixed(id(i), host.clone(), node.clone(), &settings));
+    let candidates = hosts
+        .iter()
+        .enumerate()
+        .map(|(i, host)| Worker::fixed(id(i), host.clone(), members.node(i).clone(), &settings));
     Ok(Cluster {
         candidates: candidates.collect(),
         observers: Vec::new(),
-        service: Box::new(HashicorpService { addresses, nodes }),
+        service: Box::new(HashicorpService(members)),
         servers: hosts,
         settings,
         election: ElectionName::new("all")?,
@@ -370,27 +371,20 @@ fn hashicorp(settings: Settings, folder: &Path) -> Result<Cluster> {
 }
 
 /// A [`Service`] without records or sessions. Its leader is the member that acted last.
-struct HashicorpService {
-    addresses: Vec<String>,
-    nodes: Vec<Arc<Node>>,
-}
+struct HashicorpService(Servers);
 
 #[async_trait]
 impl Service for HashicorpService {
-    fn endpoints(&self) -> Vec<String> {
-        self.addresses.clone()
+    fn servers(&self) -> &Servers {
+        &self.0
     }
 
     fn url(&self, authority: &str, _root: &str) -> String {
         authority.to_owned()
     }
 
-    fn node(&self, i: usize) -> &Arc<Node> {
-        &self.nodes[i]
-    }
-
     async fn leader(&self) -> Result<usize> {
-        let (now, acts) = (Stamp::now(), self.nodes.iter().enumerate());
+        let (now, acts) = (Stamp::now(), (0..self.0.nodes()).map(|i| (i, self.node(i))));
         let last = acts.filter_map(|(i, node)| Some((last_act(&node.output_since_start(), now)?, i))).max();
         last.map(|(_, i)| i).context("no member leads")
     }
@@ -412,7 +406,7 @@ impl Service for HashicorpService {
     /// One synthetic record per member, the leader first.
     async fn records(&self, _root: &str, _election: &ElectionName) -> Result<Vec<Record>> {
         let leader = self.leader().await?;
-        let others = (0..self.nodes.len()).filter(|i| *i != leader);
+        let others = (0..self.0.nodes()).filter(|i| *i != leader);
         let record = |i| Record { key: id(i), value: id(i).into(), session: 0, order: 0 };
         Ok([leader].into_iter().chain(others).map(record).collect())
     }

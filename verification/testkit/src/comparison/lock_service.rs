@@ -1,12 +1,12 @@
 //! [`LockService`]: an administrator's view of the locks that other libraries take on PostgreSQL and Redis.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use async_trait::async_trait;
 use election_core::ElectionName;
 
-use crate::{Node, Record, postgres, service::Service};
+use crate::{Record, postgres, server::Servers, service::Service};
 
 /// The connections that hold or wait for an advisory lock, in the order of the queue.
 const QUEUE: &str = "SELECT pid, application_name FROM pg_locks JOIN pg_stat_activity USING (pid) \
@@ -49,8 +49,8 @@ fn record(identity: &str, session: i64) -> Record {
 
 #[async_trait]
 impl Service for LockService {
-    fn endpoints(&self) -> Vec<String> {
-        self.servers.endpoints()
+    fn servers(&self) -> &Servers {
+        self.servers.servers()
     }
 
     fn url(&self, authority: &str, _root: &str) -> String {
@@ -58,10 +58,6 @@ impl Service for LockService {
             Lock::Advisory => format!("postgres://postgres@{authority}/postgres"),
             Lock::Key => format!("redis://{authority}"),
         }
-    }
-
-    fn node(&self, i: usize) -> &Arc<Node> {
-        self.servers.node(i)
     }
 
     async fn leader(&self) -> Result<usize> {

@@ -2,7 +2,6 @@
 
 use std::{
     fs,
-    ops::Deref,
     os::unix::fs::symlink,
     path::PathBuf,
     sync::{
@@ -24,7 +23,6 @@ use crate::{
     etcd::{Etcd, EtcdOptions},
     need,
     net::Host,
-    ports::Port,
     server::{Extra, Launch, Servers},
     tls::Certificates,
     until,
@@ -129,11 +127,11 @@ pub struct Request {
 }
 
 /// Running API servers, ended when dropped. Kill, pause and restart them as [`Servers`].
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct Kubernetes {
+    #[deref]
     servers: Servers,
     etcd: Etcd,
-    ports: Vec<Port>,
     certificates: Certificates,
     namespaces: AtomicU32,
 }
@@ -155,9 +153,8 @@ impl Kubernetes {
     /// When kube-apiserver is not installed, ends by itself (its log is in the message) or is not ready in time.
     pub async fn start(options: KubernetesOptions) -> Result<Self> {
         let mut kubernetes = Self {
-            servers: Servers::in_folder("kubernetes-")?,
+            servers: Servers::new("kubernetes-", &options.hosts, 6443)?,
             etcd: Etcd::start(options.etcd.clone()).await?,
-            ports: options.hosts.iter().map(|host| host.port(6443)).collect::<Result<_>>()?,
             certificates: Certificates::new("unused")?,
             namespaces: AtomicU32::new(0),
         };
@@ -186,11 +183,11 @@ impl Kubernetes {
     }
 
     fn launch(&self, i: usize, options: &KubernetesOptions) -> Launch {
-        let (address, folder) = (self.ports[i].address(), self.folder());
+        let (address, folder) = (self.address(i), self.folder());
         let path = |path: PathBuf| path.display().to_string();
         let (certificate, key) = (self.certificates.server_certificate(), self.certificates.server_key());
         let members = self.etcd.endpoints();
-        let members = if members.len() == self.ports.len() { &members[i..=i] } else { &members };
+        let members = if members.len() == options.hosts.len() { &members[i..=i] } else { &members };
         let etcd = members.iter().map(|endpoint| format!("http://{endpoint}"));
         let mut settings = vec![
             ("etcd-servers", etcd.collect::<Vec<_>>().join(",")),
@@ -230,12 +227,6 @@ impl Kubernetes {
 
     fn audit_log(&self, i: usize) -> PathBuf {
         self.folder().join(format!("audit-{i}.jsonl"))
-    }
-
-    /// The API servers, as `<ip>:<port>`.
-    #[must_use]
-    pub fn endpoints(&self) -> Vec<String> {
-        self.ports.iter().map(|port| port.address().to_string()).collect()
     }
 
     /// The etcd behind them.
@@ -345,14 +336,6 @@ impl Kubernetes {
             code: event["responseStatus"]["code"].as_u64().and_then(|code| code.try_into().ok()).unwrap_or(0),
         });
         Ok(requests.collect())
-    }
-}
-
-impl Deref for Kubernetes {
-    type Target = Servers;
-
-    fn deref(&self) -> &Servers {
-        &self.servers
     }
 }
 

@@ -3,7 +3,6 @@
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
     path::PathBuf,
-    sync::Arc,
     time::Duration,
 };
 
@@ -22,7 +21,7 @@ use super::{
     api_server::Kubernetes,
 };
 use crate::{
-    Node, Record,
+    Record, Servers,
     service::{Service, Used, slowed},
 };
 
@@ -51,11 +50,8 @@ impl KubernetesService {
     ///
     /// # Errors
     /// When the first server does not answer.
-    pub async fn over(servers: Kubernetes, ttl: Duration) -> Result<Self> {
-        Self::new(servers.into(), ttl).await
-    }
-
-    pub(crate) async fn new(servers: Used<Kubernetes>, ttl: Duration) -> Result<Self> {
+    pub async fn over(servers: impl Into<Used<Kubernetes>>, ttl: Duration) -> Result<Self> {
+        let servers: Used<Kubernetes> = servers.into();
         let admin = servers.namespace().await?;
         let candidate = admin.service_account("candidate", &[CANDIDATE_RIGHTS]).await?;
         let (group, resource, verbs) = CANDIDATE_RIGHTS;
@@ -171,10 +167,6 @@ fn records(lease: &Lease) -> Result<Vec<Record>> {
 
 #[async_trait]
 impl Service for KubernetesService {
-    fn endpoints(&self) -> Vec<String> {
-        self.servers.endpoints()
-    }
-
     fn url(&self, authority: &str, _root: &str) -> String {
         // The default timeout goes with the default TTL.
         let timeout = slowed(Duration::from_secs(1)).max(self.ttl * 4 / 15).as_millis();
@@ -182,8 +174,8 @@ impl Service for KubernetesService {
         format!("{url}&ttl={}ms&timeout={timeout}ms", self.ttl.as_millis())
     }
 
-    fn node(&self, i: usize) -> &Arc<Node> {
-        self.servers.node(i)
+    fn servers(&self) -> &Servers {
+        &self.servers
     }
 
     /// No API server leads the others; this is the one beside the etcd member that leads.

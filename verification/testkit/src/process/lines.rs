@@ -4,7 +4,6 @@ use std::{
     collections::VecDeque,
     fs::{self, File},
     io::{BufRead, BufReader, Write},
-    ops::Deref,
     process::{ChildStdin, Command, Stdio},
     thread,
     time::Duration,
@@ -23,8 +22,9 @@ use crate::{WorkDir, until};
 const SHOWN: usize = 20;
 
 /// A child process with line-based input and output, killed when dropped.
-#[derive(Debug)]
+#[derive(Debug, derive_more::Deref)]
 pub struct LineProcess {
+    #[deref]
     process: Process,
     input: Option<ChildStdin>,
     lines: mpsc::UnboundedReceiver<String>,
@@ -154,12 +154,4 @@ impl LineProcess {
 
 fn pipe(command: &mut Command, errors: File) {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(errors);
-}
-
-impl Deref for LineProcess {
-    type Target = Process;
-
-    fn deref(&self) -> &Process {
-        &self.process
-    }
 }

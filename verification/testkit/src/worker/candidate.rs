@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Result;
-use election_core::{Backoff, Candidate, Elector, ElectorExt, Kind, LeadershipHandle};
+use election_core::{Backoff, Candidate, Elector, ElectorExt, ErrorKind, LeadershipHandle};
 use futures::FutureExt;
 use history::{Event, Leave, Op, Phase, RecordedHandle, Recorder, RecordingElector};
 use rand::{RngExt, rngs::StdRng};
@@ -34,7 +34,7 @@ pub(super) async fn run(args: &Args, recorder: &Arc<Recorder>, mut stop: Stop, r
     if let Some(session) = &session {
         let elector =
             Arc::new(RecordingElector::new(session.elector.as_ref(), recorder.clone(), &id, RESIGN_WITHIN));
-        let jobs = Jobs { args, coordinator: &*session.coordinator, recorder };
+        let jobs = Jobs { args, coordinator: &session.coordinator, recorder };
         let mut worker = Worker { args, stop: stop.clone(), rng, writer, jobs, backoff: backoff() };
         let member = shards::run(args, session.coordinator.clone(), recorder, stop.clone());
         tokio::try_join!(worker.campaign(&elector), member)?;
@@ -136,7 +136,7 @@ impl Worker<'_> {
         match ended {
             // `lead` retries failed campaigns itself, so this error means that the leadership was lost and `lead`
             // dropped the work. That is a normal end here.
-            Some(Err(error)) if error.kind() == Kind::SessionLost => Ok(Some(Ok(Ok(())))),
+            Some(Err(error)) if error.kind() == ErrorKind::SessionLost => Ok(Some(Ok(Ok(())))),
             Some(ended) => Ok(Some(ended)),
             None => elector.abandon(leading, "lead was dropped").map(|()| None),
         }
@@ -144,7 +144,7 @@ impl Worker<'_> {
 }
 
 /// Checks until the leadership is lost, or is to be given up.
-async fn hold(jobs: &Jobs<'_>, rng: &mut StdRng, mut stop: Stop, handle: &RecordedHandle) -> Result<Leave> {
+async fn hold(jobs: &Jobs<'_>, rng: &mut StdRng, stop: Stop, handle: &RecordedHandle) -> Result<Leave> {
     let args = jobs.args;
     let (shut_down, shutdown) = oneshot::channel::<()>();
     let leave = async {
@@ -215,7 +215,7 @@ fn unit(handle: &RecordedHandle, sink: &mut Sink, writer: &str) -> Result<()> {
     match sink.write(election, token, unit, writer) {
         Ok(()) => handle.record_unit(unit, Phase::Ok, None),
         Err(error) => {
-            let phase = if error.kind() == Kind::Unexpected { Phase::Info } else { Phase::Fail };
+            let phase = if error.kind() == ErrorKind::Unexpected { Phase::Info } else { Phase::Fail };
             handle.record_unit(unit, phase, Some(&error))
         }
     }

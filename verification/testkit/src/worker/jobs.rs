@@ -4,10 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use election_core::{
-    Candidate, Coordinator, CoordinatorExt, Kind,
-    schedule::{Run, Schedule},
-};
+use election::schedule::{Job, Run, Schedule};
+use election_core::{Candidate, Coordinator, ErrorKind};
 use futures::{FutureExt, future::try_join_all};
 use history::{Event, Guarantee, Op, Phase, Recorder};
 use tokio::time::sleep;
@@ -19,22 +17,26 @@ const WORK: Duration = Duration::from_millis(300);
 
 pub(super) struct Jobs<'a> {
     pub(super) args: &'a Args,
-    pub(super) coordinator: &'a dyn Coordinator,
+    pub(super) coordinator: &'a Coordinator,
     pub(super) recorder: &'a Arc<Recorder>,
 }
 
 impl Jobs<'_> {
     /// Runs both jobs, if the worker has them, until `shutdown`.
-    pub(super) async fn run_until(&self, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
+    pub(super) async fn run_until(&self, shutdown: impl Future<Output = ()> + Send + 'static) -> Result<()> {
         let shutdown = shutdown.shared();
         let guarantees =
             [Guarantee::AtMostOnce, Guarantee::AtLeastOnce].into_iter().filter(|_| self.args.jobs);
         try_join_all(guarantees.map(|guarantee| self.run(guarantee, shutdown.clone()))).await.map(drop)
     }
 
-    async fn run(&self, guarantee: Guarantee, shutdown: impl Future<Output = ()> + Send) -> Result<()> {
+    async fn run(
+        &self,
+        guarantee: Guarantee,
+        shutdown: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<()> {
         let election = format!("{}.{guarantee:?}", self.args.election);
-        let job = self.coordinator.job(&election, Schedule::every(Duration::from_secs(1))?)?;
+        let job = Job::new(self.coordinator, &election, Schedule::every(Duration::from_secs(1))?)?;
         // All workers have one clock.
         let job = job.with_tolerance(Duration::from_secs(1));
         let job = match guarantee {
@@ -42,9 +44,9 @@ impl Jobs<'_> {
             Guarantee::AtLeastOnce => job.with_attempts(u32::MAX).with_catch_up(u32::MAX),
         };
         let work = |run| work(self.recorder.clone(), guarantee, run);
-        match job.lead_until(shutdown, Candidate::new(&self.args.id)?, work).await {
+        match job.candidate(Candidate::new(&self.args.id)?).stop_on(shutdown).run(work).await {
             // A fault has met the shutdown.
-            Err(error) if error.kind() == Kind::SessionLost => Ok(()),
+            Err(error) if error.kind() == ErrorKind::SessionLost => Ok(()),
             ended => ended.context("a scheduled job"),
         }
     }
@@ -63,6 +65,6 @@ async fn work(recorder: Arc<Recorder>, guarantee: Guarantee, run: Run) -> Result
             run.complete();
             recorder.record(event(Phase::Ok))
         }
-        _ = run.lost() => Ok(()),
+        _ = run.cancelled() => Ok(()),
     }
 }

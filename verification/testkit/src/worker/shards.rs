@@ -3,7 +3,8 @@
 use std::{future::pending, sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
-use election_core::{Candidate, Coordinator, CoordinatorExt, LeadershipHandle};
+use election::shards::ShardGroup;
+use election_core::{Candidate, Coordinator, LeadershipHandle};
 use history::{RecordedHandle, Recorder};
 use tokio::sync::mpsc;
 
@@ -20,12 +21,12 @@ const CHECK_EVERY: Duration = Duration::from_millis(50);
 /// Is a member, if the worker has shards, until it is asked to stop.
 pub(super) async fn run(
     args: &Args,
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     recorder: &Arc<Recorder>,
-    mut stop: Stop,
+    stop: Stop,
 ) -> Result<()> {
     let Some(shards) = args.shards else { return Ok(()) };
-    let group = coordinator.shard_group(&args.election, shards)?.with_settling_time(SETTLING_TIME);
+    let group = ShardGroup::new(&coordinator, &args.election, shards)?.with_settling_time(SETTLING_TIME);
     // The group would only log a failure of the work, and start it again.
     let (fail, mut failures) = mpsc::unbounded_channel();
     let recorder = recorder.clone();
@@ -36,7 +37,7 @@ pub(super) async fn run(
     tokio::select! {
         biased;
         Some(error) = failures.recv() => Err(error),
-        left = group.lead_until(stop.asked(), Candidate::new(&args.id)?, work) => left.context("the shard group"),
+        left = group.candidate(Candidate::new(&args.id)?).stop_on(stop.asked()).spawn(work)?.join() => left.context("the shard group"),
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use election::fencing::SqlFence;
+use election_core::backend::ErrorExt;
 use election_core::{ElectionName, FencingToken};
 use history::checker::SinkRow;
 use rusqlite::{Connection, TransactionBehavior};
@@ -61,7 +62,7 @@ impl Sink {
     /// Records the unit as done.
     ///
     /// # Errors
-    /// `Fenced` if a newer leader has written. `Kind::Unexpected` if the outcome is unknown.
+    /// `Fenced` if a newer leader has written. `ErrorKind::Unexpected` if the outcome is unknown.
     pub fn write(
         &mut self,
         election: &ElectionName,
@@ -99,10 +100,10 @@ impl Sink {
 }
 
 fn unknown(error: rusqlite::Error) -> election_core::Error {
-    use election_core::{Error, Kind, Operation};
+    use election_core::{Error, ErrorKind, Operation};
     let kind = match error.sqlite_error_code() {
-        Some(rusqlite::ErrorCode::DatabaseBusy | rusqlite::ErrorCode::DatabaseLocked) => Kind::Timeout,
-        _ => Kind::Unexpected,
+        Some(rusqlite::ErrorCode::DatabaseBusy | rusqlite::ErrorCode::DatabaseLocked) => ErrorKind::Timeout,
+        _ => ErrorKind::Unexpected,
     };
     Error::new(kind, Operation::Fence).with_source(error)
 }

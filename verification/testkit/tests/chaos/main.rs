@@ -1,13 +1,5 @@
 //! Short chaos runs that inject the hardest faults for each service once.
 #![forbid(unsafe_code)]
-#![cfg(all(
-    feature = "etcd",
-    feature = "zk",
-    feature = "raft",
-    feature = "postgres",
-    feature = "kubernetes",
-    feature = "redis"
-))]
 
 mod history_mutations;
 #[path = "../support/mod.rs"]

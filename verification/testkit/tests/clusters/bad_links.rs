@@ -1,7 +1,7 @@
 //! A client with default settings whose link to the service is slow, or drops large packets. Raft and Paxos have these
 //! tests in their own crates, because there the links between the members matter too.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use election_core::{Candidate, Coordinator, Leadership};
@@ -21,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(90);
 
 /// A coordinator that reaches the service through a proxy of its own.
 struct Client {
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     link: Proxy,
     election: String,
 }

@@ -36,7 +36,7 @@ fn url(group: &RaftCluster) -> String {
     format!("{}://{}?{}", group.scheme(), group.authority(), group.query("client"))
 }
 
-async fn connect(url: &str) -> Result<std::sync::Arc<dyn Coordinator>> {
+async fn connect(url: &str) -> Result<Coordinator> {
     until("a client", READY_WITHIN, || async { Ok(election::connect(url).await.ok()) }).await
 }
 
@@ -61,7 +61,7 @@ async fn block_the_leaders_port(options: RaftOptions) -> Result<()> {
     // Answers on the connections that the leader has opened go to other ports, and still arrive.
     hosts[leader]
         .run("iptables", &["--wait", "-I", "INPUT", "-p", "tcp", "--dport", "7001", "-j", "DROP"])?;
-    lead(&*client, backend).await
+    lead(&client, backend).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,10 +90,10 @@ async fn block_the_followers_connections(options: RaftOptions) -> Result<()> {
         || async { Ok(Some(fs::read_to_string(&log)?).filter(|log| log.contains(" leading the group"))) };
     let said = until(format!("the decision of the leader on {backend}"), READY_WITHIN, decided).await?;
     ensure!(!said.contains("gives up leading"), "on {backend}, the leader has given up:\n{said}");
-    lead(&*client, backend).await
+    lead(&client, backend).await
 }
 
-async fn lead(client: &dyn Coordinator, backend: impl Display) -> Result<()> {
+async fn lead(client: &Coordinator, backend: impl Display) -> Result<()> {
     let elector = client.elector("e")?;
     let lead = async {
         loop {

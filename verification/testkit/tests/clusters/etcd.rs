@@ -1,6 +1,6 @@
 //! The conformance laws on three etcd servers of the current release.
 
-use election_core::conformance::conformance_tests;
+use election_conformance::conformance_tests;
 use testkit::conformance::etcd;
 
 conformance_tests!(etcd::cluster);

@@ -1,13 +1,6 @@
 //! The conformance laws on three servers, on an embedded member of Raft or Paxos, and on a Raft group of five.
 //! Also both embedded groups behind a firewall and under a CPU limit, and the other backends on bad links.
 #![forbid(unsafe_code)]
-#![cfg(all(
-    feature = "etcd",
-    feature = "zk",
-    feature = "raft",
-    feature = "postgres",
-    feature = "kubernetes"
-))]
 
 mod bad_links;
 mod embedded_surroundings;

@@ -1,14 +1,14 @@
 //! The laws of cancellation and closing, with a process that embeds the Paxos proposer. Each waits 5 s for its group, so
 //! the other laws run only on clients.
 
-use election_core::conformance::{Fixture, Needs, conformance_tests};
+use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::{Backend, conformance::raft::Members};
 
 async fn members(_needs: Needs) -> Option<impl Fixture> {
     Some(Members::form(Backend::Paxos).await.expect("a group"))
 }
 
-conformance_tests! { @themes (|needs, law| election_core::conformance::run(needs, members(needs), law))
+conformance_tests! { @themes (|needs, law| election_conformance::run(needs, members(needs), law))
     cancel Shared {
         a_campaign_dropped_anywhere_leaves_nothing
         a_waiting_campaign_dropped_anywhere_leaves_nothing

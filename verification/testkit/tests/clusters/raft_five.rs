@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use election_conformance::{Fixture, Needs, conformance_tests};
 use election_core::Candidate;
-use election_core::conformance::{Fixture, Needs, conformance_tests};
 use testkit::conformance::raft;
 use testkit::raft::{RaftCluster, RaftOptions};
 use testkit::service::{RaftService, Service};
@@ -20,7 +20,7 @@ async fn group(needs: Needs) -> Option<impl Fixture> {
     raft::clients(5, needs, PROGRAM).await
 }
 
-conformance_tests! { @themes (|needs, law| election_core::conformance::run(needs, group(needs), law))
+conformance_tests! { @themes (|needs, law| election_conformance::run(needs, group(needs), law))
     // With long sessions: the queue keeps its order only if no session expires.
     campaign Alone {
         candidates_lead_in_the_order_of_arrival
@@ -70,6 +70,6 @@ async fn elections_go_on_without_two_members_and_end_without_three() -> Result<(
     after.check()?;
     assert!(after.token() > token, "SAFETY BROKEN: tokens out of order");
     victims.try_for_each(|node| node.kill())?;
-    testkit::within("the end of a leadership that no majority confirms", PATIENCE, after.lost()).await?;
+    testkit::within("the end of a leadership that no majority confirms", PATIENCE, after.cancelled()).await?;
     Ok(())
 }

@@ -1,13 +1,13 @@
 //! The conformance laws with a process that embeds the Raft leader, except those that cut links or stop the service.
 
-use election_core::conformance::{Fixture, Needs, conformance_tests};
+use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::{Backend, conformance::raft::Members};
 
 async fn members(_needs: Needs) -> Option<impl Fixture> {
     Some(Members::form(Backend::Raft).await.expect("a group"))
 }
 
-conformance_tests! { @themes (|needs, law| election_core::conformance::run(needs, members(needs), law))
+conformance_tests! { @themes (|needs, law| election_conformance::run(needs, members(needs), law))
     campaign Shared {
         a_sole_candidate_is_elected
         a_leadership_outlives_many_ttls

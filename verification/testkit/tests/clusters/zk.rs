@@ -1,6 +1,6 @@
 //! The conformance laws on three ZooKeeper servers of the current release.
 
-use election_core::conformance::conformance_tests;
+use election_conformance::conformance_tests;
 use testkit::conformance::zk;
 
 conformance_tests!(zk::ensemble);

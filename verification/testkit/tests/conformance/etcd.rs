@@ -1,6 +1,6 @@
 //! The laws on one server of the current etcd.
 
-use election_core::conformance::conformance_tests;
+use election_conformance::conformance_tests;
 use testkit::conformance::etcd;
 
 conformance_tests!(etcd::single);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use election_core::conformance::{Fixture, Needs, conformance_tests};
+use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::conformance::minio;
 
 async fn server(needs: Needs) -> Option<impl Fixture> {

@@ -1,6 +1,6 @@
 //! The laws on an embedded Paxos group of three processes, with TLS between them and for their clients.
 
-use election_core::conformance::{Fixture, Needs, conformance_tests};
+use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::conformance::raft;
 
 async fn group(needs: Needs) -> Option<impl Fixture> {

@@ -1,6 +1,6 @@
 //! The laws on one PostgreSQL server.
 
-use election_core::conformance::conformance_tests;
+use election_conformance::conformance_tests;
 use testkit::conformance::postgres;
 
 conformance_tests!(postgres::direct);

@@ -3,7 +3,7 @@
 //! `RAFT_MEMBERS=5 cargo test -p testkit --test conformance --test clusters raft` runs all of them on a larger one;
 //! `clusters/raft_five.rs` runs those about faults.
 
-use election_core::conformance::{Fixture, Needs, conformance_tests};
+use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::conformance::raft;
 
 async fn group(needs: Needs) -> Option<impl Fixture> {

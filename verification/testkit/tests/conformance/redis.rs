@@ -1,6 +1,6 @@
 //! The laws on one Redis server.
 
-use election_core::conformance::conformance_tests;
+use election_conformance::conformance_tests;
 use testkit::conformance::redis::server;
 
 conformance_tests!(server);

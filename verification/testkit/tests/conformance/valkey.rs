@@ -1,6 +1,6 @@
 //! The laws on one Valkey server.
 
-use election_core::conformance::conformance_tests;
+use election_conformance::conformance_tests;
 use testkit::conformance::redis::valkey;
 
 conformance_tests!(valkey);

@@ -1,6 +1,6 @@
 //! The laws on one server of the oldest ZooKeeper that we support.
 
-use election_core::conformance::conformance_tests;
+use election_conformance::conformance_tests;
 use testkit::conformance::zk;
 
 conformance_tests!(zk::oldest);

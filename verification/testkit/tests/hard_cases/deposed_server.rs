@@ -89,7 +89,7 @@ async fn cut_off(service: &dyn Service, hosts: &[Arc<Host>]) -> Result<()> {
 }
 
 /// A process that knows only the servers `at`.
-async fn process(service: &dyn Service, at: &[usize]) -> Result<Arc<dyn Coordinator>> {
+async fn process(service: &dyn Service, at: &[usize]) -> Result<Coordinator> {
     let endpoints: Vec<String> = at.iter().map(|i| service.endpoints()[*i].clone()).collect();
     Ok(election::connect(&service.url(&endpoints.join(","), ROOT)).await?)
 }

@@ -6,14 +6,6 @@
 //! `HARD_TRIALS=50 cargo xtask test hard-cases` runs 50 trials of each; the default is one. A trial whose fault did not
 //! take effect is repeated; a test fails if more trials miss than were requested.
 #![forbid(unsafe_code)]
-#![cfg(all(
-    feature = "etcd",
-    feature = "zk",
-    feature = "raft",
-    feature = "postgres",
-    feature = "kubernetes",
-    feature = "redis"
-))]
 
 mod deposed_server;
 #[path = "../support/mod.rs"]

@@ -4,7 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use election_core::{Coordinator, Elector, ElectorExt, conformance::assert_not_expired};
+use election_conformance::assert_not_expired;
+use election_core::{Coordinator, Elector};
 use history::Stamp;
 use testkit::{
     kubernetes::{Access, CANDIDATE_RIGHTS, ClientGo, Kubernetes},
@@ -28,7 +29,7 @@ struct Mixed {
     admin: Access,
     theirs: Access,
     elector: Arc<dyn Elector>,
-    _coordinator: Arc<dyn Coordinator>,
+    _coordinator: Coordinator,
     link: Proxy,
 }
 

@@ -45,7 +45,7 @@ pub(crate) fn has_resigned<T>() -> Result<T> {
 /// The other library, and a coordinator of ours on the same servers.
 pub(crate) struct Fixture<S> {
     side: S,
-    coordinator: Arc<dyn Coordinator>,
+    coordinator: Coordinator,
     elector: Arc<dyn Elector>,
 }
 
@@ -172,7 +172,7 @@ pub(crate) async fn they_lead_after_our_session_has_gone(fixture: Fixture<impl S
     let mut theirs = fixture.theirs("theirs").await?;
     fixture.end_first_session().await?;
     theirs.leads().await?;
-    testkit::within("the loss", SOON, ours.lost()).await?;
+    testkit::within("the loss", SOON, ours.cancelled()).await?;
     assert!(ours.check().is_err(), "SAFETY BROKEN: it checks after its loss");
     Ok(())
 }

@@ -3,7 +3,11 @@
 use std::{collections::BTreeMap, env, fs, io::Write, path::Path, time::Duration};
 
 use anyhow::{Result, bail};
-use election::{CoordinatorExt, LeadershipHandle, schedule::Schedule};
+use election::{
+    LeadershipHandle,
+    schedule::{Job, Schedule},
+    shards::ShardGroup,
+};
 use futures::TryStreamExt;
 use serde::{Deserialize, Serialize};
 use testkit::{Launch, Node, net::Host};
@@ -74,17 +78,20 @@ async fn main() -> Result<()> {
     let coordinator = election::connect(&env::var("APPLICATION_URL")?).await?;
     let workers = [
         coordinator.spawn("worker", |leadership| lead("worker".into(), leadership))?,
-        coordinator
-            .shard_group("shards", 3)?
+        ShardGroup::new(&coordinator, "shards", 3)?
             .spawn(|shard, leadership| lead(format!("shard-{shard}"), leadership))?,
-        coordinator.job("job", Schedule::every(Duration::from_secs(10))?)?.spawn(|run| async move {
-            record(&format!("started {}", run.tick()), now(), now())?;
-            run.sleep(Duration::from_secs(1)).await?;
-            record(&format!("finished {}", run.tick()), now(), now())
-        })?,
+        Job::new(&coordinator, "job", Schedule::every(Duration::from_secs(10))?)?.spawn(
+            |run| async move {
+                record(&format!("started {}", run.tick()), now(), now())?;
+                run.sleep(Duration::from_secs(1)).await?;
+                record(&format!("finished {}", run.tick()), now(), now())
+            },
+        )?,
     ];
     let report_readiness = async {
-        while !workers.iter().all(|worker| worker.is_ready()) || record("ready", now(), now()).is_ok() {
+        while !workers.iter().all(|worker| worker.status().is_ready())
+            || record("ready", now(), now()).is_ok()
+        {
             sleep(Duration::from_millis(500)).await;
         }
     };
@@ -98,7 +105,8 @@ async fn main() -> Result<()> {
         }
     };
     tokio::select! {
-        () = workers[0].stopping_on(workers[1].stopping_on(workers[2].stopping_on(report_readiness))) => {}
+        _ = futures::future::select_all(workers.iter().map(|worker| Box::pin(worker.stopping()))) => {}
+        () = report_readiness => {}
         ended = observe => bail!("the observer has ended: {ended:?}"),
     }
     bail!(

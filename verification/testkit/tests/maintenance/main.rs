@@ -2,8 +2,6 @@
 //!
 //! Each cell has its own servers and three [application] processes. A test runs the cells of one backend side by side.
 //! `MAINTENANCE_EVENT=Rotation` selects one event. The logs of a cell that fails are kept.
-#![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
-#![cfg(all(feature = "kubernetes", feature = "redis", feature = "s3"))]
 
 mod application;
 mod service;

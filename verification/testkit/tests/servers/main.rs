@@ -1,12 +1,5 @@
 //! Tests of the testkit itself: its servers, networks and faked clocks. Also the SQL fence and recorded histories.
 #![forbid(unsafe_code)]
-#![cfg(all(
-    feature = "etcd",
-    feature = "zk",
-    feature = "raft",
-    feature = "postgres",
-    feature = "kubernetes"
-))]
 
 mod etcd;
 mod kubernetes;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use election::fencing::{Fenced, SqlFence};
-use election_core::{ElectionName, FencingToken, Kind};
+use election_core::{ElectionName, ErrorKind, FencingToken};
 use sqlx::{AnyPool, PgPool, Row, SqlitePool};
 use testkit::{
     need::{self, Tool},
@@ -113,7 +113,7 @@ async fn the_fence_through_tokio_postgres() -> Result<()> {
     let billing = ElectionName::new("billing")?;
     let tx = client.transaction().await?;
     let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(1)).await.unwrap_err();
-    ensure!(error.kind() == Kind::Unexpected && error.to_string().contains("table"), "{error}");
+    ensure!(error.kind() == ErrorKind::Unexpected && error.to_string().contains("table"), "{error}");
     drop(tx);
 
     client.batch_execute(SqlFence::CREATE_TABLE).await?;
@@ -130,7 +130,7 @@ async fn the_fence_through_tokio_postgres() -> Result<()> {
     let tx = client.transaction().await?;
     tx.batch_execute("SET TRANSACTION READ ONLY").await?;
     let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(50)).await.unwrap_err();
-    ensure!(error.kind() == Kind::PermissionDenied, "{error}");
+    ensure!(error.kind() == ErrorKind::PermissionDenied, "{error}");
     drop(tx);
 
     // The successor's open transaction locks the fence's row, so the old leader's check runs into `lock_timeout`.
@@ -140,13 +140,13 @@ async fn the_fence_through_tokio_postgres() -> Result<()> {
     let tx = client.transaction().await?;
     tx.batch_execute("SET LOCAL lock_timeout = '50ms'").await?;
     let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(40)).await.unwrap_err();
-    ensure!(error.kind() == Kind::Timeout && error.is_retryable(), "{error}");
+    ensure!(error.kind() == ErrorKind::Timeout && error.is_retryable(), "{error}");
     drop(tx);
 
     let tx = client.transaction().await?;
     drop(postgres);
     let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(40)).await.unwrap_err();
-    ensure!(error.kind() == Kind::Unavailable, "{error}");
+    ensure!(error.kind() == ErrorKind::Unavailable, "{error}");
     Ok(())
 }
 
@@ -198,7 +198,7 @@ async fn the_fence_through_sqlx() -> Result<()> {
     let mut second = sqlite.begin().await?;
     sqlx::query("PRAGMA busy_timeout = 10").execute(&mut *second).await?;
     let error = SqlFence::new(&mut second).check_token(&billing, FencingToken::new(51)).await.unwrap_err();
-    ensure!(error.kind() == Kind::Timeout, "{error}");
+    ensure!(error.kind() == ErrorKind::Timeout, "{error}");
 
     if !need::has(Tool::Postgres) {
         return Ok(());
@@ -209,7 +209,7 @@ async fn the_fence_through_sqlx() -> Result<()> {
     let mut tx = pool.begin().await?;
     sqlx::query("SET TRANSACTION READ ONLY").execute(&mut *tx).await?;
     let error = SqlFence::new(&mut tx).check_token(&billing, FencingToken::new(50)).await.unwrap_err();
-    ensure!(error.kind() == Kind::PermissionDenied, "{error}");
+    ensure!(error.kind() == ErrorKind::PermissionDenied, "{error}");
     Ok(())
 }
 
@@ -238,7 +238,7 @@ async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_othe
         let mut new = PgPool::connect(&postgres.url().replace("postgres@", "app@")).await?.begin().await?;
         let refused = SqlFence::new(&mut new).check_token(&billing, new_token).await.unwrap_err();
         let cause = format!("{refused:?}");
-        ensure!(refused.kind() == Kind::Timeout && cause.contains("in server process"), "{cause}");
+        ensure!(refused.kind() == ErrorKind::Timeout && cause.contains("in server process"), "{cause}");
         new.rollback().await?;
         // This driver hides which database it talks to.
         sqlx::any::install_default_drivers();
@@ -280,6 +280,9 @@ async fn a_rejected_leader_that_never_rolls_back_is_ended() -> Result<()> {
     tx.batch_execute("SET LOCAL lock_timeout = '100ms'").await?;
     let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(9)).await.unwrap_err();
     let cause = format!("{error:?}");
-    ensure!(error.kind() == Kind::Timeout && cause.contains(&format!("server process {pid}")), "{cause}");
+    ensure!(
+        error.kind() == ErrorKind::Timeout && cause.contains(&format!("server process {pid}")),
+        "{cause}"
+    );
     Ok(migration.batch_execute("COMMIT").await?)
 }

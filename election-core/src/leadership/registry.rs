@@ -1,0 +1,201 @@
+//! [`Registry`]: the workers of a coordinator, which must stop before it closes.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout_at};
+
+use super::tracker::Withdrawals;
+use crate::candidate::ElectionName;
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::session::deadline::Loss;
+use crate::session::shutdowns::{ShutdownNotice, Shutdowns};
+use crate::util::log_throttle::warn_while_waiting;
+use crate::util::mutex::Mutex;
+use crate::util::runtime::Process;
+
+/// How long work may take to stop. An exit in the middle of a step is no better than being killed, so this is longer than
+/// systemd (90 s) and Kubernetes (30 s) wait by default.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// What a worker needs of its coordinator. A worker has only an elector, and reaches this through the elector's status.
+pub(crate) struct Registry {
+    /// The backend's runtime.
+    pub(crate) runtime: Handle,
+    /// The timeout of an operation.
+    pub(crate) timeout: Duration,
+    pub(crate) withdrawals: Withdrawals,
+    /// Where workers report their shutdowns, if the backend asks for that.
+    shutdowns: Option<watch::Sender<Shutdowns>>,
+    workers: Mutex<Workers>,
+    process: Process,
+}
+
+#[derive(Default)]
+struct Workers {
+    all: Vec<Weak<Registration>>,
+    /// The number of calls of `close` that have begun and were not refused. No worker starts while there is one.
+    closes: usize,
+}
+
+impl Registry {
+    pub(crate) fn new(
+        runtime: Handle,
+        timeout: Duration,
+        shutdowns: Option<watch::Sender<Shutdowns>>,
+    ) -> Self {
+        let (withdrawals, workers) = Default::default();
+        Self { runtime, timeout, withdrawals, shutdowns, workers, process: Process::current() }
+    }
+
+    pub(crate) fn shutdown_notice(&self) -> ShutdownNotice {
+        ShutdownNotice::new(self.shutdowns.clone())
+    }
+
+    /// Keeps the coordinator from closing until the result is dropped. Fails once the coordinator has begun to close, and in
+    /// the child of a `fork`.
+    pub(crate) fn register(&self, election: ElectionName) -> Result<Arc<Registration>> {
+        if !self.process.is_current() {
+            return Err(Loss::Forked.during(Operation::Connect));
+        }
+        let mut workers = self.workers.lock();
+        if workers.closes > 0 {
+            return Err(Error::new(ErrorKind::Closed, Operation::Campaign).with_election(&election));
+        }
+        let (progress, alive) = Default::default();
+        let worker = Arc::new(Registration { election, progress, alive });
+        workers.all.retain(|worker| worker.strong_count() > 0);
+        workers.all.push(Arc::downgrade(&worker));
+        Ok(worker)
+    }
+
+    /// Refuses new workers, and tells the existing ones to stop. Returns a future that waits until none can act as a leader,
+    /// or `None` if there is no worker.
+    pub(crate) fn close(self: &Arc<Self>) -> Option<impl Future<Output = Result<()>> + use<>> {
+        let mut workers = self.workers.lock();
+        workers.closes += 1;
+        let stop = |worker: Arc<Registration>| {
+            worker.progress.stop();
+            (worker.election.clone(), worker.progress.clone(), worker.alive.subscribe())
+        };
+        let stopping: Vec<_> = workers.all.iter().filter_map(Weak::upgrade).map(stop).collect();
+        if stopping.is_empty() {
+            return None;
+        }
+        // A worker that was dropped gives no notice of its own, although its guards may delay the shutdown.
+        let (registry, notice) = (self.clone(), self.shutdown_notice());
+        notice.give();
+        Some(async move {
+            let (_notice, deadline) = (notice, Instant::now() + STOP_TIMEOUT);
+            for (election, progress, mut alive) in stopping {
+                let stopped =
+                    warn_while_waiting(&election, "closing: waiting for the worker to stop", alive.changed());
+                tokio::select! {
+                    biased;
+                    stopped = timeout_at(deadline, stopped) => if stopped.is_ok() { continue },
+                    _ = progress.timed_out() => {}
+                }
+                registry.workers.lock().closes -= 1;
+                return Err(Error::new(ErrorKind::Refused, Operation::Close).with_election(&election).with_message(
+                    "a worker's work or one of its guards has not ended, so the coordinator stays open: exit the process to \
+                     release the leadership",
+                ));
+            }
+            Ok(())
+        })
+    }
+}
+
+/// A worker that may still act as a leader. Its task holds this, and so do the guards that outlast the task.
+pub(crate) struct Registration {
+    election: ElectionName,
+    pub(crate) progress: Progress,
+    /// The channel closes when the registration is dropped.
+    alive: watch::Sender<()>,
+}
+
+/// How far a worker has got on its way from running to ended.
+#[derive(Clone, Default)]
+pub(crate) struct Progress(watch::Sender<State>);
+
+/// A worker goes through these in order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Phase {
+    #[default]
+    Running,
+    /// It campaigns no more, and waits for its work to return.
+    Stopping,
+    /// It has shut down, failed or was dropped.
+    Ended,
+}
+
+#[derive(Default)]
+struct State {
+    phase: Phase,
+    /// The number of leaderships that are neither resigned nor past their stop timeout.
+    awaited: usize,
+    /// The error of the first leadership that has passed its stop timeout.
+    timeout_error: Option<Error>,
+}
+
+impl Progress {
+    pub(crate) fn phase(&self) -> Phase {
+        self.0.borrow().phase
+    }
+
+    pub(crate) fn advance(&self, phase: Phase) {
+        self.0.send_modify(|state| state.phase = state.phase.max(phase));
+    }
+
+    /// Tells the worker to stop.
+    pub(crate) fn stop(&self) {
+        self.advance(Phase::Stopping);
+    }
+
+    /// Waits until the worker has reached `phase`.
+    pub(crate) fn reached(&self, phase: Phase) -> impl Future<Output = ()> + use<> {
+        let mut states = self.0.subscribe();
+        async move { drop(states.wait_for(|state| state.phase >= phase).await) }
+    }
+
+    /// Delays [`timed_out`](Self::timed_out) until the result is dropped.
+    pub(crate) fn awaited(&self) -> Awaited<'_> {
+        self.0.send_modify(|state| state.awaited += 1);
+        Awaited(self)
+    }
+
+    /// Stops the worker, because a leadership has passed its stop timeout.
+    pub(crate) fn time_out(&self, error: Error) {
+        self.0.send_modify(|state| _ = state.timeout_error.get_or_insert(error));
+        self.stop();
+    }
+
+    pub(crate) fn timeout_error(&self) -> Option<Error> {
+        self.0.borrow().timeout_error.clone()
+    }
+
+    /// Waits until a leadership has passed its stop timeout, and all others have too, or are resigned.
+    pub(crate) async fn timed_out(&self) -> Error {
+        let mut states = self.0.subscribe();
+        loop {
+            let error = Some(states.borrow_and_update())
+                .filter(|state| state.awaited == 0)
+                .and_then(|state| state.timeout_error.clone());
+            match error {
+                Some(error) => return error,
+                None => drop(states.changed().await),
+            }
+        }
+    }
+}
+
+/// A leadership for whose resignation the shutdown waits.
+pub(crate) struct Awaited<'a>(pub(crate) &'a Progress);
+
+impl Drop for Awaited<'_> {
+    fn drop(&mut self) {
+        self.0.0.send_modify(|state| state.awaited -= 1);
+    }
+}

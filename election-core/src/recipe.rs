@@ -1,0 +1,53 @@
+//! What a *recipe* needs beyond the public API. A recipe is a kind of worker that is built on elections, like those in the
+//! crate `election-recipes`.
+//!
+//! **This module is outside semantic versioning**: it may change in any release, so a recipe depends on one exact version
+//! of this crate. Applications need nothing from it.
+//!
+//! | to | use |
+//! | --- | --- |
+//! | run as a [`Worker`](crate::Worker), with the settings of a [`WorkerBuilder`](crate::WorkerBuilder) | [`WorkerContext`], [`Failure`] |
+//! | stop or supervise parts of the leader's work | [`LeadershipExt`] |
+//! | keep other leaders from overwriting the recipe's checkpoint | [`MANAGED_CHECKPOINT`] |
+//! | keep transfers and priorities from moving a candidate | [`CandidateExt`] |
+//! | ask a leader to make way when that suits it | [`request_turn`] |
+//! | read the backend's limits, and run on its runtime | [`Profile`] |
+//!
+//! The remaining items are helpers that backends use too.
+
+use crate::coordinator::Coordinator;
+use crate::error::Result;
+
+pub use crate::backend::Retry;
+pub use crate::backend::driver::Profile;
+pub use crate::backend::url::{duration, parameters};
+pub use crate::candidate::CandidateExt;
+pub use crate::checkpoint::MANAGED_CHECKPOINT;
+pub use crate::clock::rounded;
+pub use crate::error::ErrorExt;
+pub use crate::leadership::ext::LeadershipExt;
+pub use crate::util::log_throttle::log_due;
+pub use crate::util::mutex::Mutex;
+pub use crate::util::random::random;
+pub use crate::worker::context::{MAX_BACKOFF, WORK_BACKOFF, WorkerContext};
+pub use crate::worker::failure::Failure;
+
+/// Returns the coordinator's current [`Profile`].
+///
+/// # Errors
+/// [`Closed`](crate::ErrorKind::Closed) in the child of a `fork`.
+pub fn profile(coordinator: &Coordinator) -> Result<Profile> {
+    coordinator.driver.profile()
+}
+
+/// Tells the leader of the election `name`, once and without confirmation, that a candidate is waiting for its turn. The
+/// leader receives this through [`LeadershipExt::turn_requested`].
+///
+/// # Errors
+/// Those of [`Coordinator::candidates`], and [`Refused`](crate::ErrorKind::Refused) if the leader takes no requests.
+///
+/// # Cancel safety
+/// If the future is dropped, the request may or may not arrive.
+pub async fn request_turn(coordinator: &Coordinator, name: &str) -> Result<()> {
+    coordinator.driver.clone().request_turn(coordinator.name(name)?).await
+}

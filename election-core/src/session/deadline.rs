@@ -1,0 +1,370 @@
+//! [`SessionState`], the deadline shared by all leaderships of a session, and [`Loss`], the reason it ended.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::{Notify, watch};
+
+use crate::clock::{Clock, Instant};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::session::timing::Timing;
+use crate::stop_reason::StopReason;
+use crate::util::runtime::{Process, runtime};
+
+/// The lowest value of `SessionState::deadline` that is a time; smaller values are [`Loss`] codes. One atomic word
+/// holds either the deadline or the loss, so that extending a session cannot race with ending it.
+const FIRST_DEADLINE: u64 = 16;
+
+/// How the message of every [`Loss::Stopped`] begins.
+pub(crate) const STOPPED: &str = "the work was told to stop";
+
+/// Why the leader's work must stop. It is final: to lead again, start a new campaign.
+///
+/// With [`Stopped`](Self::Stopped) the process still leads. With any other reason the leadership has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
+#[non_exhaustive]
+pub enum Loss {
+    /// The service ended the session.
+    #[error("the service ended the session")]
+    SessionExpired,
+    /// The leader's own record was deleted from the service, by an administrator or by a bug.
+    #[error("our record was deleted from the service")]
+    Deposed,
+    /// The deadline passed before the service confirmed a renewal: the process was paused, or the service was unreachable.
+    #[error("the deadline passed without a proven renewal")]
+    Unproven,
+    /// The leadership was resigned or dropped.
+    #[error("the leadership was resigned")]
+    Resigned,
+    /// The coordinator was closed.
+    #[error("the coordinator was closed")]
+    Closed,
+    /// The watchdog fired: see [`restart_watchdog`](crate::LeadershipHandle::restart_watchdog).
+    #[error("the work did not restart its watchdog in time")]
+    Stalled,
+    /// This process is the child of a `fork`. Leaderships and coordinators stay with the parent.
+    #[error("this is the child of a fork, and the session is the parent's: connect again in the child")]
+    Forked,
+    /// The service may have lost its data, or its address now leads to another server.
+    #[error("the service or its data was replaced")]
+    Replaced,
+    /// The work was told to stop. No other process leads yet, so it can finish its step and save its checkpoint.
+    #[error("{STOPPED}: {0}")]
+    Stopped(StopReason),
+}
+
+impl Loss {
+    /// Converts the loss into the error of the operation that it interrupted.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn during(self, operation: Operation) -> Error {
+        Error::new(self.into(), operation).with_source(self)
+    }
+
+    pub(crate) const fn code(self) -> u64 {
+        match self {
+            Self::SessionExpired => 1,
+            Self::Deposed => 2,
+            Self::Unproven => 3,
+            Self::Closed => 4,
+            Self::Stalled => 5,
+            Self::Forked => 6,
+            Self::Replaced => 8,
+            // A stop ends no claim, so it is never stored.
+            Self::Resigned | Self::Stopped(_) => 7,
+        }
+    }
+
+    /// The label value in metrics.
+    pub(crate) const fn label(self) -> &'static str {
+        match self {
+            Self::SessionExpired | Self::Replaced => "expired",
+            Self::Deposed => "deposed",
+            Self::Unproven => "unproven",
+            Self::Resigned | Self::Closed | Self::Stopped(_) => "resigned",
+            Self::Stalled => "stalled",
+            Self::Forked => "forked",
+        }
+    }
+
+    pub(crate) const fn from_code(code: u64) -> Option<Self> {
+        match code {
+            1 => Some(Self::SessionExpired),
+            2 => Some(Self::Deposed),
+            3 => Some(Self::Unproven),
+            4 => Some(Self::Closed),
+            5 => Some(Self::Stalled),
+            6 => Some(Self::Forked),
+            7 => Some(Self::Resigned),
+            8 => Some(Self::Replaced),
+            _ => None,
+        }
+    }
+}
+
+impl From<Loss> for ErrorKind {
+    fn from(loss: Loss) -> Self {
+        match loss {
+            Loss::SessionExpired | Loss::Deposed | Loss::Unproven | Loss::Stalled | Loss::Replaced => {
+                Self::SessionLost
+            }
+            Loss::Stopped(StopReason::TimedOut) => Self::Timeout,
+            Loss::Resigned | Loss::Closed | Loss::Forked | Loss::Stopped(_) => Self::Closed,
+        }
+    }
+}
+
+/// Allows `leadership.check()?` in the leader's work. The error is the one that [`lead`](crate::ElectorExt::lead)
+/// returns for this loss.
+impl From<Loss> for Error {
+    fn from(loss: Loss) -> Self {
+        loss.during(Operation::Lead).with_message(match loss {
+            Loss::Stopped(StopReason::TimedOut) => "the work is too slow: shorten it, or raise its timeout",
+            Loss::Stopped(_) => "the leader is about to resign",
+            _ => "the leadership has ended: campaign again to lead",
+        })
+    }
+}
+
+/// The client-side state of a session: its deadline, or the reason it ended.
+///
+/// Shared by the session task and by every leadership of the session. The first caller to see the deadline pass ends
+/// the session for all of them, and no later renewal can revive it.
+pub struct SessionState {
+    /// Nanoseconds on `clock`, or the code of a [`Loss`].
+    deadline: AtomicU64,
+    clock: Arc<dyn Clock>,
+    timing: Timing,
+    opened: Instant,
+    changed: Notify,
+    /// Apart from `changed`, so that a renewal does not wake the task of every leadership and campaign.
+    renewed: Notify,
+    /// The number of record removals in progress.
+    removals: watch::Sender<usize>,
+    /// The number of leaderships whose end has not been recorded.
+    leaderships: AtomicUsize,
+    /// A margin after the latest loss of a leadership, in nanoseconds on `clock`.
+    margin_ends: AtomicU64,
+    /// The runtime of the task that renews the session.
+    runtime: Option<Handle>,
+    process: Process,
+}
+
+impl SessionState {
+    /// Creates the state of a new session. Call this on the runtime that renews the session.
+    ///
+    /// `opened` must be read before the request that opens the session is sent. `timing` must match the TTL that the
+    /// service granted.
+    #[must_use]
+    pub fn new(clock: Arc<dyn Clock>, timing: Timing, opened: Instant) -> Arc<Self> {
+        Arc::new(Self {
+            deadline: AtomicU64::new((opened + timing.validity()).as_nanos().max(FIRST_DEADLINE)),
+            clock,
+            timing,
+            opened,
+            changed: Notify::new(),
+            renewed: Notify::new(),
+            removals: watch::Sender::new(0),
+            leaderships: AtomicUsize::new(0),
+            margin_ends: AtomicU64::new(0),
+            runtime: Handle::try_current().ok(),
+            process: Process::current(),
+        })
+    }
+
+    /// Returns the session's timing.
+    #[must_use]
+    pub fn timing(&self) -> &Timing {
+        &self.timing
+    }
+
+    /// Returns the instant just before the session was requested.
+    #[must_use]
+    pub fn opened(&self) -> Instant {
+        self.opened
+    }
+
+    /// Returns the clock of the deadline.
+    #[must_use]
+    pub fn clock(&self) -> &Arc<dyn Clock> {
+        &self.clock
+    }
+
+    /// Records a *proven* renewal: extends the deadline to `sent` + [`validity`](Timing::validity), and returns it.
+    ///
+    /// `sent` must be read before the request is sent. The deadline never moves backwards.
+    ///
+    /// # Errors
+    /// The reason the session ended. This includes a proof that arrives after the deadline.
+    pub fn prove(&self, sent: Instant) -> Result<Instant, Loss> {
+        let new = (sent + self.timing.validity()).as_nanos();
+        loop {
+            let seen = self.valid()?.as_nanos();
+            if seen >= new {
+                return Ok(Instant::from_nanos(seen));
+            }
+            // Fails if another thread has ended the session since, so a loss is never overwritten.
+            if self.deadline.compare_exchange(seen, new, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
+                self.renewed.notify_waiters();
+                return Ok(Instant::from_nanos(new));
+            }
+        }
+    }
+
+    /// Ends the session. If it has already ended, the earlier reason is kept.
+    pub fn end(&self, loss: Loss) {
+        let ended = self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |seen| {
+            match Loss::from_code(seen) {
+                Some(_) => None,
+                None => Some(loss.code()),
+            }
+        });
+        if ended.is_ok() {
+            self.changed.notify_waiters();
+        }
+    }
+
+    /// Returns the deadline if it has not passed at the moment of the call.
+    ///
+    /// # Errors
+    /// The reason the session ended.
+    pub fn valid(&self) -> Result<Instant, Loss> {
+        // A child has a copy of the deadline, and does not learn that its parent has resigned.
+        if !self.process.is_current() {
+            return Err(Loss::Forked);
+        }
+        let mut seen = self.deadline.load(Ordering::SeqCst);
+        loop {
+            if let Some(loss) = Loss::from_code(seen) {
+                return Err(loss);
+            }
+            // Read the clock after the deadline: a pause between the two reads can then only make the check fail.
+            if self.clock.now().as_nanos() < seen {
+                return Ok(Instant::from_nanos(seen));
+            }
+            let lapsed = Loss::Unproven.code();
+            match self.deadline.compare_exchange(seen, lapsed, Ordering::SeqCst, Ordering::SeqCst) {
+                Ok(_) => {
+                    self.changed.notify_waiters();
+                    return Err(Loss::Unproven);
+                }
+                Err(newer) => seen = newer,
+            }
+        }
+    }
+
+    /// Waits until the session ends. Returns immediately if it has already ended.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it holds no state.
+    pub async fn ended(&self) -> Loss {
+        loop {
+            let changed = self.changed();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            match self.valid() {
+                Err(loss) => return loss,
+                Ok(deadline) => {
+                    let remaining = deadline.saturating_duration_since(self.clock.now());
+                    tokio::select! {
+                        () = changed => {}
+                        () = tokio::time::sleep(remaining) => {}
+                    }
+                }
+            }
+        }
+    }
+
+    /// Runs `campaign` until it completes or the session ends.
+    ///
+    /// # Errors
+    /// The error of `campaign`, or the reason the session ended.
+    ///
+    /// # Cancel safety
+    /// Cancel safe if `campaign` is.
+    pub async fn campaign<T>(&self, campaign: impl Future<Output = Result<T>>) -> Result<T> {
+        tokio::select! {
+            // If both are ready the loss takes priority: a win on an ended session is invalid.
+            biased;
+            loss = self.ended() => Err(loss.during(Operation::Campaign)),
+            done = campaign => done,
+        }
+    }
+
+    /// Returns how long an action of a leadership that was lost, and not resigned, may still be in progress. Wait that
+    /// long before a request that could remove its record.
+    #[must_use]
+    pub fn margin_left(&self) -> Duration {
+        // Leaderships that were lost with the session record that only when they are next used.
+        if self.valid().is_err() && self.leaderships.load(Ordering::SeqCst) > 0 {
+            return self.timing.margin;
+        }
+        Instant::from_nanos(self.margin_ends.load(Ordering::SeqCst))
+            .saturating_duration_since(self.clock.now())
+    }
+
+    pub(crate) fn leadership_began(&self) {
+        self.leaderships.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn leadership_ended(&self, loss: Loss) {
+        let is_resigned = loss == Loss::Resigned && self.valid().is_ok();
+        if !is_resigned {
+            self.margin_ends.fetch_max((self.clock.now() + self.timing.margin).as_nanos(), Ordering::SeqCst);
+        }
+        // Last, so that `margin_left` sees the leadership or its margin.
+        self.leaderships.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Registers a record removal. [`removed`](Self::removed) waits until the returned guard is dropped.
+    pub(crate) fn removing(self: &Arc<Self>) -> RemovalGuard {
+        self.removals.send_modify(|removals| *removals += 1);
+        RemovalGuard(self.clone())
+    }
+
+    /// Waits until no record removal is in progress.
+    pub(crate) async fn removed(&self) {
+        // Cannot fail: `self` owns the sender.
+        let _ = self.removals.subscribe().wait_for(|removals| *removals == 0).await;
+    }
+
+    /// Spawns a task on the session's runtime, which may outlive the caller's.
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime().spawn(task);
+    }
+
+    pub(crate) fn runtime(&self) -> Handle {
+        self.runtime.clone().unwrap_or_else(runtime)
+    }
+
+    /// Notified when the session ends. Enable the future before calling [`valid`](Self::valid).
+    pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
+        self.changed.notified()
+    }
+
+    /// Notified when a renewal has moved the deadline. Create the future before calling [`valid`](Self::valid).
+    pub(crate) fn renewed(&self) -> tokio::sync::futures::Notified<'_> {
+        self.renewed.notified()
+    }
+}
+
+/// Counts a record removal as in progress until dropped.
+pub(crate) struct RemovalGuard(Arc<SessionState>);
+
+impl Drop for RemovalGuard {
+    fn drop(&mut self) {
+        self.0.removals.send_modify(|removals| *removals -= 1);
+    }
+}
+
+impl fmt::Debug for SessionState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("SessionState").field(&self.valid()).finish()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,125 @@
+//! [`SessionOptions`]: the settings that every backend has.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::error::{Error, ErrorExt, Result};
+use crate::session::file::SessionFile;
+use crate::session::timing::{Timing, TimingExt};
+
+/// The settings that every backend has, in the field `session` of its `Config`.
+///
+/// | URL | field | default |
+/// | --- | --- | --- |
+/// | `ttl=5s` | [`ttl`](Self::ttl) | the backend's |
+/// | `timeout=4s` | [`timeout`](Self::timeout) | the backend's |
+/// | `drift=0.01` | [`drift`](Self::drift) | 0.01 |
+/// | `margin=50ms` | [`margin`](Self::margin) | a hundredth of the TTL |
+/// | `session_file=/run/app/session` | [`file`](Self::file) | `$ELECT_SESSION_FILE`, or none |
+///
+/// Durations need a unit: `500ms`, `5s`, `1m`.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct SessionOptions {
+    /// How long a session lasts without a renewal: 20 ms to 24 h, unless the backend allows less.
+    pub ttl: Duration,
+    /// How long one operation may take, with all its attempts, before it fails with
+    /// [`Unavailable`](crate::ErrorKind::Unavailable) or [`Timeout`](crate::ErrorKind::Timeout): 1 ms to 1 h. Waiting in an
+    /// election's queue, or behind other requests of this process, does not count.
+    pub timeout: Duration,
+    /// How much slower this process's clock may run than the others, as a fraction: see [`Timing::drift`].
+    pub drift: f64,
+    /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
+    pub margin: Option<Duration>,
+    /// Where the session is kept, so that a supervisor can end it when this process has died: see
+    /// [`session_file`](crate::session_file).
+    pub file: Option<SessionFile>,
+    pub(crate) url: SourceUrl,
+}
+
+/// The URL from which the settings were parsed, or empty. It is no setting, and may contain a password.
+#[derive(Clone, Default)]
+pub(crate) struct SourceUrl(pub(crate) String);
+
+impl SourceUrl {
+    pub(crate) const MEMORY: &str = "memory://";
+}
+
+impl PartialEq for SourceUrl {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for SourceUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("..")
+    }
+}
+
+impl SessionOptions {
+    const MIN_TIMEOUT: Duration = Duration::from_millis(1);
+    const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
+}
+
+/// How a backend creates and applies its [`SessionOptions`].
+pub trait SessionOptionsExt: Sized {
+    /// Creates the options with this TTL and timeout, and the defaults otherwise.
+    #[must_use]
+    fn new(ttl: Duration, timeout: Duration) -> Self;
+
+    /// Returns [`file`](SessionOptions::file), or else a new one at the path that the environment names. A backend that writes to it
+    /// must store it in `file` before the coordinator asks.
+    #[must_use]
+    fn session_file(&self) -> Option<SessionFile>;
+
+    /// Applies the drift and the margin to the timing that a backend has chosen for the granted TTL, usually
+    /// [`TimingExt::for_ttl`].
+    #[must_use]
+    fn adjust(&self, timing: Timing) -> Timing;
+
+    /// Checks the ranges of the TTL and the timeout. [`TimingExt::validate`] checks the rest.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the setting and its limits.
+    fn validate(&self) -> Result<()>;
+}
+
+impl SessionOptionsExt for SessionOptions {
+    fn new(ttl: Duration, timeout: Duration) -> Self {
+        Self {
+            ttl,
+            timeout,
+            drift: Timing::for_ttl(ttl).drift,
+            margin: None,
+            file: None,
+            url: SourceUrl::default(),
+        }
+    }
+
+    fn session_file(&self) -> Option<SessionFile> {
+        // No other process can reach that service.
+        let url = Some(&self.url.0).filter(|url| *url != SourceUrl::MEMORY);
+        self.file.clone().or_else(|| SessionFile::from_environment(url?))
+    }
+
+    fn adjust(&self, timing: Timing) -> Timing {
+        Timing { margin: self.margin.unwrap_or(timing.margin), ..timing.with_drift(self.drift) }
+    }
+
+    fn validate(&self) -> Result<()> {
+        check_range("ttl", self.ttl, Timing::MIN_TTL, Timing::MAX_TTL)?;
+        check_range("timeout", self.timeout, Self::MIN_TIMEOUT, Self::MAX_TIMEOUT)
+    }
+}
+
+/// Checks that the setting `name` is between `least` and `most`, inclusive.
+///
+/// # Errors
+/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the setting and its limits.
+pub fn check_range(name: &str, value: Duration, least: Duration, most: Duration) -> Result<()> {
+    if (least..=most).contains(&value) {
+        return Ok(());
+    }
+    Err(Error::invalid_config(format!("{name} is {value:?}: give {least:?} to {most:?}")))
+}

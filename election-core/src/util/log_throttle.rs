@@ -1,0 +1,92 @@
+//! Rate-limited logging, so that a lasting failure or wait does not flood the log.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use crate::candidate::ElectionName;
+use crate::clock::{Instant, rounded};
+use crate::fencing::FencingToken;
+use crate::util::mutex::Mutex;
+
+/// The minimum interval between two log lines about the same failure.
+const PERIOD: Duration = Duration::from_secs(60);
+
+/// Returns `true` if a recurring failure should be logged now: once a minute for each `reason` in this process.
+///
+/// Keep details that change between occurrences out of `reason`.
+///
+/// ```
+/// use election_core::backend::log_due;
+///
+/// assert!(log_due("no server answers"));
+/// assert!(!log_due("no server answers"));
+/// assert!(log_due("the password is wrong"));
+/// ```
+pub fn log_due(reason: &str) -> bool {
+    static LOGGED: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
+    is_due(&mut LOGGED.lock(), reason, Instant::now())
+}
+
+/// `logged` maps each reason of the last [`PERIOD`] to the time it was logged.
+fn is_due(logged: &mut BTreeMap<String, Instant>, reason: &str, now: Instant) -> bool {
+    logged.retain(|_, at| now.saturating_duration_since(*at) < PERIOD);
+    let due = !logged.contains_key(reason);
+    if due {
+        logged.insert(reason.to_owned(), now);
+    }
+    due
+}
+
+/// Awaits `wait`, and logs the candidate being waited for: at the start, then once a minute.
+///
+/// A process may wait in thousands of elections, so these lines are limited to 100 a minute per process.
+///
+/// # Cancel safety
+/// Cancel safe if `wait` is.
+pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: FencingToken, wait: F) -> F::Output {
+    const LINES: usize = 100;
+    /// The start of the current period, and the number of lines in it.
+    static LOGGED: Mutex<(Option<Instant>, usize)> = Mutex::new((None, 0));
+    let begun = tokio::time::Instant::now();
+    tokio::pin!(wait);
+    loop {
+        let line = {
+            let mut logged = LOGGED.lock();
+            let now = Instant::now();
+            if logged.0.is_none_or(|begun| now.saturating_duration_since(begun) >= PERIOD) {
+                *logged = (Some(now), 0);
+            }
+            logged.1 += 1;
+            logged.1
+        };
+        if line <= LINES {
+            let waited = rounded(begun.elapsed());
+            tracing::info!(election, ahead, %token, ?waited, "waiting for the candidate ahead");
+        }
+        if let Ok(output) = timeout(PERIOD, &mut wait).await {
+            return output;
+        }
+    }
+}
+
+/// Awaits `future`, and logs `what` every ten seconds until it completes.
+pub(crate) async fn warn_while_waiting<F: Future>(
+    election: &ElectionName,
+    what: &str,
+    future: F,
+) -> F::Output {
+    tokio::pin!(future);
+    loop {
+        tokio::select! {
+            // The future is polled last, because it may use up the task's budget.
+            biased;
+            () = sleep(Duration::from_secs(10)) => tracing::warn!(%election, "{what}"),
+            done = &mut future => return done,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

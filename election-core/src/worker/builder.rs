@@ -1,0 +1,237 @@
+//! [`WorkerBuilder`]: the settings of a worker, and the ways to start it.
+
+use std::fmt;
+use std::future::{pending, ready};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::select;
+use futures::{FutureExt, TryFutureExt};
+use tokio::time::timeout;
+
+use super::context::{Trigger, WorkerContext};
+use super::failure::{BoxError, Failure};
+use super::handle::{Worker, warn_if_dropped};
+use crate::candidate::Candidate;
+use crate::elector::Elector;
+use crate::error::Result;
+use crate::leadership::LeadershipHandle;
+use crate::leadership::ext::LeadershipExt;
+
+/// The timeout of a flag's watchdog, in addition to its pause.
+const FLAG_WATCHDOG: Duration = Duration::from_secs(30);
+
+/// The settings of a [`Worker`]. Get a builder from [`Coordinator::worker`](crate::Coordinator::worker).
+///
+/// ```no_run
+/// # use election_core::{Candidate, Coordinator, LeadershipHandle, Result, shutdown_signal};
+/// # async fn work(_: LeadershipHandle) -> Result<()> { Ok(()) }
+/// # async fn run(coordinator: Coordinator) -> Result<()> {
+/// let me = Candidate::new("worker-1")?.with_value("10.0.0.7:8080")?;
+/// coordinator.worker("billing").candidate(me).stop_on(shutdown_signal()).run(work).await?;
+/// coordinator.close().await
+/// # }
+/// ```
+///
+/// | to run the work | use |
+/// | --- | --- |
+/// | in a background task | [`spawn`](Self::spawn) |
+/// | in the caller's task, so that it can borrow | [`run`](Self::run) |
+/// | in your own tasks, which ask whether they lead | [`spawn_flag`](Self::spawn_flag) |
+#[derive(Clone)]
+#[must_use]
+pub struct WorkerBuilder {
+    elector: Result<Arc<dyn Elector>>,
+    candidate: Candidate,
+    trigger: Trigger,
+    flag_pause: Duration,
+}
+
+impl WorkerBuilder {
+    /// Creates a builder for the election of `elector`.
+    pub fn new(elector: Arc<dyn Elector>) -> Self {
+        Self::try_new(Ok(elector))
+    }
+
+    pub(crate) fn try_new(elector: Result<Arc<dyn Elector>>) -> Self {
+        let (trigger, flag_pause) = (pending().boxed().shared(), Duration::from_secs(1));
+        Self { elector, candidate: Candidate::default(), trigger, flag_pause }
+    }
+
+    /// Sets the candidate, with its id, value, priority and health. The default is [`Candidate::default`].
+    pub fn candidate(self, candidate: Candidate) -> Self {
+        Self { candidate, ..self }
+    }
+
+    /// Makes the worker stop when `future` completes, for example [`shutdown_signal`](crate::shutdown_signal) or a
+    /// cancellation token. After several calls, the worker stops at the first future to complete.
+    ///
+    /// The future only stops the worker. To stop the application when the worker fails, await [`Worker::stopping`].
+    pub fn stop_on(self, future: impl Future + Send + 'static) -> Self {
+        let either = select(self.trigger, future.map(drop).boxed());
+        Self { trigger: either.map(drop).boxed().shared(), ..self }
+    }
+
+    /// Sets how long a [flag](Self::spawn_flag) waits between turning `false` and resigning. The default is one second. No
+    /// process leads during the pause, so use zero if every action holds a guard.
+    pub fn flag_pause(self, flag_pause: Duration) -> Self {
+        Self { flag_pause, ..self }
+    }
+
+    /// Starts a [`Worker`] in a task of the current runtime, which runs `work` each time this process is elected.
+    ///
+    /// The worker campaigns, runs `work`, resigns, and campaigns again: immediately after a lost leadership, and within 100 ms
+    /// after the work has returned. If the work keeps failing, the delay grows to 30 s. Errors and losses are logged. The
+    /// requirements on the work are those of [`lead`](crate::ElectorExt::lead).
+    ///
+    /// # Stopping the work
+    /// At a shutdown, or when the leader is [asked to step down](LeadershipHandle::step_down_requested), the work is told to
+    /// stop: [`check`](LeadershipHandle::check) fails and [`cancelled`](LeadershipHandle::cancelled) returns, with
+    /// [`Loss::Stopped`](crate::Loss::Stopped). The worker resigns once the work has returned and every
+    /// [`LeadershipGuard`](crate::LeadershipGuard) is dropped. After stepping down it campaigns again, at the back of the queue.
+    /// If the leadership is lost instead, the work is dropped.
+    ///
+    /// # A panic of the work
+    /// A panic counts as a failure. So `work` is called again, and state that it shares with earlier calls may be half
+    /// updated. With `panic = "abort"` the process ends instead, and the next leader starts when the session expires.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the election's name is [invalid](crate::ElectionName), or outside a
+    /// tokio runtime; [`Closed`](crate::ErrorKind::Closed) if the coordinator has begun to close. [`Worker::shutdown`] returns
+    /// later errors.
+    pub fn spawn<W, F, E>(self, work: W) -> Result<Worker>
+    where
+        W: FnMut(LeadershipHandle) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError> + 'static,
+    {
+        WorkerContext::spawn(self, |context| Ok(lead(context, work)))
+    }
+
+    /// Runs the worker in the caller's task, until it is [told to stop](Self::stop_on) or the coordinator closes. Otherwise this
+    /// is like [`spawn`](Self::spawn). [Close](crate::Coordinator::close) the coordinator before the process exits, or the next
+    /// leader may wait for a TTL.
+    ///
+    /// # Errors
+    /// Those of [`spawn`](Self::spawn) and [`Worker::shutdown`]. At the [stop timeout](Worker#work-that-does-not-stop) the work
+    /// is dropped, and the process keeps the leadership until it exits.
+    ///
+    /// # Cancel safety
+    /// Dropping the future is like [dropping a worker](Worker#dropping-it).
+    pub fn run<W, F, E>(self, work: W) -> impl Future<Output = Result<()>> + Send
+    where
+        W: FnMut(LeadershipHandle) -> F + Send,
+        F: Future<Output = Result<(), E>> + Send,
+        E: Into<BoxError>,
+    {
+        WorkerContext::run(self, |context| lead(context, work))
+    }
+
+    /// Starts a [`Worker`] without work, which only holds the leadership. Your own tasks ask its status whether they lead.
+    ///
+    /// ```
+    /// # tokio::runtime::Runtime::new().unwrap().block_on(async {
+    /// # let coordinator = election_core::memory::Service::default().connect();
+    /// # async fn send_report() {}
+    /// let worker = coordinator.worker("billing").spawn_flag()?;
+    /// worker.first_verdict().await;
+    /// let status = worker.status();
+    /// if status.is_leader() {
+    ///     println!("a short action");
+    /// }
+    /// if let Some(_guard) = status.leadership() {
+    ///     send_report().await; // a longer one: the next leader waits for it
+    /// }
+    /// worker.shutdown().await
+    /// # }).unwrap();
+    /// ```
+    ///
+    /// At a shutdown or a transfer, [`is_leader`](crate::LeaderStatus::is_leader) turns `false` first. The worker resigns
+    /// after a [pause](Self::flag_pause), in which an action that has just begun can finish. Only a
+    /// [guard](crate::LeaderStatus::leadership) protects a longer action. A leadership that is lost has no pause.
+    ///
+    /// The worker sets a [watchdog](LeadershipHandle::restart_watchdog) of 30 s plus the pause, which gives up the leadership
+    /// if the runtime hangs. It does not limit the wait for guards. To set such a limit, call `restart_watchdog` on a guard.
+    /// All guards share that watchdog, so use the same timeout everywhere.
+    ///
+    /// # Errors
+    /// As [`spawn`](Self::spawn).
+    pub fn spawn_flag(self) -> Result<Worker> {
+        let (status, pause) = (self.elector.clone()?.status(), self.flag_pause);
+        self.spawn(move |leadership| {
+            // A guard on the library's runtime keeps the pause also if the worker or its runtime is dropped.
+            if let Some(guard) = status.leadership() {
+                status.election.registry.runtime.spawn(async move {
+                    guard.cancelled().await;
+                    let _ = timeout(pause, guard.ended()).await;
+                });
+            }
+            leadership.restart_internal_watchdog(FLAG_WATCHDOG.saturating_add(pause));
+            async move {
+                let _ = leadership.idle(pending::<()>()).await;
+                Ok::<(), BoxError>(())
+            }
+        })
+    }
+}
+
+/// The main function of a plain worker.
+async fn lead<W, F, E>(context: WorkerContext, mut work: W) -> Result<()>
+where
+    W: FnMut(LeadershipHandle) -> F + Send,
+    F: Future<Output = Result<(), E>> + Send,
+    E: Into<BoxError>,
+{
+    let work = move |leadership| work(leadership).map_err(Failure::new);
+    context.lead(pending(), work, |_| ready(()), || ready(())).await
+}
+
+impl WorkerContext {
+    /// Starts a [`Worker`] with the settings of `builder`, whose task is the future that `main` returns.
+    ///
+    /// # Errors
+    /// Those of [`WorkerBuilder::spawn`] and `main`.
+    pub fn spawn<F>(builder: WorkerBuilder, main: impl FnOnce(Self) -> Result<F>) -> Result<Worker>
+    where
+        F: Future<Output = Result<()>> + Send + 'static,
+    {
+        let context = Self::new(builder.elector?, builder.candidate, builder.trigger.clone())?;
+        Worker::spawn(context, builder.trigger, main)
+    }
+
+    /// Like [`spawn`](Self::spawn), in the caller's task.
+    ///
+    /// # Errors
+    /// As [`WorkerBuilder::run`].
+    ///
+    /// # Cancel safety
+    /// As [`WorkerBuilder::run`].
+    pub fn run<T: Send, F>(
+        builder: WorkerBuilder,
+        main: impl FnOnce(Self) -> F + Send,
+    ) -> impl Future<Output = Result<T>> + Send
+    where
+        F: Future<Output = Result<T>> + Send,
+    {
+        let election = builder.elector.as_ref().ok().map(|elector| elector.election().clone());
+        warn_if_dropped(election, async move {
+            let context = Self::new(builder.elector?, builder.candidate, builder.trigger)?;
+            let progress = context.registration.progress.clone();
+            let outcome = tokio::select! {
+                biased;
+                outcome = main(context) => outcome,
+                error = progress.timed_out() => Err(error),
+            };
+            progress.timeout_error().map_or(outcome, Err)
+        })
+    }
+}
+
+impl fmt::Debug for WorkerBuilder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WorkerBuilder")
+            .field("elector", &self.elector)
+            .field("candidate", &self.candidate)
+            .finish()
+    }
+}

@@ -1,0 +1,244 @@
+//! [`WorkerContext`]: the inside of a running worker, and its loop.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, Shared};
+use futures::{FutureExt, StreamExt};
+use tokio::task::unconstrained;
+
+use super::failure::{Failure, lost_at_shutdown};
+use super::lead::{Exit, campaign_until_elected, work_and_resign};
+use super::signals::hurried;
+use crate::candidate::{Candidate, CandidateExt};
+use crate::elector::{Elector, LeaderEvent};
+use crate::error::{Error, Result};
+use crate::leadership::ext::LeadershipExt;
+use crate::leadership::registry::{Phase, Registration};
+use crate::leadership::status::LeaderStatus;
+use crate::leadership::{Leadership, LeadershipHandle};
+use crate::session::shutdowns::ShutdownNotice;
+use crate::stop_reason::StopReason;
+use crate::util::backoff::Backoff;
+
+/// The maximum backoff after repeated failures of the work.
+pub const MAX_BACKOFF: Duration = Duration::from_secs(30);
+
+/// The pauses before work that has ended by itself starts again.
+pub const WORK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
+
+/// A future that tells a worker to stop.
+pub(super) type Trigger = Shared<BoxFuture<'static, ()>>;
+
+/// What a recipe's main function gets when its worker [starts](Self::spawn). The coordinator cannot close until all clones are
+/// dropped.
+#[derive(Clone)]
+pub struct WorkerContext {
+    pub(super) elector: Arc<dyn Elector>,
+    pub(super) candidate: Candidate,
+    pub(super) status: LeaderStatus,
+    pub(super) registration: Arc<Registration>,
+    pub(super) notice: Arc<ShutdownNotice>,
+    stop: Trigger,
+}
+
+impl WorkerContext {
+    /// Registers a new worker, which stops when `trigger` completes.
+    pub(super) fn new(elector: Arc<dyn Elector>, candidate: Candidate, trigger: Trigger) -> Result<Self> {
+        let status = elector.status();
+        let registration = status.election.registry.register(elector.election().clone())?;
+        let notice = Arc::new(status.election.registry.shutdown_notice());
+        let (progress, shared_notice) = (registration.progress.clone(), notice.clone());
+        let status = status.for_worker(progress.clone(), candidate.health().cloned());
+        let stop = async move {
+            tokio::select! {
+                () = progress.reached(Phase::Stopping) => {}
+                () = trigger => progress.stop(),
+            }
+            shared_notice.give();
+        };
+        Ok(Self { elector, candidate, status, registration, notice, stop: stop.boxed().shared() })
+    }
+
+    /// Returns the worker's candidate.
+    #[must_use]
+    pub fn candidate(&self) -> &Candidate {
+        &self.candidate
+    }
+
+    /// Replaces the candidate for later campaigns.
+    pub fn set_candidate(&mut self, candidate: Candidate) {
+        self.candidate = candidate;
+    }
+
+    /// Completes when the worker is told to stop.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    pub fn stop_requested(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.stop.clone()
+    }
+
+    /// Completes at Ctrl-C or a second signal, if the library [handles the signals](crate::shutdown_signal). A person then
+    /// wants the process to stop without waiting for work to finish.
+    ///
+    /// # Cancel safety
+    /// Cancel safe.
+    pub async fn hurried() {
+        hurried().await;
+    }
+
+    /// Makes the status of `elector` [recognise](LeaderStatus::is_self) records with the value of `candidate` as this
+    /// process's own.
+    pub fn recognise(elector: &dyn Elector, candidate: &Candidate) {
+        elector.status().set_candidate(candidate);
+    }
+
+    /// Runs `work` once under a leadership that the recipe has won from `elector`, and then resigns. The worker's status
+    /// shows the leadership meanwhile.
+    ///
+    /// If the work has failed or the leadership was lost, this returns the error with which a worker ends if that happens
+    /// during its shutdown. A failure is also logged.
+    ///
+    /// # Cancel safety
+    /// As [`lead`](crate::ElectorExt::lead).
+    pub async fn work_and_resign<F>(
+        &self,
+        elector: &dyn Elector,
+        leadership: Leadership,
+        work: impl FnOnce(LeadershipHandle) -> F + Send,
+    ) -> Option<Error>
+    where
+        F: Future<Output = Option<Failure>> + Send,
+    {
+        let failure = match work_and_resign(
+            elector,
+            Some((&self.status, &self.registration)),
+            leadership,
+            work,
+        )
+        .await
+        {
+            Exit::Returned(failure) => failure?,
+            Exit::Lost(loss) => return loss.is_retryable().then(|| lost_at_shutdown(loss)),
+            Exit::Panicked(panic) => Failure::of_panic(&*panic),
+        };
+        failure.log(elector.election());
+        Some(failure.at_shutdown(elector.election()))
+    }
+
+    /// Runs `work` each time this process is elected, until the worker is told to stop or `done` completes.
+    ///
+    /// At a shutdown or a request to step down, the work is told to stop once `drain` has completed. Each campaign first waits
+    /// for `pause`.
+    ///
+    /// # Errors
+    /// Those of [`Worker::shutdown`](crate::Worker::shutdown).
+    ///
+    /// # Cancel safety
+    /// As [`lead`](crate::ElectorExt::lead).
+    pub async fn lead<F, D, P>(
+        &self,
+        done: impl Future<Output = ()> + Send,
+        mut work: impl FnMut(LeadershipHandle) -> F + Send,
+        drain: impl Fn(StopReason) -> D + Sync,
+        pause: impl Fn() -> P + Sync,
+    ) -> Result<()>
+    where
+        F: Future<Output = Result<(), Failure>> + Send,
+        D: Future<Output = ()> + Send,
+        P: Future<Output = ()> + Send,
+    {
+        let Self { elector, candidate, .. } = self;
+        let (elector, election) = (&**elector, elector.election());
+        let mut backoff = WORK_BACKOFF;
+        let shutdown = async {
+            tokio::select! {
+                biased;
+                () = self.stop_requested() => {}
+                () = done => self.notice.give(),
+            }
+        };
+        let shutdown = shutdown.shared();
+        loop {
+            let leadership = tokio::select! {
+                biased;
+                () = shutdown.clone() => return Ok(()),
+                elected = pause().then(|()| campaign_until_elected(elector, candidate.clone())) => elected?,
+            };
+            let began = tokio::time::Instant::now();
+            let handle = leadership.handle();
+            let stop = async {
+                let why = tokio::select! {
+                    biased;
+                    () = shutdown.clone() => StopReason::Shutdown,
+                    why = handle.step_down_requested() => StopReason::StepDown(why),
+                };
+                // A shutdown that begins while the leader steps down must be noticed too.
+                tokio::join!(drain(why).map(|()| handle.stop(why)), shutdown.clone());
+                pending().await
+            };
+            let work = &mut work;
+            let work = |handle| async move {
+                tokio::select! {
+                    biased;
+                    returned = work(handle) => returned,
+                    // Work that is always ready uses up the task's budget, and `stop` would never be seen to complete.
+                    never = unconstrained(stop) => never,
+                }
+            };
+            let exit =
+                work_and_resign(elector, Some((&self.status, &self.registration)), leadership, work).await;
+            let was_shutting_down = shutdown.peek().is_some();
+            // Work that watches the same signal, or the same request, returns before it is told to stop.
+            let asked = match unconstrained(shutdown.clone()).now_or_never() {
+                Some(()) => Some(StopReason::Shutdown),
+                None => handle.step_down().map(StopReason::StepDown),
+            };
+            let failure = match exit {
+                Exit::Returned(Ok(())) => None,
+                Exit::Returned(Err(error)) if asked.is_some() && error.is_stop() => None,
+                Exit::Returned(Err(error)) => Some(error),
+                Exit::Panicked(panic) => Some(Failure::of_panic(&*panic)),
+                Exit::Lost(loss) if loss.is_retryable() && was_shutting_down => {
+                    return Err(lost_at_shutdown(loss));
+                }
+                Exit::Lost(loss) if loss.is_retryable() || asked == Some(StopReason::Shutdown) => continue,
+                Exit::Lost(loss) => return Err(loss),
+            };
+            match (failure, asked) {
+                (None, Some(_)) => continue,
+                (None, None) => backoff.reset(),
+                (Some(error), _) => {
+                    error.log(election);
+                    if asked == Some(StopReason::Shutdown) && !error.is_declined() {
+                        return Err(error.at_shutdown(election));
+                    }
+                }
+            }
+            if began.elapsed() > MAX_BACKOFF {
+                backoff.reset();
+            }
+            tokio::select! {
+                () = shutdown.clone() => return Ok(()),
+                () = tokio::time::sleep(backoff.next_delay()) => {}
+                never = self.follow_connection() => match never {},
+            }
+        }
+    }
+
+    /// Tells the status whether the service is reachable, while the worker has no record that would show it.
+    async fn follow_connection(&self) -> Infallible {
+        loop {
+            // Most backoffs are over by then.
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            let mut events = self.elector.observe();
+            while let Some(event) = events.next().await {
+                let is_connected = matches!(event, Ok(LeaderEvent::Elected(_) | LeaderEvent::Vacant));
+                self.status.election.candidacies.set_connected(is_connected);
+            }
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! [`ElectorExt`]: campaigns, runs the leader's work once and resigns, in the safe order.
+
+use std::panic::resume_unwind;
+use std::sync::Arc;
+
+use super::lead::{Exit, campaign_until_elected, work_and_resign};
+use crate::candidate::Candidate;
+use crate::elector::Elector;
+#[cfg(doc)]
+use crate::error::ErrorKind;
+use crate::error::Result;
+use crate::leadership::LeadershipHandle;
+
+/// A convenience method for every [`Elector`].
+pub trait ElectorExt: Elector {
+    /// Campaigns until elected, runs `work` with a [`LeadershipHandle`], and resigns when the work returns.
+    ///
+    /// Retryable campaign errors (the service is not up yet, the session was lost while waiting) are logged and retried
+    /// indefinitely, with backoff. If the leadership is lost or the coordinator is closed, the work is dropped
+    /// immediately, because another process may already lead.
+    ///
+    /// Two processes never run the work at the same time, provided that:
+    ///
+    /// - The work does not outlive its future. Tasks, threads and request handlers that act as the leader must finish
+    ///   before the work returns, or hold a guard from [`Elector::status`]; keep tasks in a [`JoinSet`]. `lead` then
+    ///   resigns, and the next leader starts within milliseconds, even if a
+    ///   [`check`](LeadershipHandle::check) has just succeeded here.
+    /// - No administrator deletes the leader's record or session. The next leader could start before this process
+    ///   notices.
+    /// - The work is not in the middle of a step when the leadership ends. A process that was paused, or that blocks
+    ///   its thread, continues to its next `await` while its successor leads. Only a [fence](crate::fencing) can reject
+    ///   what it writes in that time.
+    ///
+    /// [`LeadershipGuard`]: crate::LeadershipGuard
+    /// [`JoinSet`]: https://docs.rs/tokio/1/tokio/task/struct.JoinSet.html
+    ///
+    /// ```
+    /// # use election_core::{memory, Candidate, ElectorExt};
+    /// # tokio::runtime::Runtime::new().unwrap().block_on(async {
+    /// let elector = memory::Service::default().connect().elector("billing")?;
+    /// let charged = elector
+    ///     .lead(Candidate::new("worker-1")?, |leadership| async move {
+    ///         let mut charged = 0;
+    ///         while charged < 3 && leadership.check().is_ok() {
+    ///             charged += 1; // charge an invoice, write it back through a fence
+    ///         }
+    ///         charged
+    ///     })
+    ///     .await?;
+    /// assert_eq!(charged, 3);
+    /// # Ok::<(), election_core::Error>(()) }).unwrap();
+    /// ```
+    ///
+    /// # Errors
+    /// [`ErrorKind::SessionLost`] if the leadership was lost before the work returned, [`ErrorKind::Closed`] if the coordinator
+    /// was closed, and the non-retryable errors of [`campaign`](Elector::campaign). An unconfirmed resignation is only
+    /// logged, because the work has completed.
+    ///
+    /// # Panics
+    /// If the work panics. The panic continues after the resignation, which waits for every [`LeadershipGuard`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the work, and checks fail from then on. The leadership is resigned in the background,
+    /// once every [`LeadershipGuard`] is dropped.
+    fn lead<W, F, T>(
+        self: &Arc<Self>,
+        candidate: Candidate,
+        work: W,
+    ) -> impl Future<Output = Result<T>> + Send + use<Self, W, F, T>
+    where
+        W: FnOnce(LeadershipHandle) -> F + Send,
+        F: Future<Output = T> + Send,
+        T: Send,
+    {
+        let elector = self.clone();
+        async move {
+            let leadership = campaign_until_elected(&*elector, candidate).await?;
+            match work_and_resign(&*elector, None, leadership, work).await {
+                Exit::Returned(returned) => Ok(returned),
+                Exit::Lost(loss) => Err(loss),
+                Exit::Panicked(panic) => resume_unwind(panic),
+            }
+        }
+    }
+}
+
+impl<E: Elector + ?Sized> ElectorExt for E {}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,459 @@
+use std::future::pending;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use tokio::task::coop::consume_budget;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::*;
+use crate::clock::TokioClock;
+use crate::coordinator::Coordinator;
+use crate::memory::Service;
+use crate::session::deadline::Loss;
+use crate::stop_reason::StopReason;
+use crate::worker::builder::WorkerBuilder;
+use crate::worker::failure::Failure;
+use crate::{BoxError, Error, ErrorKind, Leader, LeadershipGuard, memory};
+
+const SECOND: Duration = Duration::from_secs(1);
+
+#[tokio::test(start_paused = true)]
+async fn work_is_dropped_at_once_when_the_coordinator_is_closed() {
+    is_dropped_within(SECOND, pending()).await;
+}
+
+/// Work that is always ready, such as draining a queue that never empties.
+async fn always_ready() {
+    loop {
+        consume_budget().await;
+    }
+}
+
+#[tokio::test]
+async fn always_ready_work_is_dropped_too() {
+    // In real time, on a machine that may be busy.
+    is_dropped_within(10 * SECOND, always_ready()).await;
+}
+
+#[tokio::test]
+async fn always_ready_work_does_not_starve_lost() {
+    let coordinator = Service::default().connect();
+    let leadership = coordinator.elector("e").unwrap().campaign(Candidate::new("a").unwrap()).await.unwrap();
+    let handle = leadership.handle();
+    tokio::spawn(async move { coordinator.close().await });
+    tokio::select! {
+        biased;
+        () = always_ready() => {}
+        loss = handle.cancelled() => assert_eq!(loss, Loss::Closed),
+    }
+}
+
+/// The work is always ready, as any work may be after a pause of its process.
+#[tokio::test]
+async fn work_is_not_polled_after_the_leadership_ends() {
+    let coordinator = Service::default().connect();
+    let elector = coordinator.elector("e").unwrap();
+    let (sender, receiver) = oneshot::channel();
+    let work = |leadership: LeadershipHandle| async move {
+        let _ = sender.send(());
+        loop {
+            assert_eq!(leadership.check(), Ok(leadership.token()));
+            tokio::task::yield_now().await;
+        }
+    };
+    let leading = tokio::spawn(async move { elector.lead(Candidate::new("a").unwrap(), work).await });
+    receiver.await.unwrap();
+    coordinator.close().await.unwrap();
+    let ended: Result<()> = leading.await.unwrap();
+    assert_eq!(ended.unwrap_err().kind(), ErrorKind::Closed);
+}
+
+async fn is_dropped_within(bound: Duration, work: impl Future<Output = ()> + Send + 'static) {
+    // So long that neither a renewal nor the deadline can be what ends the work.
+    let ttl = 60 * bound;
+    let service = Service::builder().ttl(ttl).clock(TokioClock::default()).build().unwrap();
+    let coordinator = service.connect();
+    let elector = coordinator.elector("e").unwrap();
+    let (sender, receiver) = oneshot::channel();
+    let leading = tokio::spawn(async move {
+        let work = |leadership: LeadershipHandle| {
+            let _ = sender.send(leadership);
+            work
+        };
+        elector.lead(Candidate::new("a").unwrap(), work).await
+    });
+    let leadership = receiver.await.unwrap();
+    let closed = Instant::now();
+    // It returns only after the margin.
+    tokio::spawn(async move { coordinator.close().await });
+    let error = leading.await.unwrap().unwrap_err();
+    assert_eq!((error.kind(), leadership.check()), (ErrorKind::Closed, Err(Loss::Closed)));
+    assert!(closed.elapsed() < bound, "it kept running for {:?}", closed.elapsed());
+}
+
+/// Two processes of one service that runs on tokio's clock.
+fn two_processes() -> (Coordinator, Coordinator) {
+    let service = Service::builder().clock(TokioClock::default()).build().unwrap();
+    (service.connect(), service.connect())
+}
+
+fn candidate(id: &str) -> Candidate {
+    Candidate::new(id).unwrap()
+}
+
+/// Works in one-second units, and logs its start and end.
+async fn units(leadership: LeadershipHandle, log: Arc<Mutex<Vec<&'static str>>>) -> Result<()> {
+    log.lock().unwrap().push("begins");
+    while leadership.check().is_ok() {
+        sleep(Duration::from_secs(1)).await;
+    }
+    log.lock().unwrap().push("has finished its unit");
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn at_a_shutdown_the_leader_finishes_its_unit_and_hands_over() {
+    let (first, second) = two_processes();
+    let (leads, waits) = (first.elector("e").unwrap(), second.elector("e").unwrap());
+    let log = Arc::new(Mutex::new(Vec::new()));
+    let (work, next) = (log.clone(), log.clone());
+    let worker = WorkerBuilder::new(leads)
+        .candidate(candidate("a"))
+        .stop_on(sleep(Duration::from_millis(2500)))
+        .run(|leadership| units(leadership, work.clone()));
+    let successor = async {
+        sleep(Duration::from_millis(100)).await;
+        let leadership = waits.campaign(candidate("b")).await.unwrap();
+        next.lock().unwrap().push("the next one leads");
+        leadership
+    };
+    let began = Instant::now();
+    let (ended, _leadership) = tokio::join!(worker, successor);
+    ended.unwrap();
+    assert_eq!(*log.lock().unwrap(), ["begins", "has finished its unit", "the next one leads"]);
+    assert!(began.elapsed() < Duration::from_millis(3100), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_that_waits_leaves_the_queue_at_a_shutdown() {
+    let (first, second) = two_processes();
+    let leadership = first.elector("e").unwrap().campaign(candidate("a")).await.unwrap();
+    let waits = second.elector("e").unwrap();
+    let work = |_| async { panic!("it never leads") as Result<()> };
+    WorkerBuilder::new(waits.clone())
+        .candidate(candidate("b"))
+        .stop_on(sleep(Duration::from_secs(1)))
+        .run(work)
+        .await
+        .unwrap();
+    leadership.resign().await.unwrap();
+    assert_eq!(waits.leader().await.unwrap(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_leads_again_after_a_loss_and_after_a_failure() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let mut turns = 0;
+    let (done, shutdown) = oneshot::channel();
+    let mut done = Some(done);
+    let work = |leadership: LeadershipHandle| {
+        turns += 1;
+        let (turn, process, done) = (turns, process.clone(), (turns == 3).then(|| done.take()).flatten());
+        async move {
+            match turn {
+                1 => Err("the disk is full"),
+                2 => {
+                    assert!(memory::expire(&process));
+                    pending().await
+                }
+                _ => {
+                    done.unwrap().send(()).unwrap();
+                    assert_eq!(leadership.cancelled().await, Loss::Stopped(StopReason::Shutdown));
+                    Ok(())
+                }
+            }
+        }
+    };
+    WorkerBuilder::new(elector).candidate(candidate("a")).stop_on(shutdown).run(work).await.unwrap();
+    assert_eq!(turns, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_that_acts_as_the_leader_ends_before_the_next_one_leads() {
+    let (first, second) = two_processes();
+    let (leads, waits) = (first.elector("e").unwrap(), second.elector("e").unwrap());
+    let work = |leadership: LeadershipHandle| async move {
+        leadership.cancelled().await;
+        Ok::<_, Error>(())
+    };
+    let worker = WorkerBuilder::new(leads.clone())
+        .candidate(candidate("a"))
+        .stop_on(sleep(Duration::from_secs(1)))
+        .run(work);
+    let status = leads.status();
+    assert!(!status.is_leader());
+    let request = async {
+        sleep(Duration::from_millis(500)).await;
+        let leadership = status.leadership().expect("it leads");
+        sleep(Duration::from_secs(2)).await;
+        assert!(leadership.check().is_err() && status.leadership().is_none(), "it shuts down");
+        assert_eq!(
+            waits.leader().await.unwrap().unwrap().id,
+            "a",
+            "it has resigned in the middle of a request"
+        );
+    };
+    let (ended, ()) = tokio::join!(worker, request);
+    ended.unwrap();
+    let _ = waits.campaign(candidate("b")).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn try_campaign_wins_only_a_vacant_election_and_leaves_no_record() {
+    let (first, second) = two_processes();
+    let (one, other) = (first.elector("e").unwrap(), second.elector("e").unwrap());
+    let leadership = one.try_campaign(candidate("a")).await.unwrap().expect("nobody leads");
+    assert!(other.try_campaign(candidate("b")).await.unwrap().is_none());
+    leadership.resign().await.unwrap();
+    assert_eq!(one.leader().await.unwrap(), None);
+    let (one, other) = tokio::join!(one.try_campaign(candidate("a")), other.try_campaign(candidate("b")));
+    assert!(one.unwrap().is_some() != other.unwrap().is_some(), "exactly one wins");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_finishes_at_a_shutdown_and_is_dropped_at_a_loss() {
+    for lost in [false, true] {
+        let (process, _) = two_processes();
+        let elector = process.elector("e").unwrap();
+        let work = |leadership: LeadershipHandle| async move {
+            leadership.cancelled().await;
+            Ok::<_, Error>(())
+        };
+        let (shut_down, shutdown) = oneshot::channel();
+        let worker =
+            WorkerBuilder::new(elector.clone()).candidate(candidate("a")).stop_on(shutdown).run(work);
+        let status = elector.status();
+        let request = async {
+            sleep(Duration::from_millis(1)).await;
+            let leadership = status.leadership().expect("it leads");
+            let (done, ()) = tokio::join!(leadership.run_until_lost(sleep(Duration::from_secs(1))), async {
+                if lost {
+                    assert!(memory::expire(&process));
+                }
+                shut_down.send(()).unwrap();
+            });
+            assert_eq!(
+                done.map_err(|error| error.kind()),
+                if lost { Err(ErrorKind::SessionLost) } else { Ok(()) }
+            );
+        };
+        let (ended, ()) = tokio::join!(worker, request);
+        ended.unwrap();
+    }
+}
+
+#[cfg(feature = "tokio-util")]
+#[tokio::test(start_paused = true)]
+async fn a_cancellation_token_ends_with_the_leadership_or_at_a_shutdown() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let leadership = elector.campaign(candidate("a")).await.unwrap();
+    let (token, another) = (leadership.cancellation_token(), leadership.cancellation_token());
+    another.cancel();
+    sleep(Duration::from_millis(1)).await;
+    assert!(!token.is_cancelled() && leadership.check().is_ok());
+    assert!(memory::expire(&process));
+    token.cancelled().await;
+    assert!(leadership.cancellation_token().is_cancelled(), "also when it is created after the loss");
+
+    let work = |leadership: LeadershipHandle| async move {
+        leadership.cancellation_token().cancelled().await;
+        Ok::<_, Error>(())
+    };
+    WorkerBuilder::new(elector)
+        .candidate(candidate("a"))
+        .stop_on(sleep(Duration::from_secs(1)))
+        .run(work)
+        .await
+        .unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_value_can_be_changed_during_a_shutdown() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let changed = Mutex::new(None);
+    let work = async |leadership: LeadershipHandle| {
+        leadership.cancelled().await;
+        leadership.set_value("draining").await?;
+        let leader = elector.leader().await?;
+        *changed.lock().unwrap() = leader.map(|leader| leader.value);
+        Ok::<_, Error>(())
+    };
+    WorkerBuilder::new(elector.clone())
+        .candidate(candidate("a"))
+        .stop_on(sleep(SECOND))
+        .run(work)
+        .await
+        .unwrap();
+    assert_eq!(changed.into_inner().unwrap().unwrap(), "draining");
+}
+
+/// Panics unless the guard's checks fail, and `successor` is elected only once the guard is dropped.
+async fn hands_over_after(guard: LeadershipGuard, successor: &dyn Elector) {
+    assert_eq!(guard.check(), Err(Loss::Stopped(StopReason::Ended)));
+    let mut campaign = successor.campaign(candidate("b"));
+    assert!(timeout(SECOND * 60, &mut campaign).await.is_err(), "it has resigned in the middle of a request");
+    drop(guard);
+    drop(timeout(SECOND / 100, campaign).await.unwrap().unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_worker_resigns_after_its_guards() {
+    let (first, second) = two_processes();
+    let elector = first.elector("e").unwrap();
+    let mut worker = Box::pin(
+        WorkerBuilder::new(elector.clone()).candidate(candidate("a")).run(|_| pending::<Result<()>>()),
+    );
+    let status = elector.status();
+    timeout(SECOND, &mut worker).await.unwrap_err();
+    let guard = status.leadership().expect("it leads");
+    drop(worker);
+    assert!(!status.is_leader());
+    hands_over_after(guard, &*second.elector("e").unwrap()).await;
+}
+
+async fn panics_after_a_second(_: LeadershipHandle) -> Result<()> {
+    sleep(SECOND).await;
+    panic!("a bug in the work")
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_whose_work_panics_resigns_after_its_guards() {
+    let (first, second) = two_processes();
+    let elector = first.elector("e").unwrap();
+    let worker = WorkerBuilder::new(elector.clone()).candidate(candidate("a")).run(panics_after_a_second);
+    let status = elector.status();
+    let request = async {
+        sleep(SECOND / 2).await;
+        let guard = status.leadership().expect("it leads");
+        sleep(SECOND).await;
+        hands_over_after(guard, &*second.elector("e").unwrap()).await;
+    };
+    // No shutdown: after random pauses it could fall into a later turn, whose panic would then be the worker's error.
+    tokio::select! {
+        ended = worker => panic!("the worker has ended: {ended:?}"),
+        () = request => {}
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_worker_campaigns_again_after_a_panic_and_backs_off() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let mut turns = 0;
+    let work = |_| {
+        turns += 1;
+        assert!(turns % 2 == 0, "a bug in the closure");
+        async { panic!("a bug in the future") as Result<()> }
+    };
+    WorkerBuilder::new(elector).candidate(candidate("a")).stop_on(sleep(SECOND * 3)).run(work).await.unwrap();
+    assert!((5..=6).contains(&turns), "{turns}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lead_resigns_after_its_guards_and_then_passes_a_panic_on() {
+    let (first, second) = two_processes();
+    let elector = first.elector("e").unwrap();
+    let status = elector.status();
+    let leading = tokio::spawn(async move { elector.lead(candidate("a"), panics_after_a_second).await });
+    sleep(SECOND / 2).await;
+    let guard = status.leadership().expect("it leads");
+    sleep(SECOND).await;
+    assert!(!leading.is_finished());
+    hands_over_after(guard, &*second.elector("e").unwrap()).await;
+    assert_eq!(
+        Failure::of_panic(&*leading.await.unwrap_err().into_panic()).to_string(),
+        "it panicked: a bug in the work"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_status_follows_every_worker_of_its_election_and_coordinator() {
+    let (process, other) = two_processes();
+    let status = process.elector("e").unwrap().status();
+    let unrelated = [process.elector("f").unwrap().status(), other.elector("e").unwrap().status()];
+    for round in 0..20 {
+        // Makes the coordinator forget unused elections.
+        drop(process.elector(&format!("unused-{round}")));
+        let elector = process.elector("e").unwrap();
+        let worker = tokio::spawn(async move {
+            let work = async |leadership: LeadershipHandle| leadership.sleep(SECOND * 2).await;
+            WorkerBuilder::new(elector).candidate(candidate("a")).stop_on(sleep(SECOND)).run(work).await
+        });
+        sleep(SECOND / 2).await;
+        assert!(status.is_leader() && !unrelated.iter().any(|status| status.is_leader()));
+        worker.await.unwrap().unwrap();
+        assert!(!status.is_leader());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_status_recognises_its_own_record_and_its_own_value() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let status = elector.status();
+    let stranger = |value| Leader::new("a", value, crate::FencingToken::new(u64::MAX));
+    assert!(!status.is_self(&stranger("")));
+    let work = async |leadership: LeadershipHandle| {
+        leadership.set_value("moved").await.unwrap();
+        elector.leader().await.unwrap().unwrap()
+    };
+    let own = elector.lead(candidate("a").with_value("here").unwrap(), work).await.unwrap();
+    assert!(status.is_self(&own) && status.is_self(&stranger("here")));
+    assert!(!status.is_self(&stranger("there")));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failure_during_the_shutdown_is_logged_and_returned_but_the_stop_itself_is_none() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("cannot go on")]
+    struct Wrapped(#[source] BoxError);
+
+    for (end, says) in [
+        ("stop", None),
+        ("flush", Some("cannot go on: disk full")),
+        ("outage", Some("leadership was lost")),
+        ("panic", Some("a bug")),
+    ] {
+        crate::util::test_log::start();
+        let service = &Service::builder().clock(TokioClock::new()).build().unwrap();
+        let elector = service.connect().elector("e").unwrap();
+        let work = |leadership: LeadershipHandle| async move {
+            match (leadership.cancelled().await, end) {
+                (loss, "stop") => Err(Wrapped(loss.into())),
+                (_, "outage") => {
+                    service.stop();
+                    leadership.save_checkpoint("last").await.map_err(|error| Wrapped(error.into()))
+                }
+                (_, "flush") => Err(Wrapped("disk full".into())),
+                _ => panic!("a bug"),
+            }
+        };
+        let shutdown = sleep(SECOND);
+        let led = WorkerBuilder::new(elector)
+            .candidate(Candidate::new("a").unwrap())
+            .stop_on(shutdown)
+            .run(work)
+            .await;
+        match says {
+            None => led.unwrap(),
+            Some(says) => {
+                assert!(led.unwrap_err().to_string().contains(says));
+                crate::util::test_log::assert_logged(says);
+            }
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! One leadership of a worker: campaign, run the work, stop it, resign.
+
+use std::any::Any;
+use std::future::poll_fn;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use tracing::Instrument;
+
+use super::published::PublishedLeadership;
+use super::stop_timeout::StopTimeout;
+use crate::candidate::Candidate;
+use crate::clock::rounded;
+use crate::elector::Elector;
+use crate::error::{Error, ErrorExt, ErrorKind, Result};
+use crate::leadership::registry::Registration;
+use crate::leadership::status::LeaderStatus;
+use crate::leadership::{Leadership, LeadershipHandle};
+use crate::session::deadline::Loss;
+use crate::util::backoff::Backoff;
+use crate::util::log_throttle::{log_due, warn_while_waiting};
+
+/// How late the leader's task may be without a warning.
+const LATE: Duration = Duration::from_millis(300);
+
+/// How one run of work has ended.
+pub(crate) enum Exit<T> {
+    Returned(T),
+    Panicked(Box<dyn Any + Send>),
+    /// The leadership has ended, and the work was dropped.
+    Lost(Error),
+}
+
+/// Campaigns, and retries what is retryable.
+pub(super) async fn campaign_until_elected<E: Elector + ?Sized>(
+    elector: &E,
+    candidate: Candidate,
+) -> Result<Leadership> {
+    tracing::info!(election = %elector.election(), candidate = %candidate.id(), "campaigning");
+    elector.status().set_candidate(&candidate);
+    let mut backoff = Backoff::default();
+    loop {
+        match elector.campaign(candidate.clone()).await {
+            Err(error) if error.is_retryable() => {
+                let delay = backoff.next_delay();
+                // Rate-limited by reason, not by election: an outage affects all elections.
+                if log_due(&error.reason()) {
+                    let retry_in = rounded(delay);
+                    tracing::warn!(election = %elector.election(), %error, ?retry_in, "campaign failed, retrying");
+                }
+                tokio::time::sleep(delay).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Runs the work under a leadership, then resigns. To end the work early, stop a handle of the
+/// leadership.
+pub(crate) async fn work_and_resign<L, W, F, T>(
+    elector: &L,
+    worker: Option<(&LeaderStatus, &Arc<Registration>)>,
+    leadership: Leadership,
+    work: W,
+) -> Exit<T>
+where
+    L: Elector + ?Sized,
+    W: FnOnce(LeadershipHandle) -> F + Send,
+    F: Future<Output = T> + Send,
+    T: Send,
+{
+    let handle = leadership.handle();
+    let election = handle.election();
+    let token = handle.token();
+    // Logging blocks if the standard error has filled up during the wait.
+    handle.under_watchdog(
+        || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
+    );
+    let claim = handle.claim();
+    let mut published = PublishedLeadership::new(leadership, &elector.status(), worker);
+    let mut stop_timeout = StopTimeout::new(worker.map(|(_, registration)| &registration.progress));
+    let done = {
+        // The span tags the work's log lines with the election and the token.
+        let span = tracing::info_span!("leadership", %election, %token);
+        let work = async { work(handle.clone()).await }.instrument(span);
+        let work = AssertUnwindSafe(warn_if_late(&claim, handle.run_while_leading(work))).catch_unwind();
+        tokio::pin!(work);
+        tokio::select! {
+            biased;
+            done = &mut work => done,
+            Loss::Stopped(why) = handle.cancelled() => {
+                tracing::info!(%election, %token, "{why}: telling the work to stop");
+                let what = format!("{why}: still waiting for the work, which must return when leadership.check() fails");
+                tokio::select! {
+                    biased;
+                    never = stop_timeout.for_work(&published, why) => match never {},
+                    done = warn_while_waiting(election, &what, work) => done,
+                }
+            }
+        }
+    };
+    published.withdraw();
+    tokio::select! {
+        biased;
+        _ = claim.ended() => {}
+        () = published.released() => {}
+        never = stop_timeout.for_guards(&published) => match never {},
+    }
+    match elector.resign(published.into_leadership()).await {
+        Ok(()) => tracing::info!(%election, %token, "resigned"),
+        Err(error) if error.kind() == ErrorKind::NotLeader => {
+            // The error speaks of a resignation that the application has not asked for.
+            let loss = claim.check().err().filter(|loss| *loss != Loss::Resigned).unwrap_or(Loss::Deposed);
+            tracing::warn!(%election, %token, error = %loss, "leadership was lost");
+        }
+        Err(error) => tracing::warn!(%election, %token, %error, "resignation not confirmed"),
+    }
+    match done {
+        Ok(Ok(returned)) => Exit::Returned(returned),
+        Ok(Err(loss)) => Exit::Lost(loss),
+        Err(panic) => Exit::Panicked(panic),
+    }
+}
+
+/// Awaits `future`, which wakes at the leadership's deadline. Warns if one poll blocks the thread, or if the task runs
+/// only well after that deadline.
+async fn warn_if_late<F: Future>(handle: &LeadershipHandle, future: F) -> F::Output {
+    tokio::pin!(future);
+    let mut deadline = None;
+    poll_fn(|context| {
+        let began = handle.now();
+        let polled = future.as_mut().poll(context);
+        let late = handle.now().saturating_duration_since(deadline.unwrap_or(began).min(began));
+        if late > LATE && log_due("busy runtime") {
+            tracing::warn!(
+                // A target of its own, for programs whose users cannot change the code.
+                target: "election_core::blocking",
+                election = %handle.election(),
+                "the runtime was busy for {:?}, or the process was paused: the work may notice a lost leadership that \
+                 late. Move blocking work to tokio::task::spawn_blocking",
+                rounded(late)
+            );
+        }
+        deadline = handle.valid_until().ok();
+        polled
+    })
+    .await
+}

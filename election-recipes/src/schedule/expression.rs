@@ -1,0 +1,409 @@
+//! [`Schedule`]: a cron expression in a time zone, or a period.
+
+use std::fmt;
+use std::iter::successors;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use croner::parser::{CronParser, FixedTimeRule, Year};
+use croner::{Cron, JobType};
+use election_core::recipe::{ErrorExt, duration};
+use election_core::{Error, Result};
+use jiff::tz::TimeZone;
+
+use super::tick::Tick;
+
+/// With this limit, the schedule and the rest of the state fit into a checkpoint beside the longest cursor.
+const MAX_EXPRESSION_BYTES: usize = 512;
+
+const SYNTAX: &str = "write five fields (minute, hour, day of month, month, day of week) as in \"0 3 * * MON-FRI\", \
+                      \"@daily\", or \"@every 90s\"";
+
+const RANGES: &str = "let each range go upwards within its field: write \"22-23,0-2\" for \"22-2\", and \
+                      \"FRI-SAT,SUN-MON\" for \"FRI-MON\"; before a step, write Sunday as 0";
+
+/// The instants at which a job runs.
+///
+/// | parsed from, and displayed as | ticks |
+/// | --- | --- |
+/// | `0 3 * * MON-FRI` | at 3:00 UTC on weekdays |
+/// | `CRON_TZ=Europe/Berlin 0 3 * * *` | at 3:00 in Berlin; `TZ=` is read too |
+/// | `*/10 * * * * *` | every ten seconds: an optional leading field gives the seconds |
+/// | `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly` | at the start of each |
+/// | `@every 90s` | at each multiple of 90 s since the Unix epoch |
+///
+/// Expressions follow Vixie cron, the usual cron on Linux. Sunday is 0 or 7. If neither the day of the month nor the
+/// day of the week begins with `*`, a day matches when *either* field matches.
+///
+/// # Other dialects
+/// Two extensions of Kubernetes CronJobs are accepted: `?` means `*`, and `5/15` means every 15th value, starting at 5.
+///
+/// The two dialects disagree about a day field such as `*/2`. In Vixie cron, `0 0 */2 * MON` fires on Mondays with an
+/// odd date; in Kubernetes, on all odd dates and all Mondays. Vixie cron's rule applies, unless the expression uses one
+/// of the two extensions. To get all odd dates and all Mondays in either dialect, write `0 0 1-31/2 * MON`.
+///
+/// Quartz and AWS number the days of the week differently, with Sunday as 1. So an expression in their style (six
+/// fields, with a `?`) must give those days by name, as in `0 0 12 ? * MON-FRI`, `FRI#3` (the third Friday) or `FRIL`
+/// (the last Friday). A field for the year is refused.
+///
+/// # Summer time
+/// When the clocks go back, a local time that occurs twice fires only the first time. When they go forward, a local
+/// time that is skipped fires right after the change. As in Vixie cron, neither rule applies if the minute or the hour
+/// begins with `*` (or `?`, or `0/`): `*/5 * * * *` fires every five minutes throughout.
+#[derive(Clone)]
+pub struct Schedule {
+    text: String,
+    rule: Rule,
+}
+
+/// The [cause](Error::downcast_ref) of the error for a valid expression that never fires, such as one for 31 February.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NeverFires;
+
+impl fmt::Display for NeverFires {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("never fires")
+    }
+}
+
+impl std::error::Error for NeverFires {}
+
+#[derive(Clone)]
+enum Rule {
+    Cron(Arc<Cron>, TimeZone),
+    Period { seconds: u64 },
+}
+
+impl Schedule {
+    /// Creates a schedule from a cron expression, and the IANA name of a time zone, such as `Europe/Berlin` or `UTC`.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if either is invalid, or the expression never fires.
+    pub fn cron(expression: &str, time_zone: &str) -> Result<Self> {
+        if expression.trim_start().starts_with("@every") {
+            return Err(Error::invalid_config(format!(
+                "the schedule {expression:?} is a period, which has no time zone: leave out the time zone, or write a \
+                 cron expression"
+            )));
+        }
+        let zone = TimeZone::get(time_zone).map_err(|_| {
+            Error::invalid_config(format!(
+                "the time zone {time_zone:?} is unknown: use an IANA name, such as Europe/Berlin or UTC"
+            ))
+        })?;
+        let fields: Vec<&str> = expression.split_whitespace().collect();
+        let expression = fields.join(" ");
+        if expression.len() > MAX_EXPRESSION_BYTES {
+            return Err(Error::invalid_config(format!(
+                "the schedule has {} bytes, the limit is {MAX_EXPRESSION_BYTES}: use ranges and steps in place of lists",
+                expression.len()
+            )));
+        }
+        if let Some(reason) = other_dialect(&fields) {
+            return Err(Error::invalid_config(format!("the schedule {expression:?} {reason}")));
+        }
+        let cron = parse(&fields).map_err(|error| {
+            let field = invalid_field(&fields).unwrap_or_default();
+            let remedy = if error.to_string().contains("Range") { RANGES } else { SYNTAX };
+            Error::invalid_config(format!(
+                "the schedule {expression:?} is invalid{field} ({error}): {remedy}"
+            ))
+        })?;
+        let text = match zone.iana_name().unwrap_or(time_zone) {
+            "UTC" => expression,
+            name => format!("CRON_TZ={name} {expression}"),
+        };
+        let schedule = Self { text, rule: Rule::Cron(Arc::new(cron), zone) };
+        // An expression has no year, so one that fires once fires again.
+        match schedule.after(Tick::EPOCH) {
+            Some(_) => Ok(schedule),
+            None => Err(Error::invalid_config(format!(
+                "the schedule \"{schedule}\" {NeverFires}: name a day that its months have"
+            ))
+            .with_source(NeverFires)),
+        }
+    }
+
+    /// Creates a schedule whose ticks are the multiples of `period` since the Unix epoch. So all processes have the same
+    /// ticks, whenever they start.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) unless `period` is whole seconds, from one second to ten years.
+    pub fn every(period: Duration) -> Result<Self> {
+        const MAX_SECONDS: u64 = 10 * 366 * 24 * 60 * 60;
+        let shown = humantime::format_duration(period);
+        if period.subsec_nanos() != 0 || !(1..=MAX_SECONDS).contains(&period.as_secs()) {
+            return Err(Error::invalid_config(format!(
+                "the period is {shown}: choose a whole number of seconds, from one second to ten years"
+            )));
+        }
+        Ok(Self { text: format!("@every {shown}"), rule: Rule::Period { seconds: period.as_secs() } })
+    }
+
+    /// Returns the first tick after `time`, or `None` at the end of the supported dates, thousands of years from now.
+    #[must_use]
+    pub fn next_after(&self, time: SystemTime) -> Option<Tick> {
+        self.after(Tick::floor(time))
+    }
+
+    /// Formats `tick` in the schedule's time zone, as in `2027-01-05T03:00:00+01:00`. The result parses as the same [`Tick`].
+    #[must_use]
+    pub fn in_zone(&self, tick: Tick) -> String {
+        match &self.rule {
+            Rule::Cron(_, zone) if self.text != self.expression() => {
+                tick.timestamp().display_with_offset(zone.to_offset(tick.timestamp())).to_string()
+            }
+            _ => tick.to_string(),
+        }
+    }
+
+    pub(super) fn after(&self, time: Tick) -> Option<Tick> {
+        let next = match &self.rule {
+            Rule::Period { seconds } => time.plus(seconds - time.seconds_since(Tick::EPOCH) % seconds),
+            Rule::Cron(cron, zone) => {
+                let next = next_match(cron, zone.clone(), time)?;
+                match_in_gap(cron, zone, time, next).unwrap_or(next)
+            }
+        };
+        (next > time).then_some(next)
+    }
+
+    /// The ticks after `from` and up to `until`.
+    pub(super) fn ticks(&self, from: Tick, until: Tick) -> impl Iterator<Item = Tick> {
+        successors(self.after(from), |tick| self.after(*tick)).take_while(move |tick| *tick <= until)
+    }
+
+    /// The last of those.
+    pub(super) fn latest(&self, from: Tick, until: Tick) -> Option<Tick> {
+        self.oldest_of_latest(1, from, until)
+    }
+
+    pub(super) fn names(&self, tick: Tick) -> bool {
+        self.after(tick.minus(1)) == Some(tick)
+    }
+
+    pub(super) fn has_fixed_times(&self) -> bool {
+        matches!(&self.rule, Rule::Cron(cron, _) if cron.determine_job_type() == JobType::FixedTime)
+    }
+
+    /// Its text without the time zone.
+    pub(super) fn expression(&self) -> &str {
+        self.text
+            .strip_prefix("CRON_TZ=")
+            .and_then(|rest| rest.split_once(' '))
+            .map_or(&self.text, |(_, rest)| rest)
+    }
+
+    /// What a clock in the schedule's zone shows at `tick`, in seconds since it showed 1970, by this host's rules.
+    pub(super) fn local_time(&self, tick: Tick) -> Option<i64> {
+        let Rule::Cron(_, zone) = &self.rule else { return None };
+        Some(tick.unix_seconds() + i64::from(zone.to_offset(tick.timestamp()).seconds()))
+    }
+
+    /// The last tick after `from` that would repeat a time of day up to the [local time](Self::local_time) `done`. There
+    /// is one only if `done` is by another zone, or by other rules for this one.
+    pub(super) fn last_repetition(&self, from: Tick, done: i64) -> Option<Tick> {
+        /// No two offsets differ by more.
+        const TWO_DAYS: u64 = 2 * 24 * 60 * 60;
+        let is_fixed = self.has_fixed_times();
+        let repeats = |tick: &Tick| is_fixed && self.local_time(*tick) <= Some(done);
+        self.ticks(from, from.plus(TWO_DAYS)).take_while(repeats).last()
+    }
+
+    /// Stands for the schedule where its text would not fit.
+    pub(super) fn checksum(&self) -> u32 {
+        crc32fast::hash(self.text.as_bytes())
+    }
+
+    /// Of the latest `count` ticks after `from` and up to `until`, returns the oldest.
+    ///
+    /// It bisects, because years of missed ticks are too many to walk through.
+    pub(super) fn oldest_of_latest(&self, count: u32, mut from: Tick, until: Tick) -> Option<Tick> {
+        let ticks = |from| self.ticks(from, until);
+        let too_many =
+            |from| until.seconds_since(from) > count.into() && ticks(from).nth(count as usize).is_some();
+        if too_many(from) {
+            let mut late_enough = until;
+            while late_enough.seconds_since(from) > 1 {
+                let middle = from.plus(late_enough.seconds_since(from) / 2);
+                if too_many(middle) { from = middle } else { late_enough = middle }
+            }
+            from = late_enough;
+        }
+        ticks(from).next()
+    }
+}
+
+fn next_match(cron: &Cron, zone: TimeZone, time: Tick) -> Option<Tick> {
+    let local = time.timestamp().to_zoned_datetime(zone);
+    Some(Tick::clamped(cron.find_next_occurrence(&local, false).ok()?.timestamp().as_second()))
+}
+
+/// The end of the first gap between two instants that hides a fixed time. The parser's own search drops it if the gap
+/// ends on a day that does not match, as Saturday 23:00 to 24:00 does in Greenland.
+fn match_in_gap(cron: &Cron, zone: &TimeZone, from: Tick, until: Tick) -> Option<Tick> {
+    if cron.determine_job_type() != JobType::FixedTime {
+        return None;
+    }
+    let mut changes =
+        zone.following(from.timestamp()).take_while(|change| change.timestamp() < until.timestamp());
+    changes.find_map(|change| {
+        let end = Tick::clamped(change.timestamp().as_second());
+        let old = zone.to_offset(end.minus(1).timestamp());
+        let gap = u64::try_from(change.offset().seconds() - old.seconds()).ok()?;
+        (next_match(cron, TimeZone::fixed(old), end.minus(1))? < end.plus(gap)).then_some(end)
+    })
+}
+
+/// Says what is wrong with an expression of Quartz or AWS, and what to write. Both need `?` in one of the day fields.
+fn other_dialect(fields: &[&str]) -> Option<String> {
+    let (weekday, year) = match *fields {
+        [_, _, "?", _, weekday, year] | [_, _, _, _, weekday @ "?", year] => (weekday, Some(year)),
+        [_, _, _, "?", _, weekday, year] | [_, _, _, _, _, weekday @ "?", year] => (weekday, Some(year)),
+        [_, _, _, "?", _, weekday] => (weekday, None),
+        // Kubernetes has neither `#` nor `L`.
+        [_, _, "?", _, weekday] if weekday.contains(['#', 'L', 'l']) => (weekday, None),
+        _ => return None,
+    };
+    let names = quartz_names(weekday).filter(|names| names != weekday);
+    match (year, names) {
+        (Some(year), None) => Some(format!("ends with {year:?}, the year of Quartz and AWS: leave it out")),
+        (Some(year), Some(names)) => Some(format!(
+            "ends with {year:?}, the year of Quartz and AWS: leave it out, and write {names:?} for {weekday:?}, the \
+             day of the week"
+        )),
+        (None, Some(names)) => Some(format!(
+            "is unclear at {weekday:?}, the day of the week: write {names:?} if 1 is Sunday, as in Quartz and AWS, or \
+             \"*\" for \"?\" if 1 is Monday"
+        )),
+        (None, None) => None,
+    }
+}
+
+/// Puts names in place of Quartz's days of the week. `None` if Quartz has no such day.
+fn quartz_names(weekday: &str) -> Option<String> {
+    const NAMES: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
+    let mut names = String::new();
+    for part in weekday.split_inclusive([',', '-']) {
+        let rest = part.trim_start_matches(|c: char| c.is_ascii_digit());
+        if rest != part {
+            let number: usize = part.strip_suffix(rest)?.parse().ok()?;
+            names += NAMES.get(number.checked_sub(1)?)?;
+        }
+        names += rest;
+    }
+    Some(names)
+}
+
+/// The start and the step of an item such as `5/15`.
+fn open_range(item: &str) -> Option<(&str, &str)> {
+    item.split_once('/').filter(|(start, _)| !start.is_empty() && !start.contains(['*', '-']))
+}
+
+/// Rewrites Kubernetes' forms in a field that counts up to `last`.
+///
+/// The parser's `sloppy_ranges` would add Sunday to `MON/2`, and take the slip `* /5 * * * *` for six fields.
+fn plain_field(field: &str, last: u8) -> String {
+    let field = field.replace('?', "*");
+    let items = field.split(',').filter(|item| !item.is_empty()).map(|item| match open_range(item) {
+        // In the time of day, it keeps its pace as a `*` does.
+        Some(("0", step)) if matches!(last, 23 | 59) => format!("*/{step}"),
+        Some((start, step)) => format!("{start}-{last}/{step}"),
+        // The parser would read 0-7.
+        None if item.to_ascii_uppercase().starts_with("0-SUN") => item.replacen('0', "SUN", 1),
+        None => item.to_owned(),
+    });
+    // A field of only commas must not vanish.
+    items.reduce(|list, item| format!("{list},{item}")).unwrap_or(field)
+}
+
+/// Vixie cron has two rules that depend on whether a field *begins* with `*`, as `*/2` does. Kubernetes looks for a `*`
+/// without a step, anywhere in a day field.
+fn parse(fields: &[&str]) -> Result<Cron, croner::CronError> {
+    let is_kubernetes = fields
+        .iter()
+        .flat_map(|field| field.split(','))
+        .any(|item| item.contains('?') || open_range(item).is_some());
+    let any_day = |field: &str| {
+        if is_kubernetes {
+            field.split(',').any(|item| matches!(item, "*" | "*/1"))
+        } else {
+            field.starts_with('*')
+        }
+    };
+    let mut fields: Vec<_> = fields.iter().map(ToString::to_string).collect();
+    for (field, last) in fields.iter_mut().rev().zip([6, 12, 31, 23, 59, 59]) {
+        *field = plain_field(field, last);
+    }
+    let (is_wildcard_time, is_wildcard_day) = match &fields[..] {
+        [.., minute, hour, day, _month, weekday] => {
+            (minute.starts_with('*') || hour.starts_with('*'), any_day(day) || any_day(weekday))
+        }
+        _ => (fields.iter().any(|name| name.eq_ignore_ascii_case("@hourly")), true),
+    };
+    let rule = if is_wildcard_time { FixedTimeRule::NoWildcard } else { FixedTimeRule::All };
+    let parser =
+        CronParser::builder().year(Year::Disallowed).dom_and_dow(is_wildcard_day).fixed_time_rule(rule);
+    parser.build().parse(&fields.join(" "))
+}
+
+/// Names the first field that is invalid by itself, which the parser's errors do not.
+fn invalid_field(fields: &[&str]) -> Option<String> {
+    const NAMES: [&str; 6] = [
+        "second, 0 to 59",
+        "minute, 0 to 59",
+        "hour, 0 to 23",
+        "day of the month, 1 to 31",
+        "month, 1 to 12",
+        "day of the week, 0 to 7",
+    ];
+    let first = NAMES.len().checked_sub(fields.len()).filter(|first| *first <= 1)?;
+    fields.iter().zip(first..).find_map(|(field, place)| {
+        let mut alone = ["*"; 6];
+        alone[place] = field;
+        parse(&alone).is_err().then(|| format!(" at {field:?}, the {}", NAMES[place]))
+    })
+}
+
+impl FromStr for Schedule {
+    type Err = Error;
+
+    fn from_str(text: &str) -> Result<Self> {
+        let text = text.trim();
+        if let Some(period) = text.strip_prefix("@every") {
+            return Self::every(duration("the period", period.trim()).map_err(|_| {
+                Error::invalid_config(format!(
+                    "the schedule {text:?} is invalid: give a number and its unit, as in \"@every 90s\", and at most \
+                     ten years"
+                ))
+            })?);
+        }
+        let zoned = text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ="));
+        match zoned.and_then(|rest| rest.split_once(char::is_whitespace)) {
+            Some((time_zone, expression)) => Self::cron(expression, time_zone),
+            None => Self::cron(text, "UTC"),
+        }
+    }
+}
+
+impl fmt::Display for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.text)
+    }
+}
+
+impl fmt::Debug for Schedule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Schedule").field(&self.text).finish()
+    }
+}
+
+/// Schedules are equal if they are displayed alike.
+impl PartialEq for Schedule {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
+}
+
+impl Eq for Schedule {}

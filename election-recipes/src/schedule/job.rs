@@ -1,0 +1,188 @@
+//! [`Job`]: the settings of a scheduled job.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use election_core::{Backoff, Candidate, Coordinator, ElectionName, Result, WorkerBuilder};
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::clock::WallClock;
+use super::expression::Schedule;
+use super::tick::Tick;
+
+/// A [`Schedule`], and how its ticks are run. Start it with [`spawn`](Self::spawn), [`run`](Self::run) or
+/// [`run_once`](Self::run_once).
+///
+/// A leader runs one tick at a time. Ticks that come while there is no leader, or while an earlier one still runs, are
+/// *missed*. By default the latest of them is run, however late.
+#[derive(Debug, Clone)]
+#[must_use]
+pub struct Job {
+    pub(super) coordinator: Coordinator,
+    pub(super) election: ElectionName,
+    pub(super) worker: WorkerBuilder,
+    pub(super) schedule: Schedule,
+    pub(super) is_at_most_once: bool,
+    pub(super) attempts: u32,
+    pub(super) backoff: Backoff,
+    pub(super) timeout: Duration,
+    pub(super) grace: Duration,
+    pub(super) drain: Duration,
+    pub(super) max_lateness: Duration,
+    pub(super) catch_up: u32,
+    pub(super) tolerance: Duration,
+    pub(super) clock: WallClock,
+    pub(super) leaves_between_ticks: bool,
+    pub(super) cutover: Option<ReadCutover>,
+}
+
+#[derive(Clone)]
+pub(super) struct ReadCutover(
+    pub(super) Arc<dyn Fn() -> BoxFuture<'static, Result<Option<Tick>>> + Send + Sync>,
+);
+
+impl fmt::Debug for ReadCutover {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("ReadCutover")
+    }
+}
+
+impl Job {
+    /// Creates a job that runs in the election `name`. Use that election for nothing else. This sends no request.
+    ///
+    /// By default the job runs each tick at least once: an attempt that fails or is interrupted is repeated.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the name is [invalid](ElectionName).
+    pub fn new(coordinator: &Coordinator, name: &str, schedule: Schedule) -> Result<Self> {
+        Ok(Self {
+            coordinator: coordinator.clone(),
+            worker: coordinator.worker(name),
+            election: ElectionName::new(name)?,
+            schedule,
+            is_at_most_once: false,
+            attempts: 3,
+            backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(60)),
+            timeout: Duration::MAX,
+            grace: Duration::from_secs(10),
+            drain: Duration::from_secs(10),
+            max_lateness: Duration::MAX,
+            catch_up: 1,
+            tolerance: Duration::from_secs(10),
+            clock: WallClock::system(),
+            leaves_between_ticks: false,
+            cutover: None,
+        })
+    }
+
+    /// Sets the candidate, as [`WorkerBuilder::candidate`] does.
+    pub fn candidate(self, candidate: Candidate) -> Self {
+        Self { worker: self.worker.candidate(candidate), ..self }
+    }
+
+    /// Makes the job stop when `future` completes, as [`WorkerBuilder::stop_on`] does.
+    pub fn stop_on(self, future: impl Future + Send + 'static) -> Self {
+        Self { worker: self.worker.stop_on(future), ..self }
+    }
+
+    /// Never starts a tick twice: one that fails or is interrupted is not repeated.
+    ///
+    /// If the checkpoint [may be stale](election_core::Checkpoint::may_be_stale), for example after a database failover, it may
+    /// not show all ticks that have run. The job then skips every tick up to the
+    /// [start of the new epoch](election_core::Checkpoint::epoch_age) plus the [tolerance](Self::with_tolerance).
+    pub fn at_most_once(self) -> Self {
+        Self { is_at_most_once: true, ..self }
+    }
+
+    /// Sets how many attempts a tick gets before it counts as failed. The default is 3, and 0 counts as 1.
+    ///
+    /// An error, a panic, a timeout, a crash and a lost leadership each use up an attempt. A shutdown or a transfer does not,
+    /// but the tick also fails when five attempts in a row are stopped without changing the [cursor](super::Run::cursor).
+    ///
+    /// After a failed attempt the leader waits out the backoff, resigns and campaigns again. So a waiting process makes the
+    /// next attempt, or runs the next tick, and one broken host does not fail every tick.
+    pub fn with_attempts(self, attempts: u32) -> Self {
+        Self { attempts: attempts.max(1), ..self }
+    }
+
+    /// Sets the wait after a failed attempt. The default grows from one second to one minute.
+    pub fn with_backoff(self, backoff: Backoff) -> Self {
+        Self { backoff, ..self }
+    }
+
+    /// Sets how long an attempt may run before it is [told to stop](super::Run::cancelled). An attempt that is stopped this
+    /// way counts as failed.
+    ///
+    /// By default there is no limit, so work that hangs holds up all later ticks. The leader logs a warning when work
+    /// runs for longer than the schedule's period. Without a timeout, it also warns after an hour.
+    pub fn with_timeout(self, timeout: Duration) -> Self {
+        Self { timeout, ..self }
+    }
+
+    /// Sets how long after its timeout the work is dropped. The default is 10 s; `Duration::MAX` means never. Work that
+    /// blocks its thread cannot be dropped, and loses the leadership a little later.
+    pub fn with_grace(self, grace: Duration) -> Self {
+        Self { grace, ..self }
+    }
+
+    /// Sets the *drain time*: how long running work may continue at a shutdown or when the leader steps down, before it
+    /// is [told to stop](super::Run::cancelled). The default is 10 s: keep it well below the time after which systemd,
+    /// Docker or Kubernetes kills the process.
+    ///
+    /// If the library [handles the signals](election_core::shutdown_signal), Ctrl-C or a second signal ends this wait.
+    pub fn with_drain(self, drain: Duration) -> Self {
+        Self { drain, ..self }
+    }
+
+    /// Sets how long after its tick an attempt may start, in whole seconds. After that time, a tick that has not
+    /// started is skipped, and one that failed or was interrupted is not repeated. By default there is no limit.
+    pub fn with_max_lateness(self, max_lateness: Duration) -> Self {
+        Self { max_lateness, ..self }
+    }
+
+    /// Sets how many ticks are run when several are due, for example after an outage. The most recent `ticks` are run,
+    /// oldest first, and the rest are skipped. The default is 1, 0 counts as 1, and `u32::MAX` means all.
+    pub fn with_catch_up(self, ticks: u32) -> Self {
+        Self { catch_up: ticks.max(1), ..self }
+    }
+
+    /// Sets how far the clocks of the processes may differ, in whole seconds. The default is 10 s.
+    ///
+    /// [`run_once`](Self::run_once) may be called up to this long before its tick. A saved tick that lies more than
+    /// this far [in the future](super::State::tick_in_future) is an error.
+    pub fn with_tolerance(self, tolerance: Duration) -> Self {
+        Self { tolerance, ..self }
+    }
+
+    /// Sets the wall clock, for tests.
+    pub fn with_clock(self, clock: WallClock) -> Self {
+        Self { clock, ..self }
+    }
+
+    /// Sets a function that returns the job's *cutover*: the instant at which this job, with this schedule, was put in force.
+    /// Ticks up to that instant do not run, and later ticks [are made up](Self::with_catch_up) if they were missed.
+    ///
+    /// Use this for a set of jobs that changes over time, such as a crontab. Without a cutover, or if the function returns
+    /// `None`, a new or [retired](super::retire) job begins with its next tick.
+    ///
+    /// Each new leader calls `cutover` before it runs a tick, so the function can delay a job that is not in force. The
+    /// call is dropped if the leadership ends or the job stops. It is repeated after a retryable error, and any other
+    /// error ends the job in this process.
+    pub fn with_cutover<F>(self, cutover: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<Option<Tick>>> + Send + 'static,
+    {
+        Self { cutover: Some(ReadCutover(Arc::new(move || cutover().boxed()))), ..self }
+    }
+
+    /// Leaves the election while the next tick is more than four TTLs and 80 s away, so that an idle job costs no
+    /// requests. That is worth it for many jobs on a backend that renews each election, as Kubernetes does.
+    ///
+    /// The process that comes back first runs the tick. One with a [priority](election_core::Candidate::with_priority) stays.
+    /// Between ticks the election then has no leader, so a job whose processes are all gone shows only as overdue.
+    pub fn leave_between_ticks(self) -> Self {
+        Self { leaves_between_ticks: true, ..self }
+    }
+}

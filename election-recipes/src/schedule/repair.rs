@@ -1,0 +1,209 @@
+//! An operator's changes to a job's record: [`Manual`] runs, [`rewind`] and [`retire`].
+
+use std::fmt;
+use std::time::Duration;
+
+use election_core::recipe::ErrorExt;
+use election_core::{Backoff, Candidate, Coordinator, ElectorExt, Error, LeadershipHandle, Result};
+use tokio::time::sleep;
+
+use super::clock::WallClock;
+use super::expression::Schedule;
+use super::outcome::{Gap, Outcome, Reason};
+use super::state::State;
+use super::store::{Store, read};
+use super::tick::Tick;
+use super::{refused, report};
+#[cfg(doc)]
+use election_core::ErrorKind;
+
+/// What [`Job::run_manually`](super::Job::run_manually) runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Manual {
+    /// One run beside the schedule. That is no tick: only the cursor and the [last run](State::last_run) change.
+    /// [`Run::tick`](super::Run::tick) is the second of the start, which may also be a tick, so use
+    /// [`Run::key`](super::Run::key) as the idempotency key.
+    Now,
+    /// One more attempt at a tick that is known not to have finished. [`State::gaps`] lists the most recent such ticks.
+    Rerun(Tick),
+    /// The same, even if the tick has finished, [may have](super::Reason::is_in_doubt), was started by a process that has
+    /// since died, or is too old for its outcome to be known.
+    ForcedRerun(Tick),
+}
+
+/// What an operator can do about an error of a job. It is the error's [cause](Error::downcast_ref), so that a program can name
+/// its own command for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Remedy {
+    /// Run the tick with [`Manual::Rerun`].
+    Rerun(Tick),
+    /// Run the tick with [`Manual::ForcedRerun`].
+    ForcedRerun(Tick),
+    /// Call [`rewind`].
+    Rewind,
+}
+
+impl Remedy {
+    /// Returns the error whose message is `problem`, followed by this remedy.
+    pub(super) fn after(self, problem: String) -> Error {
+        refused(format!("{problem} {self}")).with_source(self)
+    }
+}
+
+impl fmt::Display for Remedy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Rerun(_) => "rerun the tick",
+            Self::ForcedRerun(_) => "force a rerun",
+            Self::Rewind => "rewind the schedule",
+        })
+    }
+}
+
+impl std::error::Error for Remedy {}
+
+#[derive(Clone, Copy, PartialEq)]
+pub(super) struct Rerun {
+    pub(super) tick: Tick,
+    pub(super) is_forced: bool,
+}
+
+impl Rerun {
+    /// Returns the state if it allows this rerun.
+    pub(super) fn check(self, state: Option<State>, schedule: &Schedule) -> Result<State> {
+        let tick = self.tick;
+        let state = state.ok_or_else(|| refused("no job has run in this election: check its name".into()))?;
+        if tick > state.handled {
+            return Err(refused(format!(
+                "the tick {tick} has no outcome yet, so the schedule may still run it: wait for that, or name an earlier tick"
+            )));
+        }
+        let gap = state.gap_at(tick);
+        let objection = match gap {
+            _ if self.is_forced => return Ok(state),
+            _ if !schedule.names(tick) && gap.is_none_or(|gap| ![gap.first, gap.last].contains(&tick)) => {
+                format!("{tick} is not a tick of \"{schedule}\"")
+            }
+            _ if !state.is_done_with(tick) => {
+                format!("the tick {tick} has no outcome yet: it still runs, or its process has died")
+            }
+            Some(gap) if !gap.reason.is_in_doubt() => return Ok(state),
+            Some(gap) => format!("{}, so its work may be done", Gap::of(tick, gap.reason)),
+            None if state.outcome(tick) == Some(Outcome::Finished) => format!("the tick {tick} has finished"),
+            None => format!("the record does not tell whether the tick {tick} has finished"),
+        };
+        Err(Remedy::ForcedRerun(tick).after(format!("{objection}: to run it all the same,")))
+    }
+}
+
+/// What [`rewind`] has done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rewound {
+    /// The saved tick that lay in the future.
+    pub from: Tick,
+    /// The schedule resumes with the first tick after this time.
+    pub to: Tick,
+}
+
+/// Repairs a job whose saved tick lies [in the future](State::tick_in_future) because a leader's clock was ahead. The
+/// schedule resumes from the current time of `clock`, and the cursor is kept. Returns `None` if no repair is needed.
+///
+/// Correct the clocks first. **The ticks that ran early run again** when their time comes. If `clock` itself is behind,
+/// ticks that finished on time run again too.
+///
+/// This campaigns, and makes the repair as the leader. The job's processes can keep running, because a leader that
+/// finds a tick in the future resigns. Behind one whose clock is still ahead, it waits and logs that.
+///
+/// # Errors
+/// [`Refused`](ErrorKind::Refused) if the checkpoint is not a schedule's, and the errors of [`lead`](ElectorExt::lead) and
+/// [`save_checkpoint`](LeadershipHandle::save_checkpoint).
+///
+/// # Cancel safety
+/// If the future is dropped, the schedule may or may not be rewound.
+pub async fn rewind(
+    coordinator: &Coordinator,
+    election: &str,
+    candidate: Candidate,
+    clock: &WallClock,
+) -> Result<Option<Rewound>> {
+    if read(coordinator, election).await?.0.and_then(|state| state.tick_in_future(clock.now())).is_none() {
+        return Ok(None);
+    }
+    let mend = |state: &mut State| {
+        let (from, to) = (state.tick_in_future(clock.now())?, Tick::floor(clock.now()));
+        state.rewind(to);
+        state.rewinds = Some(state.rewinds.unwrap_or(0).saturating_add(1));
+        Some(Rewound { from, to })
+    };
+    let advice = "if it does not resign, its clock is ahead or this one is behind. Correct that clock";
+    edit(coordinator, election, candidate, clock, advice, mend).await
+}
+
+/// Records that no process runs a job any more, so that it is not reported as failed or overdue, and sets
+/// [`State::retired_at`] to the current time of `clock`. A job without a record is left alone.
+///
+/// The record and the cursor are kept. A tick that is half done counts as interrupted. If the job is started again, it
+/// begins with its next tick. This campaigns, so it waits until the job's processes have stopped.
+///
+/// # Errors
+/// As [`rewind`].
+///
+/// # Cancel safety
+/// If the future is dropped, the job may or may not be retired.
+pub async fn retire(
+    coordinator: &Coordinator,
+    election: &str,
+    candidate: Candidate,
+    clock: &WallClock,
+) -> Result<()> {
+    let retire = |state: &mut State| {
+        if let Some(last) = state.unfinished() {
+            state.conclude(last, Err(Reason::CutShort));
+            report::gap(election, state.parsed_schedule().as_ref(), Gap::of(last.tick, Reason::CutShort), 1);
+        }
+        if let Some(tick) = state.next_tick().filter(|tick| tick.time() <= clock.now()) {
+            tracing::warn!(election, %tick, "the job is retired, and does not run this tick or any later one");
+        }
+        (state.is_retired, state.retired_at) = (true, Some(Tick::floor(clock.now())));
+        Some(())
+    };
+    let advice = "the job is retired when that process has stopped running it";
+    edit(coordinator, election, candidate, clock, advice, retire).await.map(drop)
+}
+
+/// Changes the record as the leader, unless `change` returns `None`. While another leads, it logs that with `advice`.
+async fn edit<T: Send>(
+    coordinator: &Coordinator,
+    election: &str,
+    candidate: Candidate,
+    clock: &WallClock,
+    advice: &str,
+    change: impl FnOnce(&mut State) -> Option<T> + Send,
+) -> Result<Option<T>> {
+    let edit = |leadership: LeadershipHandle| async move {
+        let checkpoint = leadership.load_checkpoint().await?;
+        let Some(mut state) = State::read(&checkpoint)? else { return Ok(None) };
+        let Some(changed) = change(&mut state) else { return Ok(None) };
+        state.doubt_if_stale(&checkpoint, Tick::floor(clock.now()));
+        Store::create(leadership, state).await?;
+        Ok(Some(changed))
+    };
+    let explain = async {
+        let mut backoff = Backoff::new(Duration::from_secs(6), Duration::from_secs(600));
+        loop {
+            sleep(backoff.next_delay()).await;
+            if let Some(leader) = coordinator.candidates(election).await.unwrap_or_default().first() {
+                tracing::warn!(election, "waiting for the leader, {:?}: {advice}", leader.id);
+            }
+        }
+    };
+    let elector = coordinator.elector(election)?;
+    tokio::select! {
+        biased;
+        edited = elector.lead(candidate, edit) => edited?,
+        never = explain => never,
+    }
+}

@@ -1,0 +1,81 @@
+//! The [metrics](super#metrics) of a job. Its leader sets them, and a monitor can set them from the job's [`State`](super::State).
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use metrics::{counter, gauge};
+use tokio::time::sleep;
+
+use super::expression::Schedule;
+use super::job::Job;
+use super::outcome::{Counts, Gap, Outcome};
+use super::tick::Tick;
+
+/// Sets the gauges.
+pub fn progress(election: &str, due: Option<Tick>, last_success: Option<Tick>) {
+    let seconds = |tick: Option<Tick>| tick.map_or(0.0, |tick| tick.unix_seconds() as f64);
+    let labels = [("election", election.to_owned())];
+    gauge!("election_job_due_timestamp_seconds", &labels).set(seconds(due));
+    gauge!("election_job_last_success_timestamp_seconds", &labels).set(seconds(last_success));
+}
+
+/// For a job that no process runs any more. It is never overdue.
+pub fn nothing_due(election: &str) {
+    gauge!("election_job_due_timestamp_seconds", "election" => election.to_owned()).set(f64::NAN);
+}
+
+/// Starts the counters at 0: Prometheus sees no increase in one that begins at 1.
+pub(super) fn begin(election: &str) {
+    Counts::default().by_outcome().into_iter().for_each(|(outcome, zero)| count(election, outcome, zero));
+}
+
+pub(super) fn waiting(election: &str, schedule: &Schedule, tick: Tick) {
+    tracing::info!(election, tick = %schedule.in_zone(tick), "waiting for the next tick");
+}
+
+pub(super) fn finished(election: &str, schedule: &Schedule, tick: Tick, attempts: u32) {
+    tracing::info!(election, tick = %schedule.in_zone(tick), attempts, "the tick has finished");
+    count(election, Outcome::Finished, 1);
+}
+
+pub(super) fn gap(election: &str, schedule: Option<&Schedule>, gap: Gap, ticks: u64) {
+    let outcome = gap.reason.outcome();
+    let gap =
+        gap.describe(|tick| schedule.map_or_else(|| tick.to_string(), |schedule| schedule.in_zone(tick)));
+    if outcome == Outcome::Failed {
+        tracing::error!(election, %outcome, ticks, "{gap}");
+    } else {
+        tracing::warn!(election, %outcome, ticks, "{gap}");
+    }
+    count(election, outcome, ticks);
+}
+
+pub(super) fn tick_in_future(election: &str) {
+    counter!("election_job_tick_in_future_total", "election" => election.to_owned()).increment(1);
+    // If this process has reported that tick, its gauges would hide those of the next leader.
+    progress(election, None, None);
+}
+
+/// Warns, ever more rarely, of an attempt that outlasts its period, or an hour if it has no timeout.
+pub(super) async fn long_run(election: &str, job: &Job, tick: Tick) -> Infallible {
+    const HOUR: Duration = Duration::from_secs(3600);
+    let period = job.schedule.after(tick).map_or(HOUR, |next| Duration::from_secs(next.seconds_since(tick)));
+    let (mut pause, advice) = match job.timeout {
+        Duration::MAX => (period.min(HOUR), ": if it hangs, stop it, and give the job a timeout"),
+        _ => (period, ""),
+    };
+    let mut running = Duration::ZERO;
+    loop {
+        sleep(pause).await;
+        running += pause;
+        pause = running.min(HOUR);
+        let time = humantime::format_duration(running);
+        tracing::warn!(election, tick = %job.schedule.in_zone(tick), "the tick still runs after {time}, and no other starts before it ends{advice}");
+    }
+}
+
+/// Adds to the counter of ticks.
+pub fn count(election: &str, outcome: Outcome, ticks: u64) {
+    counter!("election_job_ticks_total", "election" => election.to_owned(), "outcome" => outcome.to_string())
+        .increment(ticks);
+}

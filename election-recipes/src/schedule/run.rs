@@ -1,0 +1,311 @@
+//! [`Run`]: one attempt at one tick, as the work sees it.
+
+use std::future::pending;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use election_core::recipe::{ErrorExt, LeadershipExt};
+use election_core::{Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation, Result, StopReason};
+use tokio::time::{Instant, sleep_until};
+
+use super::state::{LastRun, LastTick, MAX_CURSOR_BYTES, State};
+use super::store::Store;
+use super::tick::Tick;
+
+/// What a run reports after the job's timeout.
+pub(super) const TIMED_OUT: Loss = Loss::Stopped(StopReason::TimedOut);
+
+/// One attempt at one tick. Clones refer to the same attempt.
+///
+/// Long work should [`check`](Self::check) before each step, and save its progress:
+///
+/// ```
+/// # use election_recipes::schedule::Run;
+/// # async fn export_page_after(cursor: &[u8]) -> Option<Vec<u8>> { None }
+/// async fn export(run: Run) -> election_core::Result<()> {
+///     loop {
+///         run.check()?; // if this fails, the next attempt goes on from the cursor
+///         let Some(cursor) = export_page_after(&run.cursor()).await else { return Ok(()) };
+///         run.save_cursor(cursor).await?;
+///     }
+/// }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Run(Arc<Attempt>);
+
+#[derive(Debug)]
+struct Attempt {
+    store: Arc<Store>,
+    /// With a stop of its own, so that the attempt's result depends only on what its own work was told.
+    leadership: LeadershipHandle,
+    started: LastTick,
+    key: String,
+    began: Instant,
+    /// As it was saved with the start.
+    summary: Option<LastRun>,
+    took: OnceLock<Duration>,
+    exit_code: OnceLock<u8>,
+    has_given_up: AtomicBool,
+    times_out: Option<Instant>,
+    is_complete: AtomicBool,
+    /// Whether a method has returned [`TIMED_OUT`].
+    is_timeout_reported: AtomicBool,
+    ending: OnceLock<Ending>,
+    /// Whether nothing about it is left to save.
+    is_settled: AtomicBool,
+}
+
+/// How the work has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Ending {
+    Finished,
+    Failed,
+    /// It was killed, and it is unknown how far it got.
+    Abandoned,
+    /// It was told to stop, and has. The flag says whether it has changed the cursor.
+    Stopped {
+        has_advanced: bool,
+    },
+}
+
+impl Run {
+    pub(super) fn new(store: Arc<Store>, started: LastTick, key: String, timeout: Duration) -> Self {
+        let times_out = Instant::now().checked_add(timeout);
+        Self(Arc::new(Attempt {
+            leadership: store.leadership.child(),
+            summary: store.state().last_run,
+            store,
+            started,
+            key,
+            began: Instant::now(),
+            took: OnceLock::new(),
+            exit_code: OnceLock::new(),
+            has_given_up: false.into(),
+            times_out,
+            is_complete: false.into(),
+            is_timeout_reported: false.into(),
+            ending: OnceLock::new(),
+            is_settled: false.into(),
+        }))
+    }
+
+    pub(super) fn started(&self) -> LastTick {
+        self.0.started
+    }
+
+    /// The last state that this run's leadership saved, plus the run's success if a later leadership saved that.
+    pub(super) fn saved_state(&self) -> State {
+        let mut state = self.0.store.state();
+        let is_saved = self.is_settled() && self.ending() == Some(Ending::Finished);
+        if is_saved && state.unfinished() == Some(self.started()) {
+            state.conclude(self.started(), Ok(()));
+        }
+        state
+    }
+
+    /// The reason to stop that a method of this run, or of its leadership, has given the work.
+    pub(super) fn reported_stop(&self) -> Option<Loss> {
+        let timeout = self.0.is_timeout_reported.load(SeqCst).then_some(TIMED_OUT);
+        timeout.or_else(|| self.leadership().reported())
+    }
+
+    pub(super) fn end(&self, ending: Ending) {
+        self.0.ending.get_or_init(|| ending);
+        self.0.took.get_or_init(|| self.0.began.elapsed());
+    }
+
+    /// Adds how this run has ended to `saved`, unless that is about another run.
+    pub(super) fn complete_summary(&self, saved: &mut Option<LastRun>) {
+        if let Some(saved) = saved.as_mut().filter(|saved| Some(&**saved) == self.0.summary.as_ref()) {
+            saved.duration_ms = self.0.took.get().and_then(|took| took.as_millis().try_into().ok());
+            saved.exit_code = self.0.exit_code.get().copied();
+        }
+    }
+
+    pub(super) fn has_given_up(&self) -> bool {
+        self.0.has_given_up.load(SeqCst)
+    }
+
+    /// `None` while the work runs, or if it was dropped, unless it has said that it is complete.
+    pub(super) fn ending(&self) -> Option<Ending> {
+        self.0.ending.get().copied().or(self.0.is_complete.load(SeqCst).then_some(Ending::Finished))
+    }
+
+    pub(super) fn is_settled(&self) -> bool {
+        self.0.is_settled.load(SeqCst)
+    }
+
+    pub(super) fn mark_settled(&self) {
+        self.0.is_settled.store(true, SeqCst);
+    }
+
+    fn report_timeout(&self) -> Loss {
+        self.0.is_timeout_reported.store(true, SeqCst);
+        TIMED_OUT
+    }
+
+    async fn timed_out(&self) -> Loss {
+        let Some(at) = self.0.times_out else { return pending().await };
+        sleep_until(at).await;
+        self.report_timeout()
+    }
+
+    /// Returns the tick, which is the idempotency key of the work.
+    #[must_use]
+    pub fn tick(&self) -> Tick {
+        self.0.started.tick
+    }
+
+    /// Returns the tick as text. A [run by hand](super::Job::run_manually) has a key that no tick has: the time of its start
+    /// with a fraction of a second, as in `2027-01-05T09:30:10.250913Z`.
+    #[must_use]
+    pub fn key(&self) -> &str {
+        &self.0.key
+    }
+
+    /// Returns the number of this attempt at the tick, counted from 1 across all processes. Only the latest tick's
+    /// count is stored, so this is 1 in a rerun of an older tick.
+    #[must_use]
+    pub fn attempt(&self) -> u32 {
+        self.0.started.attempts
+    }
+
+    /// Returns the leadership. It is told to stop when the attempt ends, but not at the job's timeout.
+    /// Its `save_checkpoint` is refused, because the checkpoint holds the schedule's state: use
+    /// [`save_cursor`](Self::save_cursor) instead.
+    #[must_use]
+    pub fn leadership(&self) -> &LeadershipHandle {
+        &self.0.leadership
+    }
+
+    /// As [`LeadershipHandle::check`], but also fails with [`StopReason::TimedOut`] after the [timeout](super::Job::with_timeout).
+    ///
+    /// # Errors
+    /// The reason the work should stop, such as [`Loss::Stopped`] at a shutdown or a transfer. If the work returns that
+    /// error, the attempt counts as stopped rather than failed. After the timeout it counts as failed.
+    pub fn check(&self) -> Result<FencingToken, Loss> {
+        if self.0.times_out.is_some_and(|at| Instant::now() >= at) {
+            return Err(self.report_timeout());
+        }
+        self.leadership().check()
+    }
+
+    /// As [`LeadershipHandle::cancelled`], but also returns at the timeout.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it holds no state.
+    pub async fn cancelled(&self) -> Loss {
+        tokio::select! {
+            biased;
+            loss = self.timed_out() => loss,
+            loss = self.leadership().cancelled() => loss,
+        }
+    }
+
+    /// As [`LeadershipHandle::sleep`], but also returns early at the timeout.
+    ///
+    /// # Errors
+    /// Those of [`check`](Self::check).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: the watchdog continues with the time that it had left.
+    pub async fn sleep(&self, duration: Duration) -> Result<(), Loss> {
+        tokio::select! {
+            biased;
+            loss = self.timed_out() => Err(loss),
+            slept = self.leadership().sleep(duration) => slept,
+        }
+    }
+
+    /// As [`LeadershipHandle::token`].
+    #[must_use]
+    pub fn token(&self) -> FencingToken {
+        self.leadership().token()
+    }
+
+    /// As [`LeadershipHandle::restart_watchdog`], until the attempt ends. All clones of a run count as one handle.
+    pub fn restart_watchdog(&self, timeout: Duration) {
+        if self.0.ending.get().is_none() {
+            self.leadership().restart_watchdog(timeout);
+        }
+    }
+
+    /// Marks the tick as finished, even though the work has been told to stop.
+    ///
+    /// Normally, returning `Ok` is enough. But once a method of this run or its leadership has told the work to stop,
+    /// `Ok` could mean that it returned early. The attempt then counts as stopped, or as failed after a timeout. Call
+    /// this if the work did finish. It takes effect even if the work is dropped afterwards.
+    ///
+    /// Work that returns `Err` never counts as finished. So return an error if the work ends early for a reason that
+    /// the scheduler cannot see, such as the application's own shutdown signal.
+    pub fn complete(&self) {
+        self.0.is_complete.store(true, SeqCst);
+    }
+
+    /// Says that another attempt would be useless. If this one fails, its tick has failed.
+    pub fn give_up(&self) {
+        self.0.has_given_up.store(true, SeqCst);
+    }
+
+    /// For work that runs a program: notes its exit code for [`LastRun`]. Only the first call counts, and it does not
+    /// change the outcome.
+    pub fn set_exit_code(&self, code: u8) {
+        self.0.exit_code.get_or_init(|| code);
+    }
+
+    /// For a supervisor that has had to kill the work: the attempt counts as one that has crashed, whatever it returns.
+    pub fn abandon(&self) {
+        self.end(Ending::Abandoned);
+    }
+
+    /// Returns the job's cursor: the progress that was last saved, by any attempt at any tick. It is empty at first.
+    #[must_use]
+    pub fn cursor(&self) -> Bytes {
+        self.0.store.state().cursor
+    }
+
+    /// Returns whether a newer cursor [may have been saved and then lost](election_core::Checkpoint::may_be_stale). It stays
+    /// true, through later leaders and ticks, until the cursor is saved again.
+    #[must_use]
+    pub fn cursor_may_be_stale(&self) -> bool {
+        self.0.store.state().cursor_may_be_stale
+    }
+
+    /// Saves the job's own cursor, for later attempts and ticks. It also works while the work is being stopped.
+    ///
+    /// # Errors
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the cursor exceeds [`MAX_CURSOR_BYTES`].
+    /// - [`Refused`](ErrorKind::Refused) if the attempt has ended.
+    /// - The errors of [`save_checkpoint`](LeadershipHandle::save_checkpoint) that are not retryable.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, later attempts may find the old or the new cursor.
+    pub async fn save_cursor(&self, cursor: impl Into<Bytes>) -> Result<()> {
+        let cursor = cursor.into();
+        if cursor.len() > MAX_CURSOR_BYTES {
+            return Err(self.error(ErrorKind::InvalidConfig).with_message(format!(
+                "the cursor has {} bytes, the limit is {MAX_CURSOR_BYTES}, and the saved one is unchanged: store the \
+                 data elsewhere and save its address",
+                cursor.len()
+            )));
+        }
+        let saved = self.0.store.update(|state| {
+            if self.0.ending.get().is_some() {
+                return Err(self.error(ErrorKind::Refused).with_message(format!(
+                    "the attempt at {} has ended: save the cursor before the work returns",
+                    self.tick()
+                )));
+            }
+            (state.cursor, state.cursor_may_be_stale) = (cursor, false);
+            Ok(())
+        });
+        // If the leadership has ended, this error tells the work to stop, as a failed check does.
+        saved.await.inspect_err(|_| _ = self.leadership().claim().check())
+    }
+
+    fn error(&self, kind: ErrorKind) -> Error {
+        Error::new(kind, Operation::Checkpoint).with_election(self.leadership().election())
+    }
+}

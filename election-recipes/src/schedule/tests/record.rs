@@ -1,0 +1,221 @@
+//! What the record says besides the ticks, and who else touches it.
+
+use election_core::LeadershipHandle;
+
+use super::*;
+use crate::schedule::Manual;
+
+#[tokio::test(start_paused = true)]
+async fn a_run_by_hand_is_no_tick_and_overlaps_none() {
+    let world = World::new();
+    let by_hand = || {
+        let work = world.recorded(async |run: Run| {
+            assert!(run.key().parse::<Tick>().is_err(), "{}", run.key());
+            sleep(secs(50)).await;
+            run.set_exit_code(3);
+            Err("no")
+        });
+        let operator = Candidate::new("operator").unwrap();
+        world.spawn(world.job(MINUTELY), async move |job, told| {
+            job.candidate(operator).stop_on(told).run_manually(Manual::Now, work).await
+        })
+    };
+    by_hand().fails(ErrorKind::Refused, "has failed").await;
+    assert_eq!(world.state().await.next_tick(), None);
+    let _host = world.start(world.job(MINUTELY), take_20s);
+    world.until(65).await;
+    let second = by_hand();
+    world.until(100).await;
+    let run = world.state().await.last_run.unwrap();
+    assert_eq!((&*run.host, run.started, run.duration_ms, run.manual), ("operator", at(80), None, true));
+    second.fails(ErrorKind::Refused, "has failed").await;
+    world.until(160).await;
+    assert_eq!((world.times(), world.gaps().await), (vec![0, 60, 80, 130], vec![]));
+    let State { counts, last_run: Some(run), .. } = world.state().await else { panic!("no last run") };
+    assert_eq!((counts.finished, counts.failed), (2, 0));
+    assert_eq!((&*run.host, run.duration_ms, run.exit_code, run.manual), ("host", Some(20_000), None, false));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_failed_attempt_leaves_its_exit_code_and_may_give_up() {
+    let world = World::new();
+    let job = world.job(MINUTELY).with_backoff(Backoff::constant(secs(10)));
+    let _host = world.start(job, async |run| {
+        run.set_exit_code(run.attempt() as u8);
+        if run.attempt() == 2 {
+            run.give_up();
+        }
+        Err("no")
+    });
+    for (time, outcome, attempt) in [(61, Outcome::Started, 1), (110, Outcome::Failed, 2)] {
+        world.until(time).await;
+        assert_eq!(world.last().await, (at(60), outcome, attempt));
+        assert_eq!(world.state().await.last_run.unwrap().exit_code, Some(attempt as u8));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retired_job_keeps_its_record_and_makes_up_no_tick() {
+    let world = World::new();
+    let host = world.start(world.job(MINUTELY), take_20s);
+    world.until(61).await;
+    host.crash();
+    retire(&world.service.connect(), ELECTION, candidate(), &world.clock()).await.unwrap();
+    assert_eq!(world.state().await.due_tick(), None);
+    world.until(200).await;
+    let _host = world.start(world.job(MINUTELY), succeed);
+    world.until(240).await;
+    assert_eq!((world.ticks(), world.gaps().await), (vec![60, 240], vec![(60, 60, Reason::CutShort)]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn hosts_that_leave_between_ticks_are_back_in_time_to_take_over() {
+    let world = World::new();
+    let start = || world.start(world.job("*/5 * * * *").leave_between_ticks(), take_20s);
+    let queue = async || world.service.connect().candidates(ELECTION).await.unwrap().len();
+    let first = start();
+    world.until(100).await;
+    assert_eq!(queue().await, 0);
+    world.until(280).await;
+    let _second = start();
+    world.until(305).await;
+    first.crash();
+    for (time, expected) in [(400, 0), (590, 1), (700, 0)] {
+        world.until(time).await;
+        assert_eq!(queue().await, expected, "at {time}");
+    }
+    assert_eq!(world.ticks(), [300, 300, 600]);
+    assert!(matches!(world.times()[..], [300, 305..310, 600]), "{:?}", world.times());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cursor_may_be_stale_until_it_is_saved_again() {
+    let world = World::new();
+    let job = world.job(MINUTELY).with_attempts(1);
+    let run = async |time, is_stale, cursor: Option<&'static str>| {
+        world.until(time).await;
+        let work = move |run: Run| async move {
+            assert_eq!(run.cursor_may_be_stale(), is_stale);
+            let Some(cursor) = cursor else { return Ok(()) };
+            run.save_cursor(cursor).await.map_err(|_| "not saved")
+        };
+        world.start_once(job.clone(), work).exit().await.unwrap();
+    };
+    run(0, false, Some("100")).await;
+    let earlier = world.checkpoint().await;
+    run(60, false, Some("200")).await;
+    world.service.roll_back_checkpoint(&ELECTION.parse().unwrap(), earlier);
+    run(120, true, None).await;
+    run(180, true, Some("200")).await;
+    run(240, false, None).await;
+    assert_logged("cursor may be stale");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_saves_without_loading_leaves_the_record_alone() {
+    let world = World::new();
+    world.start_once(world.job(MINUTELY), succeed).exit().await.unwrap();
+    let save = async |leadership: LeadershipHandle| leadership.save_checkpoint("7").await;
+    let saved = world.service.connect().elector(ELECTION).unwrap().lead(candidate(), save).await.unwrap();
+    assert_eq!(saved.unwrap_err().kind(), ErrorKind::Refused);
+    assert_eq!(world.last().await, (at(0), Outcome::Finished, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rewind_names_the_leader_whose_clock_is_still_ahead() {
+    let world = World::new();
+    let host = world.start(world.job(MINUTELY), succeed);
+    host.clock.step_forward(secs(3600));
+    world.until(1).await;
+    let correct = async {
+        world.until(10).await;
+        assert_logged("waiting for the leader, \"host\"");
+        host.clock.step_back(secs(3600));
+    };
+    let (coordinator, clock) = (world.service.connect(), world.clock());
+    let (rewound, ()) = tokio::join!(rewind(&coordinator, ELECTION, candidate(), &clock), correct);
+    assert!(rewound.unwrap().is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_has_the_ticks_after_its_cutover() {
+    let hourly = "0 * * * *";
+    // The job's earlier schedule and whether it was retired, its cutover, and the ticks that it runs when started at 185.
+    for (before, is_retired, cutover, ticks) in [
+        (None, false, 179, vec![180]),
+        (None, false, 180, vec![]),
+        // The record was lost, so the ticks may have run.
+        (None, false, 100, vec![]),
+        (Some(MINUTELY), false, 0, vec![60, 120, 180]),
+        (Some(MINUTELY), false, 130, vec![180]),
+        (Some(MINUTELY), true, 130, vec![180]),
+        (Some(hourly), false, 130, vec![180]),
+        // The cutover comes from a clock that is ahead.
+        (Some(MINUTELY), false, 9000, vec![60, 120, 180]),
+    ] {
+        let world = World::new();
+        if let Some(schedule) = before {
+            let old = world.start(world.job(schedule), succeed);
+            world.until(10).await;
+            old.stop().await;
+        }
+        if is_retired {
+            retire(&world.service.connect(), ELECTION, candidate(), &world.clock()).await.unwrap();
+        }
+        world.until(185).await;
+        let job =
+            world.job(MINUTELY).with_catch_up(9).with_cutover(move || async move { Ok(Some(at(cutover))) });
+        let _host = world.start(job, succeed);
+        world.until(240).await;
+        assert_eq!(
+            (world.ticks(), world.gaps().await),
+            ([ticks, vec![240]].concat(), vec![]),
+            "{before:?} {cutover}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_in_another_time_zone_does_not_repeat_a_time_of_day() {
+    let world = World::new();
+    // Berlin is an hour ahead of UTC.
+    let berlin = world.start(world.job("CRON_TZ=Europe/Berlin 1 1 * * *"), succeed);
+    world.until(61).await;
+    berlin.stop().await;
+    let utc = world.start(world.job("1 1 * * *"), succeed);
+    for (time, ticks) in [(3660, vec![60]), (90_060, vec![60, 90_060])] {
+        world.until(world.began.elapsed().as_secs() + 1).await;
+        utc.clock.step_forward(at(time).time().duration_since(utc.clock.now()).unwrap());
+        sleep(secs(2)).await;
+        assert_eq!((world.ticks(), world.gaps().await), (ticks, vec![(3660, 3660, Reason::ZoneRules)]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_host_in_another_time_zone_makes_up_a_time_of_day_that_has_passed_there() {
+    let world = World::new();
+    let utc = world.start(world.job("1 1 * * *"), succeed);
+    world.until(100).await;
+    utc.stop().await;
+    let _berlin = world.start(world.job("CRON_TZ=Europe/Berlin 1 1 * * *"), succeed);
+    world.until(110).await;
+    assert_eq!(world.ticks(), [60]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_moves_west_later_in_the_day_neither_runs_nor_reports_that_day() {
+    // In the second case it has begun after its time of day.
+    for (begins, ticks) in [(0, vec![60]), (100, vec![])] {
+        let world = World::new();
+        world.until(begins).await;
+        let berlin = world.start(world.job("CRON_TZ=Europe/Berlin 1 1 * * *"), succeed);
+        world.until(110).await;
+        berlin.stop().await;
+        let utc = world.job("1 1 * * *");
+        utc.clock.step_forward(secs(7200));
+        let _utc = world.start(utc, succeed);
+        world.until(120).await;
+        let state = world.state().await;
+        assert_eq!((world.ticks(), state.next_tick(), state.gaps), (ticks, Some(at(90_060)), vec![]));
+    }
+}

@@ -1,0 +1,263 @@
+//! [`ShardGroup`]: a group's names and settings, and what any process can read of it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use election_core::recipe::{ErrorExt, Mutex, WorkerContext};
+use election_core::{
+    Candidate, Coordinator, ElectionName, Elector, Error, Leader, MAX_NAME_BYTES, Result, WorkerBuilder,
+};
+
+/// The maximum number of shards in a group.
+pub const MAX_SHARDS: u32 = 65_536;
+
+/// What follows a group's name in the names of its elections.
+const SUFFIX: &str = ".shards";
+
+/// Leaves room for the suffix of the last shard.
+const MAX_GROUP_BYTES: usize = MAX_NAME_BYTES - ".shards.65535".len();
+
+/// Returns the name of the shard group to which an election belongs, going by its name: `billing` for `billing.shards`
+/// and `billing.shards.17`. [`ShardGroup::find`] tells whether there is such a group.
+#[must_use]
+pub fn group_of(election: &str) -> Option<&str> {
+    let shard = election.rsplit_once('.').filter(|(_, number)| parse_shard(number).is_some());
+    shard.map_or(election, |(members, _)| members).strip_suffix(SUFFIX)
+}
+
+/// Accepts only the spelling that the library writes: `007` is the name of another election.
+fn parse_shard(text: &str) -> Option<u32> {
+    text.parse().ok().filter(|shard: &u32| shard.to_string() == text)
+}
+
+/// A process's handle to a group of shards: see the [module](crate::shards).
+///
+/// Workers create it with [`new`](Self::new), and call [`spawn`](Self::spawn).
+/// Any process can [find](Self::find) the group, and ask for the
+/// [shard of a key](Self::shard_of) and its [owner](Self::owner).
+#[derive(Debug, Clone)]
+pub struct ShardGroup {
+    pub(super) coordinator: Coordinator,
+    pub(super) worker: WorkerBuilder,
+    name: ElectionName,
+    /// The election whose candidates are the members, and whose checkpoint has the number of shards.
+    pub(super) election: ElectionName,
+    shards: u32,
+    pub(super) limit: Option<u32>,
+    pub(super) settling_time: Duration,
+    pub(super) watchdog: Option<Duration>,
+    /// This process's candidate, once it is a member.
+    member: Arc<Mutex<Option<Candidate>>>,
+}
+
+impl ShardGroup {
+    /// Returns a handle to the group `name`, whose shards are numbered from 0 to `shards - 1`. This sends no request.
+    ///
+    /// **A group's number of shards can never change**, because processes that disagree on it would give one key two
+    /// owners. The first member stores the number, and a member with a different one is refused.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the name is [invalid](ElectionName) or longer than 115
+    /// bytes, or `shards` is not between 1 and [`MAX_SHARDS`].
+    pub fn new(coordinator: &Coordinator, name: &str, shards: u32) -> Result<Self> {
+        if !(1..=MAX_SHARDS).contains(&shards) {
+            let why = format!("the shard group {name:?} has {shards} shards: use 1 to {MAX_SHARDS}");
+            return Err(Error::invalid_config(why));
+        }
+        let name = ElectionName::new(name)?;
+        let length = name.as_str().len();
+        if length > MAX_GROUP_BYTES {
+            return Err(Error::invalid_config(format!(
+                "the name of the shard group has {length} bytes, the limit is {MAX_GROUP_BYTES}: shorten {name:?}"
+            )));
+        }
+        let election = ElectionName::new(format!("{name}{SUFFIX}"))?;
+        let settling_time = Duration::from_secs(10);
+        Ok(Self {
+            coordinator: coordinator.clone(),
+            worker: coordinator.worker(election.as_str()),
+            name,
+            election,
+            shards,
+            limit: None,
+            settling_time,
+            watchdog: None,
+            member: Arc::default(),
+        })
+    }
+
+    /// Returns a handle to the group `name` with the number of shards that its members have stored, or `None` if it has
+    /// never had a member. Use this in a process that only routes requests, so that its number always matches theirs.
+    ///
+    /// # Errors
+    /// Those of [`new`](Self::new) and [`Coordinator::checkpoint`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    pub async fn find(coordinator: &Coordinator, name: &str) -> Result<Option<Self>> {
+        let group = Self::new(coordinator, name, 1)?;
+        let stored = group.coordinator.checkpoint(group.election.as_str()).await?;
+        decode_shards(&stored.value).map(|shards| Self::new(coordinator, name, shards)).transpose()
+    }
+
+    /// Sets the candidate, as [`WorkerBuilder::candidate`] does.
+    #[must_use]
+    pub fn candidate(self, candidate: Candidate) -> Self {
+        Self { worker: self.worker.candidate(candidate), ..self }
+    }
+
+    /// Makes the member stop when `future` completes, as [`WorkerBuilder::stop_on`] does.
+    #[must_use]
+    pub fn stop_on(self, future: impl Future + Send + 'static) -> Self {
+        Self { worker: self.worker.stop_on(future), ..self }
+    }
+
+    /// Sets the maximum number of shards that this process owns. The default is 1,000, or 64 on Kubernetes, which one
+    /// session can renew easily. If the members' limits add up to less than the number of shards, the remaining shards
+    /// have no owner, and that is logged.
+    ///
+    /// With a limit of 1 in all members, one process per shard is active, and the rest stand by; they do not take
+    /// turns. With 0, the process is a member but owns nothing.
+    #[must_use]
+    pub fn with_limit(self, limit: u32) -> Self {
+        Self { limit: Some(limit), ..self }
+    }
+
+    /// Sets how long this process waits after joining before it gets its share of the shards: 10 s by default. In a
+    /// rolling deployment, make it longer than the time for which old and new processes run side by side.
+    ///
+    /// Until then it gets only the shards of a member that leaves, and those that the others cannot take because of
+    /// their limits. When the whole group starts, the wait ends once no process has joined for a tenth of this time.
+    /// The wait can be longer after a member has left while its [work was failing](crate::shards#work-that-fails).
+    #[must_use]
+    pub fn with_settling_time(self, settling_time: Duration) -> Self {
+        Self { settling_time, ..self }
+    }
+
+    /// Sets how long the application's runtime may hang before this process gives up its shards and leaves the group: two
+    /// TTLs by default. A hang is noticed up to a quarter of that time later. It joins again when the runtime recovers.
+    ///
+    /// Work that takes longer than this to stop, and longer than 10 s, is shown as
+    /// [overdue](super::MemberSummary::overdue). It keeps its shard. To end the work of one shard that hangs, use
+    /// [`restart_watchdog`](election_core::LeadershipHandle::restart_watchdog).
+    #[must_use]
+    pub fn with_watchdog(self, timeout: Duration) -> Self {
+        Self { watchdog: Some(timeout), ..self }
+    }
+
+    /// Returns the name of the group.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.name.as_str()
+    }
+
+    /// Returns the number of shards.
+    #[must_use]
+    pub fn shards(&self) -> u32 {
+        self.shards
+    }
+
+    /// Whether the group uses the election of this name: for its members, or for one of its shards.
+    #[must_use]
+    pub fn has_election(&self, election: &str) -> bool {
+        election == self.election.as_str() || self.shard_named(election).is_some()
+    }
+
+    fn shard_named(&self, election: &str) -> Option<u32> {
+        let number = election.strip_prefix(self.election.as_str())?.strip_prefix('.')?;
+        parse_shard(number).filter(|shard| *shard < self.shards)
+    }
+
+    /// Returns the shard of a key: its CRC-32 modulo the number of shards. This will never change.
+    ///
+    /// It is the CRC-32 of zlib and gzip (ISO-HDLC): `zlib.crc32` in Python, `crc32.ChecksumIEEE` in Go,
+    /// `java.util.zip.CRC32` in Java.
+    #[must_use]
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> u32 {
+        crc32fast::hash(key.as_ref()) % self.shards
+    }
+
+    /// Returns the elector of a shard, to [observe](Elector::observe) its owner, or for its [status](Elector::status) in
+    /// this process. Do not campaign with it. This sends no request.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the group has no such shard.
+    pub fn elector(&self, shard: u32) -> Result<Arc<dyn Elector>> {
+        if shard >= self.shards {
+            let why =
+                format!("the shard group {:?} has no shard {shard}: use 0 to {}", self.name, self.shards - 1);
+            return Err(Error::invalid_config(why));
+        }
+        let elector = self.coordinator.elector(&self.election_of(shard))?;
+        if let Some(candidate) = &*self.member.lock() {
+            WorkerContext::recognise(&*elector, candidate);
+        }
+        Ok(elector)
+    }
+
+    /// Lets the status of each shard [recognise](election_core::LeaderStatus::is_self) the records of this process's previous run,
+    /// also in the electors that the application already has.
+    pub(super) fn set_candidate(&self, candidate: &Candidate) -> Result<()> {
+        *self.member.lock() = Some(candidate.clone());
+        (0..self.shards).try_for_each(|shard| self.elector(shard).map(drop))
+    }
+
+    /// Returns the owner of a shard, or `None` if it is vacant. Its value is that of the member's candidate, such as its
+    /// address. Its id is the candidate's, a dot, and eight random hexadecimal digits.
+    ///
+    /// Each call queries the service. To route requests, keep observing the shard's [`elector`](Self::elector) instead.
+    ///
+    /// # Errors
+    /// Those of [`elector`](Self::elector) and [`Elector::leader`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    pub async fn owner(&self, shard: u32) -> Result<Option<Leader>> {
+        self.elector(shard)?.leader().await
+    }
+
+    /// Returns the [`owner`](Self::owner) of each shard, in as few requests as the service allows.
+    ///
+    /// # Errors
+    /// Those of [`Coordinator::leaders`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    pub async fn owners(&self) -> Result<Vec<Option<Leader>>> {
+        let prefix = format!("{}.", self.election);
+        let mut owners = vec![None; self.shards as usize];
+        for (election, leader) in self.coordinator.leaders(&prefix).await? {
+            if let Some(shard) = self.shard_named(election.as_str()) {
+                owners[shard as usize] = Some(leader);
+            }
+        }
+        Ok(owners)
+    }
+
+    pub(super) fn election_of(&self, shard: u32) -> String {
+        format!("{}.{shard}", self.election)
+    }
+
+    /// Returns the value of the group's checkpoint.
+    pub(super) fn encode_shards(&self) -> String {
+        format!("shards={}", self.shards)
+    }
+
+    /// Fails unless the group's checkpoint, which is not empty, has this handle's number of shards.
+    pub(super) fn check_shards(&self, checkpoint: &[u8]) -> Result<()> {
+        let Self { name, shards, election, .. } = self;
+        let why = match decode_shards(checkpoint) {
+            Some(stored) if stored == *shards => return Ok(()),
+            Some(stored) => format!(
+                "the shard group {name:?} has {stored} shards, but this process was given {shards}: use {stored}, or stop \
+                 all members and take a new name for the group"
+            ),
+            None => "its checkpoint is not that of a shard group: take another name for the group".to_owned(),
+        };
+        Err(Error::invalid_config(why).with_election(election))
+    }
+}
+
+fn decode_shards(checkpoint: &[u8]) -> Option<u32> {
+    str::from_utf8(checkpoint).ok()?.strip_prefix("shards=")?.parse().ok()
+}

@@ -1,0 +1,61 @@
+//! A member's candidacy in the group's election, and the check of the number of shards.
+
+use std::convert::Infallible;
+
+use bytes::Bytes;
+use election_core::recipe::{CandidateExt, ErrorExt, Retry};
+use election_core::{Backoff, Candidate, Error, ErrorKind, LeadershipHandle, Operation, Result};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::group::ShardGroup;
+
+/// Keeps a record with the latest of `values` in the group's queue. Fails when it is lost, as with its session.
+pub(super) async fn keep_record(
+    group: &ShardGroup,
+    candidate: Candidate,
+    mut values: watch::Receiver<Bytes>,
+) -> Result<Infallible> {
+    let value = values.borrow_and_update().clone();
+    let candidate = candidate.with_value(value)?.unyielding().with_values(values.clone());
+    let leadership = group.coordinator.elector(group.election.as_str())?.campaign(candidate).await?;
+    let announce = async {
+        // The first write may be one that the campaign had not sent yet.
+        loop {
+            let value = values.borrow_and_update().clone();
+            Retry::forever().run(|| leadership.set_value(value.clone())).await?;
+            values.changed().await.map_err(|_| Error::new(ErrorKind::Closed, Operation::SetValue))?;
+        }
+    };
+    let lead = async {
+        Retry::forever().run(|| store_shards(group, &leadership)).await?;
+        Err(Error::from(leadership.cancelled().await).with_election(&group.election))
+    };
+    tokio::select! {
+        biased;
+        failed = lead => failed,
+        failed = announce => failed,
+    }
+}
+
+/// The only duty of the group's leader.
+async fn store_shards(group: &ShardGroup, leadership: &LeadershipHandle) -> Result<()> {
+    if leadership.load_checkpoint().await?.value.is_empty() {
+        leadership.save_checkpoint(group.encode_shards()).await?;
+    }
+    Ok(())
+}
+
+/// Waits until the group's number of shards is stored, and fails if this process has another.
+///
+/// Call it once the member's record exists: from then on the checkpoint cannot be removed.
+pub(super) async fn verify_shards(group: &ShardGroup) -> Result<()> {
+    let mut backoff = Backoff::default();
+    loop {
+        let stored = Retry::forever().run(|| group.coordinator.checkpoint(group.election.as_str())).await?;
+        if !stored.value.is_empty() {
+            return group.check_shards(&stored.value);
+        }
+        sleep(backoff.next_delay()).await;
+    }
+}

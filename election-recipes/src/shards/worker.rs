@@ -1,0 +1,249 @@
+//! [`ShardGroup::spawn`]: the work on the application's runtime, and a series of members on the library's.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use election_core::recipe::{
+    CandidateExt, ErrorExt, Failure, Mutex, Profile, WorkerContext, log_due, profile, random,
+};
+use election_core::{
+    Backoff, BoxError, Candidate, Error, ErrorKind, LeadershipHandle, MAX_NAME_BYTES, Result, StepDown,
+    StopReason, Worker,
+};
+use futures::FutureExt;
+use futures::future::FusedFuture;
+use metrics::gauge;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::group::ShardGroup;
+use super::member::{Assignment, Member};
+
+/// Leaves room for a member's random number.
+const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
+
+/// The watchdog's question whether the application's runtime runs. Dropping it is the answer.
+type Ping = oneshot::Sender<()>;
+
+impl ShardGroup {
+    /// Starts a [`Worker`] that joins the group, and runs `work` in a separate task for each shard that this process owns.
+    ///
+    /// The work gets the shard's number and its leadership. The requirements on it are those of
+    /// [`WorkerBuilder::spawn`](election_core::WorkerBuilder::spawn). When the shard has to move,
+    /// [`check`](LeadershipHandle::check) fails, and the next owner starts once the work has returned.
+    ///
+    /// If the work returns, fails or panics at any other time, or its [watchdog](LeadershipHandle::restart_watchdog)
+    /// fires, this process resigns the shard and takes it again, after a delay that grows to 30 s with repeated
+    /// failures. If the work keeps failing, the process
+    /// [gives the shard up](crate::shards#work-that-fails) to another member.
+    ///
+    /// Observers of a shard see the value of its owner's [candidate](Self::candidate). The process stays out of the group while it is
+    /// [unfit](Candidate::with_health). If it loses its session, it rejoins as a new member. A shard cannot be
+    /// [transferred](election_core::Coordinator::transfer).
+    ///
+    /// # Shutdown
+    /// Each shard's work is told to stop as soon as another member is waiting for that shard, or after a third of the
+    /// TTL at the latest. A slow shard does not delay the others.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the candidate has a priority or preempts, or its id has more than 119 bytes; if
+    /// the watchdog's timeout is zero; or outside a tokio runtime.
+    ///
+    /// [`Worker::shutdown`] returns later errors, after the process has stopped all its shards and left the group. They include
+    /// `InvalidConfig` if the group has another number of shards, which is detected before any work starts. Of several failures
+    /// during the shutdown, the first is returned.
+    pub fn spawn<W, F, E>(&self, work: W) -> Result<Worker>
+    where
+        W: FnMut(u32, LeadershipHandle) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError> + 'static,
+    {
+        WorkerContext::spawn(self.worker.clone(), |context| {
+            self.validate(context.candidate())?;
+            Ok(self.clone().run(context, work))
+        })
+    }
+
+    pub(super) fn validate(&self, candidate: &Candidate) -> Result<()> {
+        let id = candidate.id();
+        let length = id.as_str().len();
+        if length > MAX_ID_BYTES {
+            return Err(Error::invalid_config(format!(
+                "the candidate id has {length} bytes, the limit in a shard group is {MAX_ID_BYTES}: shorten {id:?}"
+            )));
+        }
+        let (priority, preempts) = (candidate.priority(), candidate.preempt_after().is_some());
+        if priority > 0 || preempts {
+            return Err(Error::invalid_config(format!(
+                "the candidate {id:?} has the priority {priority}{}, but the members of a shard group are equal: remove \
+                 that, and use with_limit to give a member fewer shards",
+                if preempts { " and preempts" } else { "" }
+            )));
+        }
+        if self.watchdog == Some(Duration::ZERO) {
+            return Err(Error::invalid_config("the shard group's watchdog is 0s: it must be above zero"));
+        }
+        Ok(())
+    }
+
+    pub(super) async fn run<W, F, E>(self, context: WorkerContext, work: W) -> Result<()>
+    where
+        W: FnMut(u32, LeadershipHandle) -> F + Send + 'static,
+        F: Future<Output = Result<(), E>> + Send + 'static,
+        E: Into<BoxError> + 'static,
+    {
+        let profile = profile(&self.coordinator)?;
+        let (assign, mut assignments) = mpsc::unbounded_channel();
+        let (ping, mut pings) = mpsc::unbounded_channel();
+        let (stop, stopped) = oneshot::channel::<()>();
+        let supervisor = Supervisor {
+            group: Arc::new(self.clone()),
+            candidate: context.candidate().clone(),
+            watchdog: self.watchdog.unwrap_or(profile.ttl * 2),
+            profile: profile.clone(),
+            assign,
+            ping,
+        };
+        self.set_candidate(&supervisor.candidate)?;
+        gauge!("election_shards", "group" => self.name().to_owned()).set(self.shards());
+        let mut supervised = pin!(profile.run(supervisor.run(stopped)));
+        let mut shutdown = pin!(context.stop_requested().map(|()| drop(stop)).fuse());
+        let work = Arc::new(Mutex::new(work));
+        let mut failure = None;
+        let mut tasks = JoinSet::new();
+        let outcome = loop {
+            tokio::select! {
+                biased;
+                () = &mut shutdown => {}
+                outcome = &mut supervised => break outcome,
+                // From a task, because `block_on` polls this future even if all worker threads hang.
+                Some(ping) = pings.recv() => drop(tasks.spawn(async move { drop::<Ping>(ping); None })),
+                Some(assignment) = assignments.recv() => drop(tasks.spawn(work_on(assignment, context.clone(), work.clone()))),
+                Some(ended) = tasks.join_next() => if shutdown.is_terminated() {
+                    failure = failure.or(ended.ok().flatten());
+                },
+            }
+        };
+        while let Some(ended) = tasks.join_next().await {
+            failure = failure.or(ended.ok().flatten());
+        }
+        outcome.and(failure.map_or(Ok(()), Err))
+    }
+}
+
+/// Returns the error with which the worker ends if the process is shutting down.
+async fn work_on<W, F, E>(
+    assignment: Assignment,
+    context: WorkerContext,
+    work: Arc<Mutex<W>>,
+) -> Option<Error>
+where
+    W: FnMut(u32, LeadershipHandle) -> F + Send,
+    F: Future<Output = Result<(), E>> + Send,
+    E: Into<BoxError>,
+{
+    let Assignment { shard, elector, leadership, start, succeeded } = assignment;
+    if Instant::now() < start {
+        tokio::select! {
+            biased;
+            _ = leadership.cancelled() => return None,
+            () = sleep_until(start) => {}
+        }
+    }
+    let work = move |leadership: LeadershipHandle| async move {
+        let work = work.lock()(shard, leadership.clone());
+        let failure = work.await.err().map(Failure::new);
+        if failure.is_none() {
+            let _ = succeeded.send(());
+        }
+        failure.filter(|failure| !(failure.is_stop() && leadership.check().is_err()))
+    };
+    context.work_and_resign(&*elector, leadership, work).await
+}
+
+/// Keeps the process in the group while it is fit and its runtime runs.
+struct Supervisor {
+    group: Arc<ShardGroup>,
+    candidate: Candidate,
+    profile: Profile,
+    watchdog: Duration,
+    assign: mpsc::UnboundedSender<Assignment>,
+    ping: mpsc::UnboundedSender<Ping>,
+}
+
+impl Supervisor {
+    async fn run(self, shutdown: oneshot::Receiver<()>) -> Result<()> {
+        let group = self.group.name();
+        let shutdown = shutdown.map(drop).shared();
+        let mut backoff = Backoff::default();
+        loop {
+            tokio::select! {
+                biased;
+                () = shutdown.clone() => return Ok(()),
+                () = self.ready() => {}
+            }
+            let mut member = self.member()?;
+            let leave = async {
+                tokio::select! {
+                    () = shutdown.clone() => StopReason::Shutdown,
+                    reason = self.candidate.unfit() => {
+                        tracing::warn!(group, reason, "unfit to own shards");
+                        StopReason::StepDown(StepDown::Unfit)
+                    }
+                }
+            };
+            let left = tokio::select! {
+                biased;
+                () = self.hung() => None,
+                left = member.run(leave) => Some(left),
+            };
+            match left {
+                Some(Ok(())) => backoff.reset(),
+                Some(Err(error)) if error.is_retryable() || error.kind() == ErrorKind::NotLeader => {
+                    if log_due(&error.reason()) {
+                        tracing::warn!(group, %error, "not a member of the shard group: joining again");
+                    }
+                    let _ = timeout(backoff.next_delay(), shutdown.clone()).await;
+                }
+                Some(Err(error)) => return Err(error),
+                None => {
+                    member.stall(self.watchdog);
+                    tracing::warn!(group, timeout = ?self.watchdog, "the application's runtime hangs: leaving the shard group");
+                }
+            }
+        }
+    }
+
+    /// Each member has an id of its own, so that processes with one id, and the records of a lost session, are told apart.
+    /// It is in the id so that the value remains the application's.
+    fn member(&self) -> Result<Member> {
+        let id = format!("{}.{:08x}", self.candidate.id(), random() as u32);
+        let candidate = Candidate::new(id)?.with_value(self.candidate.value().clone())?.managed();
+        Ok(Member::new(self.group.clone(), candidate, &self.profile, self.watchdog, self.assign.clone()))
+    }
+
+    async fn ready(&self) {
+        self.answered().await;
+        if let Some(health) = self.candidate.health()
+            && let Some(reason) = health.unfit_reason()
+        {
+            tracing::warn!(group = self.group.name(), reason, "unfit: not joining the shard group");
+            self.candidate.fit().await;
+        }
+    }
+
+    /// Waits until the application's runtime has run a task.
+    async fn answered(&self) {
+        let (ping, answer) = oneshot::channel();
+        drop(self.ping.send(ping));
+        let _ = answer.await;
+    }
+
+    async fn hung(&self) {
+        while timeout(self.watchdog, self.answered()).await.is_ok() {
+            sleep(self.watchdog / 4).await;
+        }
+    }
+}

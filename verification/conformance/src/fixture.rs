@@ -1,0 +1,118 @@
+//! [`Fixture`] and [`Process`]: the traits that connect a backend to the conformance suite.
+
+use std::path::Path;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use election_core::backend::Revoker;
+use election_core::{Coordinator, ElectionName, FencingToken};
+
+/// Whether a law can share the coordination service with laws that run concurrently.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Needs {
+    /// A shared service is enough, if the fixture has its own root (namespace).
+    Shared,
+    /// A shared service is enough, but the law keeps it and the library's thread so busy that other laws would lose their
+    /// sessions. [`run`](super::run) runs no other law meanwhile. The law waits for renewals but for no expiry, so its
+    /// TTL may be long.
+    Alone,
+    /// The law needs a dedicated service, because it restarts the service or counts service-wide resources.
+    Own,
+}
+
+/// A coordination service under test, with inspection and fault injection.
+///
+/// Each law gets its own fixture. The elections of two fixtures must not collide, so give each its own root. The
+/// methods access the service directly, bypassing the links of the processes under test, and should share as little
+/// code with the backend as possible. They panic on failure, which fails the test.
+#[async_trait]
+pub trait Fixture: Send + Sync {
+    /// Starts a simulated process: an independent coordinator with its own network link.
+    async fn process(&self) -> Box<dyn Process>;
+
+    /// Starts a process that may remove checkpoints. By default every process may.
+    async fn administrator(&self) -> Box<dyn Process> {
+        self.process().await
+    }
+
+    /// Starts a process with a [session file](election_core::session_file). `None` means that the backend has none, and skips
+    /// the laws that need it.
+    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
+        let _ = path;
+        None
+    }
+
+    /// Returns what a supervisor would use to end a session.
+    async fn revoker(&self) -> Revoker {
+        unreachable!("a fixture with session files implements this");
+    }
+
+    /// Maps a law's short election name to the real one. Override this for a service without roots, to add a prefix of
+    /// at most 64 bytes that is unique to this fixture.
+    fn election(&self, name: &str) -> ElectionName {
+        ElectionName::new(name).expect("the laws use valid names")
+    }
+
+    /// Returns the session TTL that the service granted.
+    fn ttl(&self) -> Duration;
+
+    /// Returns the maximum time from a leader's crash to the election of its successor: the backend's documented bound,
+    /// including the TTL and the expiry scan, plus slack for a busy machine.
+    fn takeover_bound(&self) -> Duration;
+
+    /// Returns the maximum time for an operation that needs round trips but no session expiry. It must be below the
+    /// TTL, or the laws could not tell the two apart.
+    fn prompt(&self) -> Duration {
+        self.ttl() / 2
+    }
+
+    /// Returns the maximum time that a call may take to fail when the service is unreachable.
+    fn unreachable_bound(&self) -> Duration {
+        self.takeover_bound() * 2
+    }
+
+    /// Returns the number of candidate records in an election, read directly from the service.
+    async fn records(&self, election: &ElectionName) -> usize;
+
+    /// Returns the number of watches that the service holds for all its clients. `None` means that the service does not
+    /// report it, and skips the law that needs it. Called only with [`Needs::Own`].
+    async fn watches(&self) -> Option<usize> {
+        None
+    }
+
+    /// Deletes the leader's record, which has this token, as an administrator would.
+    async fn delete_record(&self, election: &ElectionName, token: FencingToken);
+
+    /// Deletes the record of the last waiting candidate, as an administrator would. `false` means that the service does
+    /// not support this, and skips the laws that need it.
+    async fn delete_last_record(&self, election: &ElectionName) -> bool;
+
+    /// Removes an election and everything that the service stores for it, such as its parent path.
+    async fn remove_election(&self, election: &ElectionName);
+
+    /// Kills all servers of the service. Called only with [`Needs::Own`].
+    async fn stop_service(&self);
+
+    /// Restarts the service with its data, and waits until it serves requests.
+    async fn start_service(&self);
+}
+
+/// A simulated process of a [`Fixture`], with fault injection.
+#[async_trait]
+pub trait Process: Send + Sync {
+    /// Returns the process's coordinator.
+    fn coordinator(&self) -> &Coordinator;
+
+    /// Partitions the process from the service: blackholes open and new connections in both directions.
+    fn sever(&self);
+
+    /// Heals the partition. Data that was held back may still arrive.
+    async fn heal(&self);
+
+    /// Simulates a power loss: nothing more reaches the service, not even a connection close. Values that the law still
+    /// holds, such as a leadership, behave as in a partitioned process.
+    fn crash(&self);
+
+    /// Expires the process's session in the service, which removes its records. Returns when that is done.
+    async fn expire(&self);
+}
