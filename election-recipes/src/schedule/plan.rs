@@ -79,6 +79,8 @@ impl Job {
         state.change = match state.change {
             _ if state.schedule == schedule => None,
             Some(change) if change.to == to => Some(Change { to, at: change.at.min(origin) }),
+            // With a cutover, only one schedule is in force at a time.
+            _ if self.cutover.is_some() => Some(Change { to, at: origin }),
             _ => {
                 tracing::warn!(
                     election,
