@@ -489,6 +489,7 @@ async fn a_transfer_moves_no_shard() -> Result<()> {
         let error = coordinator.transfer(name, None, TTL).await.unwrap_err();
         assert!(error.kind() == ErrorKind::Refused && error.to_string().contains(advice), "{error}");
     }
-    assert_eq!(coordinator.transfer("e", None, TTL).await?.id, "b");
+    let standby = coordinator.candidates("e").await?.remove(1);
+    assert_eq!(coordinator.transfer("e", None, TTL).await?.id, standby.id);
     Ok(())
 }
