@@ -39,7 +39,8 @@ async fn sh(directory: &Path, script: &str) -> Result<String> {
 }
 
 async fn etcdctl(etcd: &Etcd, arguments: &str) -> Result<String> {
-    let etcdctl = format!("etcdctl --endpoints={} --user=root:root", etcd.authority());
+    // Hashing a password can exceed the default of 5 s on busy cores.
+    let etcdctl = format!("etcdctl --endpoints={} --user=root:root --command-timeout=30s", etcd.authority());
     sh(etcd.folder(), &format!("echo {NEW_PASSWORD} | {etcdctl} {arguments}")).await
 }
 
