@@ -52,7 +52,7 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
         409 | 410 | 500.. => {
             (ErrorKind::Unavailable, "the API server failed: check that it and its etcd are healthy")
         }
-        _ => (ErrorKind::Unexpected, "unexpected status: check that the address is that of an API server"),
+        _ => (ErrorKind::Unexpected, "unexpected status: check that the address points to an API server"),
     };
     let message = message.trim().chars().take(500).collect();
     error(kind, format!("cannot {action}: {advice}")).with_source(Status { code, message, is_over_quota })

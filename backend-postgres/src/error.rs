@@ -75,7 +75,7 @@ struct ForeignResponse;
 
 impl fmt::Display for ForeignResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the response is not that of our statement: {MIXED_UP}")
+        write!(f, "the response belongs to another statement: {MIXED_UP}")
     }
 }
 
@@ -246,9 +246,10 @@ fn classify(code: &str) -> (ErrorKind, &'static str) {
             (ErrorKind::Unavailable, "it is a former primary, an unrelated server, or was restored")
         }
         (NOT_LEADER, _) => (ErrorKind::NotLeader, "roll back, stop the work, and campaign again"),
-        (SUPERSEDED, _) => {
-            (ErrorKind::Refused, "a later save has committed: roll back, and go on from that one")
-        }
+        (SUPERSEDED, _) => (
+            ErrorKind::Refused,
+            "a later save has committed: roll back, and continue from the later checkpoint",
+        ),
         (MANAGED_CHECKPOINT, _) => {
             (ErrorKind::Refused, "roll back, and give this work an election of its own")
         }
@@ -352,7 +353,7 @@ mod tests {
     #[test]
     fn mixed_up_statements_are_recognised_by_type_and_not_by_text() {
         let foreign = foreign_response(Operation::Renew);
-        assert_eq!(foreign.reason(), format!("the response is not that of our statement: {MIXED_UP}"));
+        assert_eq!(foreign.reason(), format!("the response belongs to another statement: {MIXED_UP}"));
         assert!(is_mixed_up(&foreign.with_message("reworded")));
         for code in ["26000", "42P05"] {
             assert!(is_mixed_up(&from_client(format!("SQLSTATE {code}: s7").into(), Operation::Renew)));

@@ -4,19 +4,19 @@ use std::cell::RefCell;
 use std::io;
 
 use tracing::Level;
-use tracing_subscriber::filter::Targets;
+use tracing_subscriber::filter::filter_fn;
 use tracing_subscriber::prelude::*;
 
 thread_local! {
     static LOG: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Begins an empty log for this thread, with all warnings and what recipes report.
+/// Begins an empty log for this thread, with all warnings and errors, and the `INFO` lines of modules named `report`.
 pub(crate) fn start() {
     LOG.set(Some(String::new()));
-    let logged = Targets::new()
-        .with_default(Level::WARN)
-        .with_target("election_recipes::schedule::report", Level::INFO);
+    let logged = filter_fn(|line| {
+        *line.level() <= if line.target().ends_with("::report") { Level::INFO } else { Level::WARN }
+    });
     let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false).with_writer(|| Writer);
     // Global, because a thread without a subscriber can disable a call site for all.
     static INSTALLED: std::sync::Once = std::sync::Once::new();

@@ -43,7 +43,7 @@ const CAMPAIGN_LAG: Duration = Duration::from_secs(1);
 /// # Work that does not stop
 /// A worker does not resign while its work runs or a [guard](LeaderStatus::leadership) is held, because the next leader would
 /// run beside them. It waits, and warns every ten seconds. Only a watchdog gives up the leadership meanwhile: one that
-/// [you have set](crate::LeadershipHandle::restart_watchdog), or that of a flag or a recipe whose runtime hangs.
+/// [you have set](crate::LeadershipHandle::restart_watchdog), or the built-in watchdog of a flag or recipe whose runtime hangs.
 ///
 /// The *stop timeout* is five minutes plus the timeout of the watchdog, which a recipe may set to no limit. It applies to the
 /// work at a shutdown, unless the work blocks its task, and again to guards whenever the work has ended. When it expires, or at

@@ -26,7 +26,7 @@ pub(super) struct PublishedLeadership {
 }
 
 impl PublishedLeadership {
-    /// Issues guards for `leadership` from now on, through the status of its election and that of its worker.
+    /// Issues guards for `leadership` from now on, through both the election's status and the worker's status.
     pub(super) fn new(
         leadership: Leadership,
         status: &LeaderStatus,
