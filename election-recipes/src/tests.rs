@@ -192,6 +192,17 @@ async fn the_first_verdict_tells_a_leader_from_a_standby() -> Result<()> {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_stop_is_noticed_while_a_guard_delays_the_resignation() -> Result<()> {
+    let coordinator = service().connect();
+    let status = coordinator.elector("e")?.status();
+    let work = |_| std::future::ready(status.leadership().map(std::mem::forget).ok_or("no guard"));
+    let (stop, mut was_noticed) = tokio::sync::oneshot::channel();
+    coordinator.worker("e").stop_on(sleep(SECOND).map(|()| stop.send(()))).run(work).await.unwrap_err();
+    assert_eq!(was_noticed.try_recv(), Ok(()));
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_dropped_worker_stops_and_warns() {
     for (spawn, queue) in KINDS {
         let coordinator = service().connect();

@@ -196,7 +196,9 @@ impl WorkerContext {
         F: Future<Output = Result<()>> + Send + 'static,
     {
         let context = Self::new(builder.elector?, builder.candidate, builder.trigger.clone())?;
-        Worker::spawn(context, builder.trigger, main)
+        Worker::spawn(context, builder.trigger, |context| {
+            Ok(noticing(context.stop_requested(), main(context)?))
+        })
     }
 
     /// Like [`spawn`](Self::spawn), in the caller's task.
@@ -219,11 +221,21 @@ impl WorkerContext {
             let progress = context.registration.progress.clone();
             let outcome = tokio::select! {
                 biased;
-                outcome = main(context) => outcome,
+                outcome = noticing(context.stop_requested(), main(context)) => outcome,
                 error = progress.timed_out() => Err(error),
             };
             progress.timeout_error().map_or(outcome, Err)
         })
+    }
+}
+
+/// Runs `main`, and polls `stop` beside it. A stop request must start the stop timeout and reach the backend even while `main`
+/// does not look for one, as when it waits for guards.
+async fn noticing<T>(stop: impl Future<Output = ()>, main: impl Future<Output = T>) -> T {
+    tokio::select! {
+        biased;
+        output = main => output,
+        never = stop.then(|()| pending()) => never,
     }
 }
 

@@ -27,7 +27,7 @@ const CAMPAIGN_LAG: Duration = Duration::from_secs(1);
 /// A task that campaigns in the background, and runs the leader's work whenever it is elected.
 ///
 /// Start one with [`Coordinator::spawn`](crate::Coordinator::spawn), or with a [`WorkerBuilder`](crate::WorkerBuilder) for
-/// more settings or for a flag without work. The recipes in `election::schedule` and `election::shards` return this type too.
+/// more settings or for a flag without work. Recipes return this type too.
 ///
 /// ```no_run
 /// # use election_core::{Coordinator, LeadershipHandle, Result};
@@ -106,7 +106,8 @@ impl Worker {
     ///
     /// Right after a worker starts, [`is_leader`](LeaderStatus::is_leader) is `false` even if it is about to win. Await this
     /// first where the difference matters, as before a first periodic task. The worker is a standby if another candidate leads,
-    /// if it is [unfit](crate::Health), or if it has ended.
+    /// if it is [unfit](crate::Health), or if it has ended. A leader that has crashed counts as leading until its session has
+    /// ended, so a standby may be elected a moment later.
     ///
     /// This waits for as long as the service is unreachable. If the leader has the same id as this worker's candidate, the
     /// answer takes another second. For a recipe with several leaderships, use [`LeaderStatus::changed`] instead.
