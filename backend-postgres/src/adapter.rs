@@ -56,6 +56,12 @@ pub trait Adapter: Send + Sync + 'static {
         let _ = connection;
         async { None }
     }
+
+    /// Completes when the application has closed its pool. The library then closes its own connections too, so that
+    /// `#[sqlx::test]`, for example, can drop the database. By default it never completes. It must be cancel safe.
+    fn closed(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 }
 
 /// How many notifications may wait to be handled. If more arrive, everything is polled.

@@ -26,4 +26,8 @@ impl Adapter for Sqlx {
     async fn notification(listener: &mut PgListener) -> Option<String> {
         Some(listener.try_recv().await.ok()??.payload().into())
     }
+
+    async fn closed(&self) {
+        self.0.close_event().await;
+    }
 }

@@ -121,7 +121,7 @@ impl<A: Adapter> Task<A> {
     async fn run_until_pool_closes(self, queue: mpsc::UnboundedReceiver<Request>) {
         let (adapter, status) = (self.adapter.clone(), self.status.clone());
         let closed = async {
-            pool_closed(&*adapter).await;
+            adapter.closed().await;
             // Set before the requests are dropped, so that their callers see the cause.
             status.is_pool_closed.store(true, Ordering::SeqCst);
         };
@@ -253,27 +253,9 @@ pub(super) async fn query_once<A: Adapter>(
     };
     tokio::select! {
         biased;
-        () = pool_closed(adapter) => Err(closed_pool(Operation::Connect).into()),
+        () = adapter.closed() => Err(closed_pool(Operation::Connect).into()),
         rows = run => rows,
     }
-}
-
-/// Completes when the application has closed its sqlx pool. For any other adapter it never completes.
-#[allow(unused_variables, reason = "used only with the feature `sqlx`")]
-async fn pool_closed<A: Adapter>(adapter: &A) {
-    #[cfg(feature = "sqlx")]
-    {
-        let pool = (adapter as &dyn std::any::Any).downcast_ref::<sqlx::PgPool>();
-        if let Some(pool) = pool {
-            // `close_event` misses a `close` that happens during the call, so check again afterwards.
-            let event = pool.close_event();
-            if !pool.is_closed() {
-                event.await;
-            }
-            return;
-        }
-    }
-    std::future::pending().await
 }
 
 /// Returns a new connection, and whether it listens.

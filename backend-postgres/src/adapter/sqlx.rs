@@ -45,6 +45,14 @@ impl Adapter for PgPool {
         Ok(listener)
     }
 
+    async fn closed(&self) {
+        // `close_event` misses a `close` that happens during the call, so check again afterwards.
+        let event = self.close_event();
+        if !self.is_closed() {
+            event.await;
+        }
+    }
+
     async fn query(listener: &mut PgListener, sql: &str) -> Result<Vec<String>, BoxError> {
         let rows = listener.fetch_all(raw_sql(AssertSqlSafe(sql))).await?;
         Ok(rows.iter().map(|row| row.try_get(0)).collect::<Result<_, _>>()?)
