@@ -1,6 +1,5 @@
 //! `elect crontab`: runs each line of a crontab as a [`Job`](crate::job::Job), all in one session.
 
-mod cutovers;
 mod daemon;
 mod file;
 mod member;

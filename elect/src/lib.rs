@@ -12,6 +12,7 @@ mod cron;
 #[cfg(target_os = "linux")]
 mod crontab;
 mod crontab_hosts;
+mod cutovers;
 mod exit;
 #[cfg(target_os = "linux")]
 mod health;

@@ -74,8 +74,8 @@ pub(crate) struct NotInForce {
 }
 
 impl NotInForce {
-    /// Finds those of the job `name`, whose record is `state`.
-    fn find(hosts: &Hosts, name: &str, state: Option<&State>) -> Vec<Self> {
+    /// Finds those of the job `name`, whose record is `state`, and whose schedule in force began at `cutover`.
+    fn find(hosts: &Hosts, name: &str, state: Option<&State>, cutover: Option<Tick>) -> Vec<Self> {
         let Some(in_force) = hosts.in_force() else { return Vec::new() };
         let mut by_schedule = BTreeMap::<_, Vec<_>>::new();
         for (id, _, line) in
@@ -87,7 +87,7 @@ impl NotInForce {
             let (since, hosts): (Vec<_>, Vec<_>) = listed.into_iter().unzip();
             // The line may have been in force earlier.
             let handled = state.filter(|state| state.schedule == *schedule).map(|state| state.handled);
-            let first = since.into_iter().min().max(handled);
+            let first = since.into_iter().min().max(handled).max(cutover);
             let first = first.and_then(|since| schedule.parse::<Schedule>().ok()?.next_after(since.time()));
             let missed = first.filter(|tick| tick.time() < WallClock::system().now());
             let message = format!(
@@ -165,12 +165,17 @@ impl Ticks {
             read => read?,
         };
         let (in_force, not_in_force) = match hosts_of(election) {
-            Some(hosts) => {
-                let (name, hosts) = (&election[hosts.len() + 1..], Hosts::read(coordinator, hosts).await?);
-                (
-                    hosts.in_force().map(|jobs| jobs.get(name).map(|job| job.schedule.clone())),
-                    NotInForce::find(&hosts, name, state.as_ref()),
-                )
+            Some(queue) => {
+                let (name, hosts) = (&election[queue.len() + 1..], Hosts::read(coordinator, queue).await?);
+                let in_force = hosts.in_force().map(|jobs| jobs.get(name).map(|job| job.schedule.clone()));
+                let differs = |schedule: &&String| {
+                    hosts.lines().any(|(_, job, line)| job == name && line.schedule != **schedule)
+                };
+                let cutover = match in_force.iter().flatten().find(differs) {
+                    Some(schedule) => crate::cutovers::read(coordinator, queue, name, schedule).await,
+                    None => None,
+                };
+                (in_force, NotInForce::find(&hosts, name, state.as_ref(), cutover))
             }
             None => (None, Vec::new()),
         };

@@ -26,12 +26,12 @@ use tokio::{
 use tracing::Instrument;
 
 use super::{
-    cutovers,
     file::{Line, Source},
     member::{Member, Version},
 };
 use crate::{
     crontab_hosts::{Hosts, Jobs, lists},
+    cutovers,
     job::Attempt,
     limits,
     options::Global,

@@ -29,11 +29,11 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{
+use super::file::{Line, checksum};
+use crate::{
+    crontab_hosts::{Host, Hosts, Jobs, Listing, MARK, hosts_of},
     cutovers,
-    file::{Line, checksum},
 };
-use crate::crontab_hosts::{Host, Hosts, Jobs, Listing, MARK, hosts_of};
 
 /// How long the record of a job is kept after the last host has stopped listing it.
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);

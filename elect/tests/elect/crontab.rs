@@ -281,6 +281,22 @@ async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site)
     Ok(())
 }
 
+#[tokio::test]
+async fn a_line_that_is_taken_out_of_force_has_not_missed_the_ticks_that_it_ran() -> Result<()> {
+    let site = Site::any().await?;
+    let _old = start(&site, "a", &[], &job("j", "echo $ELECT_TICK >> ran"))?;
+    let ran = has(&site, "ran", 2, "").await?;
+    let _new = start(&site, "b", &[], &format!("# elect: --name j\n{RARELY} true\n"))?;
+    site.candidates(&queue(&site), 2).await?;
+    finish(&site.elect(&["transfer", &queue(&site)])).await?.assert_code(0);
+    let has_switched =
+        |text: &str| text.contains(RARELY) && text.contains("on a is not in force, and has missed");
+    let status = status_until(&site, |status| has_switched(&status.stdout)).await?;
+    let missed = status.stdout.split("has missed the tick ").nth(1).context("no tick")?;
+    assert!(missed[..20] > *ran[1], "{status:?}");
+    Ok(())
+}
+
 /// Version `n` of a crontab. The job `kept` is in every version, and the other line's command differs in each.
 fn version(n: usize) -> String {
     job("kept --catch-up 1000", &format!("echo $ELECT_TICK $ELECT_ATTEMPT >> kept # {n}"))

@@ -2,6 +2,7 @@
 //!
 //! Each new leader saves it. A job that the previous leader also had, with the same schedule, keeps its cutover and
 //! therefore all its ticks. Every other job gets the current time: earlier ticks belong to the previous file.
+#![cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only `elect crontab` saves cutovers"))]
 
 use std::{
     collections::BTreeMap,
@@ -15,7 +16,6 @@ use election::{
 use election_core::Backoff;
 use tokio::time::sleep;
 
-use super::file::checksum;
 use crate::crontab_hosts::{Jobs, MARK};
 
 /// Maps a checksum of a job's name and schedule to its cutover, in seconds since the Unix epoch. Zero marks a job of the
@@ -31,6 +31,12 @@ impl Cutovers {
         Some(Self(entries.map(|[key, time]| (u32::from_be_bytes(*key), u32::from_be_bytes(*time))).collect()))
     }
 
+    fn get(&self, name: &str, schedule: &str) -> Option<Tick> {
+        self.0
+            .get(&key(name, schedule))
+            .map(|time| Tick::floor(UNIX_EPOCH + Duration::from_secs((*time).into())))
+    }
+
     fn encode(&self) -> Vec<u8> {
         let words = self.0.iter().flat_map(|(key, time)| [key, time]);
         MARK.bytes().chain(words.flat_map(|word| word.to_be_bytes())).collect()
@@ -38,11 +44,11 @@ impl Cutovers {
 }
 
 fn key(name: &str, schedule: &str) -> u32 {
-    checksum(&format!("{name} {schedule}"))
+    crc32fast::hash(format!("{name} {schedule}").as_bytes())
 }
 
 /// Puts `jobs` in force.
-pub(super) async fn save(leadership: &LeadershipHandle, jobs: &Jobs) -> election::Result<()> {
+pub(crate) async fn save(leadership: &LeadershipHandle, jobs: &Jobs) -> election::Result<()> {
     let previous = Cutovers::decode(&leadership.load_checkpoint().await?.value);
     let now = u32::try_from(Tick::floor(WallClock::system().now()).unix_seconds()).unwrap_or(u32::MAX);
     // An earlier leader's clock may have been ahead.
@@ -52,11 +58,16 @@ pub(super) async fn save(leadership: &LeadershipHandle, jobs: &Jobs) -> election
     leadership.save_checkpoint(Cutovers(keys.map(|key| (key, cutover(key))).collect()).encode()).await
 }
 
+/// Returns since when a job has been in force with this schedule. `None` if that is unknown.
+pub(crate) async fn read(coordinator: &Coordinator, hosts: &str, name: &str, schedule: &str) -> Option<Tick> {
+    Cutovers::decode(&coordinator.checkpoint(hosts).await.ok()?.value)?.get(name, schedule)
+}
+
 /// Waits until the checkpoint says that a job is in force, and returns its cutover.
 ///
 /// A host starts a job when it sees it in the leader's value. That can be shortly before the leader's save, or long after
 /// another leader's if the host was cut off. In the second case the host soon sees the new leader, and stops the job.
-pub(super) async fn wait_for(
+pub(crate) async fn wait_for(
     coordinator: &Coordinator,
     hosts: &ElectionName,
     name: &str,
@@ -65,10 +76,10 @@ pub(super) async fn wait_for(
     let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
     loop {
         let saved = Cutovers::decode(&coordinator.checkpoint(hosts.as_str()).await?.value);
-        match saved.map(|saved| saved.0.get(&key(name, schedule)).copied()) {
+        match saved.map(|saved| saved.get(name, schedule)) {
             // Without a checkpoint there has been no cutover, or the service has lost it. Neither may stop the jobs.
-            None | Some(Some(0)) => return Ok(None),
-            Some(Some(time)) => return Ok(Some(Tick::floor(UNIX_EPOCH + Duration::from_secs(time.into())))),
+            None => return Ok(None),
+            Some(Some(cutover)) => return Ok((cutover.time() > UNIX_EPOCH).then_some(cutover)),
             Some(None) => sleep(backoff.next_delay()).await,
         }
     }
