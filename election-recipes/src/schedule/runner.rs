@@ -119,7 +119,7 @@ impl<'a> Runner<'a> {
         let (lead, drain) = (|leadership| self.lead(leadership), |why| self.drain(why));
         let led = self.context.lead(done, lead, drain, || self.stay_away()).await;
         if let Some(run) = self.unsaved().filter(|run| run.ending() == Some(Ending::Finished)) {
-            tracing::warn!(election, tick = %run.tick(), "the work has succeeded, but saving that was not confirmed");
+            tracing::warn!(election, tick = %self.job.schedule.in_zone(run.tick()), "the work has succeeded, but saving that was not confirmed");
         }
         let end = self.end.lock().take().or(led.err().map(Err));
         let end = match self.goal {
@@ -162,7 +162,7 @@ impl<'a> Runner<'a> {
         let (election, drain) = (self.election, self.job.drain);
         let is_attempting = *self.activity.borrow() == Activity::Attempting;
         if let Some(run) = self.unsaved().filter(|_| is_attempting && !drain.is_zero()) {
-            tracing::info!(election, tick = %run.tick(), ?drain, "stopping: waiting for the tick to finish");
+            tracing::info!(election, tick = %self.job.schedule.in_zone(run.tick()), ?drain, "stopping: waiting for the tick to finish");
             self.activity.send_replace(Activity::Draining(why));
             let _ = timeout(drain, WorkerContext::hurried()).await;
         }

@@ -126,7 +126,7 @@ impl Runner<'_> {
             };
             (state.is_retired, state.retired_at) = (false, None);
             if let Some(from) = state.next_tick().filter(|next| was_scheduled && *next <= after) {
-                tracing::warn!(election = self.election, %from, "the job was retired, and its ticks since then are not made up");
+                tracing::warn!(election = self.election, from = %job.schedule.in_zone(from), "the job was retired, and its ticks since then are not made up");
             }
             state.switch_to(&job.schedule, after);
         }
@@ -136,7 +136,7 @@ impl Runner<'_> {
             && state.schedule == job.schedule.to_string()
         {
             if let Some(from) = state.next_tick().filter(|next| *next <= cutover) {
-                tracing::warn!(election = self.election, %from, "the job was not in force, and its ticks since then are not made up");
+                tracing::warn!(election = self.election, from = %job.schedule.in_zone(from), "the job was not in force, and its ticks since then are not made up");
             }
             state.switch_to(&job.schedule, cutover);
         }
@@ -291,7 +291,8 @@ impl Runner<'_> {
             Ok(result) => result.map_or_else(Exit::Failed, |()| Exit::Succeeded),
             Err(panic) => Exit::Panicked(Failure::of_panic(&*panic)),
         });
-        let work = timeout(limit, work).instrument(tracing::info_span!("job", %tick, attempt));
+        let work = timeout(limit, work)
+            .instrument(tracing::info_span!("job", tick = %self.job.schedule.in_zone(tick), attempt));
         self.activity.send_replace(Activity::Attempting);
         let exit = tokio::select! {
             biased;
@@ -359,7 +360,7 @@ impl Runner<'_> {
                         run.mark_settled();
                         save_end(store, Some(run), |_| ()).await?;
                         if pause >= WORTH_A_LINE {
-                            tracing::warn!(election = self.election, tick = %last.tick, "the next attempt is in {:?}", rounded(pause));
+                            tracing::warn!(election = self.election, tick = %self.job.schedule.in_zone(last.tick), "the next attempt is in {:?}", rounded(pause));
                         }
                         // It waits as the leader, because a successor would start at once.
                         store.leadership.sleep(pause).await?;
@@ -379,7 +380,7 @@ impl Runner<'_> {
         let has_no_repeat = self.job.is_at_most_once || own.failures() >= self.job.attempts;
         if has_no_repeat && state.gap_at(own.tick).is_some_and(|gap| gap.reason.is_in_doubt()) {
             save_end(store, Some(run), |state| _ = state.set_outcome(own, Ok(()))).await?;
-            tracing::warn!(election = self.election, tick = %own.tick, "the tick had succeeded after all");
+            tracing::warn!(election = self.election, tick = %self.job.schedule.in_zone(own.tick), "the tick had succeeded after all");
         }
         Ok(())
     }
