@@ -57,8 +57,8 @@ pub(crate) fn backend_of(url: &str) -> Result<Functions> {
     ];
     enabled.iter().find(|(name, _)| *name == feature).map(|(_, functions)| *functions).ok_or_else(|| {
         Error::invalid_config(format!(
-            "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: add it to \
-             that crate's `features` in Cargo.toml, or build `elect` with `--features {feature}`"
+            "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: rebuild this \
+             program with that feature"
         ))
     })
 }

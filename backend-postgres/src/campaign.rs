@@ -87,9 +87,7 @@ impl Record {
             let changed = predecessor.changed();
             // The sender lives as long as self.
             let _ = match ahead {
-                Some((token, id)) => {
-                    log_waiting(self.election.as_str(), &id, FencingToken::new(token), changed).await
-                }
+                Some((token, id)) => log_waiting(self.election.as_str(), &id, token, changed).await,
                 None => changed.await,
             };
         }

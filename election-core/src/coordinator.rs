@@ -248,7 +248,7 @@ impl Coordinator {
     ///   - another candidate would preempt the new leader;
     ///   - another transfer is in progress;
     ///   - the new leader dies, hangs or resigns before it has confirmed that it leads;
-    ///   - the leadership belongs to a recipe that moves it by itself, as a shard group does.
+    ///   - the leadership belongs to a recipe that moves it by itself.
     /// - [`Timeout`](crate::ErrorKind::Timeout) if the transfer is not complete within `timeout`.
     /// - Those of [`campaign`](Elector::campaign). A transfer needs the same permissions as a campaign.
     ///

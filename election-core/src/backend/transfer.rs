@@ -222,8 +222,7 @@ fn still_first(elected: &CandidateStatus, queue: &[CandidateStatus]) -> Result<L
 
 fn target_gone(target: &CandidateStatus) -> Error {
     refused(format!(
-        "candidate {:?} was not seen to lead, because it has died, hung, left, or resigned at once: see its log; \
-         `elect status` shows who leads now",
+        "candidate {:?} was not seen to lead, because it has died, hung, left, or resigned at once: see its log",
         target.id
     ))
 }

@@ -82,7 +82,7 @@ impl LeadershipHandle {
     /// # Errors
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
     ///   [`PermissionDenied`](ErrorKind::PermissionDenied) if a permission is missing. The checkpoint is unchanged.
-    /// - [`Refused`](ErrorKind::Refused) if a recipe manages the checkpoint, as a scheduled job does.
+    /// - [`Refused`](ErrorKind::Refused) if a recipe manages the checkpoint.
     /// - [`NotLeader`](ErrorKind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
     /// - [`Unavailable`](ErrorKind::Unavailable) or [`Timeout`](ErrorKind::Timeout) if the leadership is still valid, but the
     ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.

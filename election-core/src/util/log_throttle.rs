@@ -1,13 +1,12 @@
 //! Rate-limited logging, so that a lasting failure or wait does not flood the log.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use crate::candidate::ElectionName;
 use crate::clock::{Instant, rounded};
-use crate::fencing::FencingToken;
 use crate::util::mutex::Mutex;
 
 /// The minimum interval between two log lines about the same failure.
@@ -45,7 +44,7 @@ fn is_due(logged: &mut BTreeMap<String, Instant>, reason: &str, now: Instant) ->
 ///
 /// # Cancel safety
 /// Cancel safe if `wait` is.
-pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: FencingToken, wait: F) -> F::Output {
+pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: impl Display, wait: F) -> F::Output {
     const LINES: usize = 100;
     /// The start of the current period, and the number of lines in it.
     static LOGGED: Mutex<(Option<Instant>, usize)> = Mutex::new((None, 0));
@@ -73,7 +72,7 @@ pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: FencingT
 
 /// Awaits `future`, and logs `what` every ten seconds until it completes.
 pub(crate) async fn warn_while_waiting<F: Future>(
-    election: &ElectionName,
+    election: &impl Display,
     what: &str,
     future: F,
 ) -> F::Output {

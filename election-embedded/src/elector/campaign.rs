@@ -164,9 +164,7 @@ impl Record {
             let mut next = views.next().await;
             while let Some(Item::View(view)) = next {
                 next = match view.leader {
-                    Some(leader) => {
-                        log_waiting(election, &leader.id, FencingToken::new(leader.token), views.next()).await
-                    }
+                    Some(leader) => log_waiting(election, &leader.id, leader.token, views.next()).await,
                     None => views.next().await,
                 };
             }

@@ -4,7 +4,7 @@ use super::*;
 async fn log_waiting_does_not_restart_the_wait() {
     let start = tokio::time::Instant::now();
     let wait = tokio::time::sleep(PERIOD * 5 / 2);
-    log_waiting("e", "c", FencingToken::new(1), wait).await;
+    log_waiting("e", "c", 1, wait).await;
     assert!(start.elapsed() < PERIOD * 3);
 }
 
