@@ -27,7 +27,7 @@ pub(crate) const SYNTAX: Syntax =
 /// | `user:password@`, or `user@` and `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | none |
 /// | `ca`, which `etcds://` needs; `cert`, `key` | [`tls`](Self::tls) | no TLS |
 /// | `domain=etcd.internal` | [`domain`](Self::domain) | each server's host |
-/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 3 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 3 s |
 /// | `root=/election` | [`root`](Self::root) | `/election` |
 ///
 /// The password and the certificates can rotate: they are read again whenever a connection or a request has failed.

@@ -4,9 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{
-    Backend, BackendConfig, LeaderFeed, Mutex, Revoke, SessionOptionsExt, Sessions,
-};
+use election_core::backend::{Backend, BackendConfig, LeaderFeed, Mutex, Revoke, Sessions};
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
 };
@@ -32,8 +30,7 @@ impl Backend for Etcd {
     type Config = Config;
     type Record = OwnKey;
 
-    async fn new(mut config: Config) -> Result<Self> {
-        config.session.file = config.session.session_file();
+    async fn new(config: Config) -> Result<Self> {
         let servers = Servers::new(&config).await?;
         let mut comparison = JoinSet::new();
         comparison.spawn(servers.clone().keep_comparing());

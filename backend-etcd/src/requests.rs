@@ -366,7 +366,10 @@ pub(crate) async fn grant(
     servers
         .call(operation, timeouts, |client| {
             let mut lease = client.lease_client();
-            async move { lease.grant(ttl, None).await }
+            // A session's handle must never name another session. etcd's own ids count up from the server's start time, and
+            // clusters with default settings share their cluster id, so two of them could grant the same lease id.
+            let id = (election_core::backend::random() >> 2 | 1 << 62).cast_signed();
+            async move { lease.grant(ttl, Some(etcd_client::LeaseGrantOptions::new().with_id(id))).await }
         })
         .await
 }

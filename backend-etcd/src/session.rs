@@ -21,9 +21,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Mutex, Retry, Revoke, SessionService, SessionState, log_due};
+use election_core::backend::{
+    ErrorExt, HandleStore, Mutex, Retry, Revoke, SessionService, SessionState, log_due,
+};
 use election_core::clock::{BootClock, Clock, Instant};
-use election_core::session_file::SessionFile;
 use election_core::{CandidateId, ElectionName, Error, ErrorKind, Loss, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
 use futures::StreamExt;
@@ -80,10 +81,7 @@ impl SessionService for Etcd {
         }
         self.servers.compared(self.config.session.timeout / 3).await?;
         let state = SessionState::new(Arc::new(BootClock), self.config.timing(granted.ttl), granted.sent);
-        Ok(Session {
-            file: self.config.session.file.clone(),
-            ..Session::new(state, granted.lease, granted.cluster)
-        })
+        Ok(Session::new(state, granted.lease, granted.cluster))
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
@@ -131,7 +129,7 @@ impl SessionService for Etcd {
         requests::revoke_all(self.servers.clone(), timeouts, session.close()).await
     }
 
-    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<bool> {
         Revoker { servers: self.servers.clone(), timeout: self.config.session.timeout }
             .end_if_exists(handle)
             .await
@@ -154,6 +152,10 @@ impl SessionService for Etcd {
 
     fn handle(session: &Session) -> String {
         session.handle(None)
+    }
+
+    fn set_handle_store(session: &mut Session, store: &HandleStore) {
+        session.handles = store.clone();
     }
 }
 
@@ -209,7 +211,7 @@ pub struct Session {
     first_record: watch::Sender<i64>,
     /// The cluster that granted its first lease.
     cluster: u64,
-    file: Option<SessionFile>,
+    handles: HandleStore,
     inner: Mutex<Inner>,
 }
 
@@ -246,7 +248,7 @@ impl Session {
             mailbox: MailboxName::random(),
             first_record: watch::Sender::new(0),
             cluster,
-            file: None,
+            handles: HandleStore::default(),
             inner: Mutex::new(inner),
         }
     }
@@ -282,7 +284,7 @@ impl Session {
         }
     }
 
-    /// The handle for a session file: the cluster, all leases that may carry records, and `next`, to which they are about
+    /// The session's handle: the cluster, all leases that may carry records, and `next`, to which they are about
     /// to move.
     fn handle(&self, next: Option<i64>) -> String {
         let inner = self.inner.lock();
@@ -395,9 +397,7 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     let attempt = session.attempt();
     let granted = grant(servers, Operation::Renew, attempt, ttl_seconds).await?;
     // Before any record is on the new lease: the process may die at any time.
-    if let Some(file) = &session.file {
-        file.store(session.handle(Some(granted.lease)), state.timing()).await;
-    }
+    session.handles.store(session.handle(Some(granted.lease)), state.timing()).await;
     session.switch_lease(granted.lease);
     loop {
         let unmoved = session.unmoved();

@@ -29,7 +29,7 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// | `h1:6443,h2:6443` | [`servers`](Self::servers) | the server of the kubeconfig or the pod |
 /// | `token_file=FILE` | [`token`](Self::token) | that of the kubeconfig or the pod |
 /// | `ca`, `cert`, `key` | [`tls`](Self::tls) | those of the kubeconfig or the pod |
-/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 15 s, a timeout of 4 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 15 s, a timeout of 4 s |
 /// | `namespace=jobs` | [`namespace`](Self::namespace) | that of the pod or of the kubeconfig's context, or `default` |
 /// | `kubeconfig=FILE` | [`kubeconfig`](Self::kubeconfig) | `$KUBECONFIG`, `~/.kube/config`, or the pod's service account |
 /// | `context=NAME` | [`context`](Self::context) | the kubeconfig's current context |

@@ -22,17 +22,11 @@ impl Revoker {
         }
         retry(self.api.timeout).run(|| self.api.list(Selector::Labels(NOT_OF_A_SESSION))).await
     }
-}
 
-impl Revoke for Revoker {
-    /// The id is random, so no other namespace or cluster has it.
-    async fn exists(&self, session: &str) -> Result<bool> {
-        let mut leases = self.list(session).await?.0.into_iter().flat_map(ElectionLease::parse);
-        Ok(leases.any(|lease| lease.records().any(|record| record.session == session)))
-    }
-
-    async fn end(&self, session: &str) -> Result<()> {
+    /// Removes the session's records and its own Lease, which can exist without records. Returns whether it had records.
+    pub(crate) async fn remove(&self, session: &str) -> Result<bool> {
         let (leases, revision) = self.list(session).await?;
+        let found = has_records(leases.clone(), session);
         let mut elections = Vec::new();
         for lease in leases {
             let election = Election::new(lease.metadata.name.clone(), self.api.clone(), self.timing);
@@ -40,6 +34,22 @@ impl Revoke for Revoker {
             elections.push(election);
         }
         remove_records(&self.api, session, elections).await?;
-        retry(self.api.timeout).run(|| session_leases::delete(&self.api, session)).await
+        retry(self.api.timeout).run(|| session_leases::delete(&self.api, session)).await.map(|()| found)
+    }
+}
+
+fn has_records(leases: Vec<Lease>, session: &str) -> bool {
+    let mut leases = leases.into_iter().flat_map(ElectionLease::parse);
+    leases.any(|lease| lease.records().any(|record| record.session == session))
+}
+
+impl Revoke for Revoker {
+    /// The id is random, so no other namespace or cluster has it.
+    async fn exists(&self, session: &str) -> Result<bool> {
+        Ok(has_records(self.list(session).await?.0, session))
+    }
+
+    async fn end(&self, session: &str) -> Result<()> {
+        self.remove(session).await.map(drop)
     }
 }

@@ -12,9 +12,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use election_core::backend::{
-    ErrorExt, Mutex, Revoke, SessionService, SessionState, depose, log_due, random,
-};
+use election_core::backend::{ErrorExt, Mutex, SessionService, SessionState, depose, log_due, random};
 use election_core::clock::{BootClock, Instant};
 use election_core::{Candidate, Error, ErrorKind, LeadershipHandle, Operation, Result};
 use futures::future::join;
@@ -228,9 +226,9 @@ impl SessionService for Kubernetes {
         Ok(())
     }
 
-    /// The id is random, so it needs no check. A session without records may still have its own Lease.
-    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
-        Revoker { api: self.api.clone(), timing: self.timing }.end(handle).await
+    /// The id is random, so it needs no check.
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<bool> {
+        Revoker { api: self.api.clone(), timing: self.timing }.remove(handle).await
     }
 
     /// `connect` accepts a process that may only observe. Its campaigns and other writes fail for good.

@@ -232,7 +232,7 @@ impl SessionService for Postgres {
         session.call_saving_timers(Operation::Close, "close_session", "").await.map(drop)
     }
 
-    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<bool> {
         self.database.end_if_exists(handle).await
     }
 

@@ -88,7 +88,7 @@ impl<C: Settings> SessionService for Driver<C> {
         Ok(())
     }
 
-    async fn revoke(&self, _: &Watcher, handle: &str) -> Result<()> {
+    async fn revoke(&self, _: &Watcher, handle: &str) -> Result<bool> {
         self.process.connection.end_if_exists(handle).await
     }
 

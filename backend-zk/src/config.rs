@@ -31,7 +31,7 @@ pub(crate) const SYNTAX: Syntax =
 /// | `h1:2181,h2:2181` | [`servers`](Self::servers) | none; the port is 2181 if left out |
 /// | `user:password@`, or `user@` and `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | none |
 /// | `zks://` with `ca`, `cert`, `key` | [`tls`](Self::tls) | no TLS |
-/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 6 s, a timeout of 4 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 6 s, a timeout of 4 s |
 /// | `root=/election` | [`root`](Self::root) | `/election` |
 ///
 /// For SASL or a chroot, open the clients yourself: see [`with_clients`](Self::with_clients).
@@ -224,8 +224,8 @@ impl Config {
                 "tls does not apply to the application's clients: leave it out, and set up TLS in them"
             }
             (.., Some(_)) if !cfg!(feature = "tls-aws-lc-rs") => {
-                "zks:// needs the feature \"zk-tls-aws-lc-rs\" of the crate `election`, which is disabled: add it to \
-                 `features` in Cargo.toml, or build `elect` with `--features zk-tls-aws-lc-rs`"
+                "zks:// needs the feature \"zk-tls-aws-lc-rs\" of the crate `election`, which is disabled: rebuild \
+                 this program with that feature"
             }
             _ => return self.tls.iter().try_for_each(TlsOptions::validate),
         };

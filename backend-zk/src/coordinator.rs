@@ -21,7 +21,7 @@ use crate::config::Config;
 use crate::connect::SessionFactory;
 use crate::diagnosis::requires_tls;
 use crate::error::{BACKEND, ClientError};
-use crate::revoker::{Revoker, delete_records, parse};
+use crate::revoker::{Revoker, delete_records, has_session, parse};
 use crate::session::{self, Session, request_retry};
 use crate::{listing, mailbox, observe};
 
@@ -196,10 +196,14 @@ impl SessionService for Zk {
         session::close(session).await
     }
 
-    /// Each deletion checks the record's owner, and a session's id is unique to its ensemble.
-    async fn revoke(&self, current: &Session, handle: &str) -> Result<()> {
-        let deleted = delete_records(current.client.clone(), &self.config.root, parse(handle)?).await;
-        deleted.map_err(|error| ClientError(Operation::Close, error).into())
+    async fn revoke(&self, current: &Session, handle: &str) -> Result<bool> {
+        let (root, (id, nonce)) = (&self.config.root, parse(handle)?);
+        let failed = |error| ClientError(Operation::Close, error);
+        let found = has_session(current.client.clone(), root, id, nonce).await.map_err(failed)?;
+        if found {
+            delete_records(current.client.clone(), root, id).await.map_err(failed)?;
+        }
+        Ok(found)
     }
 
     /// Each znode has its own ACL, so only a refusal of a new session counts.
@@ -217,6 +221,6 @@ impl SessionService for Zk {
     }
 
     fn handle(session: &Session) -> String {
-        session.client.session_id().0.to_string()
+        format!("{} {}", session.client.session_id().0, session.nonce)
     }
 }

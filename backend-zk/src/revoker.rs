@@ -68,27 +68,36 @@ impl Revoker {
 }
 
 impl Revoke for Revoker {
-    /// A session's id contains the millisecond at which its server began to serve, which tells ensembles apart.
     async fn exists(&self, handle: &str) -> Result<bool> {
-        let heartbeat = &znode_name::heartbeat(&self.factory.config.root, parse(handle)?);
-        // A read fails with other credentials than the session's, with which `end` would delete nothing.
-        self.run(|client| async move {
-            match client.get_data(heartbeat).await {
-                Err(zk::Error::NoNode) => Ok(false),
-                read => read.map(|_| true),
-            }
-        })
-        .await
+        let (session, nonce) = parse(handle)?;
+        self.run(|client| has_session(client, &self.factory.config.root, session, nonce)).await
     }
 
     async fn end(&self, handle: &str) -> Result<()> {
-        let session = parse(handle)?;
+        let (session, _) = parse(handle)?;
         self.run(|client| delete_records(client, &self.factory.config.root, session)).await
     }
 }
 
-pub(crate) fn parse(handle: &str) -> Result<i64> {
-    handle.parse().map_err(|_| malformed_handle())
+/// Returns the session's id and nonce.
+pub(crate) fn parse(handle: &str) -> Result<(i64, &str)> {
+    handle
+        .split_once(' ')
+        .and_then(|(id, nonce)| Some((id.parse().ok()?, nonce)))
+        .ok_or_else(malformed_handle)
+}
+
+/// The read fails with other credentials than the session's, with which [`delete_records`] would delete nothing.
+pub(crate) async fn has_session(
+    client: zk::Client,
+    root: &str,
+    id: i64,
+    nonce: &str,
+) -> Result<bool, zk::Error> {
+    match client.get_data(&znode_name::heartbeat(root, id)).await {
+        Err(zk::Error::NoNode) => Ok(false),
+        read => read.map(|(stored, _)| stored == nonce.as_bytes()),
+    }
 }
 
 /// Deletes the session's records in all elections under the root.

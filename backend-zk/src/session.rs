@@ -95,6 +95,9 @@ pub struct Session {
     /// The heartbeat znode, `<root>/.sessions/<session id>`: an ephemeral znode that renewals write to. It cannot
     /// collide with an election, because the names of users' elections never begin with a dot.
     heartbeat: String,
+    /// A random number that is stored in the heartbeat znode, and is part of the session's handle. The session id alone could
+    /// name a live session: another ensemble can have the same id, and an application can resume a session in a new process.
+    pub(crate) nonce: String,
     root: String,
     acls: zk::Acls<'static>,
     pub(crate) watch_budget: WatchBudget,
@@ -179,6 +182,7 @@ impl Session {
             timing,
             last_renewal: Mutex::new(opening),
             heartbeat,
+            nonce: format!("{:016x}", election_core::backend::random()),
             root: config.root.clone(),
             acls: acls(config),
             watch_budget: WatchBudget::new(chroot),
@@ -317,12 +321,12 @@ impl Session {
     pub(crate) async fn write_heartbeat(&self) -> Result<i64, zk::Error> {
         // Retry in case an administrator creates or deletes it between two requests.
         for _ in 0..4 {
-            match self.client.set_data(&self.heartbeat, b"", None).await {
+            match self.client.set_data(&self.heartbeat, self.nonce.as_bytes(), None).await {
                 Err(zk::Error::NoNode) => {}
                 done => return done.map(|stat| stat.mzxid),
             }
             let mode = zk::CreateMode::Ephemeral.with_acls(self.acls);
-            match self.client.create(&self.heartbeat, b"", &mode).await {
+            match self.client.create(&self.heartbeat, self.nonce.as_bytes(), &mode).await {
                 Err(zk::Error::NodeExists) => {}
                 Err(zk::Error::NoNode) => self.create_sessions_znode().await?,
                 done => return done.map(|(stat, _)| stat.mzxid),

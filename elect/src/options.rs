@@ -14,7 +14,8 @@ pub(crate) type Shutdown = Shared<BoxFuture<'static, ()>>;
 /// Whether a command campaigns.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Role {
-    Candidate,
+    /// The duration is how long other processes may act on its word after its death.
+    Candidate(Duration),
     Observer,
 }
 
@@ -48,8 +49,8 @@ impl Global {
     /// Succeeds even if the service is unreachable: see [`election::connect`].
     pub(crate) async fn connect(&self, role: Role) -> Result<Coordinator> {
         let url = match role {
-            Role::Candidate => self.url()?.to_owned(),
-            Role::Observer => for_observer(self.url()?),
+            Role::Candidate(linger) => with_linger(self.url()?, linger),
+            Role::Observer => with_parameter(&for_observer(self.url()?), "lock_dir=off"),
         };
         Ok(election::connect(&url).await?)
     }
@@ -85,6 +86,26 @@ pub(crate) fn duration(text: &str) -> Result<Duration, &'static str> {
 pub(crate) fn positive(text: &str) -> Result<Duration, &'static str> {
     let duration = duration(text).ok().filter(|duration| !duration.is_zero());
     duration.ok_or("give a time above zero with its unit, as in 500ms or 2s")
+}
+
+/// Appends `parameter` to the URL. It overrides an earlier value.
+pub(crate) fn with_parameter(url: &str, parameter: &str) -> String {
+    format!("{url}{}{parameter}", if url.contains('?') { '&' } else { '?' })
+}
+
+/// Raises the URL's `lock_linger` to `linger`, so that a restarted process waits that long before it ends our session.
+pub(crate) fn with_linger(given: &str, linger: Duration) -> String {
+    let set = parameter(given, "lock_linger").map_or(Ok(Duration::ZERO), |value| duration(&value));
+    match set {
+        Ok(set) if set < linger => with_parameter(given, &format!("lock_linger={}ms", linger.as_millis())),
+        _ => given.to_owned(),
+    }
+}
+
+/// The value of a parameter of the URL. As in the backends, the last one counts.
+pub(crate) fn parameter(url: &str, name: &str) -> Option<String> {
+    let named = url::parameters(url.split_once('?')?.1).flatten().filter(|(found, _)| *found == name);
+    named.last().map(|(_, value)| value)
 }
 
 /// An observer may have been given a service's URL. It must not overwrite that service's session file, nor start its member

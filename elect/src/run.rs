@@ -74,10 +74,10 @@ impl Run {
         // First of all: process 1 of a container ignores signals that it does not catch.
         let mut signals = Signals::catch()?;
         let (folder, program) = (Folder::create()?, self.supervision.program());
-        let session =
+        let mut session =
             Session::new(&self.supervision.session, global, &folder, self.wait.map(|_| "--wait"), false)?;
+        session.set_linger(self.linger.unwrap_or_default());
         let mut supervisor = Supervisor::new(&session, &program, folder)?;
-        supervisor.linger = self.linger.unwrap_or_default();
         let code = self.take_turns(&session, &mut supervisor, &mut signals).await;
         supervisor.close().await;
         session.leave(&mut signals).await;

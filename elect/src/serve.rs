@@ -85,7 +85,8 @@ impl Serve {
                 failed = all_jobs::follow(coordinator, self.refresh, &served) => failed.map(drop),
             }
         };
-        global.until_shutdown(if self.campaign { Role::Candidate } else { Role::Observer }, work).await?;
+        let role = if self.campaign { Role::Candidate(self.valid_for) } else { Role::Observer };
+        global.until_shutdown(role, work).await?;
         Ok(exit::SUCCESS)
     }
 }

@@ -20,6 +20,8 @@ pub fn free_addresses(count: usize) -> io::Result<String> {
 pub fn worker_command(name: &str, url: &str, bank: &str, log: &Path) -> io::Result<Command> {
     let log = File::options().create(true).append(true).open(log)?;
     let mut command = Command::new(std::env::current_exe()?);
+    // Each worker stands for a separate machine, so a new worker must not end the session of a killed one.
+    command.env("ELECT_LOCK_DIR", "off");
     command.args(["worker", name, url, bank]).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
     Ok(command)

@@ -188,7 +188,8 @@ impl Runner<'_> {
     fn command(&self, binary: &Binary) -> Run {
         // Most tests wait for a session to expire.
         let threads = (2 * thread::available_parallelism().map_or(1, usize::from)).to_string();
-        let mut defaults = [self.suite.environment, &[("RUST_TEST_THREADS", &threads)]].concat();
+        let mut defaults =
+            [self.suite.environment, &[("RUST_TEST_THREADS", &threads), NO_LOCK_FILES]].concat();
         if let Some(memory) = self.memory.filter(|_| self.suite.in_memory) {
             defaults.extend([("TESTKIT_DIR", memory), ("TMPDIR", memory)]);
         }
@@ -286,6 +287,10 @@ fn repeat(tally: &mut Tally, test: &str, mut try_again: impl FnMut() -> Result<T
     }
     Ok(())
 }
+
+/// Without this, tests would find the lock files of earlier tests, and send requests about their sessions. Tests of lock files
+/// turn them on again.
+pub(crate) const NO_LOCK_FILES: (&str, &str) = ("ELECT_LOCK_DIR", "off");
 
 /// A folder in memory, if it has room for the servers' data and programs may run from it. On a busy disk a sync can take
 /// so long that sessions expire.

@@ -210,7 +210,8 @@ async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
     let folder = testkit::WorkDir::new("session-file-").unwrap();
     let path = folder.path().join("session");
     let old = fixture.session.lease().0;
-    fixture.session.file = Some(SessionFile::new(&path, "").unwrap());
+    let config: crate::Config = format!("etcd://etcd?session_file={}", path.display()).parse().unwrap();
+    fixture.session.handles = HandleStore::new(&config.session, "etcd");
     replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
     let stored = election_core::session_file::Contents::read(&path).unwrap().session;
     assert_eq!(

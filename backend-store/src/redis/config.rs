@@ -20,7 +20,7 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
     .with_login()
     .with_sockets();
 
-/// The settings of a [`Coordinator`](super::Coordinator). Parse them from a URL, deserialise them from a URL or a
+/// The settings of the Redis backend. Parse them from a URL, deserialise them from a URL or a
 /// map of its parameters, or set the fields of `Config::default()`.
 ///
 /// `redis://USER:PASSWORD@HOST:PORT/DB?NAME=VALUE&…`, or `rediss://` for TLS. As for `redis-cli`, every part is optional,
@@ -34,7 +34,7 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
 /// | `ca`, `cert`, `key` | [`tls`](Self::tls) | the system's authorities |
 /// | `root=billing` | [`root`](Self::root) | `election` |
 /// | `fenced_failover=yes` | [`fenced_failover`](Self::fenced_failover) | `no` |
-/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 10 s, a timeout of 4 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 10 s, a timeout of 4 s |
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
 /// | `max_ttl=30s` | [`max_ttl`](Self::max_ttl) | 15 s |
 /// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |

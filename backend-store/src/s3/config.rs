@@ -13,7 +13,7 @@ use crate::config::validate;
 
 const SYNTAX: Syntax = Syntax::new("s3", &["s3"]).with_login().with_default_port(443);
 
-/// The settings of an [`Coordinator`](super::Coordinator). Parse them from a URL, deserialise them from a URL or a map
+/// The settings of the S3 backend. Parse them from a URL, deserialise them from a URL or a map
 /// of its parameters, or set the fields of `Config::default()`.
 ///
 /// `s3://BUCKET/PREFIX` is a complete URL.
@@ -26,7 +26,7 @@ const SYNTAX: Syntax = Syntax::new("s3", &["s3"]).with_login().with_default_port
 /// | `region=eu-west-1` | [`region`](Self::region) | `$AWS_REGION`, `$AWS_DEFAULT_REGION`, or `us-east-1` |
 /// | `KEY:SECRET@`; `user`, `password`, `password_file` | [`access_key`](Self::access_key), [`secret_key`](Self::secret_key) | see below |
 /// | `ca`, `cert`, `key` | [`tls`](Self::tls) | `$AWS_CA_BUNDLE`, or the system's authorities |
-/// | `ttl`, `timeout`, `drift`, `margin`, `session_file` | [`session`](Self::session) | a TTL of 30 s, a timeout of 10 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 30 s, a timeout of 10 s |
 /// | `poll=1s` | [`poll`](Self::poll) | a tenth of the TTL |
 ///
 /// Without a key, the credentials are those that object_store finds: `$AWS_ACCESS_KEY_ID`, `$AWS_SECRET_ACCESS_KEY` and

@@ -10,6 +10,8 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use election::{clock::Instant, config::Timing};
 use election_core::backend::url;
+
+use crate::options::parameter;
 use serde::{Deserialize, Serialize};
 
 /// The TTL is at least this many grace times. Otherwise the grace time would begin while a renewal is not yet overdue:
@@ -32,12 +34,6 @@ fn lowest_ttl(url: &str) -> Duration {
         Some("raft" | "rafts" | "paxos" | "paxos+tls") if !url.contains("profile=wan") => 2,
         _ => 5,
     })
-}
-
-/// The value of a parameter of the URL. As in the backends, the last one counts.
-pub(super) fn parameter(url: &str, name: &str) -> Option<String> {
-    let named = url::parameters(url.split_once('?')?.1).flatten().filter(|(found, _)| *found == name);
-    named.last().map(|(_, value)| value)
 }
 
 /// Returns the parameter that the URL needs for `grace`, if any. `ttl` is the value that it has.

@@ -1,7 +1,7 @@
 //! [`Session`]: what all commands of one `elect` process share.
 
 use std::{
-    cell::{Cell, OnceCell},
+    cell::Cell,
     future::pending,
     path::{self, PathBuf},
     time::Duration,
@@ -14,18 +14,18 @@ use election_core::{
     backend::{ShutdownNotice, url},
     recipe::profile,
 };
-use tokio::time::sleep;
+use tokio::{sync::SetOnce, time::sleep};
 
 use super::{
     children::Children,
     folder::Folder,
-    grace::{self, Grace, parameter},
+    grace::{self, Grace},
     live_commands::LiveCommands,
     signals::{Received, Signals},
 };
 use crate::{
     candidacy::Candidacy,
-    options::{Global, duration},
+    options::{Global, duration, parameter, with_linger, with_parameter},
 };
 
 /// How often the deadline is read in a TTL, while too little of it is left to start COMMAND.
@@ -65,8 +65,7 @@ impl SessionOptions {
                 own_file
             }
         };
-        let separator = if given.contains('?') { '&' } else { '?' };
-        Ok((format!("{given}{separator}{}", added.join("&")), file))
+        Ok((with_parameter(given, &added.join("&")), file))
     }
 }
 
@@ -82,11 +81,12 @@ pub(crate) struct Session<'a> {
     /// The session file and the temporary folder, both absolute.
     pub(super) file: PathBuf,
     pub(super) folder: PathBuf,
+    pub(super) linger: Duration,
     url: String,
     /// Whether the log has yet to say how long an outage a run survives.
     should_log_timing: Cell<bool>,
     grace: Option<Duration>,
-    connected: OnceCell<(Coordinator, ShutdownNotice)>,
+    pub(super) connected: SetOnce<(Coordinator, ShutdownNotice)>,
 }
 
 impl<'a> Session<'a> {
@@ -115,11 +115,17 @@ impl<'a> Session<'a> {
             live_commands: LiveCommands::new()?,
             file,
             folder: folder.path().to_owned(),
+            linger: Duration::ZERO,
             url,
             should_log_timing: Cell::new(runs_jobs && one_shot.is_none()),
             grace: options.grace,
-            connected: OnceCell::new(),
+            connected: SetOnce::new(),
         })
+    }
+
+    /// Sets how long COMMAND's requests may take effect after it has ended. Call this before [`connect`](Self::connect).
+    pub(crate) fn set_linger(&mut self, linger: Duration) {
+        (self.linger, self.url) = (linger, with_linger(&self.url, linger));
     }
 
     /// Connects at the first call.
@@ -134,7 +140,8 @@ impl<'a> Session<'a> {
             Grace::new(self.grace, &timing).log_survivable_outage(&timing, &self.url);
         }
         let notice = profile(&coordinator)?.shutdown_notice();
-        Ok(&self.connected.get_or_init(|| (coordinator, notice)).0)
+        let _ = self.connected.set((coordinator, notice));
+        Ok(&self.connected.wait().await.0)
     }
 
     /// Tells the backend if `signal` begins the shutdown.

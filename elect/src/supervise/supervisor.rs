@@ -62,8 +62,6 @@ pub(crate) struct Supervisor<'a> {
     folder: Folder,
     /// Set while a watchdog waits for the next run.
     next: Option<Channels>,
-    /// The wait after each run.
-    pub(crate) linger: Duration,
     pub(crate) input: Input,
     /// Whether each line of COMMAND's output gets the election's name.
     pub(crate) names_output: bool,
@@ -84,7 +82,6 @@ impl<'a> Supervisor<'a> {
             children: session.children.sibling()?,
             folder,
             next: None,
-            linger: Duration::ZERO,
             input: Input::Inherited,
             names_output: false,
         })
@@ -95,14 +92,24 @@ impl<'a> Supervisor<'a> {
     /// It starts the next run's watchdog ahead: a takeover does not wait for that, and it ends the session if this
     /// process is killed.
     pub(crate) async fn idle(&mut self, signals: &mut Signals) -> Result<Received> {
-        self.next = Some(self.channels()?);
+        let session = self.session;
+        let watchdog = async {
+            // The kernel closes the files of PID 1 before it kills the rest of the container. So the watchdog and COMMAND must
+            // inherit the session's lock file, which `connect` creates.
+            if std::process::id() == 1 {
+                session.connected.wait().await;
+            }
+            self.next = Some(self.channels()?);
+            self.children.main_ended().await;
+            bail!("the watchdog has died")
+        };
         tokio::select! {
             biased;
             signal = signals.stop_requested() => {
-                self.session.announce(signal);
+                session.announce(signal);
                 Ok(signal)
             }
-            _ = self.children.main_ended() => bail!("the watchdog has died"),
+            failed = watchdog => failed,
         }
     }
 
@@ -114,7 +121,7 @@ impl<'a> Supervisor<'a> {
         self.folder.reopen()?;
         let (Program { election, command, .. }, session) = (self.program, self.session);
         let orders = Orders::new()?;
-        let mut watchdog = Watchdog::command(&orders, session, self.linger, command);
+        let mut watchdog = Watchdog::command(&orders, session, command);
         watchdog.env("ELECT_ELECTION", election.as_str()).env("ELECT_ID", session.candidate.id().as_str());
         // A COMMAND that saves nothing must also run where sockets are forbidden.
         let checkpoint = CheckpointSocket::bind().inspect_err(|error| {
@@ -147,7 +154,7 @@ impl<'a> Supervisor<'a> {
         signals: &mut impl Source,
     ) -> Result<Ended> {
         let Channels { orders, checkpoint, output } = self.channels()?;
-        let Self { session, program, linger, children, folder, input, next, .. } = self;
+        let Self { session, program, children, folder, input, next, .. } = self;
         let drain = Drain::new(limits.drain, program.detached.is_some(), children, session.global);
         let leadership = duty.leadership();
         let election = program.election.as_str();
@@ -267,8 +274,8 @@ impl<'a> Supervisor<'a> {
             }
         }
         drain.correct(&mut ended).await;
-        if !linger.is_zero() {
-            sleep(*linger).await;
+        if !session.linger.is_zero() {
+            sleep(session.linger).await;
         }
         Ok(ended)
     }

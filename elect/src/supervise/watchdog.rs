@@ -175,17 +175,12 @@ enum End {
 
 impl Watchdog {
     /// Returns what starts a watchdog.
-    pub(super) fn command(
-        orders: &Orders,
-        session: &Session,
-        linger: Duration,
-        command: &[OsString],
-    ) -> Command {
+    pub(super) fn command(orders: &Orders, session: &Session, command: &[OsString]) -> Command {
         let mut watchdog = own_program("_watchdog", session.global);
         let pipes =
             [orders.writer.as_raw_fd(), orders.report.as_raw_fd(), session.live_commands.descriptor()];
         watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.folder, &session.file]);
-        watchdog.arg(humantime::format_duration(linger).to_string()).arg("--").args(command);
+        watchdog.arg(humantime::format_duration(session.linger).to_string()).arg("--").args(command);
         watchdog
     }
 

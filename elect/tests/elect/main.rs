@@ -14,6 +14,7 @@ mod page;
 mod postgres;
 mod psql;
 mod redis;
+mod restart;
 mod revoke;
 mod run;
 mod s3;

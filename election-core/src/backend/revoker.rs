@@ -27,12 +27,13 @@ pub trait Revoke: Send + Sync + 'static {
     /// As [`Revoker::end`].
     fn end(&self, handle: &str) -> impl Future<Output = Result<()>> + Send;
 
-    /// Ends the session only if this service has it. In another cluster, the handle could name an unrelated session.
+    /// Ends the session only if this service has it, and returns whether it did. In another cluster, the handle could name an
+    /// unrelated session.
     ///
     /// # Errors
     /// As [`Revoker::end`].
-    fn end_if_exists(&self, handle: &str) -> impl Future<Output = Result<()>> + Send {
-        async { if self.exists(handle).await? { self.end(handle).await } else { Ok(()) } }
+    fn end_if_exists(&self, handle: &str) -> impl Future<Output = Result<bool>> + Send {
+        async { if self.exists(handle).await? { self.end(handle).await.map(|()| true) } else { Ok(false) } }
     }
 }
 

@@ -12,12 +12,12 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{self, Instant, sleep, timeout_at};
 
 use super::grant::Grants;
+use super::handle_store::HandleStore;
 use super::outage::Outage;
 use super::retry::Retry;
 use crate::clock::rounded;
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::session::deadline::{Loss, SessionState};
-use crate::session::file::SessionFile;
 use crate::session::shutdowns::Shutdowns;
 use crate::util::backoff::Backoff;
 use crate::util::log_throttle::log_due;
@@ -69,12 +69,13 @@ pub trait SessionService: Send + Sync + 'static {
     /// If the service does not confirm it within a bounded time. The next session then [revokes](Self::revoke) this session.
     fn close(&self, session: Arc<Self::Session>) -> impl Future<Output = Result<()>> + Send;
 
-    /// Removes the ended session with this [`handle`](Self::handle), through the connection of the `current` session. See
-    /// [`Revoke::end_if_exists`](super::Revoke::end_if_exists).
+    /// Removes the session with this [`handle`](Self::handle) through the connection of the `current` session, and returns
+    /// whether the service had it. The session is an ended one of this process, or belongs to a dead process on this host, which
+    /// may have used another cluster. See [`Revoke::end_if_exists`](super::Revoke::end_if_exists).
     ///
     /// # Errors
     /// After a retryable error it is called again.
-    fn revoke(&self, current: &Self::Session, handle: &str) -> impl Future<Output = Result<()>> + Send;
+    fn revoke(&self, current: &Self::Session, handle: &str) -> impl Future<Output = Result<bool>> + Send;
 
     /// Returns whether maintenance of the service can cause this non-retryable error, as a late rotation of credentials does.
     /// Such an error is final only until the service has accepted the coordinator once.
@@ -102,8 +103,12 @@ pub trait SessionService: Send + Sync + 'static {
     fn id(session: &Self::Session) -> String;
 
     /// Returns what another process needs, besides the URL, to end this session with a [`Revoker`](super::Revoker). It
-    /// must never come to mean another session, and must grant no more than this process may do.
+    /// must be printable ASCII, must never come to mean another session, and must grant no more than this process may do.
     fn handle(session: &Self::Session) -> String;
+
+    /// Called once for each new session. If the handle changes *during* a renewal, keep a clone of `store`, and store the new
+    /// handle before any record depends on it.
+    fn set_handle_store(_session: &mut Self::Session, _store: &HandleStore) {}
 }
 
 /// Returns the error for a [handle](SessionService::handle) that a backend cannot parse. It may contain a secret, so it
@@ -146,7 +151,7 @@ pub struct Sessions<S: SessionService> {
 
 impl<S: SessionService> Sessions<S> {
     /// Spawns the session task on the current runtime. `timeout` is how long a campaign waits for a session.
-    pub(super) fn spawn(service: Arc<S>, timeout: Duration, file: Option<SessionFile>) -> Self {
+    pub(super) fn spawn(service: Arc<S>, timeout: Duration, handles: HandleStore) -> Self {
         let (phase, phases) = watch::channel(Phase::Opening(None));
         let (closing, closed) = watch::channel(false);
         let wanted = Arc::<Notify>::default();
@@ -154,10 +159,9 @@ impl<S: SessionService> Sessions<S> {
         let outage = Arc::<Outage>::default();
         let task = SessionTask {
             outage: outage.clone(),
-            unremoved: watch::Sender::default(),
             grants: grants.clone(),
             service,
-            file,
+            handles,
             timeout,
             phase,
             wanted: wanted.clone(),
@@ -281,7 +285,7 @@ fn closed() -> Error {
 /// The one task that owns a coordinator's session.
 struct SessionTask<S: SessionService> {
     service: Arc<S>,
-    file: Option<SessionFile>,
+    handles: HandleStore,
     timeout: Duration,
     phase: watch::Sender<Phase<S::Session>>,
     wanted: Arc<Notify>,
@@ -289,9 +293,6 @@ struct SessionTask<S: SessionService> {
     cleanup: SessionCleanup,
     grants: Arc<Grants>,
     outage: Arc<Outage>,
-    /// The handles of ended sessions whose removal has failed, oldest first. Keeping the sessions themselves would keep
-    /// ZooKeeper's clients, and so their records, alive.
-    unremoved: watch::Sender<Vec<String>>,
 }
 
 impl<S: SessionService> SessionTask<S> {
@@ -300,7 +301,7 @@ impl<S: SessionService> SessionTask<S> {
         while let Some(session) = self.open().await {
             let state = state::<S>(&session).clone();
             // Before any campaign can use the session.
-            self.store(&session).await;
+            self.handles.store(S::handle(&session), state.timing()).await;
             stored = Some(*state.timing());
             tracing::debug!(backend = S::BACKEND, session = S::id(&session), ttl = ?state.timing().ttl, "session opened");
             self.phase.send_replace(Phase::Open(session.clone()));
@@ -342,7 +343,7 @@ impl<S: SessionService> SessionTask<S> {
                 )
                 .await;
             }
-            if let (Ended::Unused, Some(file)) = (ended, &self.file) {
+            if let (Ended::Unused, Some(file)) = (ended, &self.handles.file) {
                 file.remove(state.timing()).await;
             }
         }
@@ -351,18 +352,18 @@ impl<S: SessionService> SessionTask<S> {
         let margin = stored.map_or(Duration::ZERO, |timing| timing.margin);
         // Wait longer than the close requests' own timeouts, so that their more specific errors are reported.
         let outcome = self.cleanup.finish(margin + self.timeout * 2).await;
-        if let (Ok(()), Some(file), Some(timing)) = (&outcome, &self.file, stored) {
+        if let (Ok(()), Some(file), Some(timing)) = (&outcome, &self.handles.file, stored) {
             file.remove(&timing).await;
+        }
+        // A session that is not confirmed to have ended stays in the lock file, for the next process.
+        if let Some(lock) = &self.handles.lock
+            && outcome.is_ok()
+            && self.handles.unremoved.borrow().is_empty()
+        {
+            lock.delete();
         }
         self.service.stop().await;
         self.phase.send_replace(Phase::Closed(Some(outcome)));
-    }
-
-    /// Writes the session to the session file, if there is one.
-    async fn store(&self, session: &Arc<S::Session>) {
-        if let Some(file) = &self.file {
-            file.store(S::handle(session), state::<S>(session).timing()).await;
-        }
     }
 
     fn is_closing(&self) -> bool {
@@ -383,7 +384,10 @@ impl<S: SessionService> SessionTask<S> {
                     self.wanted.notified().now_or_never();
                 }
                 let error = match self.service.open().await {
-                    Ok(session) if session.as_ref().valid().is_ok() => return Some(Arc::new(session)),
+                    Ok(mut session) if session.as_ref().valid().is_ok() => {
+                        S::set_handle_store(&mut session, &self.handles);
+                        return Some(Arc::new(session));
+                    }
                     Ok(_) => {
                         // The service has just answered, so the next attempt need not wait for long.
                         backoff.reset();
@@ -422,6 +426,7 @@ impl<S: SessionService> SessionTask<S> {
                 () = self.renew(session, last_answer) => {}
                 () = self.service.watch(session) => pending().await,
                 never = self.remove_ended_sessions(session) => match never {},
+                never = self.end_dead_sessions(session) => match never {},
             }
         };
         let ended = async {
@@ -473,9 +478,7 @@ impl<S: SessionService> SessionTask<S> {
                     *last_answer.lock() = clock.now().saturating_duration_since(begun);
                     backoff.reset();
                     // Also repairs a file that could not be written, or that was removed or replaced.
-                    if let Some(file) = &self.file {
-                        file.refresh(S::handle(session));
-                    }
+                    self.handles.refresh(S::handle(session), timing);
                 }
                 Err(error) => {
                     if log_due(&error.reason())
@@ -493,7 +496,7 @@ impl<S: SessionService> SessionTask<S> {
     /// Removes the sessions that ended during an outage. A service that has recovered gives them a full TTL, during which all
     /// candidates would wait behind their own old records.
     async fn remove_ended_sessions(&self, current: &S::Session) -> Infallible {
-        let mut unremoved = self.unremoved.subscribe();
+        let mut unremoved = self.handles.unremoved.subscribe();
         while let Ok(handle) =
             unremoved.wait_for(|handles| !handles.is_empty()).await.map(|handles| handles[0].clone())
         {
@@ -507,7 +510,27 @@ impl<S: SessionService> SessionTask<S> {
             if let Err(error) = Retry::forever().retry_if(Error::is_retryable).run(attempt).await {
                 tracing::debug!(%error, "cannot remove an ended session: it will expire with its TTL");
             }
-            self.unremoved.send_modify(|handles| drop(handles.remove(0)));
+            self.handles.unremoved.send_modify(|handles| drop(handles.remove(0)));
+        }
+        pending().await
+    }
+
+    /// Ends the sessions that dead processes on this host have left in their lock files.
+    async fn end_dead_sessions(&self, current: &S::Session) -> Infallible {
+        let revoke = |handle: String| async move {
+            let attempt = || self.service.revoke(current, &handle);
+            let ended = Retry::forever().retry_if(Error::is_retryable).run(attempt).await;
+            match &ended {
+                Ok(true) => {
+                    tracing::info!(backend = S::BACKEND, "ended the session of a dead process on this host")
+                }
+                Ok(false) => {}
+                Err(error) => tracing::debug!(%error, "cannot end the session of a dead process"),
+            }
+            ended.unwrap_or(false)
+        };
+        if let Some(lock) = &self.handles.lock {
+            lock.end_dead_sessions(revoke).await;
         }
         pending().await
     }
@@ -534,7 +557,7 @@ impl<S: SessionService> SessionTask<S> {
         if state.valid() == Err(Loss::Replaced) {
             return;
         }
-        let unremoved = self.unremoved.clone();
+        let unremoved = self.handles.unremoved.clone();
         self.cleanup.begin(after, async move {
             // Let pending resignations be confirmed before the session is closed.
             let _ = time::timeout(timeout, state.removed()).await;

@@ -5,14 +5,13 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use super::feed::Observers;
-use super::{Backend, Sessions};
+use super::{Backend, HandleStore, Sessions};
 use crate::candidate::ElectionName;
 use crate::clock::{BootClock, Clock};
 use crate::elector::CandidateStatus;
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::leadership::registry::Registry;
 use crate::leadership::status::Statuses;
-use crate::session::options::SessionOptionsExt;
 use crate::util::runtime::run_on;
 
 /// Kept alive by the coordinator and by each of its electors, candidacies and observers.
@@ -47,7 +46,8 @@ impl<B: Backend> Shared<B> {
     pub(crate) fn start(backend: B, clock: Arc<dyn Clock>) -> Arc<Self> {
         let (backend, runtime) = (Arc::new(backend), Handle::current());
         let options = backend.options();
-        let sessions = Sessions::spawn(backend.clone(), options.timeout, options.session_file());
+        let sessions =
+            Sessions::spawn(backend.clone(), options.timeout, HandleStore::new(options, B::BACKEND));
         let statuses =
             Statuses::new(Registry::new(runtime.clone(), options.timeout, backend.shutdowns().cloned()));
         Arc::new(Self { backend, sessions, runtime, observers: Observers::default(), statuses, clock })

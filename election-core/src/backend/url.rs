@@ -197,6 +197,10 @@ impl<'a> Url<'a> {
         self.read("timeout", &mut options.timeout)?;
         self.read("drift", &mut options.drift)?;
         options.margin = self.take("margin")?;
+        if let Some(value) = self.take("lock_dir")? {
+            options.set_lock_dir(value);
+        }
+        self.read("lock_linger", &mut options.lock_linger)?;
         let file = self.take::<PathBuf>("session_file")?;
         options.file = file.map(|path| SessionFile::new(path, self.text)).transpose()?;
         options.url.0 = self.text.to_owned();

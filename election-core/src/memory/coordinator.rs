@@ -117,6 +117,7 @@ impl Memory {
             connection: Arc::new(Connection::new(service.inner.clone(), timing.attempt_timeout)),
             options: SessionOptions {
                 file,
+                lock_dir: None,
                 url: SourceUrl(SourceUrl::MEMORY.into()),
                 ..SessionOptions::new(timing.ttl, timing.attempt_timeout)
             },
@@ -233,9 +234,9 @@ impl SessionService for Memory {
         self.connection.call(Operation::Close, |state, _| state.close(session.id)).await.map(drop)
     }
 
-    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<bool> {
         let id = handle.parse().map_err(|_| malformed_handle())?;
-        self.connection.call(Operation::Close, move |state, _| state.close(id)).await.map(drop)
+        self.connection.call(Operation::Close, move |state, _| state.close(id)).await.map(|_| true)
     }
 
     fn id(session: &Session) -> String {

@@ -113,14 +113,8 @@ impl SessionFile {
         &self.path
     }
 
-    /// For backends: stores `session`, unless the file already has it. [`Sessions`](crate::backend::Sessions) does so
-    /// after it has opened or renewed a session; call this only if the handle changes at another time.
-    ///
-    /// It logs a failure, and waits for a slow disk no longer than an eighth of the attempt timeout.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: a write that has begun completes in the background.
-    pub async fn store(&self, session: String, timing: &Timing) {
+    /// Stores `session`, unless the file already has it. See [`HandleStore::store`](crate::backend::HandleStore::store).
+    pub(crate) async fn store(&self, session: String, timing: &Timing) {
         self.access(timing, |file| file.write(session)).await;
     }
 

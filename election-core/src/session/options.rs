@@ -1,11 +1,14 @@
 //! [`SessionOptions`]: the settings that every backend has.
 
-use std::fmt;
+use std::path::PathBuf;
 use std::time::Duration;
+use std::{env, fmt};
 
 use crate::error::{Error, ErrorExt, Result};
 use crate::session::file::SessionFile;
 use crate::session::timing::{Timing, TimingExt};
+
+pub(crate) const DEFAULT_LOCK_DIR: &str = "/dev/shm";
 
 /// The settings that every backend has, in the field `session` of its `Config`.
 ///
@@ -15,6 +18,8 @@ use crate::session::timing::{Timing, TimingExt};
 /// | `timeout=4s` | [`timeout`](Self::timeout) | the backend's |
 /// | `drift=0.01` | [`drift`](Self::drift) | 0.01 |
 /// | `margin=50ms` | [`margin`](Self::margin) | a hundredth of the TTL |
+/// | `lock_dir=off` | [`lock_dir`](Self::lock_dir) | `$ELECT_LOCK_DIR`, or `/dev/shm` |
+/// | `lock_linger=2s` | [`lock_linger`](Self::lock_linger) | 0 |
 /// | `session_file=/run/app/session` | [`file`](Self::file) | `$ELECT_SESSION_FILE`, or none |
 ///
 /// Durations need a unit: `500ms`, `5s`, `1m`.
@@ -31,6 +36,20 @@ pub struct SessionOptions {
     pub drift: f64,
     /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
     pub margin: Option<Duration>,
+    /// The directory for lock files, with which a process that restarts on the same Linux host or in the same pod ends the
+    /// sessions of its dead predecessor. `None`, or `off` in a URL, disables this, and a crash then always costs the TTL.
+    ///
+    /// It must be an absolute path on a tmpfs. The files are in its subdirectory `election-UID`. If they cannot be created, or on
+    /// another operating system, the TTL applies, and no error is returned. The same holds for a process with a
+    /// [session file](Self::file), unless it is PID 1.
+    ///
+    /// **Every process that acts for the leader must hold the lock.** Child processes that are started after `connect` inherit
+    /// it as a file descriptor. Disable lock files if a process that outlives this one can still be doing the leader's work
+    /// without that descriptor: for example, a child that closes inherited descriptors, or a sidecar that trusts your deadline.
+    pub lock_dir: Option<PathBuf>,
+    /// How long a restarted process waits, in addition to the [margin](Self::margin), before it ends this process's sessions.
+    /// Set it to the time for which a request that is not fenced can still take effect after this process has died.
+    pub lock_linger: Duration,
     /// Where the session is kept, so that a supervisor can end it when this process has died: see
     /// [`session_file`](crate::session_file).
     pub file: Option<SessionFile>,
@@ -60,6 +79,18 @@ impl fmt::Debug for SourceUrl {
 impl SessionOptions {
     const MIN_TIMEOUT: Duration = Duration::from_millis(1);
     const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
+
+    /// Sets [`lock_dir`](Self::lock_dir) from the value of its parameter or environment variable.
+    pub(crate) fn set_lock_dir(&mut self, value: PathBuf) {
+        self.lock_dir = (value.as_os_str() != "off").then_some(value);
+    }
+
+    /// Returns [`file`](Self::file), or else a new session file at the path that the environment names.
+    pub(crate) fn session_file(&self) -> Option<SessionFile> {
+        // No other process can reach that service.
+        let url = Some(&self.url.0).filter(|url| *url != SourceUrl::MEMORY);
+        self.file.clone().or_else(|| SessionFile::from_environment(url?))
+    }
 }
 
 /// How a backend creates and applies its [`SessionOptions`].
@@ -68,17 +99,12 @@ pub trait SessionOptionsExt: Sized {
     #[must_use]
     fn new(ttl: Duration, timeout: Duration) -> Self;
 
-    /// Returns [`file`](SessionOptions::file), or else a new one at the path that the environment names. A backend that writes to it
-    /// must store it in `file` before the coordinator asks.
-    #[must_use]
-    fn session_file(&self) -> Option<SessionFile>;
-
     /// Applies the drift and the margin to the timing that a backend has chosen for the granted TTL, usually
     /// [`TimingExt::for_ttl`].
     #[must_use]
     fn adjust(&self, timing: Timing) -> Timing;
 
-    /// Checks the ranges of the TTL and the timeout. [`TimingExt::validate`] checks the rest.
+    /// Checks the TTL, the timeout and the lock directory. [`TimingExt::validate`] checks the rest.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the setting and its limits.
@@ -87,20 +113,19 @@ pub trait SessionOptionsExt: Sized {
 
 impl SessionOptionsExt for SessionOptions {
     fn new(ttl: Duration, timeout: Duration) -> Self {
-        Self {
+        let mut options = Self {
             ttl,
             timeout,
             drift: Timing::for_ttl(ttl).drift,
             margin: None,
+            lock_dir: None,
+            lock_linger: Duration::ZERO,
             file: None,
             url: SourceUrl::default(),
-        }
-    }
-
-    fn session_file(&self) -> Option<SessionFile> {
-        // No other process can reach that service.
-        let url = Some(&self.url.0).filter(|url| *url != SourceUrl::MEMORY);
-        self.file.clone().or_else(|| SessionFile::from_environment(url?))
+        };
+        let lock_dir = env::var_os("ELECT_LOCK_DIR").filter(|value| !value.is_empty());
+        options.set_lock_dir(lock_dir.map_or(DEFAULT_LOCK_DIR.into(), Into::into));
+        options
     }
 
     fn adjust(&self, timing: Timing) -> Timing {
@@ -108,6 +133,10 @@ impl SessionOptionsExt for SessionOptions {
     }
 
     fn validate(&self) -> Result<()> {
+        if let Some(path) = self.lock_dir.as_ref().filter(|path| !path.has_root()) {
+            let why = format!("`lock_dir` (or `ELECT_LOCK_DIR`) is {path:?}: set an absolute path, or `off`");
+            return Err(Error::invalid_config(why));
+        }
         check_range("ttl", self.ttl, Timing::MIN_TTL, Timing::MAX_TTL)?;
         check_range("timeout", self.timeout, Self::MIN_TIMEOUT, Self::MAX_TIMEOUT)
     }

@@ -251,7 +251,7 @@ impl<C: GroupConfig> SessionService for Embedded<C> {
         self.client.close(&session).await
     }
 
-    async fn revoke(&self, _: &Session, handle: &str) -> Result<()> {
+    async fn revoke(&self, _: &Session, handle: &str) -> Result<bool> {
         self.client.end_if_exists(handle).await
     }
 

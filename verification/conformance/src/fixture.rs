@@ -42,6 +42,12 @@ pub trait Fixture: Send + Sync {
         None
     }
 
+    /// Starts a process with this [`lock_dir`](election_core::SessionOptions::lock_dir). `None` means that other processes cannot
+    /// reach the service, and skips the law that needs it.
+    async fn process_with_lock_dir(&self, _lock_dir: &Path) -> Option<Box<dyn Process>> {
+        None
+    }
+
     /// Returns what a supervisor would use to end a session.
     async fn revoker(&self) -> Revoker {
         unreachable!("a fixture with session files implements this");

@@ -59,6 +59,7 @@ pub mod observe;
 pub mod outage;
 pub mod partition;
 pub mod resign;
+pub mod restart;
 pub mod session;
 pub mod session_file;
 pub mod shards;

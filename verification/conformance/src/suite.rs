@@ -90,6 +90,9 @@ macro_rules! conformance_tests {
                 a_new_session_replaces_an_expired_one
                 repeated_expiries_leave_nothing
             }
+            restart Shared {
+                a_restart_ends_only_the_dead_session
+            }
             session_file Shared {
                 ending_a_stored_session_elects_the_successor_at_once
                 ending_a_stored_session_removes_all_its_records

@@ -40,7 +40,7 @@ use crate::History;
 /// Checks a run against the contract.
 #[must_use]
 pub fn check(history: &History, metadata: &RunMetadata) -> Report {
-    let run = Run::of(history, &metadata.election);
+    let run = Run::of(history, &metadata.election).with_restarts(metadata.has_lock_files);
     let mut report = Report::new(history, &run);
     let laws = [
         (Law::S1, Some(safety::mutual_exclusion(&run, metadata))),

@@ -120,7 +120,7 @@ impl Settings {
         let elections = names.iter().filter_map(|name| ElectionName::new(*name).ok()).collect();
         let servers = (0..members).map(address_of).collect();
         let mut session = SessionOptions::new(ttl, Duration::from_secs(2));
-        session.drift = drift;
+        (session.drift, session.lock_dir) = (drift, None);
         let engine = match backend {
             Backend::Raft => {
                 let mut config = election_raft::Config::default();

@@ -294,6 +294,7 @@ impl Run<'_> {
             required: kinds.iter().map(|kind| kind.requirement(self.times)).collect(),
             shards: settings.shards.unwrap_or(0),
             outage_after: (!settings.quiet).then_some(OUTAGE_AFTER),
+            has_lock_files: true,
             ..RunMetadata::new(&election, self.bounds)
         };
         metadata.save(&settings.histories())?;

@@ -357,8 +357,8 @@ async fn start(
         }
         Backend::Zk => Box::new(ZkService::over(Zk::start(tuning.zk().on(hosts.to_vec())).await?, ttl)),
         Backend::Raft | Backend::Paxos => {
+            hosts.iter().try_for_each(|host| host.unshare_memory())?;
             let options = if settings.backend == Backend::Paxos {
-                hosts.iter().try_for_each(|host| host.unshare_memory())?;
                 RaftOptions::paxos(&settings.programs.paxos_node)
             } else {
                 RaftOptions::new(&settings.programs.raft_node)

@@ -83,6 +83,12 @@ impl<S: Service> ServerFixture<S> {
         Box::new(ServerProcess { service, root, coordinator, links, crashed: AtomicBool::new(false) })
     }
 
+    /// Starts a process whose URL sets `parameter` to `path`.
+    async fn process_with(&self, parameter: &str, path: &Path) -> Box<dyn Process> {
+        let parameter = format!("&{parameter}={}", path.display());
+        self.start_process(|authority| self.service.url(authority, &self.root) + &parameter).await
+    }
+
     async fn try_delete(&self, election: &ElectionName, record: &Record) {
         let gone = until("the deletion of a record", RETRY_FOR, || async {
             let deleted = self.service.delete(election, record).await.unwrap_or(false);
@@ -113,10 +119,11 @@ impl<S: Service> Fixture for ServerFixture<S> {
     }
 
     async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
-        let url = |authority: &str| {
-            format!("{}&session_file={}", self.service.url(authority, &self.root), path.display())
-        };
-        Some(self.start_process(url).await)
+        Some(self.process_with("session_file", path).await)
+    }
+
+    async fn process_with_lock_dir(&self, lock_dir: &Path) -> Option<Box<dyn Process>> {
+        Some(self.process_with("lock_dir", lock_dir).await)
     }
 
     async fn revoker(&self) -> election::revoke::Revoker {

@@ -265,6 +265,8 @@ const DISTURBS: Lasts = lasts(1.0, 3.0);
 pub static KINDS: &[Kind] = &[
     Kind::new("kill-leader", Workers, BEYOND, "SIGKILL of the leading worker",
         |rng| Processes::boxed(Act::Kill, Target::Leader, rng)).deposes(),
+    Kind::new("restart-leader", Workers, lasts(0.0, 0.2), "SIGKILL of the leading worker, which restarts at once and ends its old session",
+        |rng| Processes::boxed(Act::Kill, Target::Leader, rng)),
     Kind::new("kill-waiter", Workers, lasts(0.5, 2.0), "SIGKILL of a waiting worker",
         |rng| Processes::boxed(Act::Kill, Target::Waiter, rng)),
     Kind::new("restart-worker", Workers, lasts(0.2, 0.5), "a worker shut down gracefully, and started again",

@@ -27,7 +27,7 @@ use std::{
     process::{Command, Stdio},
     sync::{
         Arc,
-        atomic::{AtomicU8, AtomicU32, Ordering},
+        atomic::{AtomicBool, AtomicU8, AtomicU32, Ordering},
     },
     thread,
 };
@@ -111,7 +111,12 @@ impl Net {
         ))?;
         namespace.ip(&format!("{}\nlink set eth0 up\n", self.subnet.assign(number, "eth0")))?;
         let address = self.subnet.address(number);
-        Ok(Arc::new(Host { name: name.to_owned(), address, namespace: Some(namespace) }))
+        Ok(Arc::new(Host {
+            name: name.to_owned(),
+            address,
+            namespace: Some(namespace),
+            has_own_memory: false.into(),
+        }))
     }
 
     /// Several hosts: `<prefix>-0`, `<prefix>-1`, ….
@@ -136,13 +141,19 @@ pub struct Host {
     name: String,
     address: IpAddr,
     namespace: Option<Namespace>,
+    has_own_memory: AtomicBool,
 }
 
 impl Host {
     /// This machine's loopback, on ports that no other test takes.
     #[must_use]
     pub fn loopback() -> Arc<Self> {
-        Arc::new(Self { name: "loopback".into(), address: Ipv4Addr::LOCALHOST.into(), namespace: None })
+        Arc::new(Self {
+            name: "loopback".into(),
+            address: Ipv4Addr::LOCALHOST.into(),
+            namespace: None,
+            has_own_memory: false.into(),
+        })
     }
 
     /// Its short name.
@@ -167,7 +178,10 @@ impl Host {
 
     /// Wraps a command to run on this host, in the directory `/`. Its program must be an absolute path or in `PATH`.
     #[must_use]
-    pub fn command(&self, command: Command) -> Command {
+    pub fn command(&self, mut command: Command) -> Command {
+        if self.has_own_memory.load(Ordering::Relaxed) {
+            command.env(process::LOCK_DIR, "/dev/shm");
+        }
         match &self.namespace {
             Some(namespace) => namespace.command(&command),
             None => command,
@@ -208,8 +222,8 @@ impl Host {
         self.run("mount", &["-t", "tmpfs", "-o", &options, "testkit", &folder]).map(drop)
     }
 
-    /// Gives the host a `/dev/shm` of its own, because a killed process leaves libfaketime's state there. The tests'
-    /// folders in it stay shared.
+    /// Gives the host a `/dev/shm` of its own, because a killed process leaves libfaketime's state there, and turns lock
+    /// files on for its processes. The tests' folders in `/dev/shm` stay shared.
     ///
     /// # Errors
     /// If the host has no namespace of its own, or a mount fails.
@@ -219,10 +233,11 @@ impl Host {
         let script = r#"cd /dev/shm
             mount -t tmpfs -o size=1m testkit /dev/shm
             for folder in */; do
-                [ -d "$folder" ] || continue
+                [ -d "$folder" ] && [ "$folder" != election-0/ ] || continue
                 mkdir "/dev/shm/$folder"
                 mount --no-canonicalize --rbind "./$folder" "/dev/shm/$folder" || [ ! -d "$folder" ]
             done"#;
+        self.has_own_memory.store(true, Ordering::Relaxed);
         self.run("sh", &["-ec", script]).map(drop)
     }
 }

@@ -29,6 +29,9 @@ pub use usage::{Spent, Usage};
 /// fork and the child's request for the death signal, no signal would come and the program would be left as an orphan.
 const ONLY_WITH_PARENT: &str = r#"[ "$PPID" = "$0" ] && exec "$@""#;
 
+/// The variable that sets the directory for lock files. They are off in a [`Process`] unless its command sets it.
+pub const LOCK_DIR: &str = "ELECT_LOCK_DIR";
+
 /// The timeout for a process to stop after SIGSTOP, which a busy machine or disk I/O can delay.
 const STOPS_WITHIN_MS: u32 = 10_000;
 
@@ -57,6 +60,10 @@ impl Process {
     /// When it cannot be started.
     pub fn start_directly(mut command: Command, prepare: impl FnOnce(&mut Command)) -> Result<Self> {
         prepare(&mut command);
+        // All processes share this host, so a new one would end the session of a killed one before its TTL.
+        if command.get_envs().all(|(name, _)| name != LOCK_DIR) {
+            command.env(LOCK_DIR, "off");
+        }
         // The arguments and the environment may contain a password.
         let what = format!("cannot start {}", command.get_program().display());
         Ok(Self { child: Mutex::new(spawn(command).context(what)?) })

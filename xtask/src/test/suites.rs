@@ -105,6 +105,7 @@ const GATE: Suite = Suite {
                 "crontab::an_edit_*",
                 "crontab::the_session_*",
                 "observe::*",
+                "restart::*",
                 "revoke::*",
                 "run::*",
                 "serve::*",

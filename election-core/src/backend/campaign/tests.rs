@@ -64,8 +64,8 @@ impl SessionService for Scripted {
         Ok(())
     }
 
-    async fn revoke(&self, _: &Self::Session, _: &str) -> Result<()> {
-        Ok(())
+    async fn revoke(&self, _: &Self::Session, _: &str) -> Result<bool> {
+        Ok(false)
     }
 
     fn id(_: &Session) -> String {
@@ -197,7 +197,7 @@ impl Fixture {
         let clock = Arc::new(TokioClock::new());
         let backend = Scripted {
             clock: clock.clone(),
-            options: SessionOptions::new(TTL, TIMEOUT),
+            options: SessionOptions { lock_dir: None, ..SessionOptions::new(TTL, TIMEOUT) },
             joins: Mutex::new(joins.to_vec().into()),
             removals: Mutex::new(removals.to_vec().into()),
             log: Mutex::default(),

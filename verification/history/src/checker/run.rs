@@ -137,6 +137,16 @@ impl<'h> Run<'h> {
         Self::of_shard(history, election, None)
     }
 
+    /// If the processes had lock files, ends each claim no later than the restart of its process.
+    pub(super) fn with_restarts(mut self, has_lock_files: bool) -> Self {
+        for claim in self.claims.iter_mut().filter(|_| has_lock_files) {
+            let Process { id, incarnation, .. } = &self.processes[claim.process];
+            let next = self.processes.iter().find(|next| next.id == *id && next.incarnation > *incarnation);
+            claim.promised = claim.promised.min(next.map_or(u64::MAX, |next| next.lines.0));
+        }
+        self
+    }
+
     /// The same for a shard of the group that the candidates of `election` form, or with `None` for the election itself.
     pub(super) fn of_shard(history: &'h History, election: &str, shard: Option<u32>) -> Self {
         let concerns = |event: &&Event| match event.op {

@@ -31,6 +31,10 @@ pub struct RunMetadata {
     /// this long is evidence of that. `None` if only injected faults excuse an outage.
     #[serde(default)]
     pub outage_after: Option<Duration>,
+    /// Whether a restarted process may end its predecessor's session. The predecessor's claim then ends at the restart, if that
+    /// precedes its deadline.
+    #[serde(default)]
+    pub has_lock_files: bool,
 }
 
 /// The time bounds used by the laws.
@@ -103,6 +107,7 @@ impl RunMetadata {
             required: Vec::new(),
             shards: 0,
             outage_after: None,
+            has_lock_files: false,
         }
     }
 

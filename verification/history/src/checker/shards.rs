@@ -8,8 +8,11 @@ use crate::{History, Op, Phase};
 
 /// Checks all shards. `run` is the election in which the members campaign as well.
 pub(super) fn check(history: &History, run: &Run<'_>, metadata: &RunMetadata) -> Vec<Violation> {
-    let shards: Vec<_> =
-        (0..metadata.shards).map(|shard| Run::of_shard(history, &metadata.election, Some(shard))).collect();
+    let shards: Vec<_> = (0..metadata.shards)
+        .map(|shard| {
+            Run::of_shard(history, &metadata.election, Some(shard)).with_restarts(metadata.has_lock_files)
+        })
+        .collect();
     let mut violations = Vec::new();
     for (number, shard) in shards.iter().enumerate() {
         let found = [

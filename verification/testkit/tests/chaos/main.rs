@@ -17,6 +17,7 @@ use tokio::process::Command;
 async fn etcd_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
         "kill-leader",
+        "restart-leader",
         "pause-leader",
         "cut-leader",
         "cut-leaders-server",
@@ -44,6 +45,7 @@ async fn etcd_breaks_no_law() -> anyhow::Result<()> {
 async fn zookeeper_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
         "kill-leader",
+        "restart-leader",
         "cut-leader",
         "pause-server-leader",
         "bridge",
@@ -78,6 +80,7 @@ async fn postgres_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
         "failover",
         "kill-leader",
+        "restart-leader",
         "cut-leader",
         "end-waiter",
         "suspend",
@@ -99,6 +102,7 @@ async fn redis_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
         "flush",
         "kill-leader",
+        "restart-leader",
         "kill-server",
         "pause-leader",
         "pause-server",
@@ -116,6 +120,7 @@ async fn redis_breaks_no_law() -> anyhow::Result<()> {
 async fn kubernetes_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
         "kill-leader",
+        "restart-leader",
         "kill-waiter",
         "pause-leader",
         "kill-server",
@@ -137,6 +142,7 @@ async fn kubernetes_breaks_no_law() -> anyhow::Result<()> {
 async fn raft_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
         "kill-leader",
+        "restart-leader",
         "pause-leader",
         "cut-leader",
         "cut-leaders-server",
@@ -173,6 +179,7 @@ async fn raft_of_five_breaks_no_law() -> anyhow::Result<()> {
 async fn paxos_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
         "kill-leader",
+        "restart-leader",
         "kill-majority",
         "clock-founding",
         "rolling-restart",
@@ -188,7 +195,15 @@ async fn paxos_breaks_no_law() -> anyhow::Result<()> {
 /// Five hosts and a tick each second, in one job that runs at most once and one that runs at least once. The hosts are
 /// also the members of a shard group.
 async fn jobs_and_shards_run_once(backend: Backend) -> anyhow::Result<()> {
-    let faults = ["kill-leader", "pause-leader", "cut-leader", "clock-step", "transfer", "restart-worker"];
+    let faults = [
+        "kill-leader",
+        "restart-leader",
+        "pause-leader",
+        "cut-leader",
+        "clock-step",
+        "transfer",
+        "restart-worker",
+    ];
     let adapt = |settings: Settings| settings.with_jobs().with_shards();
     if let Some(outcome) = support::run(backend, &faults, 1, None, adapt).await? {
         let counts = &outcome.report.counts;

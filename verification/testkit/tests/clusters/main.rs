@@ -9,4 +9,5 @@ mod library_comparison;
 mod paxos_members;
 mod raft_five;
 mod raft_members;
+mod two_services;
 mod zk;

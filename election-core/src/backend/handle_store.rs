@@ -1,0 +1,78 @@
+//! [`HandleStore`]: where a coordinator records its sessions, so that another process can end them after a crash.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::session::file::SessionFile;
+use crate::session::lock_file::LockFile;
+use crate::session::options::{DEFAULT_LOCK_DIR, SessionOptions};
+use crate::session::timing::Timing;
+use crate::util::log_throttle::log_due;
+
+/// Writes a coordinator's [session handles](super::SessionService::handle) to its lock file, which a restarted process reads,
+/// and to its [session file](crate::session_file), which a supervisor reads. Both files are optional, and the default store has
+/// neither. Clones share the files.
+#[derive(Clone, Default)]
+pub struct HandleStore {
+    pub(super) file: Option<SessionFile>,
+    pub(super) lock: Option<Arc<LockFile>>,
+    linger: Duration,
+    /// The handles of ended sessions whose removal has failed, oldest first. Keeping the sessions themselves would keep
+    /// ZooKeeper's clients, and so their records, alive.
+    pub(super) unremoved: watch::Sender<Vec<String>>,
+}
+
+impl HandleStore {
+    /// Creates the store that `options` describe. If the lock file cannot be created, the store works without it.
+    #[must_use]
+    pub fn new(options: &SessionOptions, backend: &str) -> Self {
+        let file = options.session_file();
+        // A session file means that `elect` supervises the work, and promises that no descendant outlives the session. A free
+        // lock does not prove that, because a descendant can close its descriptors. The exception is PID 1: when it dies, the
+        // kernel kills every other process in its namespace.
+        let proves_death = file.is_none() || std::process::id() == 1;
+        let lock = options.lock_dir.as_deref().filter(|_| proves_death).and_then(|lock_dir| {
+            let created = LockFile::create(lock_dir, backend).inspect_err(|error| {
+                let message = "cannot create a lock file, so a restart after a crash will wait for the TTL";
+                if lock_dir.as_os_str() != DEFAULT_LOCK_DIR && log_due(message) {
+                    tracing::warn!(?lock_dir, %error, "{message}: set `lock_dir` to a writable tmpfs, or to `off`");
+                } else {
+                    tracing::debug!(?lock_dir, %error, "{message}");
+                }
+            });
+            created.ok().map(Arc::new)
+        });
+        Self { file, lock, linger: options.lock_linger, unremoved: watch::Sender::default() }
+    }
+
+    /// Stores the handle of the current session. The coordinator does this after it has opened or renewed a session, so a
+    /// backend needs to call it only if the handle changes at another time.
+    ///
+    /// A failure is only logged. It waits for a slow disk no longer than an eighth of the attempt timeout.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: a write that has begun completes in the background.
+    pub async fn store(&self, handle: String, timing: &Timing) {
+        self.record(&handle, timing);
+        if let Some(file) = &self.file {
+            file.store(handle, timing).await;
+        }
+    }
+
+    /// Like [`store`](Self::store), but does not wait for the session file.
+    pub(super) fn refresh(&self, handle: String, timing: &Timing) {
+        self.record(&handle, timing);
+        if let Some(file) = &self.file {
+            file.refresh(handle);
+        }
+    }
+
+    fn record(&self, handle: &str, timing: &Timing) {
+        if let Some(lock) = &self.lock {
+            let handles = [&self.unremoved.borrow()[..], &[handle.to_owned()]].concat();
+            lock.record(timing.margin.saturating_add(self.linger), &handles);
+        }
+    }
+}

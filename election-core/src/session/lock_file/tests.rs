@@ -1,0 +1,136 @@
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
+use std::process::Command;
+use std::time::SystemTime;
+
+use fork::{Fork, fork, waitpid};
+use tempfile::TempDir;
+use tokio::time::Instant;
+
+use super::*;
+
+const WAIT: Duration = Duration::from_secs(3);
+
+/// A lock directory.
+struct Host(TempDir);
+
+impl Host {
+    fn new() -> Self {
+        Self(tempfile::tempdir_in("/dev/shm").unwrap())
+    }
+
+    fn process(&self, handle: &str) -> LockFile {
+        let file = LockFile::create(self.0.path(), "test").unwrap();
+        file.record(WAIT, &[handle.into()]);
+        file
+    }
+
+    /// Closing the descriptor would not do here, because the child of a concurrent test may have inherited it.
+    fn dead_process(&self, handle: &str) -> PathBuf {
+        let file = self.process(handle);
+        file.lock.lock().take().map(ManuallyDrop::into_inner).unwrap().unlock().unwrap();
+        file.path
+    }
+
+    /// Starts a successor, and returns the sessions that it tries to end. Its service has all sessions but `foreign`.
+    async fn restart(&self) -> Vec<String> {
+        let (successor, revoked) = (self.process("successor"), Mutex::new(Vec::new()));
+        let started = Instant::now();
+        let revoke = |handle: String| {
+            assert!(started.elapsed() >= WAIT, "SAFETY BROKEN: the successor has not waited");
+            revoked.lock().push(handle.clone());
+            async move { handle != "foreign" }
+        };
+        successor.end_dead_sessions(revoke).await;
+        successor.delete();
+        revoked.lock().clone()
+    }
+
+    fn files(&self) -> usize {
+        fs::read_dir(private_directory(self.0.path()).unwrap()).unwrap().count()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_successors_end_only_the_dead_session_after_its_wait() {
+    let host = Host::new();
+    // A dropped file is that of a session task that has panicked. Its leaderships are still valid.
+    let (_alive, _, _) = (host.process("alive"), host.process("dropped"), host.dead_process("dead"));
+    let (first, second) = tokio::join!(host.restart(), host.restart());
+    assert_eq!([first, second], [["dead"]; 2], "SAFETY BROKEN");
+    assert_eq!(host.files(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copied_damaged_or_planted_file_proves_nothing() {
+    let host = Host::new();
+    let alive = host.process("alive");
+    let copy = alive.path.with_file_name("copy.lock");
+    fs::copy(&alive.path, &copy).unwrap();
+    assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: a copy was trusted");
+    fs::rename(copy, &alive.path).unwrap();
+    alive.record(WAIT, &["alive".into()]);
+    assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: a replaced file was trusted");
+
+    let dead = host.dead_process("12345");
+    let intact = fs::read_to_string(&dead).unwrap();
+    let truncated = (0..intact.len()).map(|length| intact[..length].to_owned());
+    for damaged in truncated.chain([intact.replace("\t12345", "\t12945")]) {
+        fs::write(&dead, &damaged).unwrap();
+        assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: {damaged:?} was trusted");
+    }
+    fs::write(&dead, intact).unwrap();
+    // Only root can give a file away.
+    if chown(&dead, Some(65534), None).is_ok() && geteuid().is_root() {
+        assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: another user's file was trusted");
+        chown(&dead, Some(0), None).unwrap();
+    }
+    assert_eq!(host.restart().await, ["12345"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_child_keeps_the_lock_and_a_fork_does_not_release_it() {
+    let host = Host::new();
+    let parent = host.process("parent");
+    let Fork::Parent(forked) = fork().unwrap() else {
+        drop(parent);
+        std::process::exit(0);
+    };
+    waitpid(forked).unwrap();
+    assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: a fork has released the lock");
+
+    let mut orphan = Command::new("sleep").arg("60").spawn().unwrap();
+    drop(parent.lock.lock().take().map(ManuallyDrop::into_inner));
+    let revoked = host.restart().await;
+    orphan.kill().and_then(|()| orphan.wait()).unwrap();
+    assert_eq!(revoked, [""; 0], "SAFETY BROKEN: the orphan was still running");
+    // Wait for the children of concurrent tests too.
+    File::open(&parent.path).unwrap().lock_shared().unwrap();
+    assert_eq!(host.restart().await, ["parent"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn files_of_other_clusters_are_kept_but_do_not_accumulate() {
+    let host = Host::new();
+    let (alive, old, recent) =
+        (host.process("alive"), host.dead_process("foreign"), host.dead_process("foreign"));
+    for path in [&alive.path, &old] {
+        File::open(path).unwrap().set_modified(SystemTime::UNIX_EPOCH).unwrap();
+    }
+    assert_eq!(host.restart().await, ["foreign"; 2]);
+    assert_eq!([&alive.path, &old, &recent].map(|path| path.exists()), [true, false, true]);
+    (0..MAX_KEPT * 2).for_each(|_| drop(host.dead_process("foreign")));
+    host.restart().await;
+    assert_eq!(host.files(), MAX_KEPT + 1);
+}
+
+#[test]
+fn only_a_private_directory_on_a_tmpfs_is_used() {
+    let (host, other) = (Host::new(), Host::new());
+    let refusal = |lock_dir: &Path| LockFile::create(lock_dir, "test").err().unwrap().to_string();
+    assert!(refusal("/proc".as_ref()).contains("not on a tmpfs"));
+    let directory = private_directory(host.0.path()).unwrap();
+    symlink(&directory, other.0.path().join(directory.file_name().unwrap())).unwrap();
+    assert!(refusal(other.0.path()).contains("mode 0700"));
+    fs::set_permissions(directory, fs::Permissions::from_mode(0o770)).unwrap();
+    assert!(refusal(host.0.path()).contains("mode 0700"));
+}

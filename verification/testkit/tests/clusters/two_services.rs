@@ -1,0 +1,19 @@
+//! Processes on one host that use two separate services of the same backend, whose session ids may coincide.
+
+use election_conformance::{Fixture, Needs, restart};
+use testkit::conformance::{etcd, postgres, raft, zk};
+
+async fn restart_beside<F: Fixture>(start: impl AsyncFn(Needs) -> Option<F>) {
+    if let (Some(own), Some(other)) = tokio::join!(start(Needs::Own), start(Needs::Own)) {
+        restart::with_a_bystander_in(&own, &other).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restart_ends_no_session_in_another_service() {
+    restart_beside(etcd::single).await;
+    restart_beside(zk::oldest).await;
+    restart_beside(postgres::direct).await;
+    restart_beside(async |needs| raft::clients(1, needs, env!("CARGO_BIN_EXE_testkit-raft-node")).await)
+        .await;
+}
