@@ -484,19 +484,29 @@ impl Environment {
 
     /// Starts a `driver` as the `i`-th candidate of `election`. A client of local servers connects to
     /// `endpoints`. In an embedded setting, the candidate is member `i`.
-    pub(crate) fn start_candidate(&self, i: usize, election: &str, endpoints: &[String]) -> Result<Driver> {
+    pub(crate) fn start_candidate(
+        &self,
+        i: usize,
+        election: &str,
+        endpoints: &[String],
+        lock_dir: &str,
+    ) -> Result<Driver> {
         let args = self.driver_args("candidate", i, election, endpoints);
+        let mut command = Command::new(&self.driver);
+        command.env(testkit::process::LOCK_DIR, lock_dir);
         match &self.servers {
-            Running::Raft(group) if self.setting.is_embedded() => group.start(&self.driver, i, &args),
+            Running::Raft(group) if self.setting.is_embedded() => {
+                command.args(args);
+                return group.start(i, command);
+            }
             Running::Raft(_) | Running::External(_) => {
-                let mut command = Command::new(&self.driver);
                 command.args([self.setting.backend.name(), "candidate", "--election", election]);
                 // The URL may contain a password, and other users can read a process's arguments.
-                command.env("DRIVER_URL", self.url()?);
-                Driver::run(command)
+                command.env("DRIVER_URL", self.url()?)
             }
-            _ => Driver::start(&self.driver, &args),
-        }
+            _ => command.args(args),
+        };
+        Driver::run(command)
     }
 
     /// Partitions member `i` of an embedded group from the others, until the returned fault is ended.

@@ -23,6 +23,10 @@ pub enum Fault {
     /// SIGKILL: the kernel closes its connections. In an embedded group, the process is a follower.
     #[display("crash")]
     Crash,
+    /// SIGKILL, and the process is started again at once. Only this case has lock files, so the others do not benefit from
+    /// all candidates sharing one host.
+    #[display("crash and restart")]
+    Restart,
     /// SIGKILL, together with the servers' own leader. In an embedded group, they are the same process.
     #[display("crash with the consensus leader")]
     CrashWithConsensusLeader,
@@ -40,8 +44,8 @@ pub enum Fault {
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 5] =
-        [Self::Crash, Self::CrashWithConsensusLeader, Self::Exit, Self::Pause, Self::Cut];
+    pub const ALL: [Self; 6] =
+        [Self::Crash, Self::Restart, Self::CrashWithConsensusLeader, Self::Exit, Self::Pause, Self::Cut];
 }
 
 /// The candidate processes: the leader first, then those that wait.
@@ -69,7 +73,8 @@ impl Candidate {
             links = try_join_all(endpoints.iter().map(|endpoint| Proxy::to(endpoint))).await?;
             endpoints = links.iter().map(Proxy::endpoint).collect();
         }
-        let driver = environment.start_candidate(id, &format!("{PREFIX}.failover"), &endpoints)?;
+        let lock_dir = if fault == Fault::Restart { "/dev/shm" } else { "off" };
+        let driver = environment.start_candidate(id, &format!("{PREFIX}.failover"), &endpoints, lock_dir)?;
         Ok(Self { id, driver, links, partition: None })
     }
 
@@ -88,7 +93,7 @@ impl Candidate {
     /// Injects the fault. Returns the process if it must still be ended after the failover.
     async fn fail(mut self, environment: &Environment, fault: Fault) -> Result<Option<Self>> {
         match fault {
-            Fault::Crash | Fault::CrashWithConsensusLeader => drop(self.driver.kill()?),
+            Fault::Crash | Fault::Restart | Fault::CrashWithConsensusLeader => drop(self.driver.kill()?),
             Fault::Pause => self.driver.pause()?,
             Fault::Cut if self.links.is_empty() => self.partition = Some(environment.isolate(self.id)?),
             Fault::Cut => self.links.iter().for_each(Proxy::sever),
@@ -161,12 +166,12 @@ impl Candidates {
     }
 
     /// In an embedded group, makes leaders resign until the election's leader is also the Raft leader, or for
-    /// `Crash` until it is not.
+    /// `Crash` and `Restart` until it is not.
     async fn position_leader(&mut self, environment: &Environment) -> Result<()> {
         while environment.setting().is_embedded() {
             let raft_leader = environment.consensus_leader().await?;
             let mut leader = self.candidates.pop_front().context("no process")?;
-            if (leader.id == raft_leader) != (self.fault == Fault::Crash) {
+            if (leader.id == raft_leader) != matches!(self.fault, Fault::Crash | Fault::Restart) {
                 self.candidates.push_front(leader);
                 break;
             }
@@ -198,7 +203,9 @@ impl Candidates {
         // With a long TTL, one renewal interval covers the scan.
         let ttl = environment.ttl();
         let period = if ttl > Duration::from_secs(4) { ttl / 3 } else { ttl };
-        tokio::time::sleep(SETTLE + period.mul_f64(phase)).await;
+        // A new candidate looks for dead processes during its first second. Only the restarted process may find this one.
+        let restarts = self.fault == Fault::Restart;
+        tokio::time::sleep(SETTLE + Duration::from_secs(restarts.into()) + period.mul_f64(phase)).await;
         let kills_server =
             self.fault == Fault::CrashWithConsensusLeader && !environment.setting().is_embedded();
         let server = if kills_server { Some(environment.consensus_leader().await?) } else { None };
@@ -206,6 +213,9 @@ impl Candidates {
         let lost = leader.driver.has_lost()?;
         let (id, failed) = (leader.id, clock::now_ns());
         let remains = leader.fail(environment, self.fault).await?;
+        if restarts {
+            self.replace(environment, id).await?;
+        }
         let led = match server {
             Some(server) => environment.without_server(server, self.next_leads()).await?,
             None => self.next_leads().await?,
@@ -213,10 +223,17 @@ impl Candidates {
         // Discard the attempt if the leader had noticed a loss, or a successor was elected, before the fault.
         let took = led.checked_sub(failed).filter(|_| !lost);
         remains.map_or(Ok(()), |remains| remains.end(took.is_some()))?;
-        // A Raft member comes back on the same port and folder.
+        if !restarts {
+            self.replace(environment, id).await?;
+        }
+        Ok(took.map(Duration::from_nanos))
+    }
+
+    /// Starts the candidate `id` again. A Raft member comes back with the same port and directory.
+    async fn replace(&mut self, environment: &Environment, id: usize) -> Result<()> {
         let mut replacement = Candidate::start(environment, id, self.fault).await?;
         replacement.campaign().await?;
         self.candidates.push_back(replacement);
-        Ok(took.map(Duration::from_nanos))
+        Ok(())
     }
 }

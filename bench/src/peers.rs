@@ -39,7 +39,7 @@ pub enum Until {
 pub fn compare(suite: &mut Suite, environment: &Rc<LazyEnvironment>, fault: Fault, until: Until) {
     let setting = environment.setting();
     let signal = match fault {
-        Fault::Crash => Signal::KILL,
+        Fault::Crash | Fault::Restart => Signal::KILL,
         Fault::Pause => Signal::STOP,
         Fault::Exit => Signal::INT,
         Fault::CrashWithConsensusLeader | Fault::Cut => return,
@@ -65,7 +65,7 @@ pub fn compare(suite: &mut Suite, environment: &Rc<LazyEnvironment>, fault: Faul
             Some(setting.to_string().replace(setting.backend.name(), name)),
             async move || Rivals::new(peer),
             async move |rivals: &mut Rivals, _| {
-                rivals.failover(environment.get().await?, signal, until).await
+                rivals.failover(environment.get().await?, fault, signal, until).await
             },
         );
     }
@@ -129,6 +129,7 @@ impl Rivals {
     async fn failover(
         &mut self,
         environment: &Environment,
+        fault: Fault,
         signal: Signal,
         until: Until,
     ) -> Result<Duration> {
@@ -151,7 +152,18 @@ impl Rivals {
         tokio::time::sleep(SETTLE + self.peer.delay(environment.ttl(), phase)).await;
         let failed = clock::now_ns();
         leader.signal(signal)?;
-        let led = leads(&mut next).await?;
+        let led = if fault == Fault::Restart {
+            let mut restarted = self.peer.join(environment, &self.election).await?;
+            tokio::select! {
+                led = leads(&mut next) => led?,
+                led = leads(&mut restarted) => {
+                    next = restarted;
+                    led?
+                }
+            }
+        } else {
+            leads(&mut next).await?
+        };
         let heard = clock::since(failed);
         let took =
             led.checked_sub(failed).context("TIMING: the other library's leader changed before the fault")?;

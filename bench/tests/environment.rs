@@ -10,14 +10,14 @@ async fn start(setting: Setting) -> Environment {
     Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap()
 }
 
-/// A failover that waits for a session to expire takes at least half the TTL, and a clean exit takes less. A stall of
-/// the machine can blur that, so there are three attempts.
+/// A failover that waits for a session to expire takes at least half the TTL, and a clean exit or a restart takes less. A
+/// stall of the machine can blur that, so there are three attempts.
 async fn ends_in_a_failover(environment: &Environment, fault: Fault) {
     let mut candidates = Candidates::start(environment, fault).await.unwrap();
     let mut times = Vec::new();
     while times.len() < 3 {
         let time = candidates.failover(environment).await.unwrap();
-        if (time > environment.ttl() / 2) == (fault != Fault::Exit) {
+        if (time > environment.ttl() / 2) == !matches!(fault, Fault::Exit | Fault::Restart) {
             return;
         }
         times.push(time);

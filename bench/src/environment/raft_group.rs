@@ -160,9 +160,7 @@ impl Group {
     }
 
     /// Starts a `driver` on the host of member `i`.
-    pub(super) fn start(&self, driver: &Path, i: usize, args: &[String]) -> Result<Driver> {
-        let mut command = Command::new(driver);
-        command.args(args);
+    pub(super) fn start(&self, i: usize, command: Command) -> Result<Driver> {
         Driver::run(self.hosts[i].command(command))
     }
 
