@@ -4,7 +4,7 @@ use election_conformance::{Fixture, Needs, restart};
 use testkit::conformance::{etcd, postgres, raft, zk};
 
 async fn restart_beside<F: Fixture>(start: impl AsyncFn(Needs) -> Option<F>) {
-    if let (Some(own), Some(other)) = tokio::join!(start(Needs::Own), start(Needs::Own)) {
+    if let (Some(own), Some(other)) = tokio::join!(start(Needs::Own), start(Needs::Shared)) {
         restart::with_a_bystander_in(&own, &other).await;
     }
 }
@@ -14,6 +14,6 @@ async fn a_restart_ends_no_session_in_another_service() {
     restart_beside(etcd::single).await;
     restart_beside(zk::oldest).await;
     restart_beside(postgres::direct).await;
-    restart_beside(async |needs| raft::clients(1, needs, env!("CARGO_BIN_EXE_testkit-raft-node")).await)
+    restart_beside(async |needs| raft::paxos_clients(needs, env!("CARGO_BIN_EXE_testkit-paxos-node")).await)
         .await;
 }
