@@ -15,7 +15,7 @@ use crate::{
 
 /// What is logged unless `RUST_LOG` says otherwise. The clients of the services repeat what the backends report.
 /// A target is a prefix, so without the colons `elect` would include the crates of the library.
-const LOGGED: &str = "warn,elect::=info,rustls=error,zookeeper_client=error";
+const LOGGED: &str = "warn,elect::=info,rustls=error,zookeeper_client=error,election_core::restart=info";
 
 /// Never logged: the library's advice on blocking code, which a user of `elect` would get after Ctrl-Z, and cannot follow.
 const NOT_LOGGED: &str = "election_core::blocking=off";

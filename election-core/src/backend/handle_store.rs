@@ -1,5 +1,6 @@
 //! [`HandleStore`]: where a coordinator records its sessions, so that another process can end them after a crash.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -7,9 +8,12 @@ use tokio::sync::watch;
 
 use crate::session::file::SessionFile;
 use crate::session::lock_file::LockFile;
-use crate::session::options::{DEFAULT_LOCK_DIR, SessionOptions};
+use crate::session::options::SessionOptions;
 use crate::session::timing::Timing;
 use crate::util::log_throttle::log_due;
+
+/// The target of log lines about lock files. `elect` shows these, but no other `INFO` lines of this crate.
+pub(super) const LOG_TARGET: &str = "election_core::restart";
 
 /// Writes a coordinator's [session handles](super::SessionService::handle) to its lock file, which a restarted process reads,
 /// and to its [session file](crate::session_file), which a supervisor reads. Both files are optional, and the default store has
@@ -35,11 +39,10 @@ impl HandleStore {
         let proves_death = file.is_none() || std::process::id() == 1;
         let lock = options.lock_dir.as_deref().filter(|_| proves_death).and_then(|lock_dir| {
             let created = LockFile::create(lock_dir, backend).inspect_err(|error| {
-                let message = "cannot create a lock file, so a restart after a crash will wait for the TTL";
-                if lock_dir.as_os_str() != DEFAULT_LOCK_DIR && log_due(message) {
-                    tracing::warn!(?lock_dir, %error, "{message}: set `lock_dir` to a writable tmpfs, or to `off`");
-                } else {
-                    tracing::debug!(?lock_dir, %error, "{message}");
+                let message = "cannot create a lock file, so a restart after a crash will wait for the TTL: set `lock_dir` to a \
+                               writable tmpfs, or to `off`";
+                if error.kind() != io::ErrorKind::Unsupported && log_due(message) {
+                    tracing::info!(target: LOG_TARGET, ?lock_dir, %error, "{message}");
                 }
             });
             created.ok().map(Arc::new)

@@ -12,7 +12,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{self, Instant, sleep, timeout_at};
 
 use super::grant::Grants;
-use super::handle_store::HandleStore;
+use super::handle_store::{HandleStore, LOG_TARGET};
 use super::outage::Outage;
 use super::retry::Retry;
 use crate::clock::rounded;
@@ -522,7 +522,7 @@ impl<S: SessionService> SessionTask<S> {
             let ended = Retry::forever().retry_if(Error::is_retryable).run(attempt).await;
             match &ended {
                 Ok(true) => {
-                    tracing::info!(backend = S::BACKEND, "ended the session of a dead process on this host")
+                    tracing::info!(target: LOG_TARGET, backend = S::BACKEND, "ended the session of a dead process on this host")
                 }
                 Ok(false) => {}
                 Err(error) => tracing::debug!(%error, "cannot end the session of a dead process"),

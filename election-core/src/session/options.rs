@@ -8,8 +8,6 @@ use crate::error::{Error, ErrorExt, Result};
 use crate::session::file::SessionFile;
 use crate::session::timing::{Timing, TimingExt};
 
-pub(crate) const DEFAULT_LOCK_DIR: &str = "/dev/shm";
-
 /// The settings that every backend has, in the field `session` of its `Config`.
 ///
 /// | URL | field | default |
@@ -48,7 +46,8 @@ pub struct SessionOptions {
     /// without that descriptor: for example, a child that closes inherited descriptors, or a sidecar that trusts your deadline.
     pub lock_dir: Option<PathBuf>,
     /// How long a restarted process waits, in addition to the [margin](Self::margin), before it ends this process's sessions.
-    /// Set it to the time for which a request that is not fenced can still take effect after this process has died.
+    /// Set it to the time for which a request that is not fenced can still take effect after this process has died. It does not
+    /// delay the expiry of a session, so for a time near the TTL, raise the TTL and the margin instead.
     pub lock_linger: Duration,
     /// Where the session is kept, so that a supervisor can end it when this process has died: see
     /// [`session_file`](crate::session_file).
@@ -124,7 +123,7 @@ impl SessionOptionsExt for SessionOptions {
             url: SourceUrl::default(),
         };
         let lock_dir = env::var_os("ELECT_LOCK_DIR").filter(|value| !value.is_empty());
-        options.set_lock_dir(lock_dir.map_or(DEFAULT_LOCK_DIR.into(), Into::into));
+        options.set_lock_dir(lock_dir.map_or("/dev/shm".into(), Into::into));
         options
     }
 

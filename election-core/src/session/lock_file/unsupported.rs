@@ -7,7 +7,7 @@ pub(crate) enum LockFile {}
 #[expect(clippy::unused_self, clippy::unused_async, reason = "the signatures must match those on Linux")]
 impl LockFile {
     pub(crate) fn create(_: &Path, _: &str) -> io::Result<Self> {
-        Err(io::Error::other("lock files need Linux"))
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     pub(crate) fn record(&self, _: Duration, _: &[String]) {}
