@@ -18,7 +18,8 @@ fn every_law_is_listed() {
     for file in fs::read_dir(folder).unwrap() {
         for line in fs::read_to_string(file.unwrap().path()).unwrap().lines() {
             let law = line.strip_prefix("pub async fn ").and_then(|rest| rest.split_once('('));
-            if let Some((law, _)) = law {
+            // A function with two fixtures is a helper.
+            if let Some((law, _)) = law.filter(|(_, parameters)| !parameters.contains("other:")) {
                 assert!(listed(law), "the law {law} is not listed in suite.rs");
                 laws += 1;
             }
