@@ -197,7 +197,7 @@ impl WorkerContext {
     {
         let context = Self::new(builder.elector?, builder.candidate, builder.trigger.clone())?;
         Worker::spawn(context, builder.trigger, |context| {
-            Ok(noticing(context.stop_requested(), main(context)?))
+            Ok(noticing(context.stop_requested(), Box::pin(main(context)?)))
         })
     }
 
@@ -221,7 +221,7 @@ impl WorkerContext {
             let progress = context.registration.progress.clone();
             let outcome = tokio::select! {
                 biased;
-                outcome = noticing(context.stop_requested(), main(context)) => outcome,
+                outcome = noticing(context.stop_requested(), Box::pin(main(context))) => outcome,
                 error = progress.timed_out() => Err(error),
             };
             progress.timeout_error().map_or(outcome, Err)
@@ -230,7 +230,7 @@ impl WorkerContext {
 }
 
 /// Runs `main`, and polls `stop` beside it. A stop request must start the stop timeout and reach the backend even while `main`
-/// does not look for one, as when it waits for guards.
+/// does not look for one, as when it waits for guards. Box a large `main`: an `async fn` stores its argument twice.
 async fn noticing<T>(stop: impl Future<Output = ()>, main: impl Future<Output = T>) -> T {
     tokio::select! {
         biased;
