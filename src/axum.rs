@@ -44,7 +44,7 @@ use axum::http::{StatusCode, Uri};
 use axum::middleware::{FromFn, Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
 use election_core::Backoff;
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::watch;
@@ -57,8 +57,8 @@ use crate::{
 
 /// How a process that is not the leader handles a request.
 ///
-/// `Redirect` and `Forward` fall back to [`Refuse`](Self::Refuse) if the leader's address is unknown. So does `Forward`
-/// if the leader is unreachable.
+/// `Redirect` and `Forward` fall back to [`Refuse`](Self::Refuse) if the leader's address is unknown.
+/// `Forward` also falls back if the leader is unreachable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum NotLeader {
@@ -75,9 +75,10 @@ pub enum NotLeader {
     ///
     /// Add the layer to a route, as in `post(handler).route_layer(layer)`, which forwards only that path and method.
     ///
-    /// Only requests that match a route are forwarded, because the leader's address may serve paths that this port
-    /// should not expose. Requests for a fallback or a nested service get 404. If the layer wraps the router from
-    /// outside, no route has matched yet, so it responds with 404 instead of forwarding.
+    /// Only requests that match a route are forwarded, because the leader's address may serve paths that this
+    /// port should not expose. Requests for a fallback or a nested service get 404. If the layer wraps the
+    /// whole router from outside, it runs before any route has matched, and so responds with 404 instead of
+    /// forwarding.
     #[cfg(feature = "axum-forward")]
     Forward,
 }
@@ -87,18 +88,20 @@ pub enum NotLeader {
 /// On the leader, the handler receives a [`LeadershipGuard`] as an [`Extension`](axum::Extension).
 ///
 /// The leader's address is its candidate's [value](crate::Candidate::with_value): `10.0.0.7:8080`, or a URL that starts
-/// with `http://`. A process that does not lead never names its own address as the leader's.
+/// with `http://`. A process that does not lead never reports its own address as the leader's address.
 ///
 /// # When the leadership ends
-/// At a shutdown or a transfer, the requests in progress get the [drain time](Self::with_drain) to finish. After that their
-/// handlers are dropped and their response bodies are ended, and only then does the process resign. If the leadership is
-/// lost, that happens at once.
+/// At a shutdown or a transfer, requests in progress have the [drain time](Self::with_drain) to finish. The
+/// layer then drops their handlers and aborts their response bodies, and only then does the process resign.
+/// If the leadership is lost, the layer aborts the requests immediately.
 ///
-/// A dropped handler's response is 503 without `retry-after`, because the request may have been partly processed. A
-/// streamed body, such as server-sent events, ends with an error, which closes the client's connection.
+/// If a handler is dropped, the client gets 503 without `retry-after`, because the request may have been
+/// partly processed. A streamed body, such as server-sent events, ends with an error, which closes the
+/// client's connection.
 ///
-/// The layer cannot close an upgraded connection, such as a WebSocket. Move the guard into its task, and end that when
-/// [`cancelled`](crate::LeadershipHandle::cancelled) returns. The guide's page on routing shows how.
+/// The layer cannot close an upgraded connection, such as a WebSocket. Move the guard into the connection's
+/// task, and end the task when [`cancelled`](crate::LeadershipHandle::cancelled) returns. The guide's page on
+/// routing has an example.
 #[derive(Clone)]
 pub struct LeaderLayer {
     status: LeaderStatus,
@@ -112,8 +115,8 @@ pub struct LeaderLayer {
 impl LeaderLayer {
     /// Creates a layer for routes that only the leader of `elector`'s election may handle.
     ///
-    /// It follows the elector's [status](Elector::status), so it may be created before or after the worker, or in a
-    /// process that never leads. The layer observes the election until its last clone is dropped.
+    /// The layer uses the elector's [status](Elector::status), so you can create it before or after the
+    /// worker, or in a process that never leads. It observes the election until its last clone is dropped.
     ///
     /// # Panics
     /// If called outside a tokio runtime.
@@ -139,8 +142,9 @@ impl LeaderLayer {
 
     /// Sets the *drain time*: how long requests in progress may continue at a shutdown or a transfer. The default is 2 s.
     ///
-    /// No process accepts new requests meanwhile, so one slow client can cause 503 for all others for this long. The
-    /// [watchdog](LeadershipHandle::restart_watchdog), if you have set one, limits the time too.
+    /// No process accepts new requests while the leader drains, so one slow client can cause 503 responses
+    /// for all other clients for this long. If you have set a [watchdog](LeadershipHandle::restart_watchdog),
+    /// it also limits the drain time.
     #[must_use]
     pub fn with_drain(self, drain: Duration) -> Self {
         Self { drain, ..self }
@@ -154,16 +158,20 @@ impl LeaderLayer {
         if let Some(OriginalUri(uri)) = request.extensions().get().cloned() {
             *request.uri_mut() = uri;
         }
-        // This process's record can be first although its leadership has ended or not yet begun.
+        // Never send a client back to this process. Observers can see this process as the leader although its
+        // leadership has ended or has not yet begun.
         let mut route = self.route.borrow().clone();
         let own =
             route.take_if(|route| self.status.is_self(&route.leader) || route.points_to_host_of(&request));
         if let Some(own) = own.filter(|_| !matches!(self.not_leader, NotLeader::Pass | NotLeader::Refuse)) {
-            // Without a value only the token is compared, so a leader that is stepping down does not warn.
+            // Warn only if another leader announces this process's address, not while this process is
+            // stepping down. With the value cleared, `is_self` compares only the token.
             let mut leader = own.leader.clone();
             leader.value.clear();
             if !self.status.is_self(&leader) {
-                own.warn("responding with 503, because the leader announces this process's address");
+                own.warn(
+                    "responding with 503, because another process leads but announces this process's address",
+                );
             }
         }
         match (self.not_leader, route) {
@@ -179,7 +187,8 @@ impl LeaderLayer {
     }
 }
 
-/// Runs the handler and then its response body under `guard`, with one drain time for both.
+/// Runs the handler and then streams its response body, holding `guard` throughout. Both share one drain
+/// time.
 async fn respond_as_leader(
     guard: LeadershipGuard,
     drain: Duration,
@@ -205,10 +214,11 @@ async fn respond_as_leader(
 /// Waits until a request has to end: `drain` after the leader was told to stop, or when the leadership has ended.
 async fn drained(leadership: LeadershipHandle, drain: Duration) -> Loss {
     let loss = leadership.cancelled().await;
-    if tokio::time::timeout(drain, leadership.ended()).await.is_err() && log_due("drain time is over") {
+    if tokio::time::timeout(drain, leadership.ended()).await.is_err() && should_log("drain time is over") {
         tracing::warn!(
             election = %leadership.election(), ?drain,
-            "ending the requests that are still in progress, to resign. LeaderLayer::with_drain gives them longer"
+            "the drain time has expired: aborting the requests in progress, so that this leader can resign. To give requests \
+             more time, use `LeaderLayer::with_drain`"
         );
     }
     loss
@@ -238,13 +248,13 @@ impl<S> Layer<S> for LeaderLayer {
 /// The leader, and its address.
 struct Route {
     leader: Leader,
-    /// Without a trailing slash.
+    /// The leader's base URL, without a trailing slash.
     url: String,
 }
 
 impl Route {
-    /// Returns `None` if the leader's value is not an address. A wildcard address only causes a warning, because it
-    /// can work between the processes of one host.
+    /// Returns the route to `leader`, or `None` if its value is not an address. A wildcard address only
+    /// causes a warning, because it can work between processes on the same host.
     fn to(leader: &Leader) -> Option<Self> {
         let value = str::from_utf8(&leader.value).ok()?.trim_end_matches('/');
         let url = if value.contains("://") { value.to_owned() } else { format!("http://{value}") };
@@ -259,7 +269,7 @@ impl Route {
 
     /// Logs a problem with the address, at most once a minute.
     fn warn(&self, problem: &str) {
-        if log_due(&format!("{problem} {}", self.url)) {
+        if should_log(&format!("{problem} {}", self.url)) {
             tracing::warn!(
                 leader = self.leader.id,
                 address = self.url,
@@ -269,7 +279,8 @@ impl Route {
         }
     }
 
-    /// Whether the request was already sent to the leader's address, which is then one of this process.
+    /// Returns whether the request's `Host` is the leader's address. Because this process received the request,
+    /// that address then points to this process.
     fn points_to_host_of(&self, request: &Request) -> bool {
         let host = request.headers().get(HOST).and_then(|host| host.to_str().ok());
         let host = host.or_else(|| request.uri().authority().map(|host| host.as_str()));
@@ -277,7 +288,7 @@ impl Route {
     }
 }
 
-/// Keeps the route up to date.
+/// Observes the election, and updates `route` whenever the leader changes.
 async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>) {
     let election = elector.election();
     let mut backoff = Backoff::default();
@@ -291,18 +302,19 @@ async fn follow(elector: &dyn Elector, route: &watch::Sender<Option<Arc<Route>>>
                     if to_leader.is_none() {
                         tracing::warn!(
                             %election, leader = leader.id, value = %leader.value.escape_ascii(),
-                            "the leader's value is not an address: set it to one such as 10.0.0.7:8080"
+                            "the leader's value is not an address: pass one such as `10.0.0.7:8080` to `Candidate::with_value`"
                         );
                     }
                     route.send_replace(to_leader.map(Arc::new));
                 }
                 Ok(LeaderEvent::Vacant) => drop(route.send_replace(None)),
-                // Keep the route: the last leader may still lead, and checks that itself.
+                // Keep the route. The last known leader may still lead, and checks its own leadership for
+                // each request.
                 Ok(LeaderEvent::Disconnected { .. }) => {}
                 Err(error) if error.is_retryable() => break,
                 Err(error) => {
                     if error.kind() != ErrorKind::Closed {
-                        tracing::warn!(%election, %error, "stopped observing the leader");
+                        tracing::warn!(%election, %error, "cannot observe the election: the leader's address is unknown from now on");
                     }
                     route.send_replace(None);
                     return;

@@ -1,5 +1,7 @@
-//! Leader election for Rust services: one trait, [`Elector`], over PostgreSQL, Kubernetes, etcd, ZooKeeper, Redis,
-//! S3, a store of your own, or an embedded Raft or Paxos group that needs no server.
+//! Leader election for Rust services.
+//!
+//! One trait, [`Elector`], works with PostgreSQL, Kubernetes, etcd, ZooKeeper, Redis, S3, a custom store, or
+//! an embedded Raft or Paxos group that needs no server.
 //!
 //! ```no_run
 //! use election::LeadershipHandle;
@@ -23,16 +25,17 @@
 //!
 //! - [`connect`] selects a backend by URL scheme and returns a [`Coordinator`], which owns the connection and the
 //!   session.
-//! - A [`Worker`] runs your work, or raises a flag, whenever this process is the leader.
-//! - [`LeadershipHandle::check`] tells whether it still is, and returns the token for [`fencing`].
+//! - A [`Worker`] runs your work whenever this process is the leader, or just sets a flag for your own tasks.
+//! - [`LeadershipHandle::check`] tells whether the process still leads, and returns the token for
+//!   [`fencing`].
 //! - [`Elector::observe`] tells any process which candidate leads.
-//! - `schedule` (a feature) runs your work once per tick of a schedule.
+//! - The module `schedule`, behind the feature of that name, runs your work once per tick of a schedule.
 //! - [`shards`] spreads many leaderships evenly over the processes.
 //! - [`Checkpoint`] is a value that a leader saves for its successors.
 //! - [`Coordinator::transfer`] moves the leadership to another candidate.
 //! - [`memory`] is a backend for your tests, and for a single instance.
 //!
-//! The [`guide`] has one task per page. Start with [a leader in your service](guide::service).
+//! Each page of the [`guide`] explains one task. Start with [a leader in your service](guide::service).
 //!
 //! # Features
 //! No feature is enabled by default.
@@ -40,22 +43,24 @@
 //! | feature | enables |
 //! | --- | --- |
 //! | `postgres`, `kubernetes`, `etcd`, `zk`, `redis`, `s3`, `raft`, `paxos` | a backend [by URL](connect), and the module of that name with its `Config` |
-//! | `sqlx`, `tokio-postgres` | PostgreSQL through your sqlx 0.9 (Rust 1.94) or tokio-postgres, and the fences in its transactions. `postgres` implies the second |
-//! | `postgres-adapter`, `kubernetes-adapter` | that backend through your client of any version, with `Config::with_client`. They bring no client |
-//! | `store` | `election::store`: any store that can compare and swap, through an adapter of four methods |
-//! | `object-store` | the same, and the adapter for your `ObjectStore` of object_store 0.14 |
-//! | `tls-ring`, `tls-aws-lc-rs` | TLS for URLs with that provider, unless the process has installed one for rustls |
-//! | `zk-tls-aws-lc-rs` | `zk`, and TLS for it. Your program must install a default provider |
+//! | `sqlx`, `tokio-postgres` | PostgreSQL through your existing sqlx 0.9 (Rust 1.94) or tokio-postgres client, and fences in that client's transactions. `postgres` implies `tokio-postgres` |
+//! | `postgres-adapter`, `kubernetes-adapter` | the backend through your existing client of any version, with `Config::with_client`. These features add no client dependency |
+//! | `store` | `election::store`, which supports any store with compare-and-swap through an adapter of four methods |
+//! | `object-store` | `store`, and an adapter for the `ObjectStore` trait of object_store 0.14 |
+//! | `tls-ring`, `tls-aws-lc-rs` | TLS for URLs, with the named crypto provider. A default rustls provider that the process has installed takes precedence |
+//! | `zk-tls-aws-lc-rs` | `zk` with TLS. Your application must install a default rustls provider |
 //! | `schedule` | `election::schedule`: jobs that run once per tick of a cron expression or a period |
 //! | `axum` | `election::axum`: middleware that rejects or redirects requests on non-leaders |
-//! | `axum-forward` | the same, and `NotLeader::Forward`, which forwards them to the leader |
-//! | `sqlite` | [`fencing::SqlFence`] in a transaction of rusqlite, from 0.32 on |
+//! | `axum-forward` | `axum`, and `NotLeader::Forward`, which forwards requests to the leader |
+//! | `sqlite` | [`fencing::SqlFence`] in transactions of rusqlite 0.32 or later |
 //! | `tokio-util` | `LeadershipHandle::cancellation_token` |
 //!
-//! For TLS, name the provider that your program's rustls already has, or either if it has none. With two compiled in and
-//! none installed, rustls's own builders panic.
+//! For TLS, choose the feature that matches the crypto provider that your application already uses with
+//! rustls. If it uses none, either feature works. Avoid mixing providers: if two are compiled in and neither
+//! is installed as the default, rustls's own config builders panic.
 //!
-//! For another service, write an adapter for `store`, or a whole backend on the crate `election-core`.
+//! To support another service, write an adapter for `store`, or a complete backend based on the crate
+//! `election-core`.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -63,19 +68,21 @@
 #[cfg(feature = "axum")]
 pub mod axum;
 pub mod fencing;
-// The guide's programs are no doc tests: they need servers, and the package `examples` tests them.
+// The guide is excluded from doc tests, because its examples need servers. The package `examples` tests them.
 #[cfg(all(doc, not(doctest)))]
 mod pages;
-// The unit tests do not connect, but rustc compiles every `async fn`, and with `connect` every backend.
+// Excluded from unit tests, which never connect. Otherwise rustc would compile every backend again for
+// `connect`.
 #[cfg(not(test))]
 mod scheme;
 
-/// Clocks: the one that all deadlines use, which keeps counting during suspend, and two for tests with [`memory`].
+/// Clocks. All deadlines use `BootClock`, which keeps counting during suspend. `TokioClock` and `ManualClock`
+/// are for tests with the [`memory`] backend.
 pub mod clock {
     pub use election_core::clock::{BootClock, Clock, Instant, ManualClock, TokioClock};
 }
 
-/// The settings that the `Config` of every backend has.
+/// The settings that are common to the `Config` of every backend.
 pub mod config {
     pub use election_core::{Credential, SessionOptions, Timing, TlsOptions};
 }
@@ -85,7 +92,7 @@ pub mod error {
     pub use election_core::{BoxError, Operation};
 }
 
-/// For a supervisor that ends the sessions of dead processes. See [`revoker`].
+/// Types for a supervisor that ends the sessions of dead processes. See [`revoker`].
 pub mod revoke {
     pub use election_core::backend::Revoker;
     pub use election_core::session_file::SessionFile;
@@ -127,24 +134,28 @@ pub use pages::guide;
 /// | --- | --- | --- |
 /// | `postgres://`, `postgresql://` | `postgres` | a PostgreSQL primary and its standbys |
 /// | `kubernetes://` | `kubernetes` | the Leases of a Kubernetes cluster, from a pod or through a kubeconfig |
-/// | `etcds://`, `etcd://` | `etcd` | an etcd cluster, over TLS or plain |
-/// | `zks://`, `zk://` | `zk-tls-aws-lc-rs`, `zk` | a ZooKeeper ensemble, over TLS or plain |
-/// | `rediss://`, `redis://` | `redis` | one primary of Redis or Valkey, over TLS or plain |
-/// | `s3://` | `s3` | a bucket of S3, or of a compatible store with conditional writes |
-/// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, over TLS or plain |
-/// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group: the same, without a disk |
-/// | `memory://` | | [none](memory#the-url): every such process leads. For a single instance, and for tests |
+/// | `etcds://`, `etcd://` | `etcd` | an etcd cluster, with or without TLS |
+/// | `zks://`, `zk://` | `zk-tls-aws-lc-rs`, `zk` | a ZooKeeper ensemble, with or without TLS |
+/// | `rediss://`, `redis://` | `redis` | a single Redis or Valkey primary, with or without TLS |
+/// | `s3://` | `s3` | a bucket in S3, or in a compatible store with conditional writes |
+/// | `rafts://`, `raft://` | `raft` | an embedded Raft group, as a member or as a client, with or without TLS |
+/// | `paxos+tls://`, `paxos://` | `paxos` | an embedded Paxos group, which is used like Raft but needs no disk |
+/// | `memory://` | | [none](memory#the-url): every process with this URL leads. For a single instance, and for tests |
 ///
-/// TLS also needs [a provider](crate#features), and `kubernetes://` always does. Without one, `postgres://` connects in
-/// plain text unless its `sslmode` requires TLS.
+/// TLS also requires [a crypto provider](crate#features), and `kubernetes://` always requires one. Without a
+/// provider, `postgres://` connects in plain text unless its `sslmode` requires TLS.
 ///
-/// All but `memory://` accept all parameters of [`SessionOptions`](config::SessionOptions), such as `ttl=5s`. A backend's own parameters are
-/// documented on its `Config`: `postgres::Config`, `etcd::Config` and so on. Use that type to read the settings with
-/// serde, to supply a [`Credential`](config::Credential) from memory or a callback, or to use your own client; then call
+/// Every scheme except `memory://` accepts all parameters of [`SessionOptions`](config::SessionOptions), such
+/// as `ttl=5s`. Backend-specific parameters are documented on the backend's `Config` type:
+/// `postgres::Config`, `etcd::Config` and so on.
+///
+/// To deserialise the settings with serde, to supply a [`Credential`](config::Credential) from memory or from
+/// a callback, or to use your existing client, create the `Config` yourself and pass it to
 /// [`Coordinator::connect`].
 ///
-/// An unreachable service is not an error, because it may start after this process. The coordinator logs the failure
-/// and keeps retrying. Until it connects, campaigns fail with [`ErrorKind::Unavailable`], which a [`Worker`] retries.
+/// An unreachable service is not an error, because the service may start after this process. The coordinator
+/// logs the failure and keeps retrying. Until the coordinator connects, campaigns fail with
+/// [`ErrorKind::Unavailable`], which a [`Worker`] retries.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidConfig`] if the scheme is unknown, its feature is disabled, TLS has no provider, a parameter is
@@ -158,11 +169,14 @@ pub async fn connect(url: &str) -> Result<Coordinator> {
     (scheme::backend_of(url)?.connect)(url).await
 }
 
-/// Returns a [`Revoker`](revoke::Revoker) for the service at `url`. This is for a supervisor of your own, in place of `elect revoke`. It
-/// reads the [session files](revoke::SessionFile) with `election_core::session_file`.
+/// Returns a [`Revoker`](revoke::Revoker), which ends the sessions of dead processes in the service at `url`.
+///
+/// Use this function to write a custom supervisor instead of running `elect revoke`. The supervisor reads the
+/// [session files](revoke::SessionFile) with `election_core::session_file`.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidConfig`] if `url` is invalid. It does not wait for the service.
+/// [`ErrorKind::InvalidConfig`] if `url` is invalid. This function does not wait for the service to be
+/// reachable.
 ///
 /// # Cancel safety
 /// Cancel safe: it changes nothing.

@@ -1,6 +1,6 @@
-//! The pages of `docs/guide` as modules, for rustdoc alone.
+//! The pages of `docs/guide` as modules. Compiled only by rustdoc.
 
-/// The text of a page, and the script that adapts its links.
+/// Expands to the text of a page, followed by the script that rewrites its links.
 macro_rules! page {
     ($file:literal) => {
         concat!(

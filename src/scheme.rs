@@ -1,4 +1,4 @@
-//! Which backend a URL selects.
+//! Selects a backend by the scheme of a URL.
 
 use std::pin::Pin;
 use std::str::FromStr;
@@ -26,7 +26,8 @@ const SCHEMES: [(&str, &str); 15] = [
 ];
 
 pub(crate) fn backend_of(url: &str) -> Result<Functions> {
-    // Anything else before a "://" is not quoted, because it may hold a password.
+    // Error messages quote the text before "://" only if it looks like a scheme. Other text may contain a
+    // password.
     let is_scheme =
         |text: &&str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));
     let scheme = url.split_once("://").map(|(scheme, _)| scheme).filter(is_scheme).unwrap_or_default();
@@ -57,16 +58,17 @@ pub(crate) fn backend_of(url: &str) -> Result<Functions> {
     ];
     enabled.iter().find(|(name, _)| *name == feature).map(|(_, functions)| *functions).ok_or_else(|| {
         Error::invalid_config(format!(
-            "{scheme}:// needs the feature {feature:?} of the crate `election`, which is disabled: rebuild this \
-             program with that feature"
+            "`{scheme}://` needs the feature `{feature}` of the crate `election`, which is disabled: rebuild this \
+             binary with that feature"
         ))
     })
 }
 
-/// Boxed, so that a backend is compiled once, here, and not in every crate that awaits it.
+/// A boxed future, so that each backend is compiled once in this crate, not in every crate that awaits the
+/// call.
 type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// What the facade does with a backend's URL.
+/// The entry points of one backend, which each take a URL.
 #[derive(Clone, Copy)]
 pub(crate) struct Functions {
     pub(crate) connect: fn(&str) -> Call<'_, Coordinator>,

@@ -62,7 +62,8 @@ async fn slow(State(requests): State<Arc<Requests>>) -> &'static str {
     "done"
 }
 
-/// A response without an end, which sends as much as the client takes. The leader cannot resign before it is dropped.
+/// Returns an endless response that sends as fast as the client reads. It holds a guard, so the leader cannot
+/// resign until the body is dropped.
 async fn flood(Extension(guard): Extension<LeadershipGuard>) -> Body {
     let chunks = stream::repeat(Bytes::from(vec![0; 1 << 16]));
     Body::from_stream(chunks.map(move |chunk| {
@@ -142,7 +143,7 @@ async fn until_it_leads(process: &Process) {
     }
 }
 
-/// Follows no redirect.
+/// Returns an HTTP client that does not follow redirects.
 fn client() -> Client {
     Client::builder().redirect(redirect::Policy::none()).timeout(TIMEOUT).build().unwrap()
 }
@@ -230,7 +231,7 @@ async fn names_no_leader(address: SocketAddr, host: &str) {
     }
 }
 
-/// The leader's record points to this process, as the record of its previous run does.
+/// The leader's record has this process's address, like a record left over from before a restart.
 #[tokio::test]
 async fn requests_are_not_forwarded_or_redirected_in_a_loop() {
     for not_leader in [NotLeader::Forward, NotLeader::Redirect, NotLeader::Refuse] {
@@ -239,7 +240,7 @@ async fn requests_are_not_forwarded_or_redirected_in_a_loop() {
         let (process, _leadership) = behind(own, listener, not_leader).await;
         names_no_leader(process.address, "billing.example").await;
     }
-    // By another name than the candidate's value.
+    // The leader's value is an alias of this process's address, so it differs from the candidate's own value.
     for (not_leader, asked_by_that_name) in [(NotLeader::Forward, false), (NotLeader::Redirect, true)] {
         let listener = loopback().await;
         let alias = format!("localhost:{}", listener.local_addr().unwrap().port());

@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-/// Far longer than it takes to found a group.
+/// The timeout of each test, far longer than it takes to bootstrap a group.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 /// Returns free addresses.
@@ -22,21 +22,21 @@ fn addresses(count: usize) -> Result<Vec<String>> {
     addresses.collect()
 }
 
-/// Each member leads once, and the group is closed. Returns the last token.
+/// Lets each member lead once, and then closes the group. Returns the last token.
 async fn each_leads_in_turn(members: Vec<Coordinator>) -> Result<FencingToken> {
     let mut last = FencingToken::new(0);
     for member in &members {
         let elector = member.elector("billing")?;
         let leadership = loop {
             match elector.campaign(Candidate::new("worker")?).await {
-                // The group is still being founded.
+                // The group is still bootstrapping.
                 Err(error) if error.is_retryable() => sleep(Duration::from_millis(50)).await,
                 won => break won?,
             }
         };
         assert!(leadership.token() > last, "SAFETY BROKEN: {} follows {last}", leadership.token());
         last = leadership.token();
-        // A leadership that a stall has cost is released all the same.
+        // Ignore errors: if a stall has already ended the leadership, its record is still removed.
         leadership.resign().await.ok();
     }
     for member in members {
@@ -74,7 +74,8 @@ async fn a_paxos_group_elects() -> Result<()> {
     timeout(PATIENCE, run).await?.map(drop)
 }
 
-/// All members are told to stop at one instant. The first one's work saves only after the others had time to leave.
+/// Tells all members to stop at the same time, and checks that the first member's work can still save its
+/// checkpoint after the other members have had time to leave.
 async fn the_slowest_saves(members: Vec<Coordinator>, is_sharded: bool) -> Result<()> {
     let working = Arc::new(Notify::new());
     let others_left = Arc::new(Notify::new());
@@ -97,7 +98,7 @@ async fn the_slowest_saves(members: Vec<Coordinator>, is_sharded: bool) -> Resul
     } else {
         members[0].spawn("billing", work)?
     };
-    // With three members, only `close` tells the worker to stop.
+    // In the sharded case (three members), `close` instead of `shutdown` tells the worker to stop.
     let slowest = async {
         shutdown.clone().await;
         if is_sharded {
@@ -117,7 +118,8 @@ async fn the_slowest_saves(members: Vec<Coordinator>, is_sharded: bool) -> Resul
     Ok(saved.expect("the work was dropped before its last save")?)
 }
 
-/// `start` gets a group's addresses and a member's id, and returns when that member is ready.
+/// Runs `the_slowest_saves` on groups of 2, 3 and 5 members. `start` takes a group's addresses and a member's
+/// id, and returns when that member is ready.
 async fn groups_stop_together(start: impl AsyncFn(String, usize) -> Result<Coordinator>) -> Result<()> {
     let mut free = addresses(10)?;
     let start = &start;

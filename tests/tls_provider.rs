@@ -1,6 +1,6 @@
 //! The library installs no provider for rustls, and uses the one that the process has installed.
 //!
-//! One test, because the provider belongs to the process.
+//! This file has a single test, because the installed provider is global to the process.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,7 +10,7 @@ use rustls::crypto::{CryptoProvider, KeyProvider};
 use rustls::pki_types::PrivateKeyDer;
 use rustls::sign::SigningKey;
 
-/// Shows that it was used.
+/// A key provider that records that it was called, and rejects every key.
 #[derive(Debug)]
 struct NoKeys(AtomicBool);
 
@@ -26,8 +26,8 @@ impl KeyProvider for NoKeys {
 
 #[tokio::test]
 async fn no_backend_installs_a_provider_and_each_uses_the_installed_one() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
+    let dir = tempfile::tempdir()?;
+    let (cert, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
     let issued = rcgen::generate_simple_self_signed(["a.client.election".to_owned()])?;
     fs::write(&cert, issued.cert.pem())?;
     fs::write(&key, issued.signing_key.serialize_pem())?;

@@ -12,20 +12,22 @@ use crate::own_record_watch::OwnRecordWatch;
 use crate::servers::{Servers, Timeouts};
 use crate::watch::Watches;
 
-/// The backend of an [`Coordinator`](election_core::Coordinator).
+/// The etcd backend of a [`Coordinator`](election_core::Coordinator).
 pub struct Etcd {
     pub(crate) servers: Arc<Servers>,
     pub(crate) config: Config,
     pub(crate) watches: Watches,
     pub(crate) own_records: OwnRecordWatch,
-    /// Whether the user may not read the mailboxes. New records then name none.
+    /// Whether etcd denies this user read access to the session's mailbox, the key that receives requests to
+    /// step down or requeue. If so, the keys of new records omit the mailbox name.
     pub(crate) is_mailbox_denied: AtomicBool,
-    /// The task that compares the servers. Dropping it aborts the task.
+    /// The background task that checks that all servers belong to one cluster. Dropping the set aborts the
+    /// task.
     pub(crate) comparison: Mutex<JoinSet<()>>,
 }
 
 impl Etcd {
-    /// The timeouts of one user-facing operation.
+    /// Returns the timeouts of one user-facing operation.
     pub(crate) fn timeouts(&self) -> Timeouts {
         Timeouts::within(self.config.session.timeout)
     }

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use election_core::backend::{
-    CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, log_due, log_waiting,
+    CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, log_waiting, should_log,
 };
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
@@ -41,30 +41,32 @@ const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The key of a local candidate, from before its creation to its deletion.
 pub struct OwnKey {
     pub(crate) etcd: Arc<Etcd>,
-    /// Keeps the session from being closed as unused. Closing revokes its lease, which deletes the key, and `remove`
-    /// could then not tell whether we or another client had deleted it.
+    /// Keeps the session from being closed as unused. Closing the session revokes its lease and so deletes
+    /// the key. `remove` could then not tell whether this process or another client had deleted the key.
     session: Arc<Session>,
     election: ElectionName,
     value: Bytes,
     key: Key,
-    /// Set when a create is answered.
+    /// Set when the response to a create request arrives.
     record: OnceLock<Arc<Record>>,
     attempts: Mutex<Attempts>,
     checkpoint: CheckpointAccess,
 }
 
-/// What the requests for a key have left behind.
+/// What is known about the create and delete requests that were sent for a key.
 #[derive(Default)]
 struct Attempts {
-    /// A renewal revokes a replaced lease only when no clone of its `Arc` is left. A create whose response was lost may
-    /// have put the record on the lease it named, and revoking that lease would delete the record. So this keeps a clone
-    /// of every lease tried, until the record is on the current lease and registered, or is being removed.
+    /// Every lease that a create attempt has used, held here so that no renewal revokes it. (A renewal does
+    /// not revoke a replaced lease while a clone of its `Arc` exists.) A create whose response was lost may
+    /// have attached the record to any of these leases, and revoking that lease would delete the record. The
+    /// list is cleared once the record is registered on the current lease, or is being removed.
     held: Vec<Arc<Lease>>,
-    /// A create got no response: it may have been applied, or may yet be.
+    /// A create request got no response. It may have been applied, or may still be applied later.
     create_uncertain: bool,
     /// A delete whose response was lost may already have removed the key.
     delete_uncertain: bool,
-    /// The join has succeeded, and none of its requests is in flight.
+    /// The join has succeeded and none of its requests is still in flight, so the key can be reused once it
+    /// has been deleted.
     is_reusable: bool,
 }
 
@@ -89,7 +91,7 @@ impl OwnKey {
         }
     }
 
-    /// The record of a candidate that has joined.
+    /// Returns the record. Panics if the candidate has not joined.
     pub(crate) fn record(&self) -> &Arc<Record> {
         self.record.get().expect("the join has succeeded")
     }
@@ -188,7 +190,8 @@ impl CandidateRecord for OwnKey {
         tokio::select! {
             biased;
             () = record.gone() => Err(record_lost(record)),
-            // Boxed, so that an uncontested campaign does not carry its size.
+            // Box the large `queue` future, so that a campaign that wins without waiting does not allocate
+            // memory for it.
             outcome = Box::pin(self.queue(ahead, revision)) => outcome.map(|()| record.token()),
         }
     }
@@ -198,8 +201,9 @@ impl CandidateRecord for OwnKey {
     }
 
     async fn set_value(&self, value: Bytes) -> Result<()> {
-        // A renewal moves the record only if its mod revision is unchanged, and each write here changes it. So wait for
-        // a late renewal to finish: a series of writes could otherwise make it fail again and again.
+        // A renewal moves the record to the new lease only if its mod revision is unchanged, and each write
+        // here changes that revision. So wait for a late renewal to finish. Otherwise a series of writes
+        // could make the renewal fail repeatedly.
         let mut late = self.etcd.servers.renewal_is_late.subscribe();
         let _ = late.wait_for(|late| !late).await;
         requests::set_value(&self.etcd.servers, self.etcd.timeouts(), self.record(), &value).await
@@ -224,8 +228,8 @@ impl CandidateRecord for OwnKey {
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
         self.unregister();
         let record = self.record.get();
-        // An unanswered create may have been applied, so its key is deleted too. If the create is applied after this
-        // delete, its record goes when the next renewal revokes the lease it names.
+        // An unanswered create may have been applied, so its key is deleted too. If the create is applied
+        // after this delete, the record is removed when the next renewal revokes the create's lease.
         if record.is_none() && !self.attempts.lock().create_uncertain {
             return Break(Ok(()));
         }
@@ -234,8 +238,9 @@ impl CandidateRecord for OwnKey {
         let once = Timeouts::once(timeouts.attempt);
         let deleted = requests::delete(servers, Operation::Resign, once, &self.key.key).await;
         let Attempts { delete_uncertain, is_reusable, .. } = *self.attempts.lock();
-        // We may have removed the record ourselves: a renewal skips records that are being deleted and then revokes
-        // their lease, and closing the session revokes it too.
+        // This process may have deleted the record indirectly, by revoking its lease. A renewal leaves a
+        // record that is being deleted on the old lease, and then revokes that lease. Closing the session
+        // also revokes the lease.
         let may_be_revoked =
             || record.is_none_or(|record| self.session.may_have_revoked(record.version().lease));
         match deleted {
@@ -247,15 +252,16 @@ impl CandidateRecord for OwnKey {
             }
             // The key is missing, but an earlier delete or revocation of ours may be the cause.
             Ok(deleted) if delete_uncertain || !deleted.once || may_be_revoked() => Break(Ok(())),
-            Ok(_) => Break(Err(error::new(ErrorKind::NotLeader, Operation::Resign)
-                .with_message("the record was already deleted: another candidate may have led since"))),
+            Ok(_) => Break(Err(error::new(ErrorKind::NotLeader, Operation::Resign).with_message(
+                "the leader's key was deleted before this resignation, so another candidate may already have taken over",
+            ))),
             Err(error) if error.is_retryable() => {
                 self.attempts.lock().delete_uncertain = true;
                 Continue(servers.retries_exhausted(error, timeouts.total))
             }
             Err(error) => {
-                if log_due(&error.reason()) {
-                    tracing::warn!(%error, "cannot delete a record: it will expire with its lease");
+                if should_log(&error.reason()) {
+                    tracing::warn!(%error, "cannot delete a candidate's key: the candidate stays queued until the key's lease ends");
                 }
                 Break(Err(error))
             }
@@ -281,8 +287,10 @@ impl OwnKey {
         let prefix = record::prefix(&self.etcd.config.root, &self.election);
         loop {
             record::check_format(&prefix, &ahead.key)?;
-            // If the predecessor belongs to our own session and has led, it was the head of the queue. After its
-            // deletion we then need to check only that our record exists. Look it up now, while it is still registered.
+            // A predecessor that belongs to our own session can tell us whether it was elected. If it was, no
+            // older record exists, so after the predecessor's deletion we only need to check that our own
+            // record still exists. Look the predecessor up now, while it is still registered with the
+            // session.
             let local = self.session.record(ahead.created);
             let id = record::candidate_id(&prefix, &ahead.key).unwrap_or_default();
             let token = FencingToken::new(ahead.created.unsigned_abs());
@@ -322,9 +330,9 @@ impl OwnKey {
         }
     }
 
-    /// Warns periodically if the predecessor has no lease, because it then blocks the election until it is deleted.
-    /// Overwriting a record by hand detaches it from its lease; its owner, if alive, reattaches it at the next
-    /// renewal.
+    /// Warns periodically if the predecessor has no lease, because such a record never expires and blocks the
+    /// election until it is deleted. Overwriting a record by hand detaches it from its lease. If the owner is
+    /// alive, its next renewal reattaches the record.
     async fn warn_if_unleased(&self, ahead: &Predecessor) -> Infallible {
         loop {
             sleep(LEASE_CHECK_INTERVAL).await;
@@ -340,15 +348,16 @@ impl OwnKey {
             {
                 let key = String::from_utf8_lossy(&ahead.key);
                 tracing::warn!(
-                    "etcd: {key} has no lease and blocks its election forever: make sure that its owner is not \
-                     leading, then delete it (etcdctl del {key})"
+                    "etcd: the candidate key {key} has no lease, so it never expires and blocks its election: make sure that \
+                     its owner is not acting as leader, then run `etcdctl del {key}`"
                 );
             }
         }
     }
 
-    /// Waits until the predecessor, which existed at `revision`, is deleted, and returns a revision at which it is
-    /// gone. If it was known to be the head of the queue, our own record exists at that revision.
+    /// Waits until the predecessor, which existed at `revision`, is deleted. Returns a revision at which the
+    /// predecessor is gone. If the predecessor was known to be the head of the queue, our own record exists
+    /// at that revision.
     async fn wait_for_deletion(&self, ahead: &Predecessor, mut revision: i64) -> Result<i64> {
         let etcd = &self.etcd;
         let record = self.record();
@@ -356,7 +365,7 @@ impl OwnKey {
             let (sender, mut events) = mpsc::unbounded_channel();
             let _watcher = etcd.watches.watch(self.spec(ahead), move |event| drop(sender.send(event)));
             loop {
-                // The channel closes with the coordinator.
+                // The channel is closed when the coordinator is closed.
                 let Some(event) = events.recv().await else {
                     return Err(Loss::Closed.during(Operation::Campaign));
                 };
@@ -386,8 +395,9 @@ impl OwnKey {
         }
     }
 
-    /// What to watch for the predecessor's deletion. The watch starts at the current revision, not at that of the join:
-    /// etcd serves a watch on a past revision from a catch-up loop that runs only every 100 ms.
+    /// Describes the watch for the predecessor's deletion. The watch starts at the current revision, not at
+    /// the revision at which our candidate joined, because etcd serves a watch on a past revision from a
+    /// catch-up loop that runs only every 100 ms.
     fn spec(&self, ahead: &Predecessor) -> WatchSpec {
         let own = &self.record().key;
         let (key, range) = if ahead.first {
@@ -399,8 +409,9 @@ impl OwnKey {
     }
 }
 
-/// The revision at which the predecessor was deleted, if `changes` contain that. Fails if they contain the deletion
-/// of our own record, even at a later revision: a candidate whose record is known to be gone must not win.
+/// Returns the revision at which the predecessor was deleted, if `changes` include that deletion. Fails if
+/// they include the deletion of our own record, even at a later revision: a candidate whose record is known
+/// to be gone must not win.
 fn predecessor_deletion(
     changes: &[Change],
     ahead: &Predecessor,
@@ -413,7 +424,8 @@ fn predecessor_deletion(
     }
 }
 
-/// The revision at which the record with this key and create revision was deleted, if `changes` contain that.
+/// Returns the revision at which the record with this key and create revision was deleted, if `changes`
+/// include that deletion.
 ///
 /// On a lagging member the watch starts before the record was created, and may report the deletion of an earlier
 /// record with the same key.
@@ -425,8 +437,9 @@ fn deletion_revision(changes: &[Change], key: &[u8], created: i64) -> Option<i64
 
 fn record_lost(record: &Record) -> Error {
     record.mark_gone();
-    error::new(ErrorKind::SessionLost, Operation::Campaign)
-        .with_message("the candidate's record was deleted while it waited: campaign again")
+    error::new(ErrorKind::SessionLost, Operation::Campaign).with_message(
+        "the candidate lost its place in the queue because its etcd key was deleted: campaign again",
+    )
 }
 
 #[cfg(test)]

@@ -1,12 +1,14 @@
 //! An election's checkpoint: the key `<root>/.checkpoints/<election>`, which has no lease.
 //!
-//! Its value is the line `token=<token>,sequence=<number of the save>`, and then the saved bytes. A later version may
-//! append fields to that line.
+//! The key's value is the line `token=<token>,sequence=<number of the save>`, followed by the saved bytes. A
+//! later version of the library may append fields to that line.
 //!
 //! A save is one transaction with two comparisons:
-//! - The create revision of the leader's record. The next leader is elected only after that record is deleted, so no
-//!   save of this leadership follows its load (C2).
-//! - The mod revision of the checkpoint. Every save changes it, so a delayed request cannot follow a later one (C3).
+//! - The create revision of the leader's record. The next leader is elected only after that record is
+//!   deleted, so no save of this leadership takes effect after the next leader has loaded the checkpoint (C2
+//!   in `docs/safety.md`).
+//! - The mod revision of the checkpoint. Every save changes it, so a delayed save cannot overwrite a later
+//!   save (C3).
 
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 
@@ -22,7 +24,7 @@ use crate::{error, requests};
 
 const OPERATION: Operation = Operation::Checkpoint;
 
-/// The key of an election's checkpoint; with an empty name, the prefix of all checkpoints.
+/// Returns the key of an election's checkpoint. For an empty name, returns the prefix of all checkpoints.
 fn key(etcd: &Etcd, election: &str) -> String {
     record::below(&etcd.config.root, format_args!(".checkpoints/{election}"))
 }
@@ -39,8 +41,8 @@ fn decode(stored: &[u8]) -> Option<Checkpoint> {
 
 fn unreadable(key: &str) -> Error {
     error::new(ErrorKind::Unexpected, OPERATION).with_message(format!(
-        "{key} does not begin with the line token=N,sequence=N, so another program has written it: restore it, or \
-         delete it (etcdctl del {key})"
+        "the checkpoint {key} does not begin with the line `token=N,sequence=N`, so another program must have written it: \
+         restore its value, or delete it with `etcdctl del {key}`"
     ))
 }
 
@@ -70,10 +72,12 @@ pub(crate) async fn names(etcd: &Etcd) -> Result<Vec<ElectionName>> {
     Ok(names)
 }
 
-/// Deletes the checkpoint of an election without candidates. Returns `false` if it has any.
+/// Deletes the checkpoint of an election that has no candidates. Returns `false` if the election has
+/// candidates.
 pub(crate) async fn remove(etcd: &Etcd, election: &ElectionName) -> Result<bool> {
     let prefix = record::prefix(&etcd.config.root, election);
-    // A comparison alone could not tell candidates from other keys under the prefix.
+    // Read the queue first, because a transaction's comparison cannot tell candidates from other keys under
+    // the prefix.
     let (revision, None) = requests::first(&etcd.servers, etcd.timeouts(), &prefix).await? else {
         return Ok(false);
     };
@@ -85,12 +89,14 @@ pub(crate) async fn remove(etcd: &Etcd, election: &ElectionName) -> Result<bool>
     Ok(response.map_err(error::advise_grant("readwrite", &key))?.succeeded())
 }
 
-/// The revisions that a candidacy needs to load and save the checkpoint.
+/// The etcd revisions that a candidate remembers in order to load and save the checkpoint.
 #[derive(Default)]
 pub(crate) struct CheckpointAccess {
-    /// The newest revision at which it has seen the queue. Once it leads, all saves of earlier leaders precede that.
+    /// The newest revision at which the candidate has seen the queue. Once the candidate leads, all saves of
+    /// earlier leaders precede this revision.
     seen: AtomicI64,
-    /// The checkpoint's mod revision at the last response; 0 if it has none, and at first.
+    /// The checkpoint's mod revision in the last response. It is 0 before the first response, and if there is
+    /// no checkpoint.
     modified: AtomicI64,
 }
 
@@ -121,7 +127,8 @@ impl CheckpointAccess {
             let [own, found] = ranges.as_slice() else { return Err(malformed(OPERATION)) };
             let found = found.kvs().first();
             self.modified.store(found.map_or(0, KeyValue::mod_revision), SeqCst);
-            // An attempt whose response was lost was applied.
+            // The checkpoint already has this value: an earlier attempt was applied, and its response was
+            // lost.
             if found.is_some_and(|found| found.value() == stored) {
                 return Ok(());
             }
@@ -131,7 +138,7 @@ impl CheckpointAccess {
                     error::new(ErrorKind::NotLeader, OPERATION)
                 } else {
                     error::new(ErrorKind::Timeout, OPERATION).with_message(
-                        "the record is gone, and an earlier attempt got no response: it may have been saved",
+                        "the checkpoint may or may not have been saved: one attempt got no response, and the leadership has since ended",
                     )
                 });
             }
@@ -139,7 +146,8 @@ impl CheckpointAccess {
     }
 }
 
-/// Writes the checkpoint if the record exists and the checkpoint has this mod revision. Otherwise reads both.
+/// Builds a transaction that writes the checkpoint if the record exists and the checkpoint has the mod
+/// revision `modified`. Otherwise the transaction reads both keys.
 fn save_request(record: &Record, key: &str, modified: i64, stored: &[u8]) -> Txn {
     let leads = Compare::create_revision(record.key.as_slice(), CompareOp::Equal, record.created);
     let unchanged = Compare::mod_revision(key, CompareOp::Equal, modified);

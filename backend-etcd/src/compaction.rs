@@ -1,4 +1,5 @@
-//! Warns if etcd does not compact its history, so that renewals will fill its database.
+//! Warns if etcd does not compact its history. Without compaction, session renewals eventually fill etcd's
+//! database.
 //!
 //! etcd reports neither its compaction settings nor the time of a revision. So we count the revisions that can still be
 //! read, and estimate their age from the current write rate. A burst of writes makes the history look older than it is,
@@ -19,16 +20,18 @@ const MINUTE: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const MIB: i64 = 1 << 20;
 
-/// Short-lived sessions end before their first check, and cost no extra requests.
+/// The delay before a session's first compaction check. Short-lived sessions end earlier, and so cost no
+/// extra requests.
 const FIRST_CHECK: Duration = Duration::from_secs(20);
 
-/// The write rate is measured for one TTL, which covers three renewals, but not for longer than this.
+/// The write rate is measured for one TTL, which covers three renewals, but for at most this long.
 const MAX_WINDOW: Duration = Duration::from_secs(20);
 
-/// How often the revision is read during that time.
+/// How many times the revision is read during the measurement window.
 const SAMPLES: u32 = 10;
 
-/// Checks the cluster periodically while `election` returns an election of the session, and logs the warning.
+/// Periodically checks whether the cluster compacts its history, and logs a warning if it does not.
+/// `election` returns one of the session's elections to read. A check is skipped if there is none.
 pub(crate) async fn monitor(etcd: &Etcd, election: impl Fn() -> Option<ElectionName>) -> Infallible {
     sleep(FIRST_CHECK).await;
     loop {
@@ -47,7 +50,8 @@ pub(crate) async fn monitor(etcd: &Etcd, election: impl Fn() -> Option<ElectionN
     }
 }
 
-/// Returns a warning if the history is too old. It needs only the permission to read `election`.
+/// Returns a warning if etcd's history is too old. The only permission that the check needs is to read
+/// `election`.
 pub(crate) async fn check(etcd: &Etcd, election: &ElectionName) -> Result<Option<String>> {
     let key = record::prefix(&etcd.config.root, election);
     let probe = Probe { etcd, server: etcd.servers.preferred(), key };
@@ -59,19 +63,21 @@ pub(crate) async fn check(etcd: &Etcd, election: &ElectionName) -> Result<Option
     let start = probe.revision().await?;
     let tolerated = tolerated_age(oldest > 1, space.is_some_and(|space| space.used > space.quota / 2));
     let window = etcd.config.session.ttl.min(MAX_WINDOW);
-    // Stays `None` if nothing is written, in which case nothing grows.
+    // The estimated age of the history, in seconds. It stays `None` if nothing is written, in which case the
+    // database does not grow.
     let mut age = None;
     for _ in 0..SAMPLES {
         sleep(window / SAMPLES).await;
         let written = probe.revision().await? - start;
         age = (written > 0).then(|| window.as_secs_f64() * (start - oldest) as f64 / written as f64);
-        // Further writes can only lower the estimate, so a healthy cluster does not need the whole window.
+        // Further writes can only lower the estimated age, so stop measuring as soon as the age is
+        // acceptable.
         if age.is_some_and(|age| age < tolerated.as_secs_f64()) {
             return Ok(None);
         }
     }
     Ok(age.map(|age| {
-        let unknown = "this user may not read the database's size, so the time until it is full is unknown";
+        let unknown = "its database will eventually be full (this etcd user has no permission to read the database's size)";
         format!(
             "etcd does not appear to compact its history: it keeps {} revisions, and {}. A full etcd rejects the \
              writes of all clients. Start every etcd server with `--auto-compaction-retention=10m`",
@@ -81,13 +87,14 @@ pub(crate) async fn check(etcd: &Etcd, election: &ElectionName) -> Result<Option
     }))
 }
 
-/// Returns how old the history may be. A retention of one hour keeps up to two, and the estimate may be double that.
+/// Returns how old the history may be before we warn. The limit of four hours allows for a retention of one
+/// hour: etcd then keeps up to two hours of history, and our estimate may be twice the true age.
 fn tolerated_age(was_compacted: bool, is_half_full: bool) -> Duration {
     match (was_compacted, is_half_full) {
-        // Thousands of elections fill the database in less than an hour.
+        // Warn at once: with thousands of elections, the database can fill up in less than an hour.
         (false, true) => Duration::ZERO,
         (false, false) | (true, true) => 4 * HOUR,
-        // This may be a long retention, and there is still room.
+        // The cluster may have a deliberately long retention, and its database still has room.
         (true, false) => 7 * 24 * HOUR,
     }
 }
@@ -115,7 +122,8 @@ impl Space {
     }
 }
 
-/// Sends each request once, to one server. A failure must not make the renewals fail over to another server.
+/// Sends the requests of the compaction check. Each request goes to one server and is not retried, because a
+/// retry would switch all requests, including renewals, to another server.
 struct Probe<'a> {
     etcd: &'a Etcd,
     server: usize,
@@ -124,7 +132,8 @@ struct Probe<'a> {
 }
 
 impl Probe<'_> {
-    /// Returns `None` if only `root` may read the status, as in some releases of etcd 3.5 and 3.6.
+    /// Reads the database's size and quota. Returns `None` if only the `root` user may read the status, as in
+    /// some releases of etcd 3.5 and 3.6.
     async fn space(&self) -> Result<Option<Space>> {
         let timeout = self.etcd.config.session.timeout;
         let status = self.etcd.servers.call_at(self.server, Operation::Observe, timeout, |client| {
@@ -137,7 +146,8 @@ impl Probe<'_> {
         };
         // Unlike the file's size, this excludes the pages that a compaction has freed.
         let used = status.raft_used_db_size();
-        // etcd reports its quota from 3.6 on. Otherwise assume the default, or else the recommended maximum.
+        // etcd reports its quota from 3.6 on. For older servers, assume the default of 2 GiB, or the
+        // recommended maximum of 8 GiB if the database is already larger than the default.
         let is_quota_assumed = status.db_size_quota() <= 0;
         let assumed = if used <= 2048 * MIB { 2048 * MIB } else { 8192 * MIB };
         let quota = if is_quota_assumed { assumed } else { status.db_size_quota() };

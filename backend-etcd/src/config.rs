@@ -1,4 +1,4 @@
-//! [`Config`] and its URL.
+//! [`Config`]: the settings of the etcd backend, and their URL syntax.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,10 +16,10 @@ use crate::error::BACKEND;
 pub(crate) const SYNTAX: Syntax =
     Syntax::new(BACKEND, &["etcd"]).with_tls_scheme("etcds").with_default_port(2379).with_login();
 
-/// The settings of an [`Coordinator`](election_core::Coordinator). Parse them from a URL, deserialise them from a URL
-/// or a map of its parameters, or set the fields of `Config::default()`.
+/// The settings of a [`Coordinator`](election_core::Coordinator) on etcd. Parse them from a URL, deserialise
+/// them from a URL or a map of its parameters, or set the fields of `Config::default()`.
 ///
-/// `etcd://user:password@h1:2379,h2:2379?ttl=5s`, or `etcds://` for TLS
+/// The URL has the form `etcd://user:password@h1:2379,h2:2379?ttl=5s`. Use `etcds://` for TLS.
 ///
 /// | URL | field | default |
 /// | --- | --- | --- |
@@ -37,30 +37,31 @@ pub struct Config {
     /// The members of the cluster, as `host:port`.
     ///
     /// List every server by its own address. If one name resolves to several servers (a load balancer, a Kubernetes
-    /// service), the process sticks to one of them even while that one is partitioned from the rest. All servers must
-    /// belong to one cluster: otherwise sessions end, and campaigns fail with an error that names the two servers.
+    /// service), the process keeps using one of those servers even while it is partitioned from the rest. All
+    /// servers must belong to one cluster. Otherwise sessions end, and campaigns fail with an error that
+    /// names two servers from different clusters.
     pub servers: Vec<String>,
     /// The user to log in as.
     pub user: Option<String>,
-    /// Its password.
+    /// The password of [`user`](Self::user).
     pub password: Option<Credential>,
     /// If set, TLS is required, and the servers' certificates and names are verified.
     pub tls: Option<TlsOptions>,
-    /// The name that the servers' certificates must have, if not that of their hosts.
+    /// The name that the servers' TLS certificates are verified against. Defaults to each server's host name.
     pub domain: Option<String>,
-    /// The TTL of the session, and the other settings that all backends have.
+    /// The TTL of the session, and the other settings that are common to all backends.
     ///
     /// etcd counts the TTL in whole seconds, so fractions are rounded up. It also enforces a minimum of one and a half
-    /// election timeouts, 2 s by default. If etcd raises the TTL to that minimum, this is logged and takeovers are
-    /// slower, but leaders' deadlines are not extended.
+    /// election timeouts, 2 s by default. If etcd raises the TTL to that minimum, a warning is logged and
+    /// failover is slower, but leaders' deadlines are still based on the requested TTL.
     pub session: SessionOptions,
-    /// The key prefix of all elections. The records of the election `billing` are under `/election/billing/`, where
-    /// `etcdctl elect /election/billing` competes with them.
+    /// The key prefix of all elections. The records of the election `billing` are under `/election/billing/`.
+    /// `etcdctl elect /election/billing` uses the same prefix, and so joins the same election.
     pub root: String,
     pub(crate) client: Option<GivenClient>,
 }
 
-/// The application's client.
+/// A client that the application passed to [`Config::with_client`].
 #[derive(Clone)]
 pub(crate) struct GivenClient(pub(crate) Arc<Client>);
 
@@ -118,37 +119,44 @@ impl Config {
         Ok(config)
     }
 
-    /// Uses a client that you have configured, instead of the servers and credentials of this `Config`. Avoid this if
-    /// you can, because your own client has drawbacks:
+    /// Uses your existing client instead of the servers and credentials of this `Config`. Avoid this if you
+    /// can, because it has drawbacks:
     ///
-    /// - **All its endpoints must belong to one cluster**, and none to a copy of it, or there may be two leaders. That
-    ///   cannot be checked, because a client's endpoints cannot be addressed individually.
-    /// - Its connections run on the runtime that created it. Blocking all threads of that runtime also stops the
-    ///   renewals, and may cost the leadership.
-    /// - It needs `with_keep_alive`, `with_keep_alive_while_idle(true)` and `with_require_leader(true)`; otherwise a
-    ///   stream from a partitioned server hangs. If it logs in as a user, add `with_auto_token_refresh(true)`.
+    /// - **All of the client's endpoints must belong to one cluster**, and none to a copy of that cluster, or
+    ///   there may be two leaders. The library cannot check this, because it cannot address the endpoints
+    ///   individually.
+    /// - The client's connections run on the runtime that created the client. Blocking all threads of that
+    ///   runtime also stops the renewals, and may end the leadership.
+    /// - The client needs `with_keep_alive`, `with_keep_alive_while_idle(true)` and
+    ///   `with_require_leader(true)`. Otherwise a stream from a partitioned server hangs. If the client logs
+    ///   in as a user, add `with_auto_token_refresh(true)`.
     #[must_use]
     pub fn with_client(self, client: Client) -> Self {
         Self { client: Some(GivenClient(Arc::new(client))), ..self }
     }
 
-    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
+    /// Checks that the settings are in range and consistent with each other. Parsing a URL and connecting
+    /// also run this check.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
+    /// Returns [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         let Self { root, user, .. } = self;
         self.servers.iter().try_for_each(|server| SYNTAX.address(server).map(drop))?;
         self.tls.iter().try_for_each(TlsOptions::validate)?;
         if self.domain.is_some() && self.tls.is_none() {
-            return Err(Error::invalid_config("domain is for TLS: give etcds:// and ca, or remove it"));
+            return Err(Error::invalid_config(
+                "`domain` requires TLS: use `etcds://` with `ca`, or remove `domain`",
+            ));
         }
         if user.as_ref().map_or(self.password.is_some(), String::is_empty) {
-            return Err(Error::invalid_config("the user name is empty: give user:password@"));
+            return Err(Error::invalid_config(
+                "the user name is empty: put `user:password@` before the hosts",
+            ));
         }
         if root.len() > Self::MAX_ROOT || root.ends_with('/') || root.chars().any(char::is_control) {
             return Err(Error::invalid_config(format!(
-                "root is {root:?}: give at most {} bytes without control characters and without a '/' at the end",
+                "`root` is {root:?}: it must be at most {} bytes long, without control characters or a trailing `/`",
                 Self::MAX_ROOT
             )));
         }
@@ -158,18 +166,19 @@ impl Config {
         self.timing(Duration::MAX).validate(0)
     }
 
-    /// The TTL to request, rounded up to whole seconds.
+    /// Returns the TTL to request, rounded up to whole seconds.
     pub(crate) fn ttl_seconds(&self) -> i64 {
         i64::try_from(self.session.ttl.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX)
     }
 
-    /// [`ttl_seconds`](Self::ttl_seconds) as a duration.
+    /// Returns [`ttl_seconds`](Self::ttl_seconds) as a duration.
     pub(crate) fn requested_ttl(&self) -> Duration {
         Duration::from_secs(self.ttl_seconds().unsigned_abs())
     }
 
-    /// The session timing for a granted TTL. It never relies on more than the requested TTL: each server raises a TTL
-    /// to its own minimum, and the etcd leader may have a lower minimum than the server that responded.
+    /// Returns the session timing for a granted TTL, capped at the requested TTL. A longer granted TTL cannot
+    /// be trusted: the responding server raises the TTL to its own minimum, but leases are expired by the
+    /// etcd leader, whose minimum may be lower.
     pub(crate) fn timing(&self, granted: Duration) -> Timing {
         self.session.adjust(Timing::for_ttl(granted.min(self.requested_ttl())))
     }

@@ -1,6 +1,7 @@
-//! [`Connector`]: builds clients from one version of the credentials.
+//! [`Connector`]: builds etcd clients from one snapshot of the password and certificates.
 //!
-//! It makes the TLS handshakes itself. tonic would need a feature that turns on a provider of cryptography.
+//! The connector performs the TLS handshake itself, because tonic's TLS support requires a Cargo feature that
+//! selects a crypto provider.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -22,13 +23,13 @@ use crate::config::{Config, SYNTAX};
 pub(crate) struct Connector {
     options: ConnectOptions,
     timeout: Duration,
-    /// With TLS, for each server: the client, and the name that the certificate must have.
+    /// The TLS connector for each server, and the name that its certificate must have. Empty without TLS.
     tls: HashMap<String, (TlsConnector, ServerName<'static>)>,
 }
 
 impl Connector {
     pub(crate) fn new(config: &Config, servers: &[String], secrets: &Secrets) -> Result<Self> {
-        // Without a required leader, a stream on a member that has none stays silent forever.
+        // Require an etcd leader. Otherwise a stream on a member without a leader would stay silent forever.
         let mut options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(true);
         if let (Some(user), Some(password)) = (&config.user, &secrets.password) {
             options = options.with_user(user, password.text()?);
@@ -41,7 +42,7 @@ impl Connector {
                 let name = config.domain.clone().unwrap_or(SYNTAX.address(server)?.host);
                 let name = ServerName::try_from(name.clone()).map_err(|_| {
                     Error::invalid_config(format!(
-                        "TLS cannot verify the name {name:?}: give a DNS name or an IP address as domain"
+                        "{name:?} is not a valid TLS server name: set `domain` to a DNS name or an IP address"
                     ))
                 })?;
                 tls.insert(server.clone(), (client.clone(), name));
@@ -50,7 +51,7 @@ impl Connector {
         Ok(Self { options, timeout: config.session.timeout, tls })
     }
 
-    /// Sends no request, except to log in.
+    /// Creates a client for `server`. The connection is lazy: no request is sent, except to log in.
     pub(crate) async fn connect(&self, server: &str) -> Result<Client, EtcdError> {
         // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. We cannot ping much more
         // often: etcd answers pings less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`). The watch stream has

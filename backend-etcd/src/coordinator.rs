@@ -1,4 +1,4 @@
-//! [`Coordinator`]: core's coordinator on this backend.
+//! Implements the [`Backend`] trait for etcd.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,7 +34,8 @@ impl Backend for Etcd {
         let servers = Servers::new(&config).await?;
         let mut comparison = JoinSet::new();
         comparison.spawn(servers.clone().keep_comparing());
-        // The watch stream gives up on a silent server after 2.5 heartbeat intervals: within the TTL, and within 5 s.
+        // The watch stream gives up on a silent server after 2.5 heartbeat intervals. Choose the interval so
+        // that this takes no longer than the TTL, and at most 5 s.
         let heartbeat = config.timing(Duration::MAX).renew_every.min(Duration::from_secs(2));
         let watches = Watches::start(servers.clone(), heartbeat);
         let own_records = OwnRecordWatch::start(watches.clone());
@@ -71,7 +72,8 @@ impl Backend for Etcd {
         election: &ElectionName,
         feed: &mut LeaderFeed,
     ) -> Result<()> {
-        // It rides out outages by itself, so even a retryable error means that it cannot go on.
+        // `observe::follow` retries through outages itself. Any error that it returns, even a retryable one,
+        // must therefore end the observers' streams.
         let Err(error) = observe::follow(self, sessions, election, feed).await;
         Err(feed.fail(error))
     }
@@ -103,7 +105,7 @@ impl Backend for Etcd {
 
     async fn send(&self, sessions: &Sessions<Self>, _: &ElectionName, to: &str, request: &str) -> Result<()> {
         let session = sessions.current(Operation::Transfer).await?;
-        // Held until the response, so that a renewal does not revoke it.
+        // Hold the lease until the response arrives, so that a concurrent renewal does not revoke it.
         let lease = session.lease();
         mailbox::send(self, lease.0, to, request).await
     }

@@ -1,8 +1,9 @@
 //! [`Endpoint`]: the client for one server, which is replaced when the credentials have changed.
 //!
-//! A client reconnects and logs in again by itself, but always with the credentials that it was built with. So they are
-//! read again after each failure. That runs in the background, and the old client serves until there is a new one: a
-//! slow or failing callback must not hold up a connection that works. Only a refusal waits for the outcome.
+//! A client reconnects and logs in again by itself, but always with the credentials that it was built with.
+//! The endpoint therefore reloads the credentials after each failure. The reload runs in the background while
+//! the old client stays in use, so that a slow or failing credential callback cannot block a working
+//! connection. Only a request that failed with `PermissionDenied` waits for the reload.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,14 +23,16 @@ use crate::error;
 /// The timeout for connecting and logging in. After it, a new connection is attempted.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often a password that etcd has rejected is tried again. The client logs in for each failed request, and etcd's
-/// password check is deliberately slow, so the retries of a few processes could use up the server's CPU.
+/// The minimum interval between attempts with a password that etcd has rejected. The client logs in again for
+/// each failed request, and etcd's password check is deliberately slow, so the retries of a few processes
+/// could use up the server's CPU.
 const WRONG_PASSWORD_PAUSE: Duration = Duration::from_secs(2);
 
-/// One server, or all those of the application's client.
+/// The connection to one server. A client that the application provided counts as a single endpoint.
 pub(crate) struct Endpoint {
     pub(crate) name: String,
-    /// `None` for the application's client, which is never replaced.
+    /// The source of the credentials. `None` for a client that the application provided, which is never
+    /// replaced.
     source: Option<Arc<Credentials<Connector>>>,
     state: Mutex<State>,
 }
@@ -38,11 +41,11 @@ pub(crate) struct Endpoint {
 struct State {
     /// Created on first use, because logging in needs a reachable server.
     client: Option<Arc<Client>>,
-    /// What the client was built from.
+    /// The connector that built `client`. A different connector means that the credentials have changed.
     connector: Option<Arc<Connector>>,
     /// The latest attempt to connect, and its task.
     connecting: Option<(Connecting, AbortHandle)>,
-    /// The rejection of the client's password, and when that password was last tried.
+    /// The error with which etcd rejected the client's password, and when that password was last tried.
     wrong_password: Option<(Error, Instant)>,
 }
 
@@ -54,15 +57,16 @@ impl Endpoint {
         if let Some(client) = &config.client {
             let state = Mutex::new(State { client: Some(client.0.clone()), ..State::default() });
             return Ok(vec![Arc::new(Self {
-                name: "the given client's endpoints".into(),
+                name: "the provided client's endpoints".into(),
                 source: None,
                 state,
             })]);
         }
-        // Not in `validate`: the application may parse a URL that has a user, and then set the password.
+        // `Config::validate` does not check this, because the application may parse a URL with a user and set
+        // the password afterwards.
         if config.user.is_some() && config.password.is_none() {
             return Err(Error::invalid_config(
-                "there is a user without a password: give user:password@, or password_file",
+                "cannot log in as a user without a password: use `user:password@`, or set `password_file`",
             ));
         }
         let names: Vec<_> = SYNTAX.addresses(&config.servers)?.iter().map(ToString::to_string).collect();
@@ -78,12 +82,13 @@ impl Endpoint {
         Ok(names.into_iter().map(endpoint).collect())
     }
 
-    /// The current client, if there is one.
+    /// Returns the current client, if there is one.
     pub(crate) fn client(&self) -> Option<Arc<Client>> {
         self.state.lock().client.clone()
     }
 
-    /// Sends a request once. A refusal of credentials that have been replaced since is a retryable error.
+    /// Sends a request once. If the server rejects the credentials and they have since been rotated, the
+    /// error is retryable.
     pub(crate) async fn call<T, Fut: Future<Output = Result<T, EtcdError>>>(
         self: &Arc<Self>,
         operation: Operation,
@@ -104,7 +109,8 @@ impl Endpoint {
             }
             let current = self.connect();
             if error.kind() == ErrorKind::PermissionDenied && !Arc::ptr_eq(&client, &current.await?) {
-                let why = format!("{} refused credentials that have been replaced since", self.name);
+                let why =
+                    format!("{} rejected the old credentials; the next attempt uses the new ones", self.name);
                 return Err(error::new(ErrorKind::Unavailable, operation).with_source(why));
             }
             Err(error)
@@ -113,7 +119,8 @@ impl Endpoint {
         answered.map_err(|error| error.during(operation))
     }
 
-    /// Sends a request through `client`, or repeats the error if its password has just been rejected.
+    /// Sends a request through `client`. If etcd has just rejected the password, returns that error again
+    /// without sending anything.
     async fn send<T, Fut: Future<Output = Result<T, EtcdError>>>(
         &self,
         request: impl Fn(&Client) -> Fut,
@@ -125,7 +132,7 @@ impl Endpoint {
             Some((_, tried)) => *tried = Instant::now(),
             None => {}
         }
-        // Boxed: these futures are several kilobytes, which every calling future would have to move.
+        // Box the request future. It takes several kilobytes, which would enlarge every calling future.
         let answer =
             Box::pin(request(client)).await.map_err(|error| error::from_server(&self.name, error, operation));
         let mut state = self.state.lock();
@@ -136,8 +143,8 @@ impl Endpoint {
         answer
     }
 
-    /// Starts to read the credentials, and to build a client unless there is one that has them. The future returns the
-    /// client that has them, and need not be awaited.
+    /// Spawns a task that reloads the credentials and, if the current client does not use them, builds a new
+    /// client. The returned future yields the up-to-date client, and need not be awaited.
     ///
     /// The task outlives a request that times out, and the next request waits for the same task. The password check is
     /// deliberately slow: if every process kept restarting its login, none would finish.
@@ -172,7 +179,7 @@ impl Endpoint {
                 state.wrong_password = None;
             }
         }
-        Ok(self.client().expect("it was given, or built by the connector"))
+        Ok(self.client().expect("the client was provided by the application or built by the connector"))
     }
 
     fn silence(&self) -> Error {

@@ -21,7 +21,7 @@ pub(crate) fn from_etcd(error: EtcdError, operation: Operation) -> Error {
     from_text(text, error, operation)
 }
 
-/// Like [`from_etcd`], and names the server.
+/// Converts an etcd-client error like [`from_etcd`], and prefixes the server's name.
 pub(crate) fn from_server(name: &str, error: EtcdError, operation: Operation) -> Error {
     let text = format!("{name}: {}", text_of(&error));
     from_text(text, error, operation)
@@ -36,18 +36,19 @@ fn from_text(text: String, inner: EtcdError, operation: Operation) -> Error {
     .with_source(Cause { text, inner })
 }
 
-/// The underlying etcd-client error, if there is one.
+/// Returns the underlying etcd-client error, if there is one.
 fn cause(error: &Error) -> Option<&Cause> {
     error.downcast_ref()
 }
 
-/// Whether the message gives advice specific to the cause.
+/// Returns whether the error's message already has advice specific to its cause.
 pub(crate) fn has_advice(error: &Error) -> bool {
     cause(error).is_some_and(|cause| advice(&cause.text).is_some())
 }
 
-/// Chooses which of two consecutive failures to report: the later one, unless it is a timeout and the earlier one is
-/// retryable and has advice.
+/// Chooses which of two consecutive failures to report. This is normally the later failure. If the later
+/// failure is only a timeout, and the earlier one is retryable and says how to fix the problem, reports the
+/// earlier one.
 pub(crate) fn most_relevant(before: Option<Error>, now: Error) -> Error {
     match before {
         Some(before) if now.kind() == ErrorKind::Timeout && before.is_retryable() && has_advice(&before) => {
@@ -57,8 +58,8 @@ pub(crate) fn most_relevant(before: Option<Error>, now: Error) -> Error {
     }
 }
 
-/// Whether etcd denied access to a key of the request. False for a rejected password or token, which affects every
-/// request, and for a denial by a proxy.
+/// Returns whether etcd denied access to a key of the request. Returns `false` for a rejected password or
+/// auth token, which affects every request, and for a denial by a proxy.
 pub(crate) fn is_key_forbidden(error: &Error) -> bool {
     match cause(error).map(|cause| &cause.inner) {
         Some(EtcdError::GRpcStatus(status)) => {
@@ -68,50 +69,57 @@ pub(crate) fn is_key_forbidden(error: &Error) -> bool {
     }
 }
 
-/// The command that lets a user access the keys with this prefix. `access` is `read` or `readwrite`.
+/// Returns the `etcdctl` command that grants access to the keys with this prefix. `access` is `read` or
+/// `readwrite`.
 pub(crate) fn grant_command(access: &str, prefix: &str) -> String {
     format!("etcdctl role grant-permission ROLE --prefix=true {access} '{prefix}'")
 }
 
-/// Names the remedy if etcd denied access to a key of the request.
+/// Returns a function that adds the [`grant_command`] to an error if etcd denied access to a key of the
+/// request.
 pub(crate) fn advise_grant(access: &str, prefix: &str) -> impl Fn(Error) -> Error {
     move |error| {
         if !is_key_forbidden(&error) {
             return error;
         }
-        error.with_message(format!("the user lacks a permission: run {}", grant_command(access, prefix)))
+        error.with_message(format!(
+            "the etcd user lacks a permission: run `{}`",
+            grant_command(access, prefix)
+        ))
     }
 }
 
-/// Whether the request itself caused the error, so that every server would return it.
+/// Returns whether the request itself caused the error, so that every server would reject it.
 pub(crate) fn is_request_error(error: &Error) -> bool {
     let caused_by_request =
         matches!(error.kind(), ErrorKind::SessionLost | ErrorKind::InvalidConfig) && !is_tls_failure(error);
     caused_by_request || is_key_forbidden(error) || is_response_too_large(error)
 }
 
-/// Whether TLS with this server fails until a certificate or a setting is changed.
+/// Returns whether this is a TLS failure that persists until a certificate or a setting is changed.
 pub(crate) fn is_tls_failure(error: &Error) -> bool {
     cause(error).is_some_and(|cause| tls_advice(&cause.text).is_some())
 }
 
-/// Whether etcd has checked the password, and rejected it.
+/// Returns whether etcd rejected the password.
 pub(crate) fn is_wrong_password(error: &Error) -> bool {
     cause(error).is_some_and(|cause| cause.text.contains("authentication failed"))
 }
 
-/// Whether the response exceeded our message size limit.
+/// Returns whether the response exceeded our message size limit.
 pub(crate) fn is_response_too_large(error: &Error) -> bool {
     matches!(cause(error).map(|cause| &cause.inner), Some(EtcdError::GRpcStatus(status)) if status.code() == Code::OutOfRange)
 }
 
-/// Whether users or roles changed after the auth token was issued, or while the request was in flight. etcd-client
-/// does not refresh the token in this case, only when the server calls it invalid.
+/// Returns whether etcd's users or roles changed after the auth token was issued, or while the request was in
+/// flight. etcd-client does not refresh such a stale token: it refreshes a token only if the server reports
+/// it as invalid.
 pub(crate) fn is_stale_token(error: &Error) -> bool {
     cause(error).is_some_and(|cause| is_stale_auth_revision(&cause.text))
 }
 
-/// Matches the message of etcd 3.4 and later, and that of older versions, which send no status code (etcd #13300).
+/// Returns whether `message` reports a stale auth token. Matches the wording of etcd 3.4 and later, and the
+/// wording of older versions, which send no status code (etcd #13300).
 fn is_stale_auth_revision(message: &str) -> bool {
     message.contains("revision of auth store is old") || message.contains("auth: revision in header is old")
 }
@@ -134,9 +142,10 @@ fn kind_of(error: &EtcdError) -> ErrorKind {
     }
 }
 
-/// Messages of a server that cannot serve now while others may: it has no leader, leadership is being transferred, it
-/// is being removed, it lags, or it is a learner. Matched by text, because some have no status code and others
-/// changed theirs in etcd 3.6.
+/// Error messages from a server that is temporarily unable to serve requests, although other servers may be
+/// able to. The server has no leader, is transferring leadership, is being removed, is lagging, or is a
+/// learner. We match the text, because some of these errors have no status code, and the code of others
+/// changed in etcd 3.6.
 const TRANSIENT: [&str; 5] = [
     "raft proposal dropped",
     "raft: stopped",
@@ -187,12 +196,13 @@ fn status_kind(status: &Status) -> ErrorKind {
 /// tonic's message for an HTTP response that is not gRPC.
 const NOT_GRPC: &str = "grpc-status header missing";
 
-/// A rejected certificate is fatal; any other connection failure is retryable.
+/// Classifies a connection failure. A rejected certificate is fatal, and most other failures are retryable.
 fn transport_kind(text: &str) -> ErrorKind {
     tls_advice(text).map_or(ErrorKind::Unavailable, |(kind, _)| kind)
 }
 
-/// Classifies a TLS failure and says how to fix it. It is retryable if the fix needs no change of our settings.
+/// Classifies a TLS failure and says how to fix it. The failure is retryable if it can be fixed without
+/// changing this client's settings.
 fn tls_advice(text: &str) -> Option<(ErrorKind, &'static str)> {
     let says = |words: &[&str]| words.iter().any(|words| text.contains(words));
     if says(&[
@@ -205,18 +215,23 @@ fn tls_advice(text: &str) -> Option<(ErrorKind, &'static str)> {
             "the server's certificate has expired or is not valid yet: renew it, or set this machine's clock";
         Some((ErrorKind::Unavailable, advice))
     } else if says(&["CertificateExpired"]) {
-        Some((ErrorKind::PermissionDenied, "the server says that our certificate has expired: renew cert="))
+        Some((
+            ErrorKind::PermissionDenied,
+            "the server reports that the client certificate has expired: renew `cert`",
+        ))
     } else if says(&["invalid peer certificate", "received fatal alert", "certificate required"]) {
-        let advice = "TLS was refused: check ca=, cert=, key= and domain= against the server's certificate";
+        let advice =
+            "the TLS handshake failed: check `ca`, `cert`, `key` and `domain` against the server's TLS setup";
         Some((ErrorKind::PermissionDenied, advice))
     } else if says(&["InvalidContentType"]) {
-        Some((ErrorKind::InvalidConfig, "the server does not use TLS: give etcd:// instead of etcds://"))
+        Some((ErrorKind::InvalidConfig, "the server does not use TLS: use `etcd://` instead of `etcds://`"))
     } else {
         None
     }
 }
 
-/// What a connection that the server has closed is called. The system capitalises these words, and the HTTP/2 client does not.
+/// Error texts that mean that the server closed the connection. They are matched in lower case, because the
+/// operating system capitalises them and the HTTP/2 client does not.
 const CLOSED: [&str; 3] = ["broken pipe", "connection reset", "tls handshake eof"];
 
 fn advice(text: &str) -> Option<&'static str> {
@@ -225,23 +240,23 @@ fn advice(text: &str) -> Option<&'static str> {
     }
     let says = |words| text.contains(words);
     if says("authentication is not enabled") {
-        Some("the cluster has authentication off: remove the user from the URL")
+        Some("authentication is disabled in the etcd cluster: remove the user from the URL")
     } else if says("database space exceeded") {
         Some(
-            "etcd's database is full: compact, defragment and disarm the NOSPACE alarm, and enable \
-             --auto-compaction-retention",
+            "etcd's database is full: compact, defragment, and then run `etcdctl alarm disarm`. To prevent a recurrence, enable \
+             `--auto-compaction-retention`",
         )
     } else if says(NOT_GRPC) || says("unknown service") {
         Some("an HTTP proxy or another server has answered instead of etcd: check the address and the proxy")
     } else if ["frame with invalid size", "FRAME_SIZE_ERROR"].into_iter().any(says) {
         Some(
-            "the server does not speak HTTP/2, as etcd does: give the address of etcd's client port (2379 by default), or \
+            "the server does not speak HTTP/2, which etcd requires: use etcd's client port (2379 by default), or \
              enable gRPC in the proxy",
         )
     } else if CLOSED.iter().any(|words| text.to_ascii_lowercase().contains(words)) {
         Some(
-            "the server closed the connection: it is restarting, it is not etcd, or the scheme is wrong (etcds:// \
-             with TLS, etcd:// without)",
+            "the server closed the connection: it is restarting, it is not etcd, or the scheme is wrong (use `etcds://` \
+             with TLS, and `etcd://` without)",
         )
     } else {
         None
@@ -273,12 +288,13 @@ pub(crate) fn chain(error: &(dyn StdError + 'static)) -> String {
     text
 }
 
-/// Wraps an etcd-client error with a readable message: its own `Display` prints the whole chain in `Debug` form.
+/// Wraps an etcd-client error with a readable message. etcd-client's own `Display` prints the whole error
+/// chain in `Debug` form.
 #[derive(Debug, thiserror::Error)]
 #[error("{text}")]
 struct Cause {
     text: String,
-    /// Not the source, or error reports would print that form, too.
+    /// Deliberately not exposed as `source()`, or error reports would print the `Debug` form too.
     inner: EtcdError,
 }
 
@@ -377,7 +393,7 @@ mod tests {
         let status = Status::new(Code::Unavailable, "invalid peer certificate: UnknownIssuer");
         let error = from_etcd(EtcdError::GRpcStatus(status), Operation::Connect);
         assert_eq!(error.kind(), ErrorKind::PermissionDenied);
-        assert!(error.to_string().contains("check ca="), "{error}");
+        assert!(error.to_string().contains("check `ca`"), "{error}");
         assert!(error.source().is_none(), "the cause would be printed twice: {error:?}");
     }
 

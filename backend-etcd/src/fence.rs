@@ -10,10 +10,12 @@ use crate::backend::Etcd;
 use crate::servers::{Servers, Timeouts};
 use crate::{error, requests};
 
-/// Ties a write in etcd to a leadership: it is applied before the next leader is elected, or not at all.
+/// Ties a write in etcd to a leadership, so that the write is applied before the next leader is elected, or
+/// not at all.
 ///
-/// Unlike [`check`](LeadershipHandle::check) it has no race, because etcd compares the leader's record atomically with
-/// the write. Only etcd decides: the fence still succeeds after `check` has begun to fail, until the record is deleted.
+/// Unlike [`check`](LeadershipHandle::check), the fence has no race, because etcd checks the leader's record
+/// atomically with the write. The outcome depends only on that record: a write through the fence succeeds as
+/// long as the record exists, even if `check` already returns an error.
 ///
 /// ```no_run
 /// # async fn bill(leadership: &election_core::LeadershipHandle) -> election_core::Result<()> {
@@ -32,11 +34,12 @@ pub struct RecordFence {
 }
 
 impl RecordFence {
-    /// Creates the fence of a leadership. It sends no request.
+    /// Creates a fence for a leadership, without sending a request.
     ///
     /// # Errors
-    /// [`ErrorKind::NotLeader`] if the leadership has ended; a request to stop does not count. [`ErrorKind::InvalidConfig`] if it
-    /// was not won on etcd.
+    /// Returns [`ErrorKind::NotLeader`] if the leadership has ended. A request to stop the leader's work does
+    /// not by itself end the leadership. Returns [`ErrorKind::InvalidConfig`] if the leadership was won on
+    /// another backend.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let own = leader_record::<Etcd>(leadership)?;
         let record = own.record();
@@ -48,8 +51,8 @@ impl RecordFence {
         })
     }
 
-    /// Returns a comparison for the `when` clause of your own transaction: the record's create revision equals the token.
-    /// It holds exactly as long as the record exists.
+    /// Returns a comparison for the `when` clause of your own transaction. It checks that the create revision
+    /// of the leader's record equals the fencing token, which is true exactly as long as the record exists.
     #[must_use]
     pub fn compare(&self) -> Compare {
         self.compare.clone()
@@ -63,23 +66,25 @@ impl RecordFence {
     /// `mod_revision`.
     ///
     /// # Errors
-    /// [`ErrorKind::NotLeader`] if the record no longer exists: nothing was written. `Unavailable` or `Timeout`: the
-    /// outcome is unknown, for example because a response was lost and the record was deleted before the retry.
+    /// Returns [`ErrorKind::NotLeader`] if the record no longer exists, in which case nothing was written.
+    /// After `Unavailable` or `Timeout` the outcome is unknown, for example because a response was lost and
+    /// the record was deleted before the retry.
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may or may not be applied.
     pub async fn commit(&self, operations: impl Into<Vec<TxnOp>>) -> Result<TxnResponse> {
         let txn = Txn::new().when([self.compare()]).and_then(operations);
         let gone = |kind, outcome| {
-            let why = format!("the record of that leadership is gone{outcome}");
+            let why = format!("the leadership has ended (its etcd key no longer exists){outcome}");
             error::new(kind, Operation::Fence).with_message(why)
         };
         let error = match requests::txn_counted(&self.servers, Operation::Fence, self.timeouts, txn).await {
             Ok((response, _)) if response.succeeded() => return Ok(response),
             Ok((_, true)) => gone(ErrorKind::NotLeader, ": nothing was written"),
-            Ok(_) => {
-                gone(ErrorKind::Timeout, ", and an earlier attempt got no response: it may have been written")
-            }
+            Ok(_) => gone(
+                ErrorKind::Timeout,
+                ", and an earlier attempt got no response: the data may have been written",
+            ),
             Err(error) => error,
         };
         Err(error.with_election(&self.election))

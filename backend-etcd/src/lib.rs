@@ -1,23 +1,24 @@
 //! Leader election on etcd, built on KV, leases and watches. It does not use etcd's `Campaign` RPC.
 //!
-//! | our word | etcd's word |
+//! | Term in this library | Implementation in etcd |
 //! | --- | --- |
 //! | election | the key prefix `<root>/<election>/` |
-//! | candidacy, record | a key under that prefix, `<lease in hex>-<nonce>-<candidate id>,m=<mailbox>[,<attributes>]`, with the candidate's value |
+//! | record (a candidate's entry in the queue) | a key under that prefix, `<lease in hex>-<nonce>-<candidate id>,m=<mailbox>[,<attributes>]`, with the candidate's value |
 //! | session | the lease that the keys are attached to; each renewal replaces it |
 //! | leader | the key with the smallest create revision |
 //! | fencing token | that create revision |
-//! | proven renewal | a new lease was granted, and the keys were moved to it |
+//! | successful renewal, which extends the leader's deadline | a new lease was granted, and the keys were moved to it |
 //! | resign | delete the key |
 //! | wait | watch the preceding key; after its deletion, read the queue again if older keys may remain |
 //! | observe | a watch on the prefix, one per election and process |
 //! | checkpoint | the key `<root>/.checkpoints/<election>`, without a lease: a line with the token, then the value |
 //! | save | a transaction that compares the create revision of the leader's key and the mod revision of the checkpoint |
-//! | request to step down or requeue | a put of `<root>/.mailboxes/<mailbox>` on the sender's lease; each session watches one such key |
+//! | request to step down or requeue | a put of `<root>/.mailboxes/<mailbox>` on the sender's lease; each session watches its own mailbox key for these requests |
 //!
-//! The key layout is that of Go's `concurrency.Election` and `etcdctl elect`, so their candidates and ours can share
-//! an election: `etcdctl elect /election/billing` competes with `elector("billing")`. We ignore other keys under an
-//! election's prefix and log a warning; Go's candidates wait for them.
+//! The key layout matches that of Go's `concurrency.Election` and `etcdctl elect`, so their candidates can
+//! share an election with this library's: `etcdctl elect /election/billing` competes with
+//! `elector("billing")`. This backend ignores other keys under an election's prefix and logs a warning,
+//! whereas Go's candidates wait for such keys to be deleted.
 //!
 //! **Enable etcd's automatic compaction** (`--auto-compaction-retention=10m`). Each renewal rewrites every record,
 //! and etcd keeps old versions until it compacts, which by default it never does. Once its database is full, no

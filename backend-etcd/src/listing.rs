@@ -1,4 +1,4 @@
-//! Reads of more than one leader: the changes of an election's queue, and the leaders of all elections.
+//! Lists the leaders of all elections, and watches an election's queue for changes.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -20,7 +20,8 @@ pub(crate) async fn leaders(
     let root = &etcd.config.root;
     let range = record::below(root, prefix);
     let key = |name| record::below(root, name).into_bytes();
-    // No name begins with a dot. The checkpoints, the mailboxes and the hidden elections do.
+    // Skip keys that begin with a dot. Checkpoints, mailboxes and the library's hidden elections use such
+    // keys, and the name of a user's election never begins with a dot.
     let ranges = match prefix.chars().next() {
         Some('.') => return Ok(BTreeMap::new()),
         Some(_) => vec![requests::with_prefix(range.as_bytes())],
@@ -62,7 +63,8 @@ pub(crate) async fn watch_queue(etcd: &Etcd, election: &ElectionName, changed: &
     loop {
         match events.recv().await {
             Some(WatchEvent::Watching(since)) => known = Records::read(etcd, &prefix, since).await?,
-            // The read fails in an outage, and succeeds if the stream is just moving to another server.
+            // Read the queue to detect an outage. The read succeeds if the stream is only failing over to
+            // another server.
             Some(WatchEvent::Interrupted) => known = Records::read(etcd, &prefix, 0).await?,
             Some(WatchEvent::Changes(changes)) => {
                 if !known.apply(&prefix, changes) {
@@ -70,7 +72,8 @@ pub(crate) async fn watch_queue(etcd: &Etcd, election: &ElectionName, changed: &
                 }
             }
             Some(WatchEvent::Compacted) => return Ok(()),
-            // Only a read tells a missing permission from a rejected login.
+            // The watch's error does not distinguish a missing permission from a rejected login. A read's
+            // error does, so try a read.
             Some(WatchEvent::Refused(error)) => return Records::read(etcd, &prefix, 0).await.and(Err(error)),
             None => return Err(Loss::Closed.during(Operation::Observe)),
         }
@@ -78,10 +81,11 @@ pub(crate) async fn watch_queue(etcd: &Etcd, election: &ElectionName, changed: &
     }
 }
 
-/// An election's records, kept to recognise a renewal: a put that changes neither the create revision nor the value.
+/// A cache of an election's records, used to filter out renewals. A renewal is a put that changes neither the
+/// create revision nor the value.
 #[derive(Default)]
 struct Records {
-    /// The revision of the read, which covers all changes up to it.
+    /// The revision at which the records were read. Changes up to this revision are already included.
     read_at: i64,
     by_key: HashMap<Vec<u8>, Put>,
 }
@@ -96,7 +100,7 @@ impl Records {
         Ok(Self { read_at, by_key: records.iter().map(|kv| (kv.key().to_vec(), Put::from(kv))).collect() })
     }
 
-    /// Returns whether the queue has changed.
+    /// Applies watch events to the cache, and returns whether the queue has changed.
     fn apply(&mut self, prefix: &[u8], changes: Vec<Change>) -> bool {
         let mut changed = false;
         for Change { key, revision, put } in changes {

@@ -1,7 +1,10 @@
-//! Requests to yield. Each session watches one key, `<root>/.mailboxes/<name>`, and its records' keys have that name.
+//! Delivers requests to yield, which ask a leader to step down or a waiting candidate to requeue. Each
+//! session watches one mailbox key, `<root>/.mailboxes/<name>`, and includes that name in the keys of its
+//! records.
 //!
-//! To send a request is to put `<create revision of the record> <request>` there. A watch reports every put, so requests
-//! to different records do not replace each other. The key is on the sender's lease, and goes at its next renewal.
+//! A sender puts the value `<create revision of the record> <request>` in the mailbox. A watch reports every
+//! put, so requests to different records do not overwrite each other. The mailbox key is attached to the
+//! sender's lease, and is deleted at the sender's next renewal.
 
 use std::convert::Infallible;
 use std::fmt;
@@ -15,7 +18,8 @@ use crate::backend::Etcd;
 use crate::watch::{KeyRange, WatchEvent, WatchSpec};
 use crate::{error, record, requests};
 
-/// The name of a session's mailbox. Two sessions may draw the same: each ignores the requests to the other's records.
+/// The random name of a session's mailbox. If two sessions pick the same name, no harm is done: each session
+/// ignores requests for the other's records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MailboxName(u32);
 
@@ -28,21 +32,23 @@ impl MailboxName {
         u32::from_str_radix(name, 16).ok().map(Self)
     }
 
-    /// What follows the id in a record's key: `,m=<name>`, and `,<attributes>` if there are any.
+    /// Returns the suffix that follows the id in a record's key: `,m=<name>`, then `,<attributes>` if there
+    /// are any.
     pub(crate) fn fields(self, attributes: &str) -> String {
         let comma = if attributes.is_empty() { "" } else { "," };
         format!(",m={self}{comma}{attributes}")
     }
 
-    /// The inverse of [`fields`](Self::fields). `None` for the records of Go's candidates, and of a process that may
-    /// not read its mailbox.
+    /// Parses the output of [`fields`](Self::fields). Returns `None` for the records of Go's candidates, and
+    /// for the records of a process that has no permission to read its mailbox.
     pub(crate) fn from_fields(fields: &str) -> Option<(Self, &str)> {
         let fields = fields.strip_prefix(",m=")?;
         let (name, attributes) = fields.split_once(',').unwrap_or((fields, ""));
         Some((Self::parse(name)?, attributes))
     }
 
-    /// The key by which core knows a candidacy. Its key in etcd would not do, because that is reused.
+    /// Returns the identifier by which `election_core` addresses a candidacy. The record's etcd key cannot be
+    /// the identifier, because keys are reused.
     pub(crate) fn candidacy(self, created: i64) -> String {
         format!("{self}-{created}")
     }
@@ -70,7 +76,8 @@ pub(crate) async fn send(etcd: &Etcd, lease: i64, to: &str, request: &str) -> Re
     sent.map(|_| permit.answered()).map_err(error::advise_grant("readwrite", &prefix))
 }
 
-/// Calls `deliver` with each request from revision `from` on, and the create revision of the record that it is for.
+/// Watches the mailbox from revision `from`, and calls `deliver` for each request. The arguments are the
+/// create revision of the record that the request is addressed to, and the request's text.
 pub(crate) async fn receive(
     etcd: &Etcd,
     name: MailboxName,
@@ -92,11 +99,12 @@ pub(crate) async fn receive(
                     }
                 }
                 Some(WatchEvent::Watching(_)) => etcd.is_mailbox_denied.store(false, Relaxed),
-                // Senders repeat the requests that are lost in an outage.
+                // Requests may be lost during the interruption, but their senders repeat them.
                 Some(WatchEvent::Interrupted) => {}
                 Some(WatchEvent::Compacted) => break,
                 Some(WatchEvent::Refused(error)) => {
-                    // A stale auth token also gets a watch denied. A read replaces the token.
+                    // etcd also denies a watch if the auth token is stale. A read refreshes the token, so it
+                    // shows whether the permission is really missing.
                     let read = requests::get(
                         &etcd.servers,
                         Operation::Observe,
@@ -109,8 +117,8 @@ pub(crate) async fn receive(
                     if is_denied && !etcd.is_mailbox_denied.swap(true, Relaxed) {
                         tracing::warn!(
                             %error,
-                            "etcd: this process receives no requests to yield, so transfers, priorities and shard \
-                             groups cannot move its candidates. If you use them: {}, and restart it",
+                            "etcd: no permission to watch for step-down requests, so this process ignores leadership transfers, \
+                             priorities and shard rebalancing. If you use those features, run `{}` and restart this process",
                             error::grant_command("readwrite", &prefix)
                         );
                     }

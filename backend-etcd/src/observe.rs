@@ -1,7 +1,8 @@
 //! Observing an election, and listing its queue.
 //!
-//! One watch on the election's prefix reports every record that is created, changed or deleted; a read supplies the
-//! state at its start. An observer that subscribes later gets a read of its own, because the watch may lag.
+//! One watch on the election's prefix reports every record that is created, changed or deleted; a read
+//! supplies the state from which the watch starts. An observer that subscribes later gets a read of its own,
+//! because the watch may lag.
 
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
@@ -27,8 +28,9 @@ use crate::{error, record};
 /// Interruptions shorter than this, such as a failover to another server, are hidden from observers.
 const DISCONNECT_GRACE: Duration = Duration::from_millis(250);
 
-/// How long we keep retrying reads that return a revision older than one already seen. A server that was paused does so
-/// briefly; a cluster restored from a backup does so until its revision has passed the one we saw.
+/// How long to keep retrying reads that return an older revision than we have already seen. A server that was
+/// paused returns such revisions briefly. A cluster that was restored from a backup returns them until it has
+/// caught up with the revision that we saw.
 const STALE_LIMIT: Duration = Duration::from_secs(10);
 
 /// Follows an election across outages and compactions.
@@ -43,8 +45,8 @@ pub(crate) async fn follow(
     loop {
         let (sender, mut watch_events) = mpsc::unbounded_channel();
         let mut interrupted = false;
-        // Queue only one `Interrupted` per outage: the channel is not drained while a read is being retried,
-        // which may take days.
+        // Queue only one `Interrupted` event per outage. Otherwise the events would pile up, because nothing
+        // drains the channel while a read is being retried, which may take days.
         let sink = move |event| {
             let before = std::mem::replace(&mut interrupted, matches!(event, WatchEvent::Interrupted));
             if !(before && interrupted) {
@@ -66,7 +68,7 @@ struct ElectionWatcher<'a> {
     prefix: Vec<u8>,
     /// The revision of the newest published state.
     published: i64,
-    /// The id of the cluster that this state came from; 0 before the first read.
+    /// The id of the cluster that the published state came from, or 0 before the first read.
     cluster: u64,
 }
 
@@ -145,7 +147,8 @@ impl<'a> ElectionWatcher<'a> {
                     report_at.get_or_insert_with(|| tokio::time::Instant::now() + DISCONNECT_GRACE);
                 }
                 Some(WatchEvent::Refused(refusal)) => {
-                    // Only a read tells a missing permission, which is final, from a rejected login, which is retried.
+                    // The watch's error does not distinguish a missing permission (fatal) from a rejected
+                    // login (retried). A read's error does, so try a read.
                     return Err(self.first().await.err().filter(error::is_key_forbidden).unwrap_or(refusal));
                 }
                 Some(WatchEvent::Compacted) => return Ok(()),
@@ -225,7 +228,7 @@ impl<'a> ElectionWatcher<'a> {
     async fn try_list(&self) -> Result<Snapshot> {
         self.etcd.servers.yield_to_renewal(self.etcd.timeouts().total).await;
         match self.list_with(VALUES_PER_READ).await {
-            // Other clients may write values larger than a megabyte.
+            // Other clients may write values larger than a megabyte, so retry with a single value.
             Err(error) if error::is_response_too_large(&error) => self.list_with(1).await,
             listed => listed,
         }
@@ -263,21 +266,21 @@ impl<'a> ElectionWatcher<'a> {
         // If the key was recreated meanwhile, it is now at the back of the queue.
         let kv = read.take_kvs().pop().filter(|kv| kv.create_revision() == created).ok_or_else(|| {
             error::new(ErrorKind::Unavailable, operation)
-                .with_message("the leader's record was deleted before it could be read")
+                .with_message("cannot read the leader's value: the leader's key has just been deleted")
         })?;
         let value = Bytes::copy_from_slice(kv.value());
         queue.insert(&key, created, Some(value.clone()));
         Ok(Some(leader(&self.prefix, &key, created, value)))
     }
 
-    /// A single attempt, so that observers learn of an outage quickly.
+    /// Returns timeouts for a single attempt, so that observers learn of an outage quickly.
     fn once(&self) -> Timeouts {
         Timeouts::once(self.etcd.timeouts().attempt)
     }
 }
 
-/// The create revision of this process's newest record. Reads at an older revision are rejected: after a server pause,
-/// even a linearizable read can be stale (etcd #20418).
+/// Returns the create revision of this process's newest record. Callers reject a read at an older revision as
+/// stale: after a server pause, even a linearizable read can be stale (etcd #20418).
 pub(crate) fn newest_own_record(sessions: &Sessions<Etcd>) -> i64 {
     sessions.get().map_or(0, |session| session.newest())
 }
@@ -354,7 +357,7 @@ impl QueueView {
         if record::candidate_id(&self.prefix, key).is_none() {
             return;
         }
-        // The key was deleted and recreated.
+        // If the key was deleted and recreated, remove its old position in the queue.
         if let Some(old) = self.created.insert(key.to_vec(), created)
             && old != created
         {

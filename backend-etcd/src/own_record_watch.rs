@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Mutex, log_due};
+use election_core::backend::{ErrorExt, Mutex, should_log};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
@@ -26,13 +26,13 @@ enum Message {
     Event(i64, WatchEvent),
 }
 
-/// Records that are not watched yet, with the time when each is due, oldest first.
+/// The records that are not watched yet, oldest first. The `Instant` is when the record's watch should start.
 type Pending = Arc<Mutex<VecDeque<(Instant, Arc<Record>)>>>;
 
 /// A handle to the watching task, which ends when the handle is dropped.
 pub(crate) struct OwnRecordWatch {
     messages: mpsc::UnboundedSender<Message>,
-    /// Shared with the task, so that a campaign can append without waking it.
+    /// Shared with the task, so that a campaign can append a record without waking the task.
     pending: Pending,
 }
 
@@ -69,13 +69,14 @@ struct Task {
     watches: Watches,
     messages: mpsc::WeakUnboundedSender<Message>,
     pending: Pending,
-    /// By create revision. Not a hash map, which would keep its peak capacity.
+    /// The watched records, by create revision. A `BTreeMap` shrinks, whereas a hash map would keep its peak
+    /// capacity.
     watched: BTreeMap<i64, Watched>,
 }
 
 struct Watched {
     record: Arc<Record>,
-    /// Dropping it cancels the watch.
+    /// Dropping the guard cancels the watch.
     _watcher: WatchGuard,
 }
 
@@ -94,7 +95,8 @@ impl Task {
     }
 
     fn watch_due(&mut self) {
-        // Handle all due records at once. In a busy process many have ended by now and need no watch.
+        // Handle all due records at once. In a busy process, many of their candidacies have already ended, so
+        // those records need no watch.
         let now = Instant::now();
         loop {
             let mut pending = self.pending.lock();
@@ -106,8 +108,9 @@ impl Task {
             if let Some((_, record)) = record
                 && record.mark_watched()
             {
-                // Start at the create revision, not the one after it, which may not exist yet: while a watch waits for
-                // a future revision, newer servers ignore the stream's progress requests, our heartbeats (etcd #20229).
+                // Start at the create revision, because the next revision may not exist yet. While a watch
+                // waits for a future revision, newer servers ignore the progress requests that we use as the
+                // stream's heartbeats (etcd #20229).
                 let from = record.created;
                 self.watch(record, from);
             }
@@ -153,8 +156,9 @@ impl Task {
             // After an interruption the watch is restored automatically.
             WatchEvent::Changes(_) | WatchEvent::Watching(_) | WatchEvent::Interrupted => {}
             WatchEvent::Refused(error) => {
-                if log_due(&error.reason()) {
-                    tracing::warn!(%error, "etcd denied the watch on our own record");
+                if should_log(&error.reason()) {
+                    tracing::warn!(%error, "etcd refused to watch a candidate's key: if the key is deleted, \
+                        only the next renewal will notice");
                 }
             }
         }
@@ -171,7 +175,7 @@ mod tests {
 
     #[tokio::test]
     async fn the_deletion_of_an_earlier_record_with_the_same_key_does_not_depose() {
-        // No server listens there: the test supplies the events.
+        // No server listens on this port. The test supplies the watch events itself.
         let config = "etcd://127.0.0.1:1".parse().unwrap();
         let watches = Watches::start(Servers::new(&config).await.unwrap(), Duration::from_secs(1));
         let (messages, _received) = mpsc::unbounded_channel();

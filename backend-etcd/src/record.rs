@@ -2,30 +2,32 @@
 //!
 //! The key is `<root>/<election>/<lease in hex>-<nonce>-<candidate id><fields>`. Go's `concurrency.Election` and
 //! `etcdctl elect` write `<election>/<lease in hex>` and also order by create revision, so their candidates and ours
-//! can share an election. The nonce makes the key unique, so that it can be created, found and deleted without
-//! knowing the outcome of earlier requests. When all outcomes are known, the key is reused (see
-//! [`Key`](crate::session::Key)).
+//! can share an election. The nonce makes the key unique, so that the key can be created, found and deleted
+//! without knowing the outcome of earlier requests. If every request for a key was answered, the candidate's
+//! next campaign may reuse the key (see [`Key`](crate::session::Key)).
 //!
-//! The fields name the session's mailbox and hold the candidate's attributes (see [`record_id`]). The part before the id
-//! must never change: another version would not recognise the key as a candidate's, and there would be two leaders.
+//! The fields hold the name of the session's mailbox and the candidate's attributes (see [`record_id`]). The
+//! format of the part before the id must never change. Otherwise another version of this library would not
+//! recognise the key as a candidate's, and there would be two leaders.
 
 use std::fmt::Display;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use election_core::backend::{Mailbox, Mutex, check_record_format, depose, log_due, record_id};
+use election_core::backend::{Mailbox, Mutex, check_record_format, depose, record_id, should_log};
 use election_core::{CandidateId, ElectionName, FencingToken, LeadershipHandle, Result};
 use tokio::sync::Notify;
 
 /// The length of the nonce in hexadecimal digits.
 const NONCE_DIGITS: usize = 16;
 
-/// The key or prefix `name` below the root.
+/// Returns the full key or prefix for `name` under the root.
 pub(crate) fn below(root: &str, name: impl Display) -> String {
     if root.is_empty() { name.to_string() } else { format!("{root}/{name}") }
 }
 
-/// The prefix of an election's records. It ends with `/`, so that `billing` does not match `billing.eu`.
+/// Returns the prefix of an election's records. It ends with `/`, so that `billing` does not match
+/// `billing.eu`.
 pub(crate) fn prefix(root: &str, election: &ElectionName) -> Vec<u8> {
     below(root, format_args!("{election}/")).into_bytes()
 }
@@ -37,22 +39,22 @@ pub(crate) fn new_key(prefix: &[u8], lease: i64, id: &CandidateId) -> Vec<u8> {
     [prefix, name.as_bytes()].concat()
 }
 
-/// The candidate id in a key. For a candidate of Go or `etcdctl elect` this is its lease in hex.
+/// Returns the candidate id in a key. For a candidate of Go or `etcdctl elect`, the id is its lease in hex.
 ///
-/// `None` for any other key under the prefix, such as a setting or the elections of a nested root.
+/// Returns `None` for any other key under the prefix, such as a setting or an election of a nested root.
 pub(crate) fn candidate_id<'a>(prefix: &[u8], key: &'a [u8]) -> Option<&'a str> {
     id_and_fields(prefix, key).map(record_id)
 }
 
-/// What follows the candidate id in a key.
+/// Returns the part of a key that follows the candidate id.
 pub(crate) fn fields<'a>(prefix: &[u8], key: &'a [u8]) -> &'a str {
     id_and_fields(prefix, key).map_or("", |name| &name[record_id(name).len()..])
 }
 
-/// Checks that this version can read the record's format.
+/// Checks that this version of the library can read the record's format.
 ///
 /// # Errors
-/// As [`check_record_format`].
+/// Returns the errors of [`check_record_format`].
 pub(crate) fn check_format(prefix: &[u8], key: &[u8]) -> Result<()> {
     id_and_fields(prefix, key).map_or(Ok(()), check_record_format)
 }
@@ -69,16 +71,16 @@ fn id_and_fields<'a>(prefix: &[u8], key: &'a [u8]) -> Option<&'a str> {
 /// Logs a key under an election's prefix that is not a candidate key.
 pub(crate) fn warn_foreign_key(prefix: &[u8], key: &[u8]) {
     let [election, key] = [prefix, key].map(String::from_utf8_lossy);
-    if log_due(&format!("a key below {election}")) {
+    if should_log(&format!("a key below {election}")) {
         tracing::warn!(
             %key,
-            "etcd: a key under the election {election} is not a candidate key. We ignore it, but candidates of \
-             `etcdctl elect` and Go would wait for it forever: move it, or use another root"
+            "etcd: ignoring a key under the election prefix {election} that is not a candidate key. It would block \
+             `etcdctl elect` and Go's `concurrency.Election` forever: move the key, or set another `root`"
         );
     }
 }
 
-/// A record that was created in etcd. Shared by the candidacy, the session and the watch on it.
+/// A record that was created in etcd. It is shared by the candidacy, the session and the watch on the record.
 pub(crate) struct Record {
     pub(crate) election: ElectionName,
     pub(crate) key: Vec<u8>,
@@ -89,9 +91,9 @@ pub(crate) struct Record {
     /// Set once the record is known to be deleted.
     gone: AtomicBool,
     vanished: Notify,
-    /// Set once its candidacy or leadership has ended.
+    /// Set once the record's candidacy or leadership has ended.
     ended: AtomicBool,
-    /// Set once a watch on it has been started.
+    /// Set once a watch on the record has been started.
     watched: AtomicBool,
     /// Set once the candidate is elected.
     leader: OnceLock<LeadershipHandle>,
@@ -122,7 +124,7 @@ impl Record {
         }
     }
 
-    /// Revisions are positive: etcd starts at 1.
+    /// Returns the create revision as a fencing token. Revisions are positive, because etcd starts at 1.
     pub(crate) fn token(&self) -> FencingToken {
         FencingToken::new(self.created.unsigned_abs())
     }
@@ -154,7 +156,7 @@ impl Record {
         self.gone.load(Ordering::SeqCst)
     }
 
-    /// Waits until the record is known to be gone; cancel safe.
+    /// Waits until the record is known to be deleted. Cancel safe.
     pub(crate) async fn gone(&self) {
         let vanished = self.vanished.notified();
         tokio::pin!(vanished);
@@ -180,14 +182,14 @@ impl Record {
         self.watched.load(Ordering::SeqCst)
     }
 
-    /// Notes that a watch is starting. Returns `false` if the candidacy has ended. If this races with
-    /// [`mark_ended`](Self::mark_ended), at least one call sees the other.
+    /// Notes that a watch is starting. Returns `false` if the candidacy has ended. If this call races with
+    /// [`mark_ended`](Self::mark_ended), at least one of the two sees the other's flag.
     pub(crate) fn mark_watched(&self) -> bool {
         self.watched.store(true, Ordering::SeqCst);
         !self.ended.load(Ordering::SeqCst)
     }
 
-    /// Whether the candidate was elected. If so, no older record exists or ever will.
+    /// Returns whether the candidate was elected. If so, no older record exists or ever will.
     pub(crate) fn has_led(&self) -> bool {
         self.leader.get().is_some()
     }

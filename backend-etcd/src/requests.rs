@@ -18,19 +18,21 @@ use crate::servers::{Servers, Timeouts, header, malformed};
 /// How many records one read fetches with their values: 32 values of the maximum size are 2 MiB.
 pub(crate) const VALUES_PER_READ: i64 = 32;
 
-/// How many keys one read across elections fetches: those of 1,000 elections with a leader and a waiting candidate.
+/// The page size, in keys, of a read that spans elections. It covers 1,000 elections that each have a leader
+/// and a waiting candidate.
 pub(crate) const LARGE_PAGE: i64 = 2048;
 
 /// The largest response that we accept; gRPC's default is 4 MiB. One renewal may rewrite 128 records of 64 KiB in one
 /// revision, which a watch delivers in one response. This also fits the keys of 100,000 candidates.
 pub(crate) const MAX_RESPONSE_BYTES: usize = 16 * 1024 * 1024;
 
-/// The record directly ahead of a candidate's in the queue.
+/// The record directly ahead of a candidate's record in the queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Predecessor {
     pub(crate) key: Vec<u8>,
     pub(crate) created: i64,
-    /// It is known to be the head of the queue, so its deletion makes us the leader.
+    /// Whether the predecessor is known to be the head of the queue, so that its deletion makes us the
+    /// leader.
     pub(crate) first: bool,
 }
 
@@ -40,8 +42,9 @@ pub(crate) struct Created {
     pub(crate) version: Version,
     /// The revision at which `view` was read.
     pub(crate) revision: i64,
-    /// The predecessor, or `Some(None)` if there is none. `None` if unknown: an earlier attempt whose response was
-    /// lost created the record, or the preceding key is not a candidate key.
+    /// The predecessor, or `Some(None)` if there is none. `None` if the predecessor is unknown, either
+    /// because an earlier attempt created the record and its response was lost, or because the preceding key
+    /// is not a candidate key.
     pub(crate) view: Option<Option<Predecessor>>,
     /// The request was sent only once, so no duplicate is in flight.
     pub(crate) once: bool,
@@ -83,12 +86,14 @@ pub(crate) async fn create(
     let range = ranges.pop().ok_or_else(|| malformed(Operation::Campaign))?;
     let own = range.kvs().first().filter(|own| own.key() == key);
     let own = own.ok_or_else(|| malformed(Operation::Campaign))?;
-    // `count` covers the whole range, so 2 means that the predecessor is the head of the queue.
+    // `count` is the number of keys under the prefix, regardless of the limit. If it is 2, the only keys are
+    // ours and the predecessor's, so the predecessor is the head of the queue.
     let first = range.count() == 2;
     let view = match range.kvs().get(1) {
         _ if !response.succeeded() => None,
         None => Some(None),
-        // The preceding key is not a candidate key, and older candidates may be ahead of it: the caller must read.
+        // If the preceding key is not a candidate key, older candidates may still precede it. Return `None`,
+        // so that the caller reads the queue.
         Some(kv) => record::candidate_id(prefix, kv.key()).is_some().then(|| Some(ahead(kv, first))),
     };
     // If the record already existed, an earlier attempt whose response was lost created it, perhaps on another lease.
@@ -145,7 +150,7 @@ pub(crate) async fn position(
     }
 }
 
-/// The factor by which a read's limit grows when it returned only foreign keys.
+/// If a read returns no candidate key, it is repeated with its key limit multiplied by this factor.
 const LIMIT_GROWTH: i64 = 64;
 
 /// Keeps the candidate keys, and logs the others.
@@ -153,7 +158,7 @@ fn candidates<'a>(prefix: &'a [u8], keys: &'a GetResponse) -> impl Iterator<Item
     keys.kvs().iter().filter(move |kv| is_candidate(prefix, kv))
 }
 
-/// Whether a key is a candidate key. If not, it is logged.
+/// Returns whether a key is a candidate key, and logs a warning if it is not.
 fn is_candidate(prefix: &[u8], kv: &KeyValue) -> bool {
     let is_candidate = record::candidate_id(prefix, kv.key()).is_some();
     if !is_candidate {
@@ -174,7 +179,8 @@ pub(crate) async fn first(
             .with_prefix()
             .with_sort(SortTarget::Create, SortOrder::Ascend)
             .with_limit(limit);
-        // With a raised limit, read keys only: that many values could exceed the response size limit.
+        // When reading more than one key, omit the values, which together could exceed the response size
+        // limit.
         let options = if limit == 1 { first } else { first.with_keys_only() };
         let response = get(servers, Operation::Observe, timeouts, prefix, options).await?;
         let revision = header(response.header(), Operation::Observe)?.revision();
@@ -208,17 +214,18 @@ pub(crate) async fn list(
     Ok((revision, listed))
 }
 
-/// Returns the range of the keys with a prefix, which is not empty.
+/// Returns the range of all keys that start with `prefix`. The prefix must not be empty.
 pub(crate) fn with_prefix(prefix: &[u8]) -> Range<Vec<u8>> {
     let mut end = prefix.to_vec();
     if let Some(last) = end.last_mut() {
-        // The prefix is UTF-8, which has no byte 0xff.
+        // This cannot overflow: the prefix is UTF-8, which never contains the byte 0xff.
         *last += 1;
     }
     prefix.to_vec()..end
 }
 
-/// Visits all keys in `ranges` at one revision, which it returns. It reads them in pages of at most `limit` keys.
+/// Visits all keys in `ranges` at one revision, and returns that revision. Reads pages of at most `limit`
+/// keys.
 pub(crate) async fn scan(
     servers: &Servers,
     timeouts: Timeouts,
@@ -232,7 +239,7 @@ pub(crate) async fn scan(
         // Page in key order. For any other order the server would scan the whole range for each page.
         let options = options.clone().with_range(range.end.clone()).with_revision(revision).with_limit(limit);
         let mut page = match get(servers, Operation::Observe, timeouts, &range.start, options).await {
-            // Other clients may write values larger than a megabyte.
+            // Other clients may write values larger than a megabyte, so retry with smaller pages.
             Err(error) if limit > 1 && error::is_response_too_large(&error) => {
                 limit = if limit > VALUES_PER_READ { VALUES_PER_READ } else { 1 };
                 continue;
@@ -278,7 +285,8 @@ pub(crate) async fn set_value(
             record.mark_gone();
             return Err(error::new(ErrorKind::NotLeader, Operation::SetValue));
         };
-        // A renewal rewrote the record, or an attempt whose response was lost was applied.
+        // The mod revision changed, either because a renewal rewrote the record or because an earlier attempt
+        // was applied and its response was lost.
         record.set_modified(found.mod_revision());
         if found.value() == value {
             return Ok(());
@@ -286,7 +294,8 @@ pub(crate) async fn set_value(
     }
 }
 
-/// Reads which of these keys exist with these create revisions, at a single revision that is at least `not_before`.
+/// Checks for each record, given as a key and a create revision, whether it still exists. All records are
+/// read at a single revision that is at least `not_before`.
 ///
 /// Unlike [`position`], it costs the server one lookup per key regardless of the queue's length.
 pub(crate) async fn exist(
@@ -309,12 +318,13 @@ pub(crate) async fn exist(
     Ok((revision, found.collect()))
 }
 
-/// Reads at revision `not_before` or later: first serializably, which needs no quorum, then linearizably if the
-/// member lags. Returns the revision and the ranges.
+/// Reads at revision `not_before` or later. Tries a serializable read first, which needs no quorum, and falls
+/// back to a linearizable read if the member lags. Returns the revision and the ranges.
 ///
-/// The result need not be the latest state: a predecessor that is deleted at that revision never comes back, because a
-/// recreated key has a higher create revision. The revision is checked even for a linearizable read, which can be stale
-/// after a server pause (etcd #20418).
+/// A result that is not the latest state is good enough. If the record ahead of ours in the queue is gone at
+/// the revision that was read, it never precedes ours again, because a recreated key has a higher create
+/// revision. The revision is checked even for a linearizable read, which can be stale after a server pause
+/// (etcd #20418).
 async fn at_least<F: Future<Output = Result<TxnResponse>>>(
     not_before: i64,
     timeouts: Timeouts,
@@ -338,9 +348,9 @@ async fn at_least<F: Future<Output = Result<TxnResponse>>>(
 
 /// Deletes a record by its key.
 ///
-/// The key alone is enough, because it never belongs to a later candidacy while this request can be in flight (see
-/// [`Key`](crate::session::Key)). A transaction that also compared the token would cost twice as much: for
-/// each transaction, etcd 3.4 copies its buffer of the last 100 ms of writes.
+/// No token comparison is needed, because a key is never reused for a later candidacy while this request can
+/// be in flight (see [`Key`](crate::session::Key)). A transaction that compared the token would cost twice as
+/// much: for each transaction, etcd 3.4 copies its buffer of the last 100 ms of writes.
 pub(crate) async fn delete(
     servers: &Servers,
     operation: Operation,
@@ -366,8 +376,10 @@ pub(crate) async fn grant(
     servers
         .call(operation, timeouts, |client| {
             let mut lease = client.lease_client();
-            // A session's handle must never name another session. etcd's own ids count up from the server's start time, and
-            // clusters with default settings share their cluster id, so two of them could grant the same lease id.
+            // Choose a random lease id. A stored session handle names the session by its cluster id and lease
+            // ids, and must never match another session. Ids chosen by etcd could collide: they count up from
+            // the server's start time, so two clusters can grant the same id, and clusters with default
+            // settings also share a cluster id.
             let id = (election_core::backend::random() >> 2 | 1 << 62).cast_signed();
             async move { lease.grant(ttl, Some(etcd_client::LeaseGrantOptions::new().with_id(id))).await }
         })
@@ -423,7 +435,8 @@ pub(crate) async fn txn(
     Ok(txn_counted(servers, operation, timeouts, txn).await?.0)
 }
 
-/// Like [`txn`], and also returns whether it was sent only once: see [`Servers::call_counted`].
+/// Sends a transaction like [`txn`], and also returns whether it was sent only once: see
+/// [`Servers::call_counted`].
 pub(crate) async fn txn_counted(
     servers: &Servers,
     operation: Operation,
@@ -439,7 +452,7 @@ pub(crate) async fn txn_counted(
         .await
 }
 
-/// The responses to a transaction's range reads, in order.
+/// Returns the responses to a transaction's range reads, in order.
 pub(crate) fn ranges(response: &TxnResponse) -> Vec<GetResponse> {
     let range = |response| match response {
         TxnOpResponse::Get(range) => Some(range),
@@ -450,7 +463,7 @@ pub(crate) fn ranges(response: &TxnResponse) -> Vec<GetResponse> {
 
 pub(crate) fn stale(operation: Operation) -> election_core::Error {
     error::new(ErrorKind::Unavailable, operation).with_message(
-        "the cluster answers with a state older than one already seen: was it restored from a backup?",
+        "etcd returned an older revision than this client has already seen: the cluster may have been restored from a backup",
     )
 }
 

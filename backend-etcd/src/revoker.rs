@@ -15,7 +15,7 @@ pub(crate) struct Revoker {
 }
 
 impl Revoke for Revoker {
-    /// Another cluster can have a lease with the same id.
+    /// Checks the cluster id too, because another cluster can have a lease with the same id.
     async fn exists(&self, handle: &str) -> Result<bool> {
         let (cluster, leases) = parse(handle)?;
         for id in leases.into_iter().rev() {
@@ -36,7 +36,7 @@ impl Revoke for Revoker {
     }
 }
 
-/// Returns the cluster, and the leases from the oldest to the newest.
+/// Parses a session handle into the cluster id and the leases, from oldest to newest.
 fn parse(handle: &str) -> Result<(u64, Vec<i64>)> {
     let parsed = handle.split_once(": ").and_then(|(cluster, leases)| {
         cluster.parse().ok().zip(leases.split(' ').map(|lease| lease.parse().ok()).collect())

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, RequestLimiter, Retry, ServerList, log_due};
+use election_core::backend::{ErrorExt, RequestLimiter, Retry, ServerList, should_log};
 use election_core::clock::rounded;
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
@@ -26,19 +26,20 @@ use crate::error;
 /// The timeouts of a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Timeouts {
-    /// For one attempt on one server.
+    /// The timeout of one attempt on one server.
     pub(crate) attempt: Duration,
-    /// For all attempts together.
+    /// The timeout of all attempts together.
     pub(crate) total: Duration,
 }
 
 impl Timeouts {
-    /// Three attempts: if one of three servers hangs, the second or third attempt reaches another.
+    /// Divides `total` into three attempts, so that if one of three servers hangs, a later attempt reaches
+    /// another.
     pub(crate) fn within(total: Duration) -> Self {
         Self { attempt: total / 3, total }
     }
 
-    /// A single attempt.
+    /// Allows a single attempt.
     pub(crate) const fn once(attempt: Duration) -> Self {
         Self { attempt, total: attempt }
     }
@@ -50,17 +51,19 @@ impl Timeouts {
 /// servers paused, a third of all requests would hang.
 pub(crate) struct Servers {
     endpoints: ServerList<Arc<Endpoint>>,
-    /// How many records to move per transaction. Lowered when a server rejects a transaction as too large.
+    /// How many records a renewal moves to the new lease per transaction. Lowered when a server rejects a
+    /// transaction as too large.
     pub(crate) batch: AtomicUsize,
     /// The cluster that every response must come from.
     pub(crate) cluster: ClusterId,
-    /// Limits concurrent joins. Renewals are never limited.
+    /// Limits how many candidates join a queue concurrently. Renewals are never limited.
     pub(crate) joins: RequestLimiter,
-    /// True while a renewal is slow or failing. Other requests then yield to it.
+    /// True while a lease renewal is slow or failing. Other requests then wait, to give the renewal priority.
     pub(crate) renewal_is_late: watch::Sender<bool>,
     /// Limits concurrent deletes, separately, so that a resignation does not queue behind thousands of joins.
     pub(crate) removals: RequestLimiter,
-    /// Limits concurrent loads and saves of checkpoints, and requests to yield.
+    /// Limits concurrent loads and saves of checkpoints, and requests that ask a candidate to step down or
+    /// requeue.
     pub(crate) writes: RequestLimiter,
     /// Limits concurrent reads by waiting candidates and observers.
     reads: RequestLimiter,
@@ -89,7 +92,7 @@ impl Servers {
         self.endpoints.len()
     }
 
-    /// The address of a server, as in the settings.
+    /// Returns the configured address of a server.
     pub(crate) fn name(&self, index: usize) -> &str {
         &self.endpoints[index].name
     }
@@ -133,7 +136,7 @@ impl Servers {
         let retry =
             Retry::within(timeouts.total).with_backoff(Duration::from_millis(5), Duration::from_millis(250));
         match self.endpoints.call(retry, attempt).await {
-            // That message names all servers, so use it only if all were tried.
+            // The message of `retries_exhausted` names all servers, so use it only if all were tried.
             Err(error) if error.is_retryable() && failures.lock().await.0 >= self.len() => {
                 Err(self.retries_exhausted(error, timeouts.total))
             }
@@ -141,8 +144,9 @@ impl Servers {
         }
     }
 
-    /// Waits while a renewal is late, to take load off the servers. Call it while holding a permit. The wait is
-    /// bounded, because the renewal may just be stuck on a hung server.
+    /// Waits while a lease renewal is late, to take load off the servers. Call this while holding a permit
+    /// from one of the request limiters. The wait is bounded, because the renewal may just be stuck on a hung
+    /// server.
     pub(crate) async fn yield_to_renewal(&self, patience: Duration) {
         let mut late = self.renewal_is_late.subscribe();
         let _ = timeout(patience / 3, late.wait_for(|late| !late)).await;
@@ -159,8 +163,8 @@ impl Servers {
         read.await.inspect(|_| permit.answered())
     }
 
-    /// Like [`call`](Self::call), and also returns whether the request was sent only once. If not, an unanswered
-    /// attempt may have been applied too.
+    /// Sends a request like [`call`](Self::call), and also returns whether it was sent only once. If it was
+    /// sent more than once, an unanswered attempt may have been applied too.
     pub(crate) async fn call_counted<T: HasHeader, Fut: Future<Output = Result<T, EtcdError>>>(
         &self,
         operation: Operation,
@@ -187,20 +191,22 @@ impl Servers {
         self.endpoints[index].call(operation, timeouts, request).await
     }
 
-    /// The server that responded last. Streams are opened on it.
+    /// Returns the server that responded last. New streams are opened on that server.
     pub(crate) fn preferred(&self) -> usize {
         self.endpoints.current()
     }
 
-    /// Leaves a server whose stream has broken. Its next connection needs the current credentials.
+    /// Switches away from a server whose stream has broken, and reloads the credentials for the next
+    /// connection to that server.
     pub(crate) fn fail_over(&self, index: usize) {
         self.endpoints.fail_over(index);
         drop(self.endpoints[index].connect());
     }
 
-    /// Logs in again on every connected server, unless that has happened since the rejected request was `sent`. A
-    /// change to etcd's users makes all requests in flight fail, and one refresh should serve them all, because etcd's
-    /// password check is deliberately slow. Returns `false` if the credentials are no longer valid.
+    /// Logs in again on every connected server, after etcd has rejected a request that was sent at time
+    /// `sent`. Skips the login if another caller has logged in since then. A change to etcd's users makes all
+    /// requests in flight fail, and one refresh should serve them all, because etcd's password check is
+    /// deliberately slow. Returns `false` if the credentials are no longer valid.
     pub(crate) async fn refresh_tokens(&self, timeouts: Duration, sent: Instant) -> bool {
         let Ok(mut refreshed) = timeout(timeouts, self.refreshed.lock()).await else { return true };
         if let Some((at, known)) = *refreshed
@@ -224,7 +230,8 @@ impl Servers {
         !refused
     }
 
-    /// Adds the servers and the timeout to the message, unless it already has more specific advice.
+    /// Adds the server addresses and the timeout to the error's message, unless the error already has more
+    /// specific advice.
     pub(crate) fn retries_exhausted(&self, error: Error, total: Duration) -> Error {
         if error::has_advice(&error) {
             return error;
@@ -234,8 +241,8 @@ impl Servers {
             _ => "could serve the request",
         };
         error.with_message(format!(
-            "none of {self} {what} within {:?}: is the cluster up and does it have a quorum? If it is only slow, \
-             raise timeout and ttl",
+            "none of the servers ({self}) {what} within {:?}: check that the cluster is up and has a quorum. If it is \
+             only slow, raise `timeout` and `ttl`",
             rounded(total)
         ))
     }
@@ -248,7 +255,7 @@ impl fmt::Display for Servers {
     }
 }
 
-/// Not derived: the connect options contain the password.
+/// Implemented by hand, because the connect options contain the password.
 impl fmt::Debug for Servers {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Servers({self})")
@@ -288,25 +295,27 @@ pub(crate) fn header(header: Option<&ResponseHeader>, operation: Operation) -> R
 
 pub(crate) fn malformed(operation: Operation) -> election_core::Error {
     error::new(ErrorKind::Unexpected, operation)
-        .with_message("the response is incomplete: is the server etcd v3?")
+        .with_message("the server's response is incomplete: check that the server is etcd v3")
 }
 
-/// The timeout for comparing servers. It is long, so that a paused server is compared as soon as it resumes.
+/// The timeout for checking that two servers belong to one cluster. It is long, so that a request to a paused
+/// server is still pending, and is answered at once, when the server resumes.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay between attempts to compare two servers.
+/// The delay between attempts to check that two servers belong to one cluster.
 const COMPARE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The TTL of the leases that are used to compare servers, in seconds.
+/// The TTL, in seconds, of the probe leases that test whether two servers belong to one cluster.
 const PROBE_TTL: i64 = 60;
 
-/// The identity of the cluster, as far as its servers have responded.
+/// The identity of the cluster, as learned from the servers that have responded so far.
 #[derive(Default)]
 pub(crate) struct ClusterId {
     known: watch::Sender<Known>,
-    /// The servers that are confirmed to be one cluster. Locked during a comparison.
+    /// The servers that are confirmed to belong to one cluster. Locked during a comparison.
     compared: Mutex<Vec<Member>>,
-    /// Set once new sessions no longer have to wait for the first comparison.
+    /// The first session waits for the check that all servers belong to one cluster. This is set when that
+    /// wait is over, so that later sessions do not wait.
     waited: OnceCell<()>,
     /// Notified when a response carries another cluster id. All servers are then compared again.
     mismatch: Notify,
@@ -323,25 +332,25 @@ struct Known {
 /// A server that has responded.
 #[derive(Clone, Copy)]
 struct Member {
-    /// Its index in `endpoints`.
+    /// The server's index in `endpoints`.
     index: usize,
     cluster: u64,
 }
 
 impl ClusterId {
-    /// The cluster id; 0 before the first response.
+    /// Returns the cluster id, or 0 before the first response.
     pub(crate) fn get(&self) -> u64 {
         self.known.borrow().id
     }
 
-    /// An error if the servers belong to different clusters. None of them may be used then.
+    /// Returns an error if the servers belong to different clusters, in which case no server may be used.
     pub(crate) fn conflict(&self, operation: Operation) -> Option<Error> {
         let conflict = self.known.borrow().conflict.clone()?;
         Some(error::new(ErrorKind::InvalidConfig, operation).with_message(&*conflict))
     }
 
-    /// Waits until the servers turn out to be several clusters, or a cluster other than `id`. An `id` of 0 matches
-    /// any cluster.
+    /// Waits until the servers turn out to belong to different clusters, or to a cluster other than `id`. An
+    /// `id` of 0 matches any cluster.
     pub(crate) async fn lost(&self, id: u64, operation: Operation) -> Error {
         let mut known = self.known.subscribe();
         let lost = |known: &Known| known.conflict.is_some() || id != 0 && known.id != id;
@@ -349,19 +358,20 @@ impl ClusterId {
         let _ = known.wait_for(lost).await;
         self.conflict(operation).unwrap_or_else(|| {
             error::new(ErrorKind::Unavailable, operation).with_message(format!(
-                "cluster {id:x} was replaced by cluster {:x}: its elections are gone, and tokens may start lower",
+                "cluster {id:x} was replaced by cluster {:x}: the old elections are gone, and fencing tokens may go backwards",
                 self.get()
             ))
         })
     }
 }
 
-/// Checks that the servers of a URL are one cluster.
+/// Checks that all servers of a URL belong to one cluster.
 ///
-/// Two clusters in one URL would elect two leaders. So every response must carry the same cluster id as the first one.
-/// Equal ids do not rule out a copy of the cluster, so servers are also *compared*: a lease granted through one must be
-/// revocable through another. Servers that grant a lease in time are compared before the first session opens. One that
-/// is down, slow or without a leader is compared in the background, as soon as it grants one.
+/// Two clusters in one URL would elect two leaders, so every response must carry the same cluster id as the
+/// first. A copy of a cluster has the same id, however, so the servers are also *compared*: a lease granted
+/// through one server must be revocable through another. Servers that grant a lease in time are compared
+/// before the first session opens. A server that is down, slow or without a leader is compared in the
+/// background, as soon as it grants a lease.
 ///
 /// A single endpoint is not compared, even if its name resolves to several servers, because they cannot be addressed
 /// individually. Its responses are still checked, so a replaced cluster is detected.
@@ -390,16 +400,16 @@ impl Servers {
         }
         self.cluster.mismatch.notify_one();
         Err(error::new(ErrorKind::Unavailable, operation).with_message(format!(
-            "{} belongs to cluster {id:x}, and others of {self} to cluster {known:x}: give the servers of one cluster",
+            "{} belongs to cluster {id:x}, but other servers ({self}) belong to cluster {known:x}: list only one cluster's servers",
             self.name(index)
         )))
     }
 
-    /// Waits until the available servers have been compared. A server that is silent for `patience` counts as down.
-    /// Only the first call waits.
+    /// Waits until the available servers have been checked to belong to one cluster. A server that is silent
+    /// for `patience` counts as down. Only the first call waits.
     ///
     /// # Errors
-    /// `InvalidConfig` if they are not one cluster.
+    /// `InvalidConfig` if the servers belong to different clusters.
     pub(crate) async fn compared(&self, patience: Duration) -> Result<()> {
         if self.len() > 1 {
             let compare = || timeout(patience, self.compare()).map(drop);
@@ -408,7 +418,8 @@ impl Servers {
         self.cluster.conflict(Operation::Connect).map_or(Ok(()), Err)
     }
 
-    /// Compares the servers until all have responded, and again after each cluster id mismatch.
+    /// Keeps checking that the servers belong to one cluster until all have responded. Starts again whenever
+    /// a response carries an unexpected cluster id.
     pub(crate) async fn keep_comparing(self: Arc<Self>) {
         if self.len() == 1 {
             // The first response supplies the cluster id. Probe the endpoint only when that id changes.
@@ -429,8 +440,8 @@ impl Servers {
         }
     }
 
-    /// Compares all remaining servers concurrently. Returns `true` if all servers are now confirmed to be one
-    /// cluster.
+    /// Checks concurrently whether the servers that are not confirmed yet belong to the same cluster as the
+    /// others. Returns `true` if all servers are now confirmed.
     async fn compare(&self) -> bool {
         let mut compared = self.cluster.compared.lock().await;
         let is_unchecked = |index: &usize| compared.iter().all(|member| member.index != *index);
@@ -439,30 +450,34 @@ impl Servers {
         while let Some(granted) = grants.next().await {
             let Ok((member, lease)) = granted else { continue };
             let other = compared.first().copied().unwrap_or(member);
-            // Both have responded before, so a failure may just be a leader election in etcd. Retry.
+            // Both servers have responded before, so a failure may just be a leader election in etcd. Retry.
             let retry = Retry::within(COMPARE_TIMEOUT).with_backoff(COMPARE_RETRY_DELAY, COMPARE_RETRY_DELAY);
             let conflict = retry.retry_if(|_| true).run(|| self.conflict(other, member, lease)).await;
             match conflict {
                 Ok(None) => compared.push(member),
                 Ok(Some(conflict)) => {
-                    if log_due(&conflict) {
+                    if should_log(&conflict) {
                         tracing::error!("etcd: elections are suspended to avoid two leaders: {conflict}");
                     }
                     self.cluster.known.send_modify(|known| known.conflict = Some(conflict.into()));
                     compared.clear();
                     return false;
                 }
-                // Inconclusive. `other` may be down by now, so stop using it as the reference; it is compared again
-                // when it responds.
+                // The comparison was inconclusive. `other` may be down by now, so stop using it as the
+                // reference server. It is compared again when it responds.
                 Err(_) => compared.retain(|member| member.index != other.index),
             }
         }
-        // Adopt a new id only if all servers agree: a silent one may still belong to the old cluster.
+        // Adopt a new cluster id only if all servers agree: an unresponsive server may still belong to the
+        // old cluster.
         let all = compared.len() == self.len();
         if all && let Some(&Member { cluster: id, .. }) = compared.first() {
             self.cluster.known.send_if_modified(|known| {
                 if known.id != id && known.id != 0 {
-                    tracing::warn!("etcd: cluster {:x} was replaced by cluster {id:x}", known.id);
+                    tracing::warn!(
+                        "etcd: cluster {:x} was replaced by cluster {id:x}: fencing tokens may go backwards",
+                        known.id
+                    );
                 }
                 let changed = known.conflict.take().is_some() || known.id != id;
                 known.id = id;
@@ -482,7 +497,7 @@ impl Servers {
         let id = one.cluster;
         if id != other.cluster {
             return Ok(Some(format!(
-                "{} belongs to cluster {id:x} and {} to cluster {:x}: give the servers of one cluster",
+                "{} belongs to cluster {id:x} and {} to cluster {:x}: list only one cluster's servers",
                 names[0], names[1], other.cluster
             )));
         }
@@ -494,8 +509,8 @@ impl Servers {
             return Err(error::new(ErrorKind::Timeout, Operation::Connect));
         }
         Ok(Some(format!(
-            "{} and {} are two clusters, though both have the id {id:x}: one is a copy of the other, or both were set up with \
-             etcd's default --initial-advertise-peer-urls. Give the servers of one cluster",
+            "{} and {} belong to different clusters with the same id {id:x}: one cluster is a copy of the other, or both were \
+             set up with etcd's default `--initial-advertise-peer-urls`. List only one cluster's servers",
             names[0], names[1]
         )))
     }
@@ -510,7 +525,7 @@ impl Servers {
         Ok((Member { index, cluster }, granted.id()))
     }
 
-    /// Returns `false` if the lease does not exist.
+    /// Revokes a lease through one server. Returns `false` if the lease does not exist.
     async fn revoke_at(&self, index: usize, lease: i64) -> Result<bool> {
         let revoked = self.call_at(index, Operation::Connect, COMPARE_TIMEOUT, |client| {
             let mut client = client.lease_client();

@@ -1,13 +1,15 @@
 //! A session: a lease and the records attached to it. A renewal grants a new lease and moves the records to it.
 //!
-//! Why that proves the renewal: let `sent` be the time just before we requested the new lease. The grant is a Raft
-//! entry that was committed after `sent`. The etcd leader at that time, and every later one, keeps the lease for a full
-//! TTL from the grant. A deposed etcd leader that still runs does not know the lease, so it cannot expire it. So a
-//! record on that lease exists until `sent` + TTL, unless it is deleted.
+//! A successful renewal proves that the records will exist for another TTL. Let `sent` be the time just
+//! before we requested the new lease. The grant is a Raft entry that was committed after `sent`. The etcd
+//! leader at that time, and every later leader, keeps the lease for a full TTL from the grant. A deposed etcd
+//! leader that is still running does not know the lease, and so cannot expire it. A record on that lease
+//! therefore exists until `sent` + TTL, unless it is deleted.
 //!
 //! Failure cases:
-//! - *A request fails after some records were moved.* The rest is retried on the same new lease, until all are moved
-//!   or the session's deadline passes. Until then the deadline is not extended and no lease is revoked.
+//! - *A request fails after some records were moved.* The remaining records are retried on the same new
+//!   lease, until all are moved or the session's deadline passes. Until then the deadline is not extended and
+//!   no lease is revoked.
 //! - *The outcome of a request is unknown.* It is retried. A move compares the mod revision, so a delayed duplicate
 //!   has no effect.
 //! - *A record was deleted.* The comparison fails and the transaction reports which record is missing. That candidacy
@@ -22,7 +24,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use election_core::backend::{
-    ErrorExt, HandleStore, Mutex, Retry, Revoke, SessionService, SessionState, log_due,
+    ErrorExt, HandleStore, Mutex, Retry, Revoke, SessionService, SessionState, should_log,
 };
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::{CandidateId, ElectionName, Error, ErrorKind, Loss, Operation, Result};
@@ -41,8 +43,8 @@ use crate::revoker::Revoker;
 use crate::servers::{self, Servers, Timeouts};
 use crate::{compaction, requests};
 
-/// The timeout of one attempt to open a session. It is short enough that most of the TTL is left afterwards, and that
-/// three attempts on different servers fit in the configured timeout.
+/// Returns the timeout of one attempt to open a session. It is short enough that most of the TTL is left
+/// afterwards, and that three attempts on different servers fit in the configured timeout.
 pub(crate) fn open_attempt_timeout(config: &Config) -> Duration {
     (config.session.ttl / 4).max(Duration::from_millis(50)).min(config.session.timeout / 3)
 }
@@ -69,15 +71,16 @@ async fn first_lease(servers: &Servers, config: &Config) -> Result<Granted> {
 impl SessionService for Etcd {
     const BACKEND: &'static str = BACKEND;
 
-    /// Each renewal writes to etcd, so an unused session is not worth keeping.
-    const ENDS_UNUSED: bool = true;
+    /// Close an unused session instead of renewing it, because each renewal writes to etcd.
+    const CLOSES_WHEN_IDLE: bool = true;
 
     type Session = Session;
 
     async fn open(&self) -> Result<Session> {
         let granted = first_lease(&self.servers, &self.config).await?;
-        if granted.ttl > self.config.requested_ttl() && log_due("another TTL") {
-            tracing::warn!(wanted = ?self.config.session.ttl, granted = ?granted.ttl, "etcd raised the TTL to its minimum");
+        if granted.ttl > self.config.requested_ttl() && should_log("another TTL") {
+            tracing::warn!(wanted = ?self.config.session.ttl, granted = ?granted.ttl, "etcd raised the TTL \
+                to the server's minimum: failover will be slower than configured");
         }
         self.servers.compared(self.config.session.timeout / 3).await?;
         let state = SessionState::new(Arc::new(BootClock), self.config.timing(granted.ttl), granted.sent);
@@ -87,7 +90,8 @@ impl SessionService for Etcd {
     async fn renew(&self, session: &Session) -> Result<()> {
         let renewal = async { replace_lease(&self.servers, session, self.config.ttl_seconds()).await };
         tokio::pin!(renewal);
-        // Moving thousands of records is slow under load. If it takes long, make other requests yield.
+        // Moving thousands of records is slow under load. If the renewal takes long, make other requests wait
+        // for it.
         let renewed = match timeout(session.state.timing().renew_every / 8, &mut renewal).await {
             Ok(renewed) => renewed,
             Err(_) => {
@@ -101,11 +105,11 @@ impl SessionService for Etcd {
         renewed
     }
 
-    /// Delivers requests to yield, and monitors compaction. Ends the session if its cluster is replaced, or if the
-    /// servers turn out to be several clusters.
+    /// Delivers requests to step down or requeue, and monitors compaction. Ends the session if its cluster is
+    /// replaced, or if the servers turn out to belong to different clusters.
     async fn watch(&self, session: &Arc<Session>) {
-        // This future is dropped when the session ends. Clear the flag then: if no session follows, no renewal would
-        // clear it, and other requests would keep yielding.
+        // This future is dropped when the session ends, and `renewal_is_late` must then be cleared. If no new
+        // session follows, no renewal would clear the flag, and other requests would keep waiting for it.
         let _clear = ClearOnDrop(&self.servers.renewal_is_late);
         let newest_election = || session.record(session.newest()).map(|record| record.election.clone());
         let error = tokio::select! {
@@ -113,7 +117,7 @@ impl SessionService for Etcd {
             never = compaction::monitor(self, newest_election) => match never {},
             never = deliver_requests(self, session) => match never {},
         };
-        tracing::error!(%error, "etcd: the session ends");
+        tracing::error!(%error, "etcd: ending the session and its leaderships: a configured server now belongs to a different cluster");
         session.state.end(Loss::SessionExpired);
     }
 
@@ -135,7 +139,10 @@ impl SessionService for Etcd {
             .await
     }
 
-    /// Permissions are granted for each key, so only a refusal of the password or of a certificate counts.
+    /// Returns `true` only for a rejected password or certificate. Such a rejection is probably temporary,
+    /// because the same credentials worked when connecting. Denied access to an etcd key is a permanent
+    /// error: permissions are granted per key, so a successful connect does not show that the user ever had
+    /// access to it.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
         error::is_tls_failure(error)
             || error.kind() == ErrorKind::PermissionDenied && !error::is_key_forbidden(error)
@@ -145,7 +152,7 @@ impl SessionService for Etcd {
         self.comparison.lock().abort_all();
     }
 
-    /// The current lease, so it changes with each renewal.
+    /// Returns the id of the current lease, which changes with each renewal.
     fn id(session: &Session) -> String {
         format!("{:x}", session.lease().0)
     }
@@ -159,7 +166,8 @@ impl SessionService for Etcd {
     }
 }
 
-/// Passes requests to yield on to the session's records, from the creation of its first one.
+/// Delivers requests to step down or requeue to the session's candidates. The watch for these requests starts
+/// at the revision that created the session's first record.
 async fn deliver_requests(etcd: &Etcd, session: &Session) -> Infallible {
     let mut first_record = session.first_record.subscribe();
     // Cannot fail: the session owns the sender.
@@ -181,12 +189,13 @@ impl Drop for ClearOnDrop<'_> {
     }
 }
 
-/// A lease id. A replaced lease is not revoked while clones of its `Arc` exist, so a request that names the lease holds
-/// a clone until its response.
+/// A lease id. After a renewal has replaced a lease, the old lease is not revoked while clones of its `Arc`
+/// exist. A request that uses the lease therefore holds a clone until the response arrives.
 #[derive(Debug)]
 pub(crate) struct Lease(pub(crate) i64);
 
-/// A key that one candidacy at a time owns. The candidate's next campaign on the same lease may reuse it.
+/// A record's key, owned by one candidacy at a time. The candidate's next campaign on the same lease may
+/// reuse it.
 ///
 /// etcd keeps every deleted key in its index until it compacts, which by default it never does, and a range read
 /// scans them all. With a new key per campaign, a busy election would get steadily slower (0.1 µs per earlier
@@ -198,7 +207,7 @@ pub(crate) struct Lease(pub(crate) i64);
 /// deletions that are older than the create revision of the record it watches.
 pub(crate) struct Key {
     pub(crate) key: Vec<u8>,
-    /// The lease that it names.
+    /// The lease whose id is part of the key.
     lease: i64,
     owner: (ElectionName, CandidateId),
 }
@@ -209,7 +218,7 @@ pub struct Session {
     pub(crate) mailbox: MailboxName,
     /// The create revision of the first record that was registered; 0 until then.
     first_record: watch::Sender<i64>,
-    /// The cluster that granted its first lease.
+    /// The id of the cluster that granted the session's first lease.
     cluster: u64,
     handles: HandleStore,
     inner: Mutex<Inner>,
@@ -220,10 +229,10 @@ struct Inner {
     lease: Arc<Lease>,
     /// Replaced leases that have not been revoked yet.
     retired: Vec<Arc<Lease>>,
-    /// By create revision. Each record is on `lease` or about to be moved there: [`Session::register`] and
-    /// [`Session::switch_lease`] ensure this under one lock.
+    /// The registered records, by create revision. Each record is on `lease` or about to be moved there:
+    /// [`Session::register`] and [`Session::switch_lease`] ensure this under one lock.
     records: BTreeMap<i64, Arc<Record>>,
-    /// The released keys that name `lease`.
+    /// Keys that were released for reuse. They all contain the id of the current `lease`.
     spare_keys: HashMap<(ElectionName, CandidateId), Vec<u8>>,
 }
 
@@ -253,13 +262,14 @@ impl Session {
         }
     }
 
-    /// The current lease.
+    /// Returns the current lease.
     pub(crate) fn lease(&self) -> Arc<Lease> {
         self.inner.lock().lease.clone()
     }
 
-    /// Returns the key that this candidate has released on the current lease, if it has the same attributes, or else
-    /// a new one. Without `attributes`, the key names no mailbox.
+    /// Returns a key for a new candidacy. Reuses the key that this candidate released on the current lease if
+    /// the attributes are the same, and otherwise generates a new key. If `attributes` is `None`, the key
+    /// omits the mailbox name.
     pub(crate) fn take_key(
         &self,
         root: &str,
@@ -276,7 +286,8 @@ impl Session {
         Key { key, lease, owner }
     }
 
-    /// Makes a key available for reuse. No request for it may be in flight, or be sent by its previous user.
+    /// Makes a key available for reuse. The caller must have no request for the key in flight, and must not
+    /// send any more.
     pub(crate) fn release_key(&self, key: &Key) {
         let mut inner = self.inner.lock();
         if key.lease == inner.lease.0 {
@@ -284,16 +295,18 @@ impl Session {
         }
     }
 
-    /// The session's handle: the cluster, all leases that may carry records, and `next`, to which they are about
-    /// to move.
+    /// Returns the handle with which another process can revoke the session. It lists the cluster id, all
+    /// leases that may still have records, and `next`, the lease that the records are about to move to.
     fn handle(&self, next: Option<i64>) -> String {
         let inner = self.inner.lock();
         let leases = inner.retired.iter().chain([&inner.lease]).map(|lease| lease.0).chain(next);
         format!("{}: {}", self.cluster, leases.map(|lease| lease.to_string()).collect::<Vec<_>>().join(" "))
     }
 
-    /// Registers a record for renewal, if it is on the current lease. Otherwise returns `false`, and the caller must
-    /// move it and try again: the deadline covers every registered record, so none may be left on a retired lease.
+    /// Registers a record for renewal, if it is on the current lease. Otherwise returns `false`, and the
+    /// caller must move the record to the current lease and try again. The session's deadline promises that
+    /// every registered record exists until then, so none may be left on an older lease, which expires
+    /// sooner.
     pub(crate) fn register(&self, record: &Arc<Record>) -> bool {
         let mut inner = self.inner.lock();
         let on_current_lease = record.version().lease == inner.lease.0;
@@ -311,23 +324,24 @@ impl Session {
         self.inner.lock().records.remove(&record.created);
     }
 
-    /// Whether we may have revoked `lease`, and so deleted the records on it.
+    /// Returns whether we may have revoked `lease`, and so deleted the records on it.
     pub(crate) fn may_have_revoked(&self, lease: i64) -> bool {
         let inner = self.inner.lock();
         inner.closed || inner.lease.0 != lease
     }
 
-    /// The registered record with this create revision.
+    /// Returns the registered record with this create revision.
     pub(crate) fn record(&self, created: i64) -> Option<Arc<Record>> {
         self.inner.lock().records.get(&created).cloned()
     }
 
-    /// The create revision of the newest record; 0 if there is none.
+    /// Returns the create revision of the newest record, or 0 if there is none.
     pub(crate) fn newest(&self) -> i64 {
         self.inner.lock().records.last_key_value().map_or(0, |(created, _)| *created)
     }
 
-    /// Makes `lease` the current lease. New records use it, and the caller must move the registered ones.
+    /// Makes `lease` the current lease. New records use it, and the caller must move the registered records
+    /// to it.
     fn switch_lease(&self, lease: i64) {
         let mut inner = self.inner.lock();
         let old = std::mem::replace(&mut inner.lease, Arc::new(Lease(lease)));
@@ -335,18 +349,19 @@ impl Session {
         inner.spare_keys = HashMap::new();
     }
 
-    /// The records that are not on the current lease.
+    /// Returns the records that are not on the current lease.
     fn unmoved(&self) -> Vec<Arc<Record>> {
         let inner = self.inner.lock();
         let unmoved = |record: &&Arc<Record>| record.version().lease != inner.lease.0;
         inner.records.values().filter(unmoved).cloned().collect()
     }
 
-    /// Takes the retired leases that no request in flight uses. Once all records are moved, they are safe to revoke.
+    /// Removes and returns the replaced leases that are not used by any request in flight. These leases are
+    /// safe to revoke once all records have been moved to the current lease.
     fn take_revocable(&self) -> Vec<i64> {
         let mut inner = self.inner.lock();
-        // A reference count of one means that no request uses the lease. None can start to: `lease()` hands out only
-        // the current one.
+        // A reference count of one means that no request uses the lease. No new request can start to use it,
+        // because `lease()` returns only the current lease.
         let (unused, used) = inner.retired.drain(..).partition(|lease| Arc::strong_count(lease) == 1);
         inner.retired = used;
         let unused: Vec<Arc<Lease>> = unused;
@@ -361,7 +376,7 @@ impl Session {
         inner.retired.drain(..).map(|lease| lease.0).chain([present]).collect()
     }
 
-    /// The timeout of one request attempt.
+    /// Returns the timeout of one request attempt.
     pub(crate) fn attempt(&self) -> Duration {
         self.state.timing().attempt_timeout
     }
@@ -370,9 +385,9 @@ impl Session {
 /// A lease that was just granted.
 struct Granted {
     lease: i64,
-    /// The cluster that granted it.
+    /// The id of the cluster that granted the lease.
     cluster: u64,
-    /// Taken before the request was sent. The TTL counts from here.
+    /// The time just before the request was sent. The TTL counts from this instant.
     sent: Instant,
     ttl: Duration,
 }
@@ -396,7 +411,8 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     let state = &session.state;
     let attempt = session.attempt();
     let granted = grant(servers, Operation::Renew, attempt, ttl_seconds).await?;
-    // Before any record is on the new lease: the process may die at any time.
+    // Store the new lease in the session's handle before any record moves to it. The process may die at any
+    // time, and the stored handle must cover every lease that has records.
     session.handles.store(session.handle(Some(granted.lease)), state.timing()).await;
     session.switch_lease(granted.lease);
     loop {
@@ -406,8 +422,8 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
         }
         if let Err(error) = move_all(servers, attempt, &unmoved, granted.lease).await {
             // The deadline is not extended. Records that were moved stay on the new lease.
-            if log_due(&error.reason()) {
-                tracing::warn!(%error, records = unmoved.len(), "moving records to a new lease failed, trying again");
+            if should_log(&error.reason()) {
+                tracing::warn!(%error, records = unmoved.len(), "session renewal failed, retrying: cannot move candidate keys to a new lease");
             }
             state.valid().map_err(|loss| loss.during(Operation::Renew))?;
             if error.kind() == ErrorKind::SessionLost {
@@ -420,8 +436,8 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
             session.unregister(record);
         }
     }
-    // A reconfigured server may grant a shorter TTL than the session assumes. Backdate the proof by the difference, so
-    // that the deadline matches the granted TTL.
+    // A reconfigured server may grant a shorter TTL than the session assumes. Backdate the renewal by the
+    // difference, so that the deadline matches the granted TTL.
     let timing = state.timing();
     let mut as_granted = *timing;
     as_granted.ttl = granted.ttl;
@@ -429,10 +445,12 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;
     let timeouts = Timeouts { attempt, total: attempt * 4 };
     let revocation = requests::revoke_all(servers.clone(), timeouts, session.take_revocable());
-    // A leader's record that was given up is still on the old lease.
+    // If this renewal gave up on a leader's record (for lack of permission, for example), that record is
+    // still on the old lease, and revoking the lease deletes it. Delay the revocation by the safety margin,
+    // so that the leader's last action can finish first.
     let margin = state.margin_left();
     tokio::spawn(async move {
-        // Even a sleep of no time costs a wake-up.
+        // Skip a zero-length sleep, which would still cost a wake-up.
         if !margin.is_zero() {
             sleep(margin).await;
         }
@@ -441,7 +459,8 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     Ok(())
 }
 
-/// Moves records to a lease, in batches. Records that were deleted or may not be written are marked as gone.
+/// Moves records to a lease, in batches. A record is marked as gone if it was deleted, or if the user has no
+/// permission to write it.
 pub(crate) async fn move_all(
     servers: &Servers,
     attempt: Duration,
@@ -461,7 +480,8 @@ pub(crate) async fn move_all(
         }
         match running.next().await {
             None => return outcome,
-            // The servers were started with a lower --max-txn-ops.
+            // The transaction was too large, as when the servers run with a lower `--max-txn-ops`. Halve the
+            // batch.
             Some((batch, Err(error))) if error.kind() == ErrorKind::InvalidConfig && batch.len() > 1 => {
                 let half = batch.len() / 2;
                 servers.batch.fetch_min(half, Relaxed);
@@ -471,7 +491,8 @@ pub(crate) async fn move_all(
             Some((batch, Err(error))) if error::is_key_forbidden(&error) => match batch {
                 // Give up on this record. It stays on the old lease, and is deleted with it.
                 [record] => {
-                    tracing::warn!(%error, election = %record.election, "no permission to renew a record");
+                    tracing::warn!(%error, election = %record.election, "no permission to renew a candidate's key: \
+                        the candidate leaves the election");
                     record.mark_gone();
                 }
                 _ => batches.extend(batch.chunks(batch.len() / 2)),
@@ -481,7 +502,8 @@ pub(crate) async fn move_all(
     }
 }
 
-/// Tries once to move a batch. If a comparison fails, it updates the records' versions for the next round.
+/// Tries once to move a batch of records to `lease`. If a comparison fails, updates the records' versions for
+/// the next round.
 async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>], lease: i64) -> Result<()> {
     let known: Vec<i64> = batch.iter().map(|record| record.version().modified).collect();
     let compare = |(record, known): (&Arc<Record>, &i64)| {
@@ -518,11 +540,13 @@ async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>],
     }
     for ((record, known), range) in batch.iter().zip(known).zip(&ranges) {
         match range.kvs().first() {
-            // The records that were ahead of it may be back, and later tokens may be given out again.
+            // The record is older than our last write to it, so the cluster was restored from a backup.
+            // Records that preceded ours may have reappeared, and fencing tokens that were issued after the
+            // backup may be issued a second time.
             Some(kv) if kv.mod_revision() < known => {
                 tracing::error!(
                     key = %record.key.escape_ascii(), revision = kv.mod_revision(), known,
-                    "etcd: our record is older than our last write, so the cluster was restored from a backup: giving it up"
+                    "etcd was restored from a backup and lost our last write to a candidate's key: the candidate leaves the election"
                 );
                 record.mark_gone();
             }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{ErrorExt, at_most};
+use election_core::backend::{ErrorExt, align_down};
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
     Error as EtcdError, EventType, KeyValue, WatchFilterType, WatchOptions, WatchRequestSender,
@@ -26,8 +26,9 @@ pub(crate) struct WatchSpec {
     pub(crate) range: KeyRange,
     /// The start revision; 0 means "from now on".
     ///
-    /// etcd serves a past revision from a catch-up loop that runs only every 100 ms. Starting now avoids that delay,
-    /// but the watcher must then read the current state after each [`WatchEvent::Watching`].
+    /// etcd serves a past revision from a catch-up loop that runs only every 100 ms. Starting at the current
+    /// revision avoids that delay, but the watcher must then read the current state after each
+    /// [`WatchEvent::Watching`].
     pub(crate) from: i64,
     pub(crate) deletes_only: bool,
 }
@@ -35,11 +36,12 @@ pub(crate) struct WatchSpec {
 /// The keys that a watch covers, starting at its key.
 #[derive(Debug, Clone)]
 pub(crate) enum KeyRange {
-    /// Only the key itself.
+    /// Only the watch's key.
     Key,
-    /// All keys with that prefix.
+    /// All keys that have the watch's key as a prefix.
     Prefix,
-    /// All keys up to and including this one. Events are in revision order within one watch, but not across watches.
+    /// All keys up to and including the given key. Events are in revision order within one watch, but not
+    /// across watches.
     Through(Vec<u8>),
 }
 
@@ -71,7 +73,8 @@ pub(crate) enum WatchEvent {
     /// The revision that the watch needs next was compacted, which ends the watch. Read the current state and start a
     /// new watch.
     Compacted,
-    /// The server denied the watch, or cannot serve our watches at all. The watch has ended, unless it is passive.
+    /// The server denied the watch, or cannot serve our watches at all. The watch has ended, unless it was
+    /// started with `watch_passively`, in which case it is retried on the next stream.
     Refused(Error),
 }
 
@@ -114,7 +117,7 @@ fn changes(response: &WatchResponse) -> Vec<Change> {
 /// stale auth token with "permission denied", and a refreshed token goes stale again if etcd's users change once more.
 const MAX_REFUSALS: u8 = 5;
 
-/// What a server that requires authentication answers to a client without credentials.
+/// The error text that a server with authentication enabled returns to a client without credentials.
 const NO_USER: &str = "user name is empty";
 
 /// Receives a watcher's events. It runs on the stream's task, so it must not block.
@@ -170,9 +173,10 @@ impl Watches {
         self.add(Watch::new(spec, Box::new(sink)))
     }
 
-    /// Starts a watch that is worth no stream of its own: none is opened, checked or replaced for its sake. If it is
-    /// denied, it is requested again on the next stream. A stale auth token does not keep it denied, because that also
-    /// fails the next ordinary watch, which replaces the stream.
+    /// Starts a passive watch, which uses the stream only while the stream is open for other watches. A
+    /// passive watch never causes a stream to be opened, checked or replaced. If the server denies the watch,
+    /// it is requested again on the next stream. That also covers a denial caused by a stale auth token: the
+    /// next ordinary watch is denied too, which refreshes the token and replaces the stream.
     pub(crate) fn watch_passively(
         &self,
         spec: WatchSpec,
@@ -209,8 +213,8 @@ struct Task {
     servers: Arc<Servers>,
     heartbeat: Duration,
     received: mpsc::UnboundedReceiver<Command>,
-    /// Not a hash map, which would keep its peak capacity. Boxed, because a B-tree node reserves room for eleven
-    /// values.
+    /// The watches, by id. A `BTreeMap` shrinks, whereas a hash map would keep its peak capacity. The values
+    /// are boxed, because a B-tree node reserves room for eleven of them.
     watches: BTreeMap<i64, Box<Watch>>,
     /// Watches requested on the current stream and not acknowledged yet, in request order.
     unacknowledged: VecDeque<i64>,
@@ -241,7 +245,8 @@ impl Task {
                         refusals[server] + 1
                     }
                     Err(_) => {
-                        // This server is away, and may accept the watches that another has denied.
+                        // This server is unreachable. Once it is back, it may accept the watches that another
+                        // server has denied, so reset the watches' denial counts.
                         self.watches.values_mut().for_each(|watch| watch.refusals = 0);
                         0
                     }
@@ -256,14 +261,14 @@ impl Task {
             };
             match outcome {
                 Ok(Step::Opened) => {}
-                // Every server has failed twice.
+                // Every server has failed twice in a row because of credentials or TLS, so end the watches.
                 Err(error) if refusals.iter().all(|refusals| *refusals >= 2) => {
                     self.refuse_all(&error);
                     refusals.fill(0);
                 }
                 Ok(Step::Finished) => return,
                 Err(error) => {
-                    tracing::debug!(%error, "the watch stream broke");
+                    tracing::debug!(%error, "the etcd watch stream failed, reconnecting");
                     self.interrupt();
                     if !self.pause(backoff.next_delay()).await {
                         return;
@@ -273,7 +278,7 @@ impl Task {
         }
     }
 
-    /// Whether no watch needs the stream.
+    /// Returns `true` if no watch needs the stream. Watches started with `watch_passively` do not count.
     fn is_idle(&self) -> bool {
         self.watches.values().all(|watch| watch.is_passive)
     }
@@ -345,8 +350,8 @@ impl Task {
                         if let Err(error) = self.dispatch(&stream, &response) {
                             break Err(error);
                         }
-                        // Retrying a denied watch reopens the stream. Wait until all other watches are acknowledged,
-                        // or they might never be established.
+                        // Retrying a denied watch reopens the stream. Wait until all other watches are
+                        // acknowledged first, or they might never be established.
                         if self.unacknowledged.is_empty()
                             && !self.refused.is_empty()
                             && let Err(error) = self.retry_denied().await
@@ -361,8 +366,8 @@ impl Task {
                     self.forward(&mut stream, command);
                 }
                 () = &mut tick => {
-                    tick.set(sleep(at_most(self.heartbeat)));
-                    // There are no watches to check: restart the timer, so that no heartbeat falls due.
+                    tick.set(sleep(align_down(self.heartbeat)));
+                    // An idle stream sends no heartbeats, so restart the heartbeat timeout.
                     if self.is_idle() {
                         stream.reset_heartbeat();
                     } else if let Err(error) = stream.heartbeat(self.heartbeat) {
@@ -374,8 +379,8 @@ impl Task {
         if result.is_err() {
             self.servers.fail_over(server);
         }
-        // Reset the backoff only if the stream has lasted: one that keeps failing still delivers its first
-        // acknowledgements.
+        // Reset the backoff only if the stream stayed up for a while. An acknowledgement is not enough,
+        // because even a stream that keeps failing delivers its first acknowledgements.
         if opened.elapsed() >= self.heartbeat {
             backoff.reset();
         }
@@ -388,7 +393,8 @@ impl Task {
                 let key = watch.spec.key.clone();
                 let options = watch.spec.options(*id, watch.next);
                 self.unacknowledged.push_back(*id);
-                // No heartbeats were sent while there were no watches, so the server's silence so far is no failure.
+                // No heartbeats were sent while the stream was idle, so the server's silence until now is not
+                // a failure.
                 if self.is_idle() {
                     stream.reset_heartbeat();
                 }
@@ -437,7 +443,8 @@ impl Task {
         Ok(())
     }
 
-    /// Notes that a watch request was answered. There may be thousands, and they are usually answered in order.
+    /// Removes a watch from `unacknowledged`. The queue may hold thousands of watches, but they are usually
+    /// answered in order, so try the front first.
     fn answered(&mut self, id: i64) {
         if self.unacknowledged.front() == Some(&id) {
             self.unacknowledged.pop_front();
@@ -447,8 +454,8 @@ impl Task {
     }
 
     fn cancelled(&mut self, stream: &Stream, id: i64, response: &WatchResponse) -> Result<()> {
-        // Some etcd versions send a denial with the watch id -1. Responses come in request order, so it is for the
-        // oldest unacknowledged watch.
+        // Some etcd versions send a denial with the watch id -1. Responses arrive in request order, so the
+        // denial belongs to the oldest unacknowledged watch.
         let id = if id < 0 { self.unacknowledged.front().copied().unwrap_or(id) } else { id };
         self.answered(id);
         // If we no longer know the id, the server is only confirming that we cancelled that watch.
@@ -456,8 +463,8 @@ impl Task {
         if response.compact_revision() > 0 {
             (watch.sink)(WatchEvent::Compacted);
             self.watches.remove(&id);
-            // Cancel it explicitly: newer servers keep it among the unsynced watchers, and ignore progress requests
-            // while there are any.
+            // Cancel the compacted watch explicitly. Newer servers keep it among their unsynced watchers, and
+            // ignore progress requests while any watcher is unsynced.
             stream.request(Request::Cancel(id));
             return Ok(());
         }
@@ -474,14 +481,15 @@ impl Task {
     }
 
     /// Handles denied watches. Refreshes the auth tokens, which may be stale, and ends the watches that were denied
-    /// too often. If any others remain, returns an error so that they are retried on a new stream.
+    /// too often. If any denied watches remain, returns an error, which causes them to be retried on a new
+    /// stream.
     async fn retry_denied(&mut self) -> Result<()> {
         let credentials_valid = self.servers.refresh_tokens(self.heartbeat, Instant::now()).await;
         let mut again = None;
         for (id, reason) in std::mem::take(&mut self.refused) {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
-            // A complaint about the token ("invalid auth token", "revision of auth store is old") counts as a denial
-            // only if the refresh was rejected.
+            // An error about the auth token ("invalid auth token", "revision of auth store is old") counts as
+            // a denial only if the token refresh was rejected too.
             let refused = ["permission denied", NO_USER].iter().any(|words| reason.contains(words));
             watch.refusals += u8::from(refused || !credentials_valid);
             if watch.refusals == MAX_REFUSALS {
@@ -495,7 +503,7 @@ impl Task {
         again.map_or(Ok(()), |reason: String| Err(error(reason)))
     }
 
-    /// Ends all watches with this error, except the passive ones.
+    /// Ends all watches with this error, except those started with `watch_passively`.
     fn refuse_all(&mut self, error: &Error) {
         self.watches.retain(|_, watch| {
             if !watch.is_passive {
@@ -508,7 +516,7 @@ impl Task {
     /// Ends all watches because the server ignores our watch ids. Responses could not be routed: waiters would miss
     /// events, and observers would get those of other elections.
     fn reject_server_ids(&mut self) -> Error {
-        let reason = "the server assigns its own watch ids, as `etcd grpc-proxy` and etcd before 3.4 do: \
+        let reason = "the server ignores client-assigned watch ids, as `etcd grpc-proxy` and etcd before 3.4 do: \
                       connect directly to etcd 3.4 or later";
         let error = error::new(ErrorKind::InvalidConfig, Operation::Observe).with_message(reason);
         self.refuse_all(&error);
@@ -567,7 +575,8 @@ impl Stream {
 
     /// Sends a progress request as a heartbeat. Fails if the last two were not answered.
     fn heartbeat(&self, every: Duration) -> Result<()> {
-        // Allow two, because from 3.4.25 and 3.5.8 on, servers do not answer while a watcher is catching up.
+        // Tolerate two missed heartbeats, because from 3.4.25 and 3.5.8 on, servers do not answer progress
+        // requests while a watcher is catching up.
         if self.last_response.elapsed() > every * 2 + every / 2 {
             return Err(error::new(ErrorKind::Timeout, Operation::Observe));
         }
@@ -674,8 +683,8 @@ mod tests {
         }
     }
 
-    /// Regression test. Every renewal rewrites a leader's record. Replaying all of that from the create revision took
-    /// longer than the heartbeat timeout, so the stream broke again and again.
+    /// Regression test. Every renewal rewrites a leader's record. Replaying all those writes from the
+    /// record's create revision took longer than the heartbeat timeout, so the stream broke again and again.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_interrupted_watch_does_not_replay_history() {
         if !need::has(Tool::Etcd) {

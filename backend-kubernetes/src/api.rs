@@ -1,4 +1,4 @@
-//! [`Api`]: requests to the API server, each bounded by a timeout and held back while the server asks for that.
+//! [`Api`]: sends requests to the API server. Each request has a timeout and respects `Retry-After`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -41,7 +41,7 @@ pub(crate) struct Api {
     connection: Arc<Connection>,
     /// No request is sent before this instant, which `Retry-After` sets.
     resumes: Arc<Mutex<Instant>>,
-    /// The limit of that wait, so that one rejected request cannot cost the leadership.
+    /// The longest wait for `Retry-After`, so that one throttled request cannot cause the loss of a leadership.
     longest_pause: Duration,
     has_written: Arc<AtomicBool>,
 }
@@ -61,8 +61,8 @@ impl Api {
         })
     }
 
-    /// Returns whether this process has stored a Lease. Only a write shows that the namespace has existed, because a
-    /// list succeeds in a missing namespace too.
+    /// Returns whether this process has stored a Lease. A successful write proves that the namespace existed.
+    /// A successful list does not, because listing also succeeds in a missing namespace.
     pub(crate) fn has_written(&self) -> bool {
         self.has_written.load(Relaxed)
     }
@@ -71,9 +71,9 @@ impl Api {
         Self { timeout, ..self.clone() }
     }
 
-    /// A linearizable read. Returns the Leases, and the revision at which they were read.
+    /// Lists Leases with a linearizable read. Returns the Leases, and the revision at which they were read.
     ///
-    /// Single Leases are read this way too, because the response to a `get` does not say when a Lease was absent.
+    /// Single Leases are read this way too, because a `get` of a missing Lease returns no revision.
     pub(crate) async fn list(&self, selector: Selector<'_>) -> Result<(Vec<Lease>, u64)> {
         let request = http::Request::get(self.leases(&format!("?{}", selector.query()))).body(Vec::new());
         let list: List<Lease> = self.send(&self.action("list"), request).await?;
@@ -84,15 +84,16 @@ impl Api {
         Ok(self.list(Selector::Name(name)).await?.0.pop())
     }
 
-    /// Returns `None` if the Lease already exists.
+    /// Creates a Lease. Returns `None` if the Lease already exists.
     pub(crate) async fn create(&self, lease: &Lease) -> Result<Option<Lease>> {
         let request = with_json(Method::POST, &self.leases(""), lease);
         self.write(&[409], "create", request).await
     }
 
-    /// A compare-and-swap on the Lease's `resourceVersion` and `uid`. Returns `None` if either has changed.
+    /// Replaces a Lease with a compare-and-swap on its `resourceVersion` and `uid`. Returns `None` if either has
+    /// changed.
     ///
-    /// Without the `uid`, the server would create a deleted Lease anew and compare nothing.
+    /// Without the `uid`, the server would recreate a deleted Lease unconditionally.
     pub(crate) async fn replace(&self, lease: Lease) -> Result<Option<Lease>> {
         let request = with_json(Method::PUT, &self.leases(&format!("/{}", lease.metadata.name)), &lease);
         self.write(&[404, 409], "update", request).await
@@ -116,13 +117,13 @@ impl Api {
         self.send_unless::<IgnoredAny>(&[404, 409], &self.action("delete"), request).await.map(drop)
     }
 
-    /// Watches the changes after a revision. The stream ends with the watch, for whatever reason.
+    /// Watches the changes after a revision. The stream ends when the watch ends, for whatever reason.
     pub(crate) async fn watch(
         &self,
         selector: Selector<'_>,
         after: u64,
     ) -> Result<BoxStream<'static, WatchEvent>> {
-        // Shorter than the time after which kube closes a silent connection.
+        // `timeoutSeconds` is shorter than the time after which kube closes an idle connection.
         let query = format!("?watch=true&timeoutSeconds=290&resourceVersion={after}&{}", selector.query());
         let request = http::Request::get(self.leases(&query)).body(Vec::new());
         let open =
@@ -165,7 +166,8 @@ impl Api {
             *self.resumes.lock() = Instant::now() + Duration::from_secs(seconds).min(self.longest_pause);
         }
         let status = serde_json::from_slice::<Value>(&body).unwrap_or_default();
-        // A gateway that has no route for a moment. Its other refusals mean what the API server's would.
+        // A redirect, 404 or 405 without a Kubernetes `Status` body comes from a gateway that temporarily has
+        // no route to the API server. A gateway's other error statuses are treated like the API server's.
         if status["kind"] != "Status" && matches!(head.status.as_u16(), 300..400 | 404 | 405) {
             return Err(Failure::Foreign(head.status.to_string().into()));
         }
@@ -173,7 +175,8 @@ impl Api {
         Err(Failure::Status { code: head.status.as_u16(), message: message.into() })
     }
 
-    /// Checks that the server has started. Until then it has not loaded the Roles, and forbids everything.
+    /// Checks that the server is ready. A server that is still starting has not loaded the RBAC Roles yet, so
+    /// it denies every request.
     pub(crate) async fn check_ready(&self) -> Result<()> {
         let (generation, client) = self.connection.client().await?;
         let mut request = http::Request::new(Vec::new());
@@ -184,14 +187,14 @@ impl Api {
                 self.connection.replace(generation);
                 Err(error(
                     ErrorKind::Unavailable,
-                    "the API server refuses the request, and /readyz is not ok",
+                    "the API server is not ready (its `/readyz` check fails), and may deny permitted requests while it starts: retry later",
                 ))
             }
         }
     }
 
-    /// Runs an exchange with the server. If the credentials or the server's certificate are rejected, the request has had
-    /// no effect, and is sent once more by a new client: they may have been rotated.
+    /// Runs an exchange with the server. If the credentials or the server's certificate are rejected, they may have
+    /// been rotated. The request has then had no effect, so it is sent once more through a new client.
     async fn call<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         action: &str,
@@ -208,7 +211,7 @@ impl Api {
         outcome.map_err(|cause| cause.during(action))
     }
 
-    /// Runs one exchange, and replaces the client if another one may do better.
+    /// Runs one exchange, and replaces the client after a failure that a new client may fix.
     async fn attempt<T, F: Future<Output = Result<T, Failure>>>(
         &self,
         action: &str,
@@ -264,7 +267,7 @@ impl Selector<'_> {
     }
 }
 
-/// Returns the events of a watch, each of which is a line of JSON, up to the first error.
+/// Parses a watch response, which has one JSON event per line. The stream ends at the first error.
 fn events(response: Response) -> BoxStream<'static, WatchEvent> {
     let chunks = response.into_body().into_data_stream();
     let lines = chunks.scan(Vec::new(), |line, chunk| {
@@ -280,7 +283,7 @@ fn events(response: Response) -> BoxStream<'static, WatchEvent> {
     lines.flatten().scan((), |(), line| future::ready(serde_json::from_slice(&line).ok())).boxed()
 }
 
-/// Repeats failed attempts, until `limit` has passed.
+/// Returns a policy that retries transient errors until `limit` has passed.
 pub(crate) fn retry(limit: Duration) -> Retry {
     Retry::within(limit).retry_if(is_transient)
 }
@@ -290,7 +293,9 @@ pub(crate) fn revision(version: Option<&str>) -> Result<u64> {
     version.and_then(|version| version.parse().ok()).ok_or_else(|| {
         error(
             ErrorKind::Unexpected,
-            format!("the resourceVersion {version:?} is not a number, so it cannot be a token"),
+            format!(
+                "the `resourceVersion` {version:?} is not a number, so it cannot serve as a fencing token"
+            ),
         )
     })
 }

@@ -11,25 +11,25 @@ use tokio::task::AbortHandle;
 
 use crate::api::{Api, retry};
 use crate::object::OwnerReference;
+use crate::permissions::Permissions;
 use crate::pod_label::LeaderLabel;
-use crate::rights::Rights;
 use crate::watch::Elections;
 
-/// The backend of a [`Coordinator`](election_core::Coordinator).
+/// The Kubernetes backend of a [`Coordinator`](election_core::Coordinator).
 pub struct Kubernetes {
     pub(crate) api: Api,
     pub(crate) options: SessionOptions,
     pub(crate) timing: Timing,
-    /// The pod that owns the sessions' own Leases, so that Kubernetes deletes them with it.
+    /// The pod that owns the session Leases, so that Kubernetes deletes them together with the pod.
     pub(crate) owner: Option<OwnerReference>,
     pub(crate) elections: Arc<Elections>,
     /// The task that watches the elections.
     pub(crate) watch: AbortHandle,
-    /// When to read the sessions of the waiting candidates again. Locked during that read.
+    /// When to read the session Leases of the waiting candidates again. The mutex is held during that read.
     pub(crate) waiters_due: Mutex<Instant>,
-    pub(crate) rights: Rights,
+    pub(crate) permissions: Permissions,
     pub(crate) label: Option<Arc<LeaderLabel>>,
-    /// Each request in flight takes a connection. Renewals have a limit of their own.
+    /// Limits the requests in flight, because each takes a connection. Renewals have a separate limit.
     pub(crate) limiter: RequestLimiter,
 }
 
@@ -40,7 +40,7 @@ impl Kubernetes {
         request.await.inspect(|_| permit.answered())
     }
 
-    /// Like `limited`, but repeats failed attempts until the timeout.
+    /// Like `limited`, but retries transient failures until the timeout.
     pub(crate) async fn retried<T, F: Future<Output = Result<T>>>(
         &self,
         request: impl Fn() -> F,

@@ -1,4 +1,5 @@
-//! A campaign: join the queue, claim the Lease when it is our turn, and remove the record at the end.
+//! A campaign: add this candidate's record to the queue in the Lease, take the Lease when it is our turn, and
+//! remove the record at the end.
 
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,26 +40,29 @@ pub struct Contender {
     record: Record,
     /// The value at the start of the campaign.
     value: Bytes,
-    /// The value that has been set since. It is in the record.
+    /// The latest value from `set_value`, if any. It is always stored in the record itself.
     new_value: Mutex<Option<Bytes>>,
     /// Whether a join has committed.
     has_joined: AtomicBool,
     mailbox: Mailbox,
     pacer: Pacer,
-    /// The holder that a claim has tried to replace. If the response is lost, the next attempt no longer sees it.
+    /// The expired holder from which this candidate has tried to take over the Lease. If the takeover commits
+    /// but its response is lost, the Lease no longer shows that holder, so it is remembered here.
     expired: Mutex<Option<Record>>,
-    /// Whether an attempt to remove the record has found it, and so may have removed it.
+    /// Whether any removal attempt has found the record in the Lease. Such an attempt may have removed the
+    /// record, even if its response was lost.
     removed: AtomicBool,
-    /// Starts the task of [`make_room`](Self::make_room).
+    /// Ensures that [`make_room`](Self::make_room) starts its task only once.
     making_room: Once,
-    /// The tasks that receive requests, make room, and do a leader's duties other than renewals. They end when this is dropped.
+    /// The background tasks, which receive requests to step down or requeue, remove dead candidates, and
+    /// detect the loss of the Lease. They are aborted when the contender is dropped.
     duties: Mutex<JoinSet<()>>,
 }
 
 /// What a candidate waits for.
 #[derive(Debug)]
 pub enum Wait {
-    /// [`View::not_before`]. It is not in the queue yet.
+    /// The candidate is not in the queue yet, and may join at [`View::not_before`].
     ToJoin,
     ForTurn,
 }
@@ -118,7 +122,7 @@ impl CandidateRecord for Contender {
                 return Err(error(ErrorKind::InvalidConfig, why));
             }
             let set = lease.edit(&self.record.key(), |record| record.value = Some(ByteString(value.to_vec())))?;
-            // For the claim, and for a join that still waits for `not_before`.
+            // Remember the value for the later writes that join the queue or take the Lease.
             *self.new_value.lock() = Some(value.clone());
             Ok(set)
         });
@@ -175,12 +179,12 @@ impl CandidateRecord for Contender {
             let _ = session_leases::delete_value(&backend.api, record).await;
         }
         election.delete_if_unused(None).await;
-        let gone = || error(ErrorKind::NotLeader, "the record was already gone");
+        let gone = || error(ErrorKind::NotLeader, "this candidate had already been removed from the Lease");
         ControlFlow::Break(if self.removed.load(Ordering::SeqCst) { Ok(()) } else { Err(gone()) })
     }
 
     fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
-        // A save takes its permit itself, so that it holds none during a gap.
+        // A save acquires its own permit, so that it does not hold one while the pacer delays it.
         (operation != Operation::Checkpoint).then_some(&self.backend.limiter)
     }
 }
@@ -215,12 +219,14 @@ impl Contender {
         }
     }
 
-    /// No Service routes to the leader of a hidden election.
+    /// Returns the label for the leader's pod, if labelling is enabled. Returns `None` for the library's
+    /// internal elections, because no Service routes to their leaders.
     fn label(&self) -> Option<Arc<LeaderLabel>> {
         self.backend.label.clone().filter(|_| !is_hidden(self.name.as_str()))
     }
 
-    /// Puts the record into the Lease. If it is free and no candidate waits, the same write claims it.
+    /// Adds the record to the Lease. If the Lease is free and no candidate is waiting, the same write makes
+    /// this candidate the leader.
     async fn try_join(&self) -> Result<Joined<Wait>> {
         self.session.add(self.record.serial, &self.election)?;
         let mut may_wait = self.record.value.is_some();
@@ -253,7 +259,8 @@ impl Contender {
         }
     }
 
-    /// Starts removing the dead from a queue that is full: no candidate in it may be alive to do that.
+    /// Starts removing dead candidates from a full queue. Normally the queue's own candidates do this, but
+    /// they may all be dead.
     fn make_room(&self) {
         self.making_room.call_once(|| {
             let (backend, election, own) = (self.backend.clone(), self.election.clone(), self.record.clone());
@@ -263,8 +270,9 @@ impl Contender {
         });
     }
 
-    /// Decides whether the candidate leads after a write. Being named is not enough, because the event may be old: only
-    /// a write of our own starts the TTL.
+    /// Decides whether the candidate leads after a write. A watch event that names the candidate as the
+    /// holder is not enough, because the event may be old. The candidate leads only after its own write, from
+    /// which it can count its TTL.
     fn lead_or_wait(&self, claimed: Written<FencingToken>) -> Joined<Wait> {
         if let Some((token, sent)) = claimed {
             if let Some(holder) = self.expired.lock().take() {
@@ -279,7 +287,7 @@ impl Contender {
         Joined::Behind(Wait::ForTurn)
     }
 
-    /// Changes the Lease so that we lead, if it is our turn.
+    /// Changes the Lease so that this candidate leads, if it is the candidate's turn. Returns the token.
     fn claim(&self, lease: &mut ElectionLease, view: &View) -> Option<FencingToken> {
         match lease.position(&self.record).filter(|_| Instant::now() >= view.not_before)? {
             Position::Holder => lease.renew(),
@@ -293,7 +301,7 @@ impl Contender {
         lease.grant()
     }
 
-    /// Waits until the record is named, or is first in the queue of a Lease that is free.
+    /// Waits until the record has been named as the holder, or is first in the queue of a free Lease.
     async fn wait_for_turn(&self) -> Result<()> {
         let mut views = self.election.views();
         let turn = async {
@@ -334,7 +342,8 @@ impl Contender {
     }
 }
 
-/// Does a leader's duties other than renewals.
+/// Runs a leader's background work: removes dead waiting candidates, and ends the leadership if the record is no
+/// longer the holder. Renewals are the session's job.
 async fn lead(backend: Arc<Kubernetes>, session: Arc<Session>, election: Arc<Election>, record: Record) {
     let mut views = election.views();
     let deposed = async { drop(views.wait_for(|view| !holds(&record, &view.lease)).await) };

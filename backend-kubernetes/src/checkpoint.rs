@@ -1,7 +1,7 @@
-//! The checkpoint, an annotation of the election's Lease: reading and removing it, and the pace of saves.
+//! Reads and removes the checkpoint, which is an annotation of the election's Lease, and paces its saves.
 //!
-//! A save is a compare-and-swap on a version whose holder is the saving candidacy. The successor's claim and each later
-//! save replace that version, so a request that arrives late changes nothing.
+//! A save is a compare-and-swap on a version of the Lease in which the saving leader is the holder. A
+//! takeover or a later save replaces that version, so a save that arrives late fails and changes nothing.
 
 use std::time::Duration;
 
@@ -15,27 +15,31 @@ use crate::election::{MAX_BACKOFF_AFTER_SAVE, View};
 use crate::lease::ElectionLease;
 use crate::observe::{confirm_leader, read};
 
-/// How long saves may follow each other without a gap.
+/// How long a leader may save continuously before it must pause, so that other processes can write to the
+/// Lease.
 const BURST: Duration = Duration::from_millis(2500);
-/// The shortest gap. It leaves room for the round trips of a process that is further from the server than the leader.
+/// The shortest pause between two bursts of checkpoint saves. It allows for the round trips of a process that
+/// is further from the server than the leader is.
 const GAP: Duration = Duration::from_millis(200);
 
-/// Makes a leader's saves leave gaps for the writes of other processes.
+/// Makes a leader's saves pause regularly, to make room for the writes of other processes.
 ///
-/// The leader knows each new version first, so saves in a tight loop would win every compare-and-swap, and no candidate
-/// could join, leave or send a request. It cannot see that one is trying. Renewals need no gap: saves wait for them.
+/// The leader learns of each new version first, so saves in a tight loop would win every compare-and-swap,
+/// and no candidate could join, leave or send a request. The leader cannot detect that another process is
+/// trying to write, so it pauses even if no process is waiting. The leader's own renewals need no such pause,
+/// because a save waits for any renewal in progress.
 #[derive(Default)]
 pub(crate) struct Pacer(Mutex<Option<Burst>>);
 
 #[derive(Clone, Copy)]
 struct Burst {
     began: Instant,
-    /// When the time since the last save counts as a gap.
+    /// The burst ends at this instant, unless another save follows before then.
     ends: Instant,
 }
 
 impl Pacer {
-    /// Waits until the next save may be sent. Returns when its burst began.
+    /// Waits until the next save may be sent. Returns the start time of the burst to which the save belongs.
     pub(crate) async fn admit(&self) -> Instant {
         let burst = self.0.lock().filter(|burst| Instant::now() < burst.ends);
         match burst {
@@ -46,10 +50,11 @@ impl Pacer {
         Instant::now()
     }
 
-    /// Notes a save that was sent at `sent` and has just committed, in the burst that [`admit`](Self::admit) returned.
+    /// Records a save that was sent at `sent` and has just committed. `began` is the result of [`admit`](Self::admit).
     pub(crate) fn saved(&self, began: Instant, sent: Instant) {
         let now = Instant::now();
-        // The other process has to hear of this write, back off, and then make its own.
+        // During the pause between bursts, another process must learn of this write, back off, and complete
+        // its own write.
         let gap = GAP.max(MAX_BACKOFF_AFTER_SAVE + now.saturating_duration_since(sent) * 2);
         *self.0.lock() = Some(Burst { began, ends: now + gap });
     }
@@ -71,24 +76,26 @@ pub(crate) async fn remove(backend: &Kubernetes, name: &ElectionName) -> Result<
     let election = backend.elections.peek(name);
     read(backend, &election).await?;
     let lease = election.view().lease;
-    // No write shows that these have crashed.
+    // A record without a token is a waiting candidate. The Lease does not show whether such a candidate has crashed.
     if lease.records().any(|record| record.token.is_none()) {
         let why = format!(
-            "the election has candidates, whose leaders would start afresh: stop them first. If all have crashed, \
-             remove their records and the checkpoint with `kubectl delete lease {}`",
+            "the election still has candidates, which would start without a checkpoint: stop them first. If they have all \
+             crashed, remove their records and the checkpoint with `kubectl delete lease {}`",
             election.name
         );
         return Err(Error::new(ErrorKind::Refused, Operation::Checkpoint).with_message(why));
     }
-    // The last leader of a retired election may have crashed. It stays the holder, so see whether it renews.
+    // A crashed leader remains the holder if no candidate replaces it, so check whether the holder still
+    // renews.
     if lease.holder.is_some() && confirm_leader(backend, name).await? {
         return Ok(false);
     }
-    // Now with the timers of that check.
+    // Look the election up again, to get the timers that `confirm_leader` has started.
     let election = backend.elections.peek(name);
     let is_retired = |view: &View| view.is_free() && view.lease.queue.is_empty();
     let remove = |current: &mut ElectionLease, view: &View| {
-        // A leader may have come, saved and gone since the first read.
+        // Compare the checkpoints, because since the first read a new leader may have won the election, saved
+        // a checkpoint and resigned.
         Ok(if is_retired(view) && current.has_same_checkpoint(&lease) {
             current.remove_checkpoint()
         } else {

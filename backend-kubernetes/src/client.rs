@@ -1,4 +1,4 @@
-//! [`Client`]: sends requests of the crate `http` to the API server, through the application's client or our own.
+//! [`Client`]: sends HTTP requests to the API server, through the application's client or the built-in one.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use http_body::Body;
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 
-/// Its URI has only a path and a query.
+/// A request whose URI has only a path and a query.
 pub(crate) type Request = http::Request<Vec<u8>>;
 pub(crate) type Response = http::Response<UnsyncBoxBody<Bytes, BoxError>>;
 
@@ -39,7 +39,7 @@ impl Client {
     }
 }
 
-/// Makes a new [`Client`], or says why it cannot.
+/// A factory that returns a new [`Client`], or an error message.
 #[derive(Clone)]
 pub(crate) struct Opener(Arc<dyn Fn() -> Result<Client, String> + Send + Sync>);
 
@@ -48,7 +48,7 @@ impl Opener {
         Self(Arc::new(open))
     }
 
-    /// Blocks: it reads files, and may run a credential plugin.
+    /// Creates a client. This blocks, because it reads files and may run a credential plugin.
     pub(crate) fn open(&self) -> Result<Client, String> {
         self.0()
     }

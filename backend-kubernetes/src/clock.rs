@@ -1,10 +1,11 @@
-//! The wall clock, for the times that people and client-go read in a Lease. No decision of ours depends on them.
+//! Wall-clock timestamps for the Lease fields that people and client-go read. This library never uses their values
+//! to decide who leads.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use election_core::clock::Instant;
 
-/// The last second of the year 9999, the latest that a time can have.
+/// The last second of the year 9999, which is the latest time that RFC 3339 can represent.
 const LAST_SECOND: u64 = 253_402_300_799;
 
 /// Returns the `renewTime` that follows `previous`: the current time, but at least the next whole second, because some
@@ -16,17 +17,17 @@ pub(crate) fn renew_time(previous: Option<&str>) -> String {
     humantime::format_rfc3339_micros(SystemTime::now().max(next)).to_string()
 }
 
-/// Returns the whole seconds from 1970 to a time in UTC, as the server writes it.
+/// Parses an RFC 3339 time in UTC, as the server writes it, into whole seconds since the Unix epoch.
 pub(crate) fn second(time: &str) -> Option<u64> {
     Some(humantime::parse_rfc3339(time).ok()?.duration_since(UNIX_EPOCH).ok()?.as_secs())
 }
 
-/// Returns a duration as `leaseDurationSeconds`: rounded up, because others must wait for at least our TTL.
+/// Converts a duration to `leaseDurationSeconds`. Rounds up, because other candidates must wait for at least our TTL.
 pub(crate) fn whole_seconds(duration: Duration) -> i32 {
     i32::try_from(duration.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i32::MAX)
 }
 
-/// Sleeps until an instant of the clock that deadlines use.
+/// Sleeps until `instant` on the clock that session deadlines use.
 pub(crate) async fn sleep_until(instant: Instant) {
     while Instant::now() < instant {
         tokio::time::sleep(instant.saturating_duration_since(Instant::now())).await;

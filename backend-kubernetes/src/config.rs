@@ -20,17 +20,17 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// The settings of a [`Coordinator`](election_core::Coordinator). Parse them from a URL, deserialise them
 /// from a URL or a map of its parameters, or set the fields of `Config::default()`.
 ///
-/// In a pod, `kubernetes://` is a complete URL. Elsewhere it uses the kubeconfig that `kubectl` would use. That needs the
-/// feature `url`, which is `kubernetes` in `election`, and a feature for TLS. Without them, give the application's
-/// [client](Self::with_client).
+/// In a pod, `kubernetes://` is a complete URL. Elsewhere, the same URL uses the kubeconfig that `kubectl` would
+/// use. URLs require a TLS feature and the `url` feature, which the `kubernetes` feature of `election` enables.
+/// Without these features, pass your existing [client](Self::with_client).
 ///
 /// | URL | field | default |
 /// | --- | --- | --- |
 /// | `h1:6443,h2:6443` | [`servers`](Self::servers) | the server of the kubeconfig or the pod |
-/// | `token_file=FILE` | [`token`](Self::token) | that of the kubeconfig or the pod |
-/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | those of the kubeconfig or the pod |
+/// | `token_file=FILE` | [`token`](Self::token) | from the kubeconfig or the pod |
+/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | from the kubeconfig or the pod |
 /// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 15 s, a timeout of 4 s |
-/// | `namespace=jobs` | [`namespace`](Self::namespace) | that of the pod or of the kubeconfig's context, or `default` |
+/// | `namespace=jobs` | [`namespace`](Self::namespace) | from the pod or the kubeconfig's context, or else `default` |
 /// | `kubeconfig=FILE` | [`kubeconfig`](Self::kubeconfig) | `$KUBECONFIG`, `~/.kube/config`, or the pod's service account |
 /// | `context=NAME` | [`context`](Self::context) | the kubeconfig's current context |
 /// | `label=yes` | [`label`](Self::label) | `no` |
@@ -42,38 +42,39 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// The pod's service account is used only if `$KUBECONFIG` is not set and `~/.kube/config` does not exist. A kubeconfig
 /// that is empty or damaged is an error, because falling back to the pod could select a different namespace.
 ///
-/// Proxies (`http`, `https`, `socks5`) are chosen as `kubectl` does, also in a pod: the kubeconfig's `proxy-url`, or else
-/// `$HTTPS_PROXY`, unless the server is on loopback or `$NO_PROXY` lists it.
+/// Proxies (`http`, `https`, `socks5`) are chosen as in `kubectl`, even in a pod. The kubeconfig's `proxy-url` is
+/// used if it is set. Otherwise `$HTTPS_PROXY` is used, unless the server is on loopback or `$NO_PROXY` lists it.
 ///
-/// Credentials can rotate. When a connection fails or the server rejects them, all are read again, and so is the
-/// kubeconfig. The process stays with the context, the server and the namespace that it started with: if the kubeconfig
-/// names others by then, or cannot be read, that is only logged.
+/// Credentials can rotate. When a connection fails or the server rejects the credentials, all credentials and the
+/// kubeconfig are read again. The process keeps the context, the server and the namespace that it started with. If
+/// the kubeconfig now specifies different ones, or cannot be read, the process only logs a warning.
 ///
 /// # Connecting
-/// Connecting writes nothing. It checks the rights, and fails with
-/// [`PermissionDenied`](election_core::ErrorKind::PermissionDenied), naming the missing verbs, if they do not even allow
-/// observing. The session's id is part of `holderIdentity`; a coordinator without candidates may have no session.
+/// Connecting writes nothing, but checks the permissions. If they do not even allow observing, it fails with
+/// [`PermissionDenied`](election_core::ErrorKind::PermissionDenied), and the error lists the missing verbs.
+/// The session's id is part of `holderIdentity`; a coordinator that has no candidates may not have opened a
+/// session.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
     /// The API servers of one cluster as `host:port`, if no load balancer is in front of them. The next one is used
     /// when one fails. Their certificates must be valid for these hosts.
     pub servers: Vec<String>,
-    /// A bearer token. It replaces the whole user of the kubeconfig, or the pod's service account.
+    /// A bearer token. It replaces all user credentials from the kubeconfig or the pod's service account.
     pub token: Option<Credential>,
-    /// `ca` replaces the authority of the kubeconfig or the pod, and may be left out. `cert` and `key` replace the user,
-    /// as a [`token`](Self::token) does.
+    /// The TLS files. `ca` is optional, and replaces the CA certificate of the kubeconfig or the pod. `cert` and
+    /// `key` replace the user credentials, as a [`token`](Self::token) does.
     pub tls: Option<TlsOptions>,
     /// The TTL of the session, and the other settings that all backends have.
     ///
     /// `leaseDurationSeconds` is the TTL, rounded up. In an election with client-go's candidates it must not exceed their
     /// `LeaseDuration`: see the [crate's documentation](crate).
     pub session: SessionOptions,
-    /// The namespace of the Leases. All candidates of an election must use the same.
+    /// The namespace of the Leases. All candidates of an election must use the same namespace.
     pub namespace: Option<String>,
     /// The file with the cluster's address and the credentials.
     pub kubeconfig: Option<PathBuf>,
-    /// The context of the kubeconfig.
+    /// The kubeconfig context to use.
     pub context: Option<String>,
     /// Whether the leader's pod gets the label `leader.election/<name of the Lease>: "true"`, for a Service to select.
     pub label: bool,
@@ -104,7 +105,8 @@ impl FromStr for Config {
     type Err = Error;
 
     fn from_str(url: &str) -> Result<Self> {
-        // An '@' outside a parameter's value follows a password, which another error could quote as a path or a name.
+        // An '@' outside a parameter's value suggests that the URL contains a password. Reject the URL here,
+        // because a later error could quote the password as a path or a parameter name.
         if url.split('&').any(|part| part.split('=').next().is_some_and(|name| name.contains('@'))) {
             return Err(invalid_server());
         }
@@ -132,7 +134,8 @@ impl Config {
         };
         url.read("label", &mut config.label)?;
         url.read_session(&mut config.session)?;
-        // `kubernetes://jobs` most likely means a namespace, and would otherwise wait for a host of that name for ever.
+        // Require a port. `kubernetes://jobs` most likely means a namespace, and treating it as a host name would
+        // retry for ever.
         if !url.path().is_empty() || config.servers.iter().any(|server| !server.contains(':')) {
             return Err(invalid_server());
         }
@@ -143,13 +146,13 @@ impl Config {
     /// Sends all requests through the application's client, instead of using the servers, credentials and kubeconfig of
     /// this `Config`. The Leases are in `namespace`, unless the [field](Self::namespace) is set.
     ///
-    /// - `open` makes a new client, always for the same cluster. It is called when the coordinator connects, and after a
-    ///   failure that a new client may cure, such as a timeout or a rejected token. It runs on the library's own runtime,
-    ///   and may block. While it fails, the previous client serves.
-    /// - `send` gets a clone of that client, and a request whose URI has only a path and a query. It returns the response
-    ///   whatever its status, without waiting for the body.
+    /// - `open` creates a new client, always for the same cluster. It is called when the coordinator connects, and
+    ///   after a failure that a new client may fix, such as a timeout or a rejected token. It runs on the library's
+    ///   own runtime, and may block. While `open` fails, the previous client remains in use.
+    /// - `send` receives a clone of that client, and a request whose URI has only a path and a query. It must return
+    ///   the response regardless of its status, without waiting for the body.
     ///
-    /// This works with every version of kube on `http` 1:
+    /// The following code works with every version of kube that uses `http` 1:
     ///
     /// ```no_run
     /// # async fn connect() -> Result<(), election_core::BoxError> {
@@ -165,8 +168,8 @@ impl Config {
     /// # Ok(()) }
     /// ```
     ///
-    /// `open` may also return a clone of a client that you have. But then a blocked runtime, a revoked token, or pooled
-    /// connections that were cut off can cost the leadership.
+    /// `open` may also return a clone of your existing client. But then a blocked runtime, a revoked token or broken
+    /// pooled connections can make the process lose its leadership.
     #[must_use]
     pub fn with_client<C, O, F, B, E>(
         self,
@@ -206,11 +209,11 @@ impl Config {
             && (!is_object_name(name) || name.len() > 63 || name.contains('.'))
         {
             return Err(invalid(format!(
-                "namespace is {name:?}: give 1 to 63 of a-z, 0-9 and '-', with no '-' at either end"
+                "`namespace` is {name:?}: use 1 to 63 characters from `a-z`, `0-9` and `-`, with no `-` at either end"
             )));
         }
         if let Some(name) = self.pod.as_ref().filter(|name| !is_object_name(name)) {
-            return Err(invalid(format!("pod is {name:?}: give the name that `kubectl get pods` shows")));
+            return Err(invalid(format!("`pod` is {name:?}: use the name that `kubectl get pods` shows")));
         }
         Ok(())
     }
@@ -220,11 +223,11 @@ impl Config {
     }
 }
 
-/// Quotes nothing, because the address may contain a password or a token.
+/// Returns the error for an invalid server address. It does not quote the address, which may contain a secret.
 fn invalid_server() -> Error {
     invalid(
-        "a server address is invalid: give host:port, with commas between several, or none. Credentials belong in a \
-         kubeconfig or ?token_file=FILE, and the namespace in ?namespace=NAME",
+        "a server address is invalid: specify a comma-separated list of `host:port`, or no server at all. Credentials \
+         belong in a kubeconfig or `?token_file=FILE`, and the namespace in `?namespace=NAME`",
     )
 }
 

@@ -1,12 +1,13 @@
 //! [`Connection`]: the client for the next request, which is replaced after a failure.
 //!
-//! A new client reads the credentials again. It also has none of the old one's pooled connections, each of which would cost
-//! another timeout if their server is cut off. But a credential plugin can be slow or down, so the old one serves meanwhile.
+//! A new client reads the credentials again. It also starts without the old client's pooled connections, each of
+//! which would cost another timeout if its server is unreachable. But a credential plugin can be slow or down, so
+//! requests use the old client until the new one is ready.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Mutex, log_due};
+use election_core::backend::{ErrorExt, Mutex, should_log};
 use election_core::clock::rounded;
 use election_core::{Error, ErrorKind, Result};
 use futures::future::{BoxFuture, FutureExt, Shared};
@@ -29,19 +30,23 @@ pub(crate) struct Connection {
 
 #[derive(Default)]
 struct State {
-    /// The generation of the client to use: the number of failures so far.
+    /// The generation (sequence number) of the client to use. It increases whenever a failure calls for a new
+    /// client.
     wanted: usize,
-    /// The last client and its generation, unless it was rejected.
+    /// The most recently opened client and its generation. `None` if there is none yet, or if `discard` has
+    /// dropped that client.
     current: Option<(usize, Client)>,
     /// The latest attempt to open the wanted client.
     attempt: Option<Attempt>,
 }
 
-/// It outlives its request, and also the start of the next attempt. The first to succeed counts.
+/// An attempt to open a client. It keeps running after its request has ended, and after the next attempt has
+/// started. The first attempt to succeed provides the client.
 #[derive(Clone)]
 struct Attempt {
     began: Instant,
-    /// The time until the next may start. It doubles while attempts hang, because each keeps a thread.
+    /// The delay before the next attempt may start. The delay doubles if the previous attempt is still
+    /// running, because each hung attempt occupies a thread.
     pause: Duration,
     outcome: Shared<BoxFuture<'static, Result<(usize, Client)>>>,
 }
@@ -63,8 +68,8 @@ impl Connection {
             #[cfg(not(feature = "url"))]
             None => {
                 return Err(crate::error::invalid(
-                    "there is no client: give yours to Config::with_client, or enable the feature \"kubernetes\" of the \
-                 crate `election`",
+                    "no client is configured: pass one to `Config::with_client`, or enable the `kubernetes` feature of \
+                 the `election` crate",
                 ));
             }
         };
@@ -73,7 +78,8 @@ impl Connection {
         Ok((Self { source, timeout, grace, state: Mutex::default() }, namespace))
     }
 
-    /// Returns a client and its generation.
+    /// Returns a client and its generation, which identifies the client to `replace` and `discard` after a
+    /// failure.
     pub(crate) async fn client(self: &Arc<Self>) -> Result<(usize, Client)> {
         let (wanted, old, attempt) = {
             let mut state = self.state.lock();
@@ -83,14 +89,14 @@ impl Connection {
             }
         };
         match old {
-            // The first has no timeout, because a plugin may wait for its user to log in.
+            // Opening the first client has no timeout, because a credential plugin may wait for the user to log in.
             None if wanted == 0 => attempt.outcome.await,
             None => timeout(self.timeout, attempt.outcome).await.map_err(|_| late(self.timeout))?,
             Some(old) => {
                 let opened = timeout_at(attempt.began + self.grace, attempt.outcome).await;
                 opened.unwrap_or_else(|_| Err(late(self.grace))).or_else(|error| {
-                    if log_due(&error.reason()) {
-                        tracing::warn!(%error, "going on with the previous client");
+                    if should_log(&error.reason()) {
+                        tracing::warn!(%error, "cannot create a new Kubernetes client, continuing with the previous one");
                     }
                     Ok(old)
                 })
@@ -98,19 +104,20 @@ impl Connection {
         }
     }
 
-    /// Makes later requests use a new client, unless the one of this generation was already replaced.
+    /// Makes later requests use a new client, because the client with the sequence number `generation` has
+    /// failed. Does nothing if that client has already been replaced.
     pub(crate) fn replace(&self, generation: usize) {
         let mut state = self.state.lock();
         state.wanted = state.wanted.max(generation + 1);
     }
 
-    /// The same for a client that is of no use meanwhile.
+    /// Like `replace`, but also stops using the old client while the new one is being opened.
     pub(crate) fn discard(&self, generation: usize) {
         self.replace(generation);
         self.state.lock().current.take_if(|current| current.0 == generation);
     }
 
-    /// Returns the latest attempt, after starting one if that is due.
+    /// Starts a new attempt to open a client if one is due, and returns the latest attempt.
     fn attempt(self: &Arc<Self>, state: &mut State) -> Attempt {
         let mut pause = self.timeout;
         if let Some(last) = &state.attempt {
@@ -149,6 +156,6 @@ impl Connection {
 fn late(limit: Duration) -> Error {
     error(
         ErrorKind::Timeout,
-        format!("no credentials within {:?}: check their callback or plugin", rounded(limit)),
+        format!("no credentials within {:?}: check the credential callback or plugin", rounded(limit)),
     )
 }

@@ -1,4 +1,4 @@
-//! [`Connector`]: makes the library's own clients, each with the current credentials.
+//! [`Connector`]: creates the library's built-in clients, each with the current credentials.
 
 use std::sync::Arc;
 
@@ -27,11 +27,11 @@ pub(crate) struct Connector {
     /// The URL of each API server.
     servers: Vec<Uri>,
     credentials: Credentials<Overrides>,
-    /// What the last client was built from.
+    /// The settings from which the last client was built.
     cluster: Arc<Mutex<Cluster>>,
 }
 
-/// What the settings `token` and `tls` replace of a kubeconfig or a service account.
+/// The credentials from `token` and `tls`, which override those of the kubeconfig or the service account.
 struct Overrides {
     user: Option<AuthInfo>,
     roots: Option<Vec<Vec<u8>>>,
@@ -44,7 +44,7 @@ impl Connector {
         let cluster = Cluster::find(config)?;
         let url = &cluster.settings.cluster_url;
         if config.tls.is_some() && url.scheme_str() != Some("https") {
-            return Err(invalid("ca, cert and key are for TLS: give the kubeconfig's server as https://"));
+            return Err(invalid("`ca`, `cert` and `key` require an `https://` server in the kubeconfig"));
         }
         let mut servers = config.servers.iter().map(|server| at(url, server)).collect::<Result<Vec<_>>>()?;
         if servers.is_empty() {
@@ -59,7 +59,8 @@ impl Connector {
         Ok((connector, namespace))
     }
 
-    /// Each generation of clients goes to the next server.
+    /// Returns a factory for a client. `generation` counts how often the client has been replaced, and each
+    /// replacement connects to the next server in the list.
     pub(crate) async fn opener(&self, generation: usize) -> Result<Opener> {
         let overrides = self.credentials.load().await?;
         let (server, last) = (self.servers[generation % self.servers.len()].clone(), self.cluster.clone());
@@ -83,7 +84,7 @@ impl Overrides {
         if let Some(token) = &secrets.password {
             let text = token.text()?.trim();
             if text.is_empty() || !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-                return Err(token.invalid("it is not a bearer token: give one word of printable ASCII"));
+                return Err(token.invalid("it is not a bearer token: expected printable ASCII, no spaces"));
             }
             user.token = Some(text.into());
         }
@@ -94,7 +95,7 @@ impl Overrides {
         }
         let roots = secrets.ca.as_ref().map(|ca| ca.certificates()).transpose()?;
         Ok(Self {
-            // The whole user: the server would prefer the kubeconfig's certificate to our token.
+            // Replace all user credentials, because the server would prefer the kubeconfig's certificate to our token.
             user: (secrets.password.is_some() || secrets.identity.is_some()).then_some(user),
             roots: roots.map(|roots| roots.iter().map(|root| root.to_vec()).collect()),
         })
@@ -121,8 +122,9 @@ fn at(url: &Uri, server: &str) -> Result<Uri> {
     Uri::from_parts(parts).map_err(|cause| invalid(format!("cannot use the server {server}: {cause}")))
 }
 
-/// Like kube's own client, but with [`Tls`], and with `TCP_NODELAY`. Without that, the first request on each connection
-/// waits some 40 ms for the acknowledgement of the TLS handshake (the bench "crash under elect revoke").
+/// Builds a client like kube's own, but with [`Tls`] and `TCP_NODELAY`. Without `TCP_NODELAY`, the first request on
+/// each connection waits about 40 ms for the TLS handshake to be acknowledged. The benchmark "crash under elect
+/// revoke" shows this delay.
 fn client(config: kube::Config, proxy: Option<Proxy>) -> Result<Client, BoxError> {
     let auth = config.auth_layer()?;
     let tls = Tls::new(&config, auth.is_some())?;
@@ -136,7 +138,7 @@ fn client(config: kube::Config, proxy: Option<Proxy>) -> Result<Client, BoxError
     if proxy.url.scheme_str() == Some("socks5") {
         return client_on(&config, auth, tls.over(proxy.socks(tcp).map_err(BoxError::from).map_err(blame)));
     }
-    // As for `kubectl`, an `https` proxy needs a certificate of the cluster's authority.
+    // As with `kubectl`, an `https` proxy needs a certificate from the cluster's CA.
     let tunnel = proxy.tunnel(tls.over(tcp));
     client_on(&config, auth, tls.over(tunnel.map_err(BoxError::from).map_err(blame)))
 }

@@ -1,4 +1,4 @@
-//! [`Coordinator`]: core's coordinator on this backend.
+//! Implements [`Backend`] for [`Kubernetes`], so that `election_core::Coordinator` can run on Kubernetes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,15 +12,15 @@ use crate::api::Api;
 use crate::backend::Kubernetes;
 use crate::campaign::Contender;
 use crate::config::Config;
+use crate::permissions::Permissions;
 use crate::pod::Pod;
 use crate::pod_label::LeaderLabel;
 use crate::revoker::Revoker;
-use crate::rights::Rights;
 use crate::session::Session;
 use crate::watch::Elections;
 use crate::{checkpoint, mailbox, observe};
 
-/// How many requests other than renewals are in flight at most.
+/// The maximum number of requests in flight, not counting renewals.
 const IN_FLIGHT: usize = 16;
 
 impl BackendConfig for Config {
@@ -31,7 +31,7 @@ impl Backend for Kubernetes {
     type Config = Config;
     type Record = Contender;
 
-    /// Each Lease is renewed on its own.
+    /// Lower than the default, because each Lease needs its own renewal request.
     const MAX_LEADERSHIPS: u32 = 64;
     const MAX_WAITING_VALUE_BYTES: usize = crate::session_leases::MAX_QUEUED_VALUE_BYTES;
 
@@ -47,7 +47,7 @@ impl Backend for Kubernetes {
             watch: tokio::spawn(elections.clone().run()).abort_handle(),
             elections,
             waiters_due: Instant::now().into(),
-            rights: Rights::new(label.as_ref().map(|label| label.namespace.clone())),
+            permissions: Permissions::new(label.as_ref().map(|label| label.namespace.clone())),
             label,
             limiter: RequestLimiter::new(IN_FLIGHT),
             api,
@@ -59,7 +59,7 @@ impl Backend for Kubernetes {
     }
 
     async fn connected(&self, _: &Sessions<Self>) -> Result<()> {
-        self.rights.require_reading(&self.api).await
+        self.permissions.require_reading(&self.api).await
     }
 
     async fn record(
@@ -72,7 +72,7 @@ impl Backend for Kubernetes {
         if let Some(label) = &self.label {
             label.check_name(&election.name)?;
         }
-        self.rights.require_all(&self.api).await?;
+        self.permissions.require_all(&self.api).await?;
         Ok(Contender::new(self, session, name, election, candidate))
     }
 

@@ -1,4 +1,4 @@
-//! [`Election`]: what this process knows of one election's Lease, and the compare-and-swap that changes it.
+//! [`Election`]: this process's cached view of one election's Lease, and the compare-and-swap that changes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -18,23 +18,28 @@ use crate::timers::Timers;
 
 /// How many Leases are renewed or released at a time. Each request in flight takes a connection.
 const IN_FLIGHT: usize = 16;
-/// A write is slow if no more than this many fit into a TTL, one after another.
+/// A write counts as slow if it takes at least the TTL divided by this number.
 const SLOW_WRITES_PER_TTL: u32 = 16;
-/// The longest backoff of a write that has lost to a save. The next attempt must fit into the gap that saves leave.
+/// The longest backoff after a write has conflicted with a checkpoint save. The retry must fit into the pause that
+/// the leader leaves between bursts of saves.
 pub(crate) const MAX_BACKOFF_AFTER_SAVE: Duration = Duration::from_millis(100);
 
-/// The newest known state of a Lease, and the timers that follow from its history. All are on our own clock.
+/// The newest known state of a Lease, and the timers that follow from its history. All instants are on this
+/// process's clock.
 #[derive(Debug, Clone)]
 pub(crate) struct View {
     pub(crate) lease: Arc<ElectionLease>,
-    /// When the holder's claim has certainly ended, unless it renews.
+    /// When the holder's leadership has certainly ended, unless the holder renews the Lease.
     ///
-    /// This counts from the *receipt* of the message that first showed its last renewal. The holder counts from before
-    /// it sent that renewal, which is earlier.
+    /// The timer starts when we *received* the first message that showed the holder's last renewal. The holder's own
+    /// timer starts before it sent that renewal, so the holder's deadline is always earlier.
     pub(crate) expires: Instant,
-    /// Until when the holder counts as seen alive: one TTL from the last message that did not show its last renewal yet.
+    /// Until when the holder counts as confirmed alive. We do not know exactly when the holder last renewed,
+    /// so we assume an early time: the arrival of the last response or watch event before the one that showed
+    /// the renewal. This instant is one TTL after that time.
     pub(crate) confirmed_until: Instant,
-    /// When the claim of the holder of a deleted or replaced Lease has certainly ended. We neither join nor lead before that.
+    /// If the Lease was deleted or replaced, the time at which its former holder's leadership has certainly
+    /// ended. This process neither joins nor leads before then.
     pub(crate) not_before: Instant,
     /// The version in which we first saw this holder.
     pub(crate) holder_since: u64,
@@ -44,13 +49,15 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Returns whether the first in the queue may become the holder, by a write that replaces this version.
+    /// Returns whether the holder is absent or has expired. If so, the first waiting candidate may become the
+    /// holder with a write that replaces this version.
     pub(crate) fn is_free(&self) -> bool {
         self.lease.holder.is_none() || Instant::now() >= self.expires
     }
 }
 
-/// A write that has committed: what its change returned, and an instant before it was sent.
+/// The result of an update: the value that the change returned, and an instant before the committed write was
+/// sent. `None` if there was nothing to change.
 pub(crate) type Written<T> = Option<(T, Instant)>;
 
 pub(crate) struct Election {
@@ -60,13 +67,14 @@ pub(crate) struct Election {
     api: Api,
     timing: Timing,
     view: watch::Sender<View>,
-    /// Lets this process's writes take turns, so that they do not make each other fail.
+    /// Serialises this process's writes, so that they do not conflict with each other.
     turn: Mutex<()>,
-    /// Held during a renewal, which does not wait for its turn. No other write starts meanwhile.
+    /// Held during a renewal. A renewal does not wait for `turn`, and no other write starts while it runs.
     renewing: Mutex<()>,
-    /// The version that the last request tried to replace. While it is current, that request may still take effect.
+    /// The version that the last write tried to replace. While this version is current, that write may still take
+    /// effect.
     attempted: AtomicU64,
-    /// Whether the view is so likely out of date that a write should begin with a read.
+    /// Whether the view is probably out of date, so that the next write should begin with a read.
     is_stale: AtomicBool,
 }
 
@@ -104,7 +112,7 @@ impl Election {
         self.view.subscribe()
     }
 
-    /// Makes the next write begin with a read, unless a message arrives first. The timers go on.
+    /// Makes the next write begin with a read, unless the view is updated first. The timers keep running.
     pub(crate) fn mark_stale(&self) {
         self.is_stale.store(true, Ordering::SeqCst);
     }
@@ -131,14 +139,16 @@ impl Election {
             if (old.uid(), old.version) == (lease.uid(), lease.version) {
                 return false;
             }
-            // A temporary Lease guards no work, and a read may skip the version in which its holder resigned.
+            // Normally, candidates wait for the holder of a deleted Lease to expire. Skip that wait for a
+            // temporary Lease, such as the lock of a leadership transfer. Such a Lease protects no work, and
+            // is deleted routinely: we may just have missed the version in which its holder resigned.
             if !lease.descends_from(old) && old.holder.is_some() && !old.is_temporary() {
-                // Its holder may have renewed until the deletion, and may not have heard of it.
-                view.not_before = view.not_before.max(now + self.outlast(old));
+                // The Lease was deleted or replaced. Its holder may have renewed just before, and may not know yet.
+                view.not_before = view.not_before.max(now + self.expiry_wait(old));
             }
             if !old.has_same_renewal(&lease) {
-                view.expires = now + self.outlast(&lease);
-                view.confirmed_until = previous.map_or(now, |previous| previous + self.outlast(&lease));
+                view.expires = now + self.expiry_wait(&lease);
+                view.confirmed_until = previous.map_or(now, |previous| previous + self.expiry_wait(&lease));
             }
             if !matches!(lease.holder, Some(Holder::Foreign(_))) || old.holder != lease.holder {
                 view.holder_since = lease.version;
@@ -155,8 +165,8 @@ impl Election {
         self.read_through(&self.api).await
     }
 
-    /// Applies `change` to the Lease and writes it, unless it returns `None`. After a conflict, `change` is applied to
-    /// the newer version, so it must expect that an earlier attempt has taken effect.
+    /// Applies `change` to the Lease and writes the result, unless `change` returns `None`. After a conflict,
+    /// `change` is applied again to the newer version, so it must allow for an earlier attempt having taken effect.
     ///
     /// On success, no earlier write of this process can still take effect.
     pub(crate) async fn update<T>(
@@ -168,7 +178,7 @@ impl Election {
         let mut after_save = Backoff::new(Duration::from_millis(2), MAX_BACKOFF_AFTER_SAVE);
         let mut before = self.view().lease;
         for conflicts in 0.. {
-            // Many processes that retry at once would starve the holder's renewals.
+            // Back off, because many processes that retry immediately would starve the holder's renewals.
             if conflicts > 2 {
                 let has_lost_to_save = !self.view().lease.has_same_checkpoint(&before);
                 sleep(if has_lost_to_save { after_save.next_delay() } else { backoff.next_delay() }).await;
@@ -184,7 +194,7 @@ impl Election {
                 return Ok(written);
             }
             if !is_urgent && Instant::now() >= slow {
-                // Without the turn, which a resignation may need.
+                // Release the lock while waiting, because a resignation may need it.
                 drop(turn);
                 self.give_way().await;
                 turn = self.turn.lock().await;
@@ -193,9 +203,11 @@ impl Election {
         Ok(None)
     }
 
-    /// Deletes a temporary Lease in which no candidate waits, if it has no holder, or one that had expired at `read_sent`.
+    /// Deletes a temporary Lease, such as the lock of a leadership transfer, if it is unused. A Lease is
+    /// unused if its queue is empty and it has no live holder. A holder that had expired by `read_sent` is
+    /// not live.
     ///
-    /// A failure is ignored: an observer may lack the right, and the election's next candidate deletes it.
+    /// Errors are ignored: an observer may lack the permission, and the election's next candidate deletes the Lease.
     pub(crate) async fn delete_if_unused(&self, read_sent: Option<Instant>) {
         let View { lease, expires, .. } = self.view();
         let is_free = lease.holder.is_none() || read_sent.is_some_and(|sent| sent >= expires);
@@ -204,7 +216,7 @@ impl Election {
         }
     }
 
-    /// Renews the Lease if `is_ours` holds for it. Returns an instant before the renewal that committed was sent.
+    /// Renews the Lease if `is_ours` returns `true` for it. Returns an instant before the committed renewal was sent.
     pub(crate) async fn renew(&self, is_ours: impl Fn(&ElectionLease) -> bool) -> Result<Option<Instant>> {
         let _renewing = self.renewing.lock().await;
         let api = self.api.with_timeout(self.timing.attempt_timeout);
@@ -216,7 +228,8 @@ impl Election {
         }
     }
 
-    /// Tries to replace the version in the view. Returns `None` if the view has changed, and it is worth trying again.
+    /// Makes one compare-and-swap attempt on the version in the view. Returns `None` if the view has changed and the
+    /// caller should retry.
     async fn attempt<T>(
         &self,
         api: &Api,
@@ -230,13 +243,13 @@ impl Election {
         let version = lease.version;
         let exists = lease.uid().is_some();
         let changed = change(&mut lease, &view)?;
-        // An earlier write that got no response may still be applied. Then write even if nothing has changed: the new
-        // version makes that write's compare-and-swap fail.
+        // An earlier write that got no response may still be applied. In that case, write even if nothing has
+        // changed: the new version makes that write's compare-and-swap fail.
         let is_in_doubt = exists && self.attempted.load(Ordering::SeqCst) == version;
         if changed.is_none() && !is_in_doubt {
             return Ok(Some(None));
         }
-        // A renewal, a claim or a resignation. The other writes change only annotations.
+        // Renewals, takeovers and resignations are urgent. All other writes change only annotations.
         let is_urgent = !lease.has_same_renewal(&view.lease);
         let sent = Instant::now();
         let slow = sent + self.timing.ttl / SLOW_WRITES_PER_TTL;
@@ -245,11 +258,13 @@ impl Election {
             tokio::select! {
                 biased;
                 stored = api.replace(lease.into_object()) => stored?,
-                // Its conflict is certain. Writing again now puts it ahead of those that wait for their response.
+                // Another write has replaced this version, so ours is certain to conflict. Retry without waiting for
+                // the response, to get ahead of the writers that do wait.
                 () = self.overtaken(&view.lease, slow), if is_urgent => None,
             }
         } else {
-            // Created empty, because a create compares nothing and has no version that could be the token.
+            // Create the Lease without a holder. A leader's token is the `resourceVersion` that its write
+            // replaces, and a create replaces none, so electing a leader takes a second write.
             let metadata = ObjectMeta { name: self.name.clone(), ..ObjectMeta::default() };
             api.create(&Lease { metadata, spec: None }).await?
         };
@@ -264,7 +279,8 @@ impl Election {
         Ok(exists.then(|| changed.map(|changed| (changed, sent))))
     }
 
-    /// Waits until `slow` has passed, and a write that is not urgent has replaced `lease`.
+    /// Waits until the instant `slow`, and then until another write has replaced the version `lease`. Only a
+    /// write that changes just annotations counts, such as a join or a checkpoint save.
     async fn overtaken(&self, lease: &ElectionLease, slow: Instant) {
         sleep_until(slow).await;
         let is_overtaken =
@@ -273,7 +289,8 @@ impl Election {
         drop(self.views().wait_for(is_overtaken).await);
     }
 
-    /// Waits for the holder's next renewal. Slow writes that took turns would make one renewal after another fail.
+    /// Waits for the holder's next renewal. Otherwise a series of slow writes from different processes could make
+    /// every renewal conflict.
     async fn give_way(&self) {
         let before = self.view();
         let mut views = self.views();
@@ -287,9 +304,10 @@ impl Election {
         self.learn(leases.pop(), revision, Some(sent))
     }
 
-    /// Returns how long to wait for a holder: its TTL, and an allowance for a clock that is slower than ours.
-    fn outlast(&self, lease: &ElectionLease) -> Duration {
-        backend::outlast(lease.ttl().unwrap_or(self.timing.ttl), self.timing.drift)
+    /// Returns how long to wait for a holder to expire: its TTL, plus an allowance in case its clock runs slower
+    /// than ours.
+    fn expiry_wait(&self, lease: &ElectionLease) -> Duration {
+        backend::pad_for_drift(lease.ttl().unwrap_or(self.timing.ttl), self.timing.drift)
     }
 }
 

@@ -8,9 +8,10 @@ use election_core::{BoxError, Error, ErrorKind, Operation};
 
 pub(crate) const BACKEND: &str = "kubernetes";
 
-pub(crate) const NO_CREDENTIAL: &str = "the kubeconfig's credential plugin printed no ExecCredential";
+pub(crate) const NO_CREDENTIAL: &str = "the kubeconfig's credential plugin printed no `ExecCredential`";
 
-/// How rustls and OpenSSL reject a server's certificate. The application's client may use either.
+/// The messages with which rustls and OpenSSL reject a server's certificate. The application's client may use
+/// either library.
 const UNTRUSTED: [&str; 2] = ["invalid peer certificate", "certificate verify failed"];
 
 pub(crate) fn error(kind: ErrorKind, message: impl Into<String>) -> Error {
@@ -30,15 +31,16 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
         }
         403 if is_over_quota => (
             ErrorKind::Unavailable,
-            "the namespace's quota has no room: raise count/leases.coordination.k8s.io in its ResourceQuota",
+            "the namespace's quota is exhausted: raise `count/leases.coordination.k8s.io` in its ResourceQuota",
         ),
-        // Only the authorizers speak of the user.
-        403 if !message.contains("User \"") => {
-            (ErrorKind::PermissionDenied, "an admission policy forbids it, or the namespace is being deleted")
-        }
+        // Only denials by an authorizer, such as RBAC, mention the user.
+        403 if !message.contains("User \"") => (
+            ErrorKind::PermissionDenied,
+            "an admission policy forbids the request, or the namespace is being deleted",
+        ),
         403 => (
             ErrorKind::PermissionDenied,
-            "forbidden: bind this user to a Role that grants this verb on the whole resource",
+            "forbidden: bind this user to a Role that grants this verb, without restricting it to named objects",
         ),
         404 => (ErrorKind::InvalidConfig, "not found: check that the namespace exists"),
         400 | 413 | 422 => {
@@ -47,7 +49,7 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
         408 | 504 => (ErrorKind::Timeout, "the API server timed out: check its etcd"),
         429 => (
             ErrorKind::Unavailable,
-            "the API server is overloaded: give these requests a higher priority level",
+            "the API server is overloaded: assign this client a higher API Priority and Fairness level",
         ),
         409 | 410 | 500.. => {
             (ErrorKind::Unavailable, "the API server failed: check that it and its etcd are healthy")
@@ -72,7 +74,8 @@ struct Status {
 #[error("{0}")]
 struct ForeignResponse(String);
 
-/// Requests for a Lease that may be missing handle the status 404 themselves, so as an error it concerns the namespace.
+/// Returns whether the error is a 404, which means that the namespace is missing. Requests for a Lease that may not
+/// exist handle 404 themselves, and never return it as an error.
 pub(crate) fn is_namespace_missing(error: &Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(|status| status.code == 404)
 }
@@ -83,9 +86,9 @@ pub(crate) enum Failure {
         code: u16,
         message: String,
     },
-    /// A response that no API server gives, such as a gateway's page.
+    /// A response that cannot have come from an API server, such as a gateway's error page.
     Foreign(BoxError),
-    /// The request.
+    /// The request could not be built.
     Malformed(BoxError),
     NoResponse(BoxError),
 }
@@ -97,24 +100,23 @@ impl From<BoxError> for Failure {
 }
 
 impl Failure {
-    /// `action` is as for [`from_status`].
+    /// Converts the failure to an error. `action` is what the request tried, as in [`from_status`].
     pub(crate) fn during(&self, action: &str) -> Error {
         let (kind, advice, cause) = match self {
             Self::Status { code, message } => return from_status(action, *code, message),
-            Self::Malformed(cause) => (ErrorKind::Unexpected, "a malformed request", cause),
+            Self::Malformed(cause) => (ErrorKind::Unexpected, "the request is malformed", cause),
             Self::Foreign(cause) => {
-                let advice =
-                    "the response is not an API server's: check the address, and the gateway in front of it";
+                let advice = "the response did not come from an API server: check the address, and any gateway in front of the server";
                 let source = ForeignResponse(with_causes(&**cause));
                 return error(ErrorKind::Unavailable, format!("cannot {action}: {advice}"))
                     .with_source(source);
             }
             Self::NoResponse(cause) if plugin_failure(&**cause).is_some() => {
-                (ErrorKind::Unavailable, "there are no credentials", cause)
+                (ErrorKind::Unavailable, "no credentials could be obtained", cause)
             }
             Self::NoResponse(cause) if self.is_unauthenticated() => (
                 ErrorKind::PermissionDenied,
-                "the API server's certificate is not trusted: check ca or the kubeconfig, or restart if with_client has an older one",
+                "the API server's certificate is not trusted: check `ca` or the kubeconfig, or restart if the client from `with_client` has an old CA",
                 cause,
             ),
             Self::NoResponse(cause) => {
@@ -124,10 +126,11 @@ impl Failure {
         error(kind, format!("cannot {action}: {advice}")).with_source(with_causes(&**cause))
     }
 
-    /// Returns whether the server does not know who we are, or we do not trust its certificate.
+    /// Returns whether authentication failed in either direction: the server does not know who we are, or we do not
+    /// trust its certificate.
     pub(crate) fn is_unauthenticated(&self) -> bool {
         match self {
-            // Without any credentials, as from a kubeconfig that was half written, the status is 403.
+            // A request without any credentials, for example from a half-written kubeconfig, gets 403 instead of 401.
             Self::Status { code, message } => *code == 401 || message.contains("\"system:anonymous\""),
             Self::Foreign(_) | Self::Malformed(_) => false,
             Self::NoResponse(cause) => UNTRUSTED.iter().any(|text| with_causes(&**cause).contains(text)),
@@ -135,7 +138,8 @@ impl Failure {
     }
 }
 
-/// Returns whether an attempt is repeated. A refusal is: a token may be about to be rotated, or a Role to be bound.
+/// Returns whether a failed request should be retried. This includes permission errors, because a token may be
+/// about to be rotated, or a Role about to be bound.
 pub(crate) fn is_transient(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout | ErrorKind::PermissionDenied)
 }
@@ -150,7 +154,7 @@ pub(crate) fn is_foreign(error: &Error) -> bool {
 
 /// Formats an error with its causes: hyper's own message is only "client error (Connect)".
 pub(crate) fn with_causes(error: &(dyn StdError + 'static)) -> String {
-    // Each error quotes its cause, so none of the chain may be shown.
+    // A credential plugin's error may contain secrets. Each error quotes its cause, so hide the whole chain.
     if let Some(text) = plugin_failure(error) {
         return text;
     }
@@ -172,22 +176,22 @@ fn plugin_failure(error: &(dyn StdError + 'static)) -> Option<String> {
     causes(error).find_map(without_secret)
 }
 
-/// Describes those errors of kube that quote a credential plugin's arguments, variables or output.
+/// Returns a safe description for the kube errors that quote a credential plugin's arguments, variables or output.
 fn without_secret(error: &(dyn StdError + 'static)) -> Option<String> {
     #[cfg(feature = "url")]
     if let Some(kube::client::AuthError::AuthExecRun { out, .. }) = error.downcast_ref() {
         return Some(plugin_failed(out));
     }
-    // By their text, because the application's kube may be of any version.
+    // Match these errors by their text, because the application may use any version of kube.
     let text = error.to_string();
     if text.starts_with("auth exec command") {
-        Some("the kubeconfig's credential plugin failed: `kubectl get leases` shows why".into())
+        Some("the kubeconfig's credential plugin failed: run `kubectl get leases` to see why".into())
     } else {
         text.starts_with("failed to parse auth exec output").then(|| NO_CREDENTIAL.into())
     }
 }
 
-/// Describes a failed credential plugin. Quotes only what `kubectl` shows too.
+/// Describes a failed credential plugin. Quotes only the exit status and stderr, which `kubectl` shows too.
 #[cfg(feature = "url")]
 pub(crate) fn plugin_failed(output: &std::process::Output) -> String {
     let said: String = String::from_utf8_lossy(&output.stderr).trim().chars().take(500).collect();

@@ -1,10 +1,11 @@
-//! [`Cluster`]: where the API server is and who this process is, from a kubeconfig or the pod's service account.
+//! [`Cluster`]: the API server's address and this process's credentials, from a kubeconfig or the pod's service
+//! account.
 
 use std::env;
 use std::path::{Path, PathBuf};
 
 use election_core::Result;
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use kube::config::{Kubeconfig, KubeconfigError};
 
 use crate::config::Config;
@@ -12,7 +13,7 @@ use crate::error::{invalid, with_causes};
 
 #[derive(Clone)]
 pub(crate) struct Cluster {
-    /// The last settings that were valid. The files that they name are read by kube, for each client.
+    /// The last valid settings. kube reads the files that they refer to again for each new client.
     pub(crate) settings: kube::Config,
     /// The kubeconfig's `proxy-url`, which may contain a password.
     pub(crate) proxy_url: Option<String>,
@@ -35,8 +36,8 @@ impl Cluster {
         if let (false, Some(server), Some(_)) = (is_named, config.servers.first(), tls.ca) {
             if config.token.is_none() && tls.cert.is_none() {
                 return Err(invalid(
-                    "with servers and ca, no kubeconfig or service account is used: give token_file=FILE, or cert and \
-                     key, or kubeconfig=FILE",
+                    "credentials are missing: with `servers` and `ca`, no kubeconfig or service account is used. Set \
+                     `token_file=FILE`, or `cert` and `key`, or `kubeconfig=FILE`",
                 ));
             }
             let url = format!("https://{server}").parse();
@@ -46,22 +47,23 @@ impl Cluster {
         if !is_named && listed_files().is_empty() && default_file().is_none() {
             let settings = kube::Config::incluster().map_err(|cause| {
                 invalid(format!(
-                    "found neither a kubeconfig nor a pod's service account ({cause}): give kubeconfig=FILE, or run in a \
-                     pod that mounts its token"
+                    "found neither a kubeconfig nor a pod's service account ({cause}): set `kubeconfig=FILE`, or run in a \
+                     pod that mounts its service account token"
                 ))
             })?;
             return Ok(Self { settings, proxy_url: None, kubeconfig: None });
         }
-        // Never the pod's account instead: in its namespace, this process would elect a second leader.
+        // Never fall back to the pod's service account. Its namespace may differ, and this process would then elect a
+        // second leader there.
         Self::read(config.kubeconfig.as_deref(), config.context.as_deref()).map_err(|why| {
             let name = match &config.kubeconfig {
                 Some(path) => path.display().to_string(),
                 None if listed_files().is_empty() => "~/.kube/config".into(),
-                None => "that $KUBECONFIG names".into(),
+                None => "from `$KUBECONFIG`".into(),
             };
             invalid(format!(
-                "cannot use the kubeconfig {name}: {why}: repair it, or give another with kubeconfig=FILE. To use a pod's \
-                 own account, unset KUBECONFIG and remove ~/.kube/config"
+                "cannot use the kubeconfig {name}: {why}: fix the file, or select another with `kubeconfig=FILE`. To use the \
+                 pod's service account, unset `KUBECONFIG` and remove `~/.kube/config`"
             ))
         })
     }
@@ -84,14 +86,15 @@ impl Cluster {
         })
     }
 
-    /// Reads the kubeconfig again, for its certificates and its token. A process never follows it to another cluster or
-    /// namespace, where it would elect a second leader.
+    /// Reads the kubeconfig again to pick up new certificates and tokens. A change of cluster or namespace is
+    /// ignored, because this process would otherwise use a different Lease from the other candidates, and
+    /// elect a second leader.
     pub(crate) fn reload(&mut self) {
         let Some(source) = &self.kubeconfig else { return };
         let why = match Self::read(source.path.as_deref(), source.context.as_deref()) {
             Err(why) => format!("is invalid ({why}), so its previous contents are used"),
             Ok(new) if new.settings.cluster_url != self.settings.cluster_url => {
-                "names another server, so its previous contents are used".into()
+                "now specifies another server, so its previous contents are used".into()
             }
             Ok(Self { mut settings, proxy_url, kubeconfig }) => {
                 let current = kubeconfig.and_then(|new| new.current);
@@ -103,13 +106,13 @@ impl Cluster {
                 if is_same {
                     return;
                 }
-                "names another context or namespace".into()
+                "now specifies another context or namespace".into()
             }
         };
-        if log_due(&why) {
+        if should_log(&why) {
             tracing::warn!(
                 context = source.context,
-                "the kubeconfig {why}: staying on this cluster and namespace"
+                "the kubeconfig {why}: keeping the original cluster and namespace"
             );
         }
     }
@@ -121,12 +124,12 @@ fn listed_files() -> Vec<PathBuf> {
     env::split_paths(&list).filter(|path| !path.as_os_str().is_empty()).collect()
 }
 
-/// Returns `~/.kube/config` if it is there, even as a broken link.
+/// Returns the path of `~/.kube/config` if it exists, even as a broken symlink.
 fn default_file() -> Option<PathBuf> {
     Some(env::home_dir()?.join(".kube/config")).filter(|path| path.symlink_metadata().is_ok())
 }
 
-/// Reads what `kubectl` reads. It skips the missing files of a list, where kube fails.
+/// Reads the same files as `kubectl`. Like `kubectl`, and unlike kube, this skips missing files in `$KUBECONFIG`.
 fn read_default() -> Result<Kubeconfig, KubeconfigError> {
     let mut files = listed_files();
     files.retain(|path| !matches!(path.try_exists(), Ok(false)));
@@ -141,7 +144,8 @@ fn settings(mut file: Kubeconfig) -> Result<(kube::Config, Option<String>), Kube
     let context = file.contexts.iter().find(|named| Some(&named.name) == file.current_context.as_ref());
     let name = context.and_then(|named| named.context.as_ref()).map(|context| &context.cluster);
     let cluster = file.clusters.iter_mut().find(|named| Some(&named.name) == name);
-    // With any proxy of its own, kube leaves `$HTTPS_PROXY` alone. It would fail on one that is not meant for this server.
+    // Set a placeholder proxy, which stops kube from parsing `$HTTPS_PROXY`. kube could otherwise fail on a proxy
+    // setting that does not even apply to this server.
     let proxy_url =
         cluster.and_then(|named| named.cluster.as_mut()?.proxy_url.replace("http://unused".into()));
     let mut settings = kube::Config::try_from(file)?;

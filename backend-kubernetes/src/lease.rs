@@ -1,4 +1,5 @@
-//! [`ElectionLease`]: what an election's Lease says, and the changes that candidates make to it. No I/O.
+//! [`ElectionLease`]: the parsed contents of an election's Lease, and the changes that candidates make to it.
+//! This module does no I/O.
 
 use std::time::Duration;
 
@@ -11,19 +12,20 @@ use crate::error::error;
 use crate::names::{is_hidden, lease_name};
 use crate::object::{ByteString, Lease, LeaseSpec};
 
-/// The annotation with the holder's record. It counts only while `holderIdentity` is that record's.
+/// The annotation with the holder's record. It is valid only while `holderIdentity` matches that record.
 const HOLDER: &str = "election/holder";
 /// The annotation with the records of the waiting candidates, oldest first.
 const QUEUE: &str = "election/queue";
-/// The annotation with the `resourceVersion` that our last write replaced. It makes each write differ from what is
-/// stored: the server confirms an update that changes nothing without committing it.
+/// The annotation with the `resourceVersion` that this library's last write replaced. It makes every write differ
+/// from the stored object, because the server acknowledges an unchanged update without committing it.
 const REPLACES: &str = "election/replaces";
-/// The annotation with the election's name, if the Lease has another.
+/// The annotation with the election's name, if the Lease has a different name.
 const NAME: &str = "election/name";
 /// The annotation with the last save of the checkpoint.
 const CHECKPOINT: &str = "election/checkpoint";
 
-/// An object's annotations may have 256 KiB. This leaves room for the largest value of a holder, and the checkpoint.
+/// Kubernetes limits an object's annotations to 256 KiB. This lower limit for the queue leaves room for the
+/// holder's largest possible value and for the checkpoint.
 const MAX_QUEUE_BYTES: usize = 160 * 1024;
 
 /// A candidacy, as it is stored in an annotation.
@@ -32,21 +34,22 @@ const MAX_QUEUE_BYTES: usize = 160 * 1024;
 pub(crate) struct Record {
     pub(crate) id: String,
     pub(crate) session: String,
-    /// Tells the candidacies of a session apart.
+    /// Distinguishes the candidacies of one session.
     pub(crate) serial: u64,
     pub(crate) ttl_ms: u32,
-    /// `None` while a large value is in a Lease of its own. A leader's value is always here.
+    /// `None` while a large value is stored in a separate Lease. A leader's value is always stored here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) value: Option<ByteString>,
-    /// Set by the write that grants the leadership. A holder without it has only been named, and has never led.
+    /// Set by the write that grants the leadership. A holder without a token has only been named as the successor,
+    /// and has not led yet.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) token: Option<FencingToken>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) attributes: String,
-    /// The latest request to yield.
+    /// The latest request to yield (step down or requeue).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) request: Option<Request>,
-    /// The fields of later versions.
+    /// Fields that later versions of the library have added. They are preserved on write.
     #[serde(flatten)]
     pub(crate) unknown: serde_json::Map<String, serde_json::Value>,
 }
@@ -54,7 +57,8 @@ pub(crate) struct Record {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Request {
     pub(crate) text: String,
-    /// The version that the sender replaced. It tells a repeated request from the one before.
+    /// The `resourceVersion` of the Lease just before the sender wrote this request. It lets the receiver
+    /// tell apart two requests with the same text.
     pub(crate) replaces: u64,
 }
 
@@ -67,12 +71,13 @@ struct Save {
 }
 
 impl Record {
-    /// Returns what identifies the candidacy among all that there ever are.
+    /// Returns a globally unique key for the candidacy.
     pub(crate) fn key(&self) -> String {
         format!("{}-{}", self.session, self.serial)
     }
 
-    /// Returns the `holderIdentity`. It is unique to the candidacy: a restarted pod of the same name is not the holder.
+    /// Returns the `holderIdentity`. It is unique to the candidacy, so that a restarted pod with the same name does
+    /// not mistake itself for the holder.
     pub(crate) fn identity(&self) -> String {
         format!("{}_{}", self.id, self.key())
     }
@@ -97,27 +102,30 @@ pub(crate) enum Holder {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Position {
     Holder,
-    /// Its index in the queue.
+    /// The record's index in the queue.
     Waiting(usize),
 }
 
-/// An election's Lease, with its annotations parsed. The default stands for one that does not exist.
+/// An election's Lease, with its annotations parsed. The default value represents a Lease that does not exist.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ElectionLease {
     /// The `resourceVersion`.
     pub(crate) version: u64,
     pub(crate) holder: Option<Holder>,
     pub(crate) queue: Vec<Record>,
-    /// The size of the queue as JSON. A removal counts only from the next version on.
+    /// The size of the queue as JSON. After a record is removed, this is too high until the next version of
+    /// the Lease is parsed.
     ///
-    /// Candidates retry a full queue on the thread that renews. To encode all of it each time would delay the renewals.
+    /// The size is tracked incrementally, because encoding the whole queue for each attempt to join is slow.
+    /// While the queue is full, candidates keep retrying on the thread that also renews the session, so slow
+    /// attempts would delay the renewals.
     queue_bytes: usize,
     object: Lease,
 }
 
 impl ElectionLease {
-    /// An annotation that cannot be parsed is ignored. That is safe: its holder then counts as foreign, and its waiting
-    /// candidates join again.
+    /// Parses a Lease, and ignores any annotation that is malformed. Ignoring is safe: the holder is then treated as
+    /// another client's candidate, and the waiting candidates join again.
     pub(crate) fn parse(mut object: Lease) -> Result<Self> {
         let version = revision(object.metadata.resource_version.as_deref())?;
         let mut take = |key| object.metadata.annotations.remove(key).unwrap_or_default();
@@ -134,7 +142,8 @@ impl ElectionLease {
         Ok(Self { version, holder, queue, queue_bytes, object })
     }
 
-    /// Returns the object that replaces this version. If there is no holder, it names the first in the queue.
+    /// Returns the object to write in place of this version. If there is no holder, the first waiting candidate
+    /// becomes the holder.
     pub(crate) fn into_object(mut self) -> Lease {
         if self.holder.is_none() {
             self.name_next();
@@ -150,13 +159,13 @@ impl ElectionLease {
         self.object
     }
 
-    /// Returns `None` if the Lease does not exist.
+    /// Returns the Lease's UID, or `None` if the Lease does not exist.
     pub(crate) fn uid(&self) -> Option<&str> {
         self.object.metadata.uid.as_deref()
     }
 
-    /// Returns whether neither the holder nor its last renewal has changed. Candidates that join or leave change
-    /// neither, so they cannot keep a dead leader in place.
+    /// Returns whether both versions have the same holder and the same last renewal. Joining or leaving the queue
+    /// changes neither, so queue activity cannot keep a dead leader from expiring.
     pub(crate) fn has_same_renewal(&self, other: &Self) -> bool {
         self.uid() == other.uid() && self.object.spec == other.object.spec
     }
@@ -170,8 +179,10 @@ impl ElectionLease {
         identity(self) == identity(other) && self.records().map(listed).eq(other.records().map(listed))
     }
 
-    /// Returns whether candidates can have made this version of `earlier`. They lower neither of two counters, whereas a
-    /// manifest or an old copy that replaces the Lease does.
+    /// Returns whether this version can have resulted from `earlier` through the normal writes of candidates.
+    ///
+    /// Candidates never lower `election/replaces` or `leaseTransitions`. Replacing the Lease with a manifest or an
+    /// old copy does lower them.
     pub(crate) fn descends_from(&self, earlier: &Self) -> bool {
         let replaces = |lease: &Self| lease.object.metadata.annotations.get(REPLACES)?.parse::<u64>().ok();
         let transitions = |lease: &Self| lease.object.spec.as_ref()?.lease_transitions;
@@ -216,7 +227,7 @@ impl ElectionLease {
         self.check_queue_size()
     }
 
-    /// Changes the record with this key. Returns `None` if there is none.
+    /// Changes the record with this key. Returns `None` if there is no such record.
     pub(crate) fn edit(&mut self, key: &str, edit: impl FnOnce(&mut Record)) -> Result<Option<()>> {
         if let Some(Holder::Ours(holder)) = &mut self.holder
             && holder.key() == key
@@ -239,8 +250,8 @@ impl ElectionLease {
             return Err(error(
                 ErrorKind::Unavailable,
                 format!(
-                    "the queue is full: {waiting} candidates would exceed its {MAX_QUEUE_BYTES} bytes. Run fewer, or \
-                     give them smaller values"
+                    "the queue is full: the records of {waiting} candidates would exceed the limit of {MAX_QUEUE_BYTES} bytes. \
+                     Run fewer candidates, or use smaller candidate values"
                 ),
             ));
         }
@@ -258,7 +269,8 @@ impl ElectionLease {
         self.records().count() < before
     }
 
-    /// Makes the first in the queue the holder, without a token.
+    /// Makes the first waiting candidate the holder. That candidate gets a token, and leads, only when it
+    /// next writes to the Lease itself.
     pub(crate) fn name_next(&mut self) {
         if self.queue.is_empty() {
             return;
@@ -274,10 +286,12 @@ impl ElectionLease {
         self.holder = Some(Holder::Ours(record));
     }
 
-    /// Gives our holder its token, unless it has one, and returns it.
+    /// Assigns a token to the holder unless it already has one, and returns the token. Returns `None` if the holder
+    /// is not a candidate of this library.
     ///
-    /// The token is the version that this write replaces. Only one write can replace a version, and the next grant
-    /// replaces a later one, even if the Lease is deleted in between.
+    /// The token is the version that this write replaces. Tokens are unique, because only one write can
+    /// replace a version. They increase, because versions increase across the whole cluster, even if the
+    /// Lease is deleted and recreated.
     pub(crate) fn grant(&mut self) -> Option<FencingToken> {
         let Some(Holder::Ours(record)) = &mut self.holder else { return None };
         Some(*record.token.get_or_insert(FencingToken::new(self.version)))
@@ -289,13 +303,14 @@ impl ElectionLease {
         }
     }
 
-    /// Restarts the timers of all rivals.
+    /// Advances `renewTime`, which restarts the expiry timers of all other candidates.
     pub(crate) fn renew(&mut self) {
         let spec = self.spec();
         spec.renew_time = Some(renew_time(spec.renew_time.as_deref()));
     }
 
-    /// Returns the election's name, unless it is hidden, or the Lease has one that no election can have.
+    /// Returns the election's name, or `None` if the election is internal or the Lease's name is not a valid
+    /// election name.
     pub(crate) fn election(&self) -> Option<ElectionName> {
         let own = &self.object.metadata.name;
         let stored = self.object.metadata.annotations.get(NAME).filter(|stored| lease_name(stored) == *own);
@@ -308,7 +323,8 @@ impl ElectionLease {
         }
     }
 
-    /// Returns whether the last candidate deletes the Lease: the election is hidden, and has no checkpoint to keep.
+    /// Returns whether the last candidate should delete the Lease, because the election is internal to the library
+    /// and has no checkpoint to keep.
     pub(crate) fn is_temporary(&self) -> bool {
         self.object.metadata.annotations.get(NAME).is_some_and(|name| is_hidden(name))
             && !self.has_checkpoint()
@@ -322,7 +338,8 @@ impl ElectionLease {
         self.object.metadata.annotations.get(CHECKPOINT) == other.object.metadata.annotations.get(CHECKPOINT)
     }
 
-    /// A damaged checkpoint is an error: a leader that took it for none would repeat its predecessors' work.
+    /// Returns the checkpoint. A damaged checkpoint is an error, because a leader that treated it as absent would
+    /// repeat its predecessors' work.
     pub(crate) fn checkpoint(&self) -> Result<Checkpoint> {
         match self.last_save() {
             Some(save) => Ok(Checkpoint::new(save.value.0, save.token)),
@@ -338,7 +355,8 @@ impl ElectionLease {
         }
     }
 
-    /// Replaces the checkpoint, unless it is from a later save of the same leadership.
+    /// Replaces the checkpoint. Does nothing if the same leadership (`token`) has already stored a save with
+    /// this or a higher `sequence` number.
     pub(crate) fn save_checkpoint(&mut self, token: FencingToken, sequence: u64, value: &[u8]) {
         if self.last_save().is_none_or(|last| last.token != token || last.sequence < sequence) {
             let save = Save { token, sequence, value: ByteString(value.into()) };
@@ -346,7 +364,7 @@ impl ElectionLease {
         }
     }
 
-    /// Returns `None` if there was none.
+    /// Removes the checkpoint. Returns `None` if there was no checkpoint.
     pub(crate) fn remove_checkpoint(&mut self) -> Option<()> {
         self.object.metadata.annotations.remove(CHECKPOINT).map(drop)
     }

@@ -1,4 +1,7 @@
-//! Requests to yield. The latest is a field of the receiver's record: its watch delivers it, and it goes with the record.
+//! Requests that ask a candidate to yield (step down or requeue).
+//!
+//! The latest request is a field of the receiver's record in the Lease. The receiver's watch delivers the request,
+//! and removing the record removes the request too.
 
 use std::sync::Arc;
 
@@ -13,7 +16,7 @@ use crate::observe::read;
 pub(crate) async fn send(backend: &Kubernetes, name: &ElectionName, to: &str, text: &str) -> Result<()> {
     let election = backend.elections.peek(name);
     if election.view().lease.records().all(|record| record.key() != to) {
-        // The view may not show the join yet.
+        // The cached view may predate the receiver's join.
         read(backend, &election).await?;
     }
     let write = || {
@@ -25,7 +28,7 @@ pub(crate) async fn send(backend: &Kubernetes, name: &ElectionName, to: &str, te
     backend.retried(write).await.map(drop)
 }
 
-/// Delivers each new request in the record of `own`.
+/// Watches the record `own`, and delivers each new request in it to `mailbox`.
 pub(crate) async fn receive(election: Arc<Election>, own: Record, mailbox: Mailbox) {
     let mut views = election.views();
     let mut delivered = None;

@@ -4,8 +4,9 @@ use sha2::{Digest, Sha256};
 
 /// Returns the name of an election's Lease.
 ///
-/// That is the election's own name if Kubernetes accepts it: parts of `a-z`, `0-9` and `-`, joined by dots, each of
-/// which starts and ends with a letter or a digit. Any other name is simplified, and a hash keeps it distinct.
+/// If the election's name is a valid Kubernetes name, the Lease has the same name. A valid name consists of
+/// dot-separated parts of `a-z`, `0-9` and `-`, each of which starts and ends with a letter or a digit. Any other
+/// name is simplified, and a hash is appended to keep it unique.
 ///
 /// ```
 /// use election_kubernetes::lease_name;
@@ -34,7 +35,7 @@ pub(crate) fn is_object_name(name: &str) -> bool {
     name.len() <= 253 && name.split('.').all(is_part)
 }
 
-/// Returns whether an election is one of the library's own.
+/// Returns whether an election is internal to the library, such as the lock of a transfer.
 pub(crate) fn is_hidden(election: &str) -> bool {
     election.starts_with('.')
 }

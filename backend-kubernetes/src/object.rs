@@ -1,7 +1,9 @@
-//! The API's objects, as far as this crate needs them, in a form that can hold every value that the server accepts.
+//! Minimal definitions of the Kubernetes objects that this crate uses. They can hold every value that the server
+//! accepts.
 //!
-//! The types of k8s-openapi would tie the application to its version. They also reject a time on the last day of the year
-//! 9999, and deeply nested `managedFields`. One such object would fail the list and the watch of its whole namespace.
+//! Using the types of k8s-openapi would tie the application to one version of that crate. Those types also reject
+//! a time on the last day of the year 9999, and deeply nested `managedFields`. A single such object would make
+//! listing and watching its whole namespace fail.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,8 @@ pub(crate) struct Lease {
     pub(crate) spec: Option<LeaseSpec>,
 }
 
-/// The times stay text: any change of them is a renewal, so they must be compared and written back exactly.
+/// The times are kept as strings. Any change to them counts as a renewal, so they must be compared and written back
+/// exactly.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct LeaseSpec {
@@ -31,7 +34,8 @@ pub(crate) struct LeaseSpec {
     pub(crate) other: Map<String, Value>,
 }
 
-/// Without the fields that the server keeps if an update leaves them out, such as the times and `managedFields`.
+/// Omits the fields that the server preserves when an update leaves them out, such as timestamps and
+/// `managedFields`.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ObjectMeta {
@@ -86,7 +90,7 @@ pub(crate) enum WatchEvent {
     Error(IgnoredAny),
 }
 
-/// Bytes, which are base64 in JSON.
+/// Bytes that are encoded as base64 in JSON.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ByteString(pub(crate) Vec<u8>);
 

@@ -1,4 +1,4 @@
-//! Observers, the list of candidates and its watch, and the list of leaders. They need only the right to read.
+//! Observes leaders, lists and watches candidates, and lists leaders. These operations need only read permissions.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,18 +16,23 @@ use crate::election::{Election, View};
 use crate::lease::{ElectionLease, Holder, Record};
 use crate::{session_leases, waiters};
 
-/// Returns the holder as a leader, unless it has only been named, or has expired.
+/// Returns the holder as a leader. Returns `None` if the holder has expired, or if it has only been named as
+/// the successor and has no token yet.
 ///
-/// A crashed leader without a successor is never removed. It counts as gone once a read, sent after its TTL, has shown no
-/// renewal: silence alone could be the watch's fault.
+/// A crashed leader without a successor stays in the Lease. That leader counts as expired only if a read
+/// shows no renewal, and the read was sent after the leader's TTL had run out. A lack of watch events is not
+/// enough, because the watch itself may be stuck.
 fn leader(view: &View, read_sent: Instant) -> Option<Leader> {
     match view.lease.holder.as_ref().filter(|_| read_sent < view.expires)? {
         Holder::Ours(record) => {
             let value = record.value.clone().unwrap_or_default().0;
             Some(Leader::new(record.id.clone(), Bytes::from(value), record.token?))
         }
-        // A foreign holder has no token, so report `holder_since - 1`. Each earlier token is below the version that its
-        // grant wrote, which is below `holder_since`. The next token is at least `holder_since`.
+        // Another client's holder, such as client-go's, has no token. Report `holder_since - 1`, which lies
+        // between the tokens of this library's previous and next leaders. A token is the version that a
+        // leader's first write replaced. The previous leader's first write created a version below
+        // `holder_since`, so its token is below `holder_since - 1`. The next leader's token is at least
+        // `holder_since`.
         Holder::Foreign(identity) => {
             let token = FencingToken::new(view.holder_since.saturating_sub(1));
             Some(Leader::new(identity.clone(), Bytes::new(), token))
@@ -35,7 +40,8 @@ fn leader(view: &View, read_sent: Instant) -> Option<Leader> {
     }
 }
 
-/// Returns whether there are waiting candidates, but no live holder that would remove the dead among them.
+/// Returns whether candidates are waiting while no live holder exists to remove dead candidates from the
+/// queue.
 fn is_unattended(view: &View, now: Instant) -> bool {
     !view.lease.queue.is_empty() && (view.lease.holder_record().is_none() || now >= view.expires)
 }
@@ -82,7 +88,9 @@ fn with_key(status: CandidateStatus, record: Option<&Record>) -> CandidateStatus
 }
 
 pub(crate) async fn watch_queue(backend: &Kubernetes, name: &ElectionName, changed: &Notify) -> Result<()> {
-    // A member of a shard group may own no shard yet, and must have timed them all when another member dies.
+    // Watch the whole namespace, because the caller may be a member of a shard group, in which each shard has
+    // its own Lease. When another member dies, this one can take over its shards promptly only if it has
+    // already been timing their Leases.
     let _namespace = backend.elections.widen();
     let election = backend.elections.get(name);
     let mut views = election.views();
@@ -103,7 +111,8 @@ pub(crate) async fn watch_queue(backend: &Kubernetes, name: &ElectionName, chang
         tokio::select! {
             biased;
             () = sleep_until(view.expires), if !is_free => changed.notify_one(),
-            // No write will show that a waiting candidate has died, but listing finds out.
+            // With no live holder, a waiting candidate's death causes no write. Make the caller list the candidates
+            // periodically, which detects it.
             () = sleep_until(next_check), if is_unattended(&view, Instant::now()) => {
                 next_check = Instant::now() + backend.timing.ttl / 2;
                 changed.notify_one();
@@ -132,7 +141,8 @@ pub(crate) async fn confirm_leader(backend: &Kubernetes, name: &ElectionName) ->
         let sent = read(backend, &election).await?;
         let view = views.borrow_and_update().clone();
         if leader(&view, sent).is_none() {
-            // The lock of a transfer whose requester was killed. Each later check would have to time it again.
+            // This Lease may be the temporary lock of a leadership transfer whose requester was killed. If
+            // so, delete it, or each later check would have to wait for its expiry again.
             election.delete_if_unused(Some(sent)).await;
             return Ok(false);
         }

@@ -18,8 +18,8 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
-    /// Reads the claims of the service account's token. That needs no rights and no environment variables, and unlike
-    /// the host name it is right in every pod.
+    /// Identifies the current pod from the claims in the service account token. This needs no permissions and no
+    /// environment variables, and unlike the host name it is correct in every pod.
     pub(crate) fn current() -> Option<Self> {
         let token = read_to_string(TOKEN).ok()?;
         let claims = BASE64_URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
@@ -30,7 +30,8 @@ impl Pod {
         Some(Self { namespace: text(&claims["namespace"])?, name, uid })
     }
 
-    /// Returns the pod as the owner of objects in a namespace. An owner in another one would count as deleted.
+    /// Returns an owner reference to this pod, or `None` if the pod is not in `namespace`. Kubernetes would treat an
+    /// owner in another namespace as deleted.
     pub(crate) fn owner_in(&self, namespace: &str) -> Option<OwnerReference> {
         (self.namespace == namespace).then(|| OwnerReference {
             api_version: "v1".into(),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, log_due};
+use election_core::backend::{ErrorExt, should_log};
 use election_core::{ElectionName, ErrorKind, LeadershipHandle, Result};
 use http::header::{ACCEPT, CONTENT_TYPE};
 use serde::de::IgnoredAny;
@@ -24,8 +24,8 @@ pub(crate) struct LeaderLabel {
     pod: String,
     /// How often the leader corrects the labels.
     period: Duration,
-    /// The leaderships that may want a label. Locked during each change, so that a leadership's last change cannot undo
-    /// the first of its successor in this process.
+    /// The leaderships in this process that may need a label. The mutex is held during each label change, so that
+    /// a leadership's final change cannot undo the first change of its successor in the same process.
     leaderships: Mutex<Vec<LeadershipHandle>>,
 }
 
@@ -35,7 +35,7 @@ impl LeaderLabel {
         let Some((namespace, pod)) = named.or(current.map(|pod| (pod.namespace.clone(), pod.name.clone())))
         else {
             return Err(invalid(
-                "label=yes needs a pod, and no service account's token names one: give pod=NAME",
+                "`label=yes` requires a pod name, but no service account token provides one: set `pod=NAME`",
             ));
         };
         let period = config.session.ttl;
@@ -45,16 +45,19 @@ impl LeaderLabel {
     /// Checks that the name of a Lease fits into the key of a label.
     pub(crate) fn check_name(&self, lease: &str) -> Result<()> {
         if lease.len() > 63 {
-            let why = format!("the election's name has {} bytes, and a label allows 63", lease.len());
-            return Err(invalid(format!("cannot label the pod {}: {why}: shorten it", self.pod)));
+            let why = format!("the election's name has {} bytes, but a label allows only 63", lease.len());
+            return Err(invalid(format!(
+                "cannot label the pod {}: {why}: use a shorter election name",
+                self.pod
+            )));
         }
         Ok(())
     }
 
     /// Keeps the label on this pod, and off all others, until the leadership ends.
     ///
-    /// A leader that crashes or is cut off cannot remove its label, so its successor does. It does so repeatedly,
-    /// because a request of the former leader may arrive late.
+    /// A leader that crashes or is partitioned cannot remove its own label, so its successor removes it. The
+    /// successor checks repeatedly, because a request from the former leader may arrive late.
     pub(crate) async fn keep(self: Arc<Self>, lease: String, leadership: LeadershipHandle) {
         self.leaderships.lock().await.push(leadership.clone());
         loop {
@@ -69,7 +72,7 @@ impl LeaderLabel {
 
     /// Removes the label from this pod, unless this process leads.
     ///
-    /// A leader that crashed in this pod may have left it, and its successor may be one that sets no labels.
+    /// A leader that crashed in this pod may have left the label behind, and its successor may not manage labels.
     pub(crate) async fn remove_stale(self: Arc<Self>, lease: String, election: ElectionName) {
         self.update(&lease, &election).await;
     }
@@ -77,7 +80,7 @@ impl LeaderLabel {
     async fn update(&self, lease: &str, election: &ElectionName) {
         let key = format!("leader.election/{lease}");
         if let Err(error) = retry(self.period).run(|| self.correct(&key, election)).await
-            && log_due(&error.reason())
+            && should_log(&error.reason())
         {
             tracing::warn!(%error, label = key, "cannot update the label of the leader's pod");
         }
@@ -94,13 +97,16 @@ impl LeaderLabel {
         let labelled: List<PartialObject> =
             self.api.send(&self.action("list"), request.body(Vec::new())).await?;
         let labelled: Vec<_> = labelled.items.into_iter().flatten().map(|pod| pod.metadata.name).collect();
-        // Check before each patch: after a slow request, the other pod may be the successor's.
+        // Check the leadership before each patch. After a slow request, the other labelled pod may be our successor.
         let leads = || leadership.check().is_ok();
         for other in labelled.iter().filter(|pod| **pod != self.pod && leads()) {
             self.set(other, key, None).await?;
         }
         if leads() && !labelled.contains(&self.pod) && !self.set(&self.pod, key, Some("true")).await? {
-            let why = format!("there is no pod {} in namespace {}: correct pod=", self.pod, self.namespace);
+            let why = format!(
+                "pod {} not found in namespace {}: check the `pod` setting",
+                self.pod, self.namespace
+            );
             return Err(error(ErrorKind::InvalidConfig, why));
         }
         Ok(())

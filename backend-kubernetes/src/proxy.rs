@@ -1,6 +1,7 @@
 //! [`Proxy`]: the proxy through which `kubectl` would reach a server.
 //!
-//! Neither kube's rules nor hyper's are Go's: kube compares `NO_PROXY` with the proxy's address, and hyper knows no ports.
+//! This module follows Go's rules, as `kubectl` does. kube and hyper both differ: kube compares `NO_PROXY` with the
+//! proxy's address, and hyper does not support ports in `NO_PROXY`.
 
 use std::net::IpAddr;
 
@@ -16,15 +17,16 @@ use crate::error::with_causes;
 
 #[derive(Clone)]
 pub(crate) struct Proxy {
-    /// Without the credentials, so that errors may quote it.
+    /// The proxy's URL without credentials, so that errors may quote it.
     pub(crate) url: Uri,
     user_and_password: Option<(String, String)>,
-    /// The setting that names it.
+    /// The name of the setting that selected this proxy, for error messages.
     setting: &'static str,
 }
 
 impl Proxy {
-    /// `configured` is the kubeconfig's `proxy-url`, which knows no exceptions.
+    /// Returns the proxy for `server`, if any. `configured` is the kubeconfig's `proxy-url`, to which `NO_PROXY` does
+    /// not apply.
     pub(crate) fn to(server: &Uri, configured: Option<&str>) -> Result<Option<Self>, String> {
         if let Some(url) = configured {
             return Self::parse("the kubeconfig's proxy-url", url).map(Some);
@@ -55,7 +57,7 @@ impl Proxy {
             format!("{scheme}://{host}:{port}").parse().ok()
         });
         let url =
-            url.ok_or_else(|| format!("{setting} is malformed: give http://USER:PASSWORD@HOST:PORT"))?;
+            url.ok_or_else(|| format!("{setting} is malformed: expected `http://USER:PASSWORD@HOST:PORT`"))?;
         let decode = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
         let user_and_password = credentials.map(|both| {
             let (user, password) = both.split_once(':').unwrap_or((both, ""));
@@ -81,21 +83,20 @@ impl Proxy {
         }
     }
 
-    /// Names the proxy in the error of a connection.
+    /// Adds the proxy's URL and setting to a connection error.
     pub(crate) fn blame(&self, cause: &BoxError) -> BoxError {
         let Self { url, setting, .. } = self;
-        format!("no connection through the proxy {url}, which {setting} names: {}", with_causes(&**cause))
-            .into()
+        format!("cannot connect through the proxy {url}, set by {setting}: {}", with_causes(&**cause)).into()
     }
 }
 
-/// Reads a variable in upper case, or else in lower case.
+/// Reads an environment variable by its upper-case name, or else by its lower-case name.
 fn variable(name: &str) -> Option<String> {
     let read = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     read(name).or_else(|| read(&name.to_ascii_lowercase()))
 }
 
-/// Returns whether a server is reached directly. Entries of `no_proxy` that mean nothing are ignored.
+/// Returns whether a server is reached directly, without a proxy. Invalid entries in `no_proxy` are ignored.
 fn is_exempt(host: &str, port: u16, no_proxy: &str) -> bool {
     let host = host.to_ascii_lowercase();
     let address = host.parse::<IpAddr>().ok();
@@ -105,7 +106,7 @@ fn is_exempt(host: &str, port: u16, no_proxy: &str) -> bool {
         }
         let is_address =
             |name: &str| address.is_some() && name.trim_matches(['[', ']']).parse().ok() == address;
-        // With another port left on it, an entry matches nothing.
+        // Strip the port if it is the server's. An entry with a different port keeps it, and so matches nothing.
         let name = entry.strip_suffix(&format!(":{port}")).unwrap_or(entry);
         let is_name = match name.strip_prefix("*.").or_else(|| name.strip_prefix('.')) {
             Some(domain) => host.ends_with(&format!(".{domain}")),

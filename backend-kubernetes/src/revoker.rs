@@ -1,4 +1,4 @@
-//! Closes the session of a dead process, as that process would.
+//! Closes the session of a dead process, with the same writes that the process itself would have made.
 
 use election_core::backend::{Revoke, malformed_handle};
 use election_core::{Result, Timing};
@@ -44,7 +44,7 @@ fn has_records(leases: Vec<Lease>, session: &str) -> bool {
 }
 
 impl Revoke for Revoker {
-    /// The id is random, so no other namespace or cluster has it.
+    /// Session ids are random, so a match cannot be an unrelated session in another namespace or cluster.
     async fn exists(&self, session: &str) -> Result<bool> {
         Ok(has_records(self.list(session).await?.0, session))
     }

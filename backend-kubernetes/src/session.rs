@@ -1,18 +1,20 @@
-//! [`Session`]: the records of a process, their renewal, and its proof.
+//! [`Session`]: the records of a process, and how their renewal extends the session's deadline.
 //!
-//! The API server knows no sessions. A rival replaces a holder by a compare-and-swap on a version whose holder and
-//! `renewTime` it has known for the holder's TTL. So a committed write that changes `renewTime` proves a renewal of
-//! *that Lease*: it makes every swap on an older version fail, and a rival starts its timer only when it sees the write,
-//! which is after it was sent. A write to any other object proves nothing.
+//! The API server has no concept of a session. Another candidate replaces a holder with a compare-and-swap, after
+//! it has seen the same holder and `renewTime` for the holder's TTL. So a committed write that changes `renewTime`
+//! proves a renewal of *that Lease*: it makes every compare-and-swap on an older version fail, and other candidates
+//! restart their timers only when they see the write, which is after it was sent. A write to any other object
+//! proves nothing about that Lease.
 //!
-//! The leaderships of a session share one deadline, so it follows the *oldest* such write among the Leases that the
-//! session holds. `Session::prove` and `Session::hold` keep it so, under one lock.
+//! The leaderships of a session share one deadline. The deadline therefore counts from the *oldest* last renewal
+//! among the Leases that the session holds. `Session::prove` and `Session::hold` maintain this invariant under one
+//! lock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use election_core::backend::{ErrorExt, Mutex, SessionService, SessionState, depose, log_due, random};
+use election_core::backend::{ErrorExt, Mutex, SessionService, SessionState, depose, random, should_log};
 use election_core::clock::{BootClock, Instant};
 use election_core::{Candidate, Error, ErrorKind, LeadershipHandle, Operation, Result};
 use futures::future::join;
@@ -57,7 +59,7 @@ impl Session {
             id: candidate.id().to_string(),
             session: self.id.clone(),
             serial: self.serials.fetch_add(1, Ordering::Relaxed) + 1,
-            // Rounded up, because rivals must wait for at least our TTL.
+            // Rounded up, because other candidates must wait for at least our TTL.
             ttl_ms: self.state.timing().ttl.as_nanos().div_ceil(1_000_000).try_into().unwrap_or(u32::MAX),
             value: (value.len() <= MAX_QUEUED_VALUE_BYTES).then(|| ByteString(value.to_vec())),
             token: None,
@@ -81,9 +83,11 @@ impl Session {
         session_leases::store_value(&self.api, record, value, self.owner.as_ref()).await
     }
 
-    /// Lets a record lead, after a write that was sent at `sent` has granted or renewed its Lease.
+    /// Marks a record as leading, after a write that was sent at `sent` has granted or renewed its Lease.
     ///
-    /// Returns `false` if the deadline has meanwhile moved beyond what that write proves. Write again in that case.
+    /// That write protects the Lease for less than one TTL from `sent`. If the session's deadline is later
+    /// than the end of that protection, the leadership could outlast its Lease, so this returns `false`. The
+    /// caller must then write again.
     pub(crate) fn hold(&self, serial: u64, sent: Instant) -> bool {
         let mut records = self.records.lock();
         let is_covered =
@@ -92,7 +96,7 @@ impl Session {
         entry.map(|entry| entry.renewed = Some(sent)).is_some()
     }
 
-    /// Registers the leadership of a record that is held.
+    /// Registers the leadership of a record for which `hold` has succeeded.
     pub(crate) fn elected(&self, serial: u64, leadership: LeadershipHandle) {
         if let Some(entry) = self.records.lock().get_mut(&serial) {
             entry.leadership = Some(leadership);
@@ -151,7 +155,8 @@ impl Session {
         .await
     }
 
-    /// Renews the session's own Lease, if a record needs it to keep its place in a queue.
+    /// Renews the session's heartbeat Lease if one of its candidates is waiting. Other processes remove a
+    /// waiting candidate whose heartbeat has stopped.
     async fn renew_own(&self) -> Result<()> {
         if self.records.lock().values().all(|entry| entry.renewed.is_some()) {
             return Ok(());
@@ -182,11 +187,11 @@ impl AsRef<Arc<SessionState>> for Session {
 
 impl SessionService for Kubernetes {
     const BACKEND: &'static str = BACKEND;
-    const ENDS_UNUSED: bool = true;
+    const CLOSES_WHEN_IDLE: bool = true;
 
     type Session = Session;
 
-    /// Sends nothing: a session without records has nothing to prove.
+    /// Creates a session without sending a request. The session exists on the server only once it has records.
     async fn open(&self) -> Result<Session> {
         Ok(Session {
             id: format!("{:016x}", random()),
@@ -205,12 +210,14 @@ impl SessionService for Kubernetes {
         let (own, held) = join(session.renew_own(), session.renew_held()).await;
         held.map_err(|error| error.during(Operation::Renew))?;
         if let Err(error) = own.map_err(|error| error.during(Operation::Renew)) {
-            // That Lease only keeps places in queues. It ends a session that leads nothing and has lost the server.
+            // The heartbeat Lease only keeps this session's waiting candidates in their queues, so failing to
+            // renew it must not end a leadership. But a session that leads nothing renews no other Lease.
+            // Such a session returns the error, so that it ends when the server is unreachable.
             if !session.leads() && !is_over_quota(&error) {
                 return Err(error);
             }
-            if log_due(&error.reason()) {
-                tracing::warn!(%error, "cannot renew the session's Lease: waiting candidates may lose their places");
+            if should_log(&error.reason()) {
+                tracing::warn!(%error, "cannot renew this process's heartbeat Lease: its waiting candidates may be removed from their queues");
             }
         }
         session.prove(sent);
@@ -226,17 +233,19 @@ impl SessionService for Kubernetes {
         Ok(())
     }
 
-    /// The id is random, so it needs no check.
+    /// Session ids are random, so there is no need to check that the handle is from this cluster and namespace.
     async fn revoke(&self, _: &Session, handle: &str) -> Result<bool> {
         Revoker { api: self.api.clone(), timing: self.timing }.remove(handle).await
     }
 
-    /// `connect` accepts a process that may only observe. Its campaigns and other writes fail for good.
-    /// A namespace that has disappeared is probably being restored.
+    /// Returns whether a refusal may go away by itself. A denial is temporary if this process was earlier
+    /// found to have the permission. Otherwise it is permanent: `connect` also succeeds for a process that
+    /// may only read. A missing namespace is temporary if a write to the namespace has succeeded before,
+    /// because the namespace is probably being restored.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
         match error.kind() {
             ErrorKind::PermissionDenied => {
-                self.rights.are_complete() || error.operation() == Operation::Observe
+                self.permissions.are_complete() || error.operation() == Operation::Observe
             }
             _ => is_namespace_missing(error) && self.api.has_written(),
         }

@@ -1,5 +1,5 @@
-//! The Leases that belong to a session: one that shows that its waiting candidates are alive, and one for each large
-//! value. Safety depends on neither.
+//! The Leases that belong to a session: a heartbeat Lease, which shows that the session's waiting candidates are
+//! alive, and one Lease for each large candidate value. Safety depends on neither.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use election_core::Result;
-use election_core::backend::{ErrorExt, log_due};
+use election_core::backend::{ErrorExt, should_log};
 use tokio::time::sleep;
 
 use crate::api::{Api, Selector};
@@ -17,15 +17,16 @@ use crate::object::{Lease, LeaseSpec, ObjectMeta, OwnerReference};
 
 /// The label with the session's id.
 const SESSION: &str = "election/session";
-/// Selects the Leases without that label, which may be those of elections.
+/// Selects the Leases without the session label. Only these can be election Leases.
 pub(crate) const NOT_OF_A_SESSION: &str = "!election/session";
-/// The annotation with a value in base64, and the label of a Lease that has it.
+/// The key of the annotation with a base64-encoded value, and of the label that marks a Lease with that annotation.
 const VALUE: &str = "election/value";
 
-/// The most sessions that a selector names. Proxies limit a URL to 8 KiB.
+/// The maximum number of sessions in one label selector. Proxies limit a URL to 8 KiB.
 const MAX_SELECTED: usize = 256;
 
-/// The largest value that waits in the election's Lease, where every renewal would copy it to every candidate.
+/// The largest value that a waiting candidate stores in the election's Lease. Every renewal sends that Lease to
+/// every candidate, so larger values are stored separately.
 pub(crate) const MAX_QUEUED_VALUE_BYTES: usize = 256;
 
 /// Creates or renews the Lease of a session. `last` is what the previous call returned.
@@ -54,18 +55,19 @@ pub(crate) async fn renew(
     }
 }
 
-/// Returns something that changes with each renewal of a session.
+/// Returns the `resourceVersion` of a session's Lease, which changes with each renewal.
 async fn version(api: &Api, session: &str) -> Result<Option<String>> {
     Ok(api.read(&name(session)).await?.and_then(|lease| lease.metadata.resource_version))
 }
 
-/// Returns the [`version`] of at least those `sessions` that have one, in one request.
+/// Returns the [`version`] of each of `sessions` that has a Lease, in one request. The result may include other
+/// sessions too.
 pub(crate) async fn versions(api: &Api, sessions: &BTreeSet<String>) -> Result<HashMap<String, String>> {
     // A damaged record must not make the selector invalid.
     let ids: Vec<&str> = sessions.iter().map(String::as_str).filter(|id| is_session_id(id)).collect();
     let (leases, _) = match ids.len() {
         0 => return Ok(HashMap::new()),
-        // By name, the server need not scan the namespace.
+        // Selecting by name saves the server a scan of the namespace.
         1 => api.list(Selector::Name(&name(ids[0]))).await?,
         2..=MAX_SELECTED => {
             let labels = format!("{SESSION} in ({}),!{VALUE}", ids.join(","));
@@ -114,14 +116,15 @@ pub(crate) async fn delete(api: &Api, session: &str) -> Result<()> {
     delete_all(api, list(api, session).await?).await
 }
 
-/// Deletes the Leases of a session in the background, unless it renews its own within `wait`: a session that has lost
-/// one record may still wait in other elections. If this fails, the Leases go with their pod.
+/// Deletes a session's Leases in the background, unless the session renews its heartbeat Lease within `wait`. A
+/// session that has lost one record may still be waiting in other elections. If the deletion fails, Kubernetes
+/// deletes the Leases together with their pod.
 pub(crate) fn delete_if_dead(api: &Api, session: &str, wait: Duration) {
     let api = api.clone();
     let session = session.to_owned();
     tokio::spawn(async move {
         if let Err(error) = delete_unless_renewed(&api, &session, wait).await
-            && log_due(&error.reason())
+            && should_log(&error.reason())
         {
             tracing::warn!(%error, session, "cannot delete the Leases of an expired session");
         }
@@ -129,7 +132,7 @@ pub(crate) fn delete_if_dead(api: &Api, session: &str, wait: Duration) {
 }
 
 async fn delete_unless_renewed(api: &Api, session: &str, wait: Duration) -> Result<()> {
-    // Listed first, so that a value that is stored during the wait is kept.
+    // List the Leases before waiting, so that a value that is stored during the wait is not deleted.
     let leases = list(api, session).await?;
     if leases.is_empty() {
         return Ok(());

@@ -1,4 +1,4 @@
-//! [`Timers`]: which waiting candidates of an election have been silent for their TTL.
+//! [`Timers`]: tracks which waiting candidates of an election have not renewed their session for their TTL.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -6,27 +6,28 @@ use election_core::clock::Instant;
 
 use crate::lease::{ElectionLease, Record};
 
-/// How long the sessions of an election's waiting candidates have been silent.
+/// The expiry timers for the sessions of an election's waiting candidates.
 ///
-/// Keyed by record, not by session: a session renews its Lease only while it waits, so time observed for an earlier
-/// record must not count against a new one.
+/// Each candidacy has its own timer. A session renews its heartbeat Lease only while it has a waiting
+/// candidate, so a timer per session could run out between two candidacies, and make the second look dead.
 #[derive(Default)]
 pub(crate) struct Timers(HashMap<String, Timer>);
 
 struct Timer {
     /// The last version that we saw of the session's Lease.
     version: Option<String>,
-    /// When we first saw it.
+    /// When we first saw that version.
     since: Instant,
     has_expired: bool,
 }
 
 impl Timers {
-    /// Notes the version of a session's Lease, from a read that was sent at `sent`.
+    /// Records the version of a session's Lease, from a read that was sent at `sent`.
     pub(crate) fn note(&mut self, record: &Record, version: Option<&String>, sent: Instant) {
         let start = || Timer { version: version.cloned(), since: Instant::now(), has_expired: false };
         let timer = self.0.entry(record.key()).or_insert_with(start);
-        // A deletion is no renewal: it follows the session's removal from another election.
+        // A deleted Lease does not count as a renewal. A candidate of another election deletes the session's
+        // Lease when it finds that the session has expired.
         if version.is_some() && version != timer.version.as_ref() {
             *timer = start();
         }
@@ -44,7 +45,8 @@ impl Timers {
     }
 }
 
-/// Returns the queue, and a holder that has only been named. With a token, only its Lease tells when its claim ends.
+/// Returns the waiting records: the queue, and the holder if it has been named but has no token yet. A holder with
+/// a token is excluded, because only the election's Lease determines when a leader expires.
 pub(crate) fn waiting(lease: &ElectionLease) -> impl Iterator<Item = &Record> {
     let named = lease.holder_record().filter(|holder| holder.token.is_none());
     named.into_iter().chain(&lease.queue)

@@ -1,6 +1,7 @@
 //! [`Tls`]: the certificates of a kubeconfig or a pod, for rustls.
 //!
-//! kube can do this too, but only with the default provider of rustls. It would install one, or panic if two are compiled in.
+//! kube can configure rustls too, but only with the default crypto provider. It would install a default provider,
+//! or panic if two providers are compiled in.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -32,7 +33,8 @@ pub(crate) struct Tls {
 type Identity = (Vec<u8>, Vec<u8>);
 
 impl Tls {
-    /// It reads files. If the user has no token, it runs the credential plugin, which then gives a certificate.
+    /// Builds the TLS configuration, which reads files. If the user has no token, this also runs the credential
+    /// plugin to get a client certificate.
     pub(crate) fn new(config: &kube::Config, has_token: bool) -> Result<Self, BoxError> {
         let provider = crypto_provider()?;
         let algorithms = provider.signature_verification_algorithms;
@@ -71,9 +73,9 @@ impl Tls {
     }
 }
 
-/// Without an authority in the kubeconfig, these are the system's, as for `kubectl`.
+/// Returns the root certificates. If the kubeconfig has no CA, these are the system's roots, as with `kubectl`.
 fn roots(config: &kube::Config) -> Result<RootCertStore, BoxError> {
-    // A pod's file rotates. If it cannot be used, its contents at the start serve.
+    // A pod's CA file can rotate, so read it again. If that fails, use the contents that were read at startup.
     let current = config.root_cert_file.as_ref().and_then(|file| {
         let found = CertificateDer::pem_file_iter(file).ok()?.collect::<Result<Vec<_>, _>>().ok();
         found.filter(|found| !found.is_empty())
@@ -99,12 +101,12 @@ fn identity(user: &AuthInfo) -> Result<Option<Identity>, BoxError> {
     let key =
         load("client-key", user.client_key_data.as_ref().map(ExposeSecret::expose_secret), &user.client_key)?;
     if cert.is_some() != key.is_some() {
-        return Err("the user has only one of client-certificate and client-key".into());
+        return Err("the kubeconfig's user needs both `client-certificate` and `client-key`".into());
     }
     Ok(cert.zip(key))
 }
 
-/// Runs a credential plugin, as `client.authentication.k8s.io` describes it.
+/// Runs a credential plugin according to the `client.authentication.k8s.io` protocol.
 fn identity_from_plugin(plugin: &ExecConfig) -> Result<Option<Identity>, BoxError> {
     let is_interactive = plugin.interactive_mode != Some(ExecInteractiveMode::Never);
     let mut spec = json!({ "interactive": is_interactive });
@@ -124,14 +126,14 @@ fn identity_from_plugin(plugin: &ExecConfig) -> Result<Option<Identity>, BoxErro
     if !output.status.success() {
         return Err(plugin_failed(&output).into());
     }
-    // It may be YAML. This is the parser that kube has for it.
+    // The output may be YAML, and `Kubeconfig::from_yaml` is the YAML parser that kube provides.
     let credential =
         Kubeconfig::from_yaml(&String::from_utf8_lossy(&output.stdout)).map_err(|_| NO_CREDENTIAL)?;
     let pem = |name: &str| Some(credential.other.get("status")?[name].as_str()?.into());
     Ok(pem("clientCertificateData").zip(pem("clientKeyData")))
 }
 
-/// The kubeconfig's `insecure-skip-tls-verify`.
+/// A verifier that accepts any certificate, for the kubeconfig's `insecure-skip-tls-verify`.
 #[derive(Debug)]
 struct AnyCertificate(WebPkiSupportedAlgorithms);
 

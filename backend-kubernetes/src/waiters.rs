@@ -1,16 +1,19 @@
-//! Removes waiting candidates whose process has died, so that each does not cost a TTL when its turn comes.
+//! Removes waiting candidates whose process has died. Otherwise each would delay the election by a TTL when its
+//! turn comes.
 //!
-//! Every candidate times all that wait in its election, because any other that it relied on could leave or die first.
-//! The timers belong to the [`Election`], so they outlive a campaign, and one read serves all elections of a process.
+//! Every candidate monitors all waiting candidates in its election. It cannot rely on another candidate to do so,
+//! because that candidate could leave or die first. The timers belong to the [`Election`], so they outlive a
+//! campaign, and one read serves all elections of a process.
 //!
-//! A mistake here is not unsafe: a candidate leads only through a write of its own, which fails once its record is gone.
+//! Removing a live candidate by mistake does not affect safety: a candidate leads only after its own write, which
+//! fails once its record is gone.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, log_due};
+use election_core::backend::{ErrorExt, should_log};
 use election_core::clock::Instant;
 use election_core::{Error, Result};
 use tokio::time::sleep;
@@ -22,7 +25,7 @@ use crate::lease::{ElectionLease, Record};
 use crate::session_leases;
 use crate::timers::waiting;
 
-/// Checks the waiting candidates of other sessions, twice in each TTL.
+/// Checks the waiting candidates of other sessions twice per TTL, and removes those that have expired.
 pub(crate) async fn remove_dead(backend: &Kubernetes, election: &Election, own: &Record) -> Infallible {
     let interval = own.ttl() / 2;
     loop {
@@ -39,8 +42,8 @@ pub(crate) async fn remove_dead(backend: &Kubernetes, election: &Election, own: 
     }
 }
 
-/// Returns the `queue`, without the candidates whose session has been seen silent for its TTL. It removes nothing,
-/// because an observer may only read.
+/// Returns `queue` without the candidates whose session has not been renewed for its TTL. This does not modify the
+/// Lease, because an observer may have only read permissions.
 pub(crate) async fn alive<'a>(
     backend: &Kubernetes,
     election: &Arc<Election>,
@@ -51,22 +54,26 @@ pub(crate) async fn alive<'a>(
     Ok(queue.iter().filter(|record| !timers.has_expired(record)).collect())
 }
 
-/// Updates all timers, unless another candidate of this process has within `interval`. Returns when that is due again.
+/// Updates all timers, unless another candidate of this process has done so within `interval`. Returns when the
+/// next update is due.
 async fn read_if_due(backend: &Kubernetes, interval: Duration) -> Instant {
     let mut due = backend.waiters_due.lock().await;
     if Instant::now() >= *due {
-        // Also those without a candidate of ours: a member of a shard group joins a shard's queue only after a death.
+        // Include the elections in which this process has no candidate. A member of a shard group joins a
+        // shard's queue only after another member has died, and its timers for that queue should already be
+        // running by then.
         let elections = backend.elections.all();
         if let Err(error) = read(backend, &elections).await {
             warn(&error);
         }
-        // From the response, as the timers count: the second read after this one is then a whole TTL later.
+        // Count from the response, as the expiry timers do. `interval` is half a TTL, so a timer that this
+        // read has started runs out just before the read after next, which then detects the expiry.
         *due = Instant::now() + interval;
     }
     *due
 }
 
-/// Updates the timers of these elections with one request. If it fails, they run on.
+/// Updates the timers of these elections with one request. If the request fails, the timers keep running.
 async fn read(backend: &Kubernetes, elections: &[Arc<Election>]) -> Result<()> {
     let mut sessions = BTreeSet::new();
     for election in elections {
@@ -102,9 +109,9 @@ async fn remove_expired(backend: &Kubernetes, election: &Election, own: &Record)
     let Some((dead, _)) = removal.await? else { return Ok(()) };
     let mut sessions = BTreeSet::new();
     for record in &dead {
-        tracing::info!(lease = election.name, id = record.id, "removed a candidate that stopped renewing");
+        tracing::info!(lease = election.name, id = record.id, "removed a dead candidate from the queue");
         if sessions.insert(&record.session) {
-            // It has already been silent for a TTL.
+            // The session has already gone a TTL without renewing, so there is no need to wait again.
             session_leases::delete_if_dead(&backend.api, &record.session, Duration::ZERO);
         }
     }
@@ -112,7 +119,7 @@ async fn remove_expired(backend: &Kubernetes, election: &Election, own: &Record)
 }
 
 fn warn(error: &Error) {
-    if log_due(&error.reason()) {
-        tracing::warn!(%error, "cannot check the waiting candidates");
+    if should_log(&error.reason()) {
+        tracing::warn!(%error, "cannot check whether the waiting candidates are still alive");
     }
 }

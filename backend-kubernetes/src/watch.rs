@@ -1,11 +1,12 @@
 //! [`Elections`]: the elections that a coordinator takes part in or observes, and the one watch that serves them all.
 //!
-//! Every Lease that the watch shows is timed, and a view outlives its last user by a TTL. So a candidate that joins or
-//! requeues behind a dead holder need not time it anew. An old view is safe: a takeover is a compare-and-swap, and a
-//! version with another renewal restarts the timer.
+//! Every Lease that the watch reports gets an expiry timer. The cached Lease and its timer (the view) are
+//! kept for a TTL after their last use. So a candidate that joins or requeues behind a dead holder does not
+//! have to restart the timer. An old view is safe: taking over is a compare-and-swap, and a version with a
+//! newer renewal restarts the timer.
 //!
-//! A watch is never resumed. Each one starts with a list, so it does not matter why the last one ended: its timeout, a
-//! restart of the server, or an expired resource version.
+//! A watch is never resumed. Each watch starts with a list, so it does not matter whether the previous watch ended
+//! because of its timeout, a server restart or an expired resource version.
 
 use std::collections::HashMap;
 use std::ops::Deref;
@@ -13,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Mutex, log_due};
+use election_core::backend::{ErrorExt, Mutex, should_log};
 use election_core::clock::Instant;
 use election_core::{Backoff, ElectionName, Error, Result, Timing};
 use futures::StreamExt;
@@ -33,24 +34,25 @@ const LINGER: Duration = Duration::from_secs(2);
 pub(crate) struct Elections {
     api: Api,
     timing: Timing,
-    /// By the name of the Lease.
+    /// The cached elections, by Lease name.
     known: Mutex<HashMap<String, Known>>,
-    /// The users that need a watch on the namespace, even if there is only one election.
+    /// Counts the callers of `widen`, which need the whole namespace to be watched even if only one election
+    /// is in use.
     namespace_users: Users,
     is_watching_namespace: AtomicBool,
     added: Notify,
-    /// Why there is no watch, if there should be one.
+    /// The error that currently prevents watching, if any.
     failure: watch::Sender<Option<Error>>,
 }
 
 struct Known {
     election: Arc<Election>,
     users: Users,
-    /// Whether it has been needed since the last sweep.
+    /// Whether the election has been needed since the last sweep.
     is_recent: bool,
 }
 
-/// Counts its clones.
+/// A reference count of users. Each user holds a clone.
 #[derive(Clone, Default)]
 pub(crate) struct Users(Arc<()>);
 
@@ -87,7 +89,7 @@ impl Elections {
         }
     }
 
-    /// Returns an election, which is watched until its last user drops it.
+    /// Returns an election, which is watched until its last user drops the returned handle.
     pub(crate) fn get(&self, election: &ElectionName) -> Watched {
         let watched = self.remember(lease_name(election.as_str()), |known| {
             if !known.users.any() {
@@ -127,7 +129,7 @@ impl Elections {
         self.known.lock().values().map(|known| known.election.clone()).collect()
     }
 
-    /// Adds a Lease's election unless it is known, and keeps it for at least a TTL.
+    /// Adds a Lease's election to the cache if it is missing, and keeps it there for at least a TTL.
     fn remember<T>(&self, lease: String, read: impl FnOnce(&Known) -> T) -> T {
         let mut all = self.known.lock();
         let known = all.entry(lease).or_insert_with_key(|name| Known {
@@ -148,7 +150,8 @@ impl Elections {
                 let view = known.election.view();
                 let is_needed = Arc::strong_count(&known.election) > 1
                     || is_watching_namespace && view.lease.holder.is_some()
-                    // A new campaign must respect a deletion, even if all campaigns that saw it have ended.
+                    // After a Lease was deleted, new campaigns must wait for its former holder to expire, even if all
+                    // campaigns that saw the deletion have ended.
                     || Instant::now() < view.not_before;
                 std::mem::replace(&mut known.is_recent, is_needed) || is_needed
             });
@@ -175,8 +178,9 @@ impl Elections {
         join(self.watch_used(), self.sweep()).await;
     }
 
-    /// Keeps a watch open while any election is used: on its Lease if there is only one, otherwise on the namespace.
-    /// A watch for each would cost a connection each, and the API server matches every event against every watch.
+    /// Keeps one watch open while any election is in use. With a single election it watches that Lease, and
+    /// otherwise the whole namespace. One watch per election would take one connection each, and the API server
+    /// matches every event against every watch.
     async fn watch_used(&self) {
         loop {
             self.is_watching_namespace.store(false, Ordering::Relaxed);
@@ -217,7 +221,7 @@ impl Elections {
                 Ok(()) if Instant::now() > began + Duration::from_secs(1) => backoff.reset(),
                 Ok(()) => sleep(backoff.next_delay()).await,
                 Err(error) => {
-                    if log_due(&error.reason()) {
+                    if should_log(&error.reason()) {
                         tracing::warn!(%error, "cannot watch the Leases, retrying");
                     }
                     self.failure.send_replace(Some(error));
@@ -236,7 +240,8 @@ impl Elections {
         let (mut events, mut delivered) = retry(self.api.timeout).run(open).await?;
         self.failure.send_if_modified(|failure| failure.take().is_some());
         loop {
-            // A holder's renewals arrive more often than this. Silence may mean that the connection or the server hangs.
+            // A holder renews more often than this timeout. So if no event arrives, the connection or the server may
+            // be stuck: list the Leases, and restart the watch if it has missed a change.
             let (lease, is_deleted) = match timeout(self.timing.ttl / 2, events.next()).await {
                 Ok(Some(WatchEvent::Added(lease) | WatchEvent::Modified(lease))) => (lease, false),
                 Ok(Some(WatchEvent::Deleted(lease))) => (lease, true),
@@ -269,7 +274,7 @@ impl Elections {
         Ok((newest, read_at))
     }
 
-    /// Returns up to two names of Leases that have users.
+    /// Returns the names of up to two Leases that have users, which is enough to choose the watch's selector.
     fn in_use(&self) -> Vec<String> {
         let known = self.known.lock();
         known.iter().filter(|(_, known)| known.users.any()).take(2).map(|(name, _)| name.clone()).collect()

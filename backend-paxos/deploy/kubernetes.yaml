@@ -1,8 +1,9 @@
-# Three pods of your service, which are also a Paxos group. No volumes. See "Running it" in backend-paxos/README.md.
-# Needs Kubernetes 1.31, for ordinals that start at 1.
+# Three pods of your service, which also form a Paxos group and need no volumes. See "Deployment" in
+# backend-paxos/README.md. Requires Kubernetes 1.31, for StatefulSet ordinals that start at 1.
 #
-# Traffic between the members is not encrypted, so the NetworkPolicy is all that keeps other pods from ending any
-# leadership. If your network does not enforce it, mount certificates from a Secret and use paxos+tls://.
+# Traffic between the members is not encrypted, so only the NetworkPolicy prevents other pods from ending
+# leaderships. If your network does not enforce NetworkPolicies, mount certificates from a Secret and use
+# paxos+tls://.
 apiVersion: v1
 kind: Service
 metadata:
@@ -34,12 +35,13 @@ kind: PodDisruptionBudget
 metadata:
   name: billing
 spec:
-  # One at a time: when two of three restart, every leadership ends.
+  # Evict only one pod at a time: if two of the three restart together, every leadership ends.
   maxUnavailable: 1
   selector:
     matchLabels: { app: billing }
 ---
-# Not a Deployment: a StatefulSet never runs two pods under one name. Do not force-delete a pod whose host may be up.
+# Use a StatefulSet and not a Deployment, because a StatefulSet never runs two pods with the same name. Do not
+# force-delete a pod whose host may still be up.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -48,7 +50,8 @@ spec:
   serviceName: billing
   replicas: 3
   ordinals: { start: 1 }
-  # No pod is ready before a majority is up, so start them together. Upgrades still go one by one.
+  # No pod is ready until a majority is up, so start the pods together. Upgrades still replace one pod at a
+  # time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: billing }
@@ -62,7 +65,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       affinity:
         podAntiAffinity:
-          # Two members on one host are lost together, and with them the majority.
+          # If two members shared a host, losing that host would lose the majority.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -75,8 +78,9 @@ spec:
             - name: NODE
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']" }
-            # The host names are the same in every namespace, and pods reuse addresses: only `cluster` tells groups apart.
-            # Stop all pods before you add or change it: a pod with another name never joins the running group.
+            # Host names are the same in every namespace, and pods reuse IP addresses, so only `cluster`
+            # distinguishes groups. Stop all pods before you add or change `cluster`: a pod with a different
+            # cluster name never joins the running group.
             - name: NAMESPACE
               valueFrom:
                 fieldRef: { fieldPath: metadata.namespace }
@@ -85,12 +89,13 @@ spec:
           ports:
             - { name: paxos, containerPort: 7001 }
             - { name: http, containerPort: 8080 }
-          # An upgrade must not stop the next pod before this one has its seat again.
+          # A rolling upgrade must not stop the next pod until this pod is a voter again.
           readinessProbe:
             httpGet: { path: /ready, port: http }
             periodSeconds: 2
             timeoutSeconds: 2
-          # The default timings tolerate a CPU limit. Set none with shorter ones, such as profile=fast.
+          # The default profile tolerates a CPU limit. Do not set a CPU limit with a faster profile, such as
+          # profile=fast.
           resources:
             requests: { cpu: 250m, memory: 128Mi }
           securityContext:

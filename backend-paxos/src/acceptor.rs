@@ -1,9 +1,12 @@
 //! The [`Acceptor`] and learner of "Paxos Made Simple", sections 2.2 and 2.3. It does no I/O.
 //!
-//! The paper's acceptor keeps its promises on a disk. This one forgets them when it restarts, so it never comes back:
-//! the new process is a new acceptor, with a new incarnation, whose answers count only after the group has given it
-//! the seat. To Paxos a restart is a permanent crash and a reconfiguration. (If it answered for its predecessor, two
-//! values could be chosen: Michael et al., "Recovering Shared Objects Without Stable Storage", DISC 2017.)
+//! In the paper, an acceptor stores its promises on disk. This acceptor forgets them when its process
+//! restarts, so it never rejoins as the same acceptor. The new process is a new acceptor with a new
+//! *incarnation* (a random id), and its answers count only after the group has assigned it its member's
+//! *seat* (the right to vote). To Paxos, a restart is thus a permanent crash followed by a reconfiguration.
+//!
+//! If the new process answered in place of its predecessor, two values could be chosen. See Michael et al.,
+//! "Recovering Shared Objects Without Stable Storage", DISC 2017.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -19,15 +22,19 @@ use crate::messages::{
     Answer, Ballot, Batch, Chosen, Founders, FoundingId, Index, MAX_BYTES, Proposal, Reply, Request, Seats,
 };
 
-/// How many bytes of chosen batches are kept for acceptors that lag. One that lags further gets the whole state.
+/// How many bytes of chosen batches are kept for lagging acceptors. An acceptor that lags further gets a
+/// snapshot.
 const LOG_BYTES: usize = 4 * MAX_BYTES;
 
-/// The same while a member catches up, which needs everything that is chosen during its state transfer. It is the size
-/// of the largest state.
+/// Replaces [`LOG_BYTES`] while a member is catching up, because that member needs every batch that is chosen
+/// during its snapshot transfer. The value is the maximum size of the state.
 const CATCH_UP_LOG_BYTES: usize = 256 * MAX_BYTES;
 
-/// A new group starts this far above the highest index that a founder knows, because that founder may have lagged.
-/// It is less than the wall clock advances during a founding, so indices do not run ahead of the clock.
+/// A new group's first index is at least this far above the highest index that a bootstrapping member knows,
+/// because that member may have missed the old group's last commands.
+///
+/// Indices start at the wall clock in microseconds, and should not get ahead of that clock. This margin equals
+/// about one second of the clock. A bootstrap takes longer, so the clock advances by more than the margin.
 const FOUNDING_GAP: Index = 1 << 20;
 
 /// One process's acceptor.
@@ -37,28 +44,36 @@ pub(crate) struct Acceptor {
     members: Vec<Member>,
     replica: Replica,
     current: IncarnationState,
-    /// When this id may last have voted. A new process must assume that its predecessor did so until it started.
+    /// The latest time at which this member id may have voted. A new process must assume that its predecessor
+    /// voted right until the new process started.
     last_vote: Instant,
-    /// The highest index that this process has heard of, in any founding.
+    /// The highest command index that this process has seen, even before the group was last bootstrapped.
     highest: Index,
-    /// The proposer that it follows, and when it last heard from it. They matter for liveness only.
+    /// The proposer that this acceptor follows, and when it last heard from that proposer. Safety does not
+    /// depend on these two fields.
     leader: watch::Sender<Option<Ballot>>,
     last_heard: Instant,
-    /// Has a clone for each member that is catching up.
+    /// A reference count: [`keep_log`](Self::keep_log) hands out one clone for each member that is catching
+    /// up.
     catching_up: Arc<()>,
 }
 
-/// What belongs to one incarnation, and is forgotten with it.
+/// The acceptor's state under one incarnation (random id). It is discarded when the process joins another
+/// group, and picks a new incarnation.
 #[derive(Debug, Default)]
 struct IncarnationState {
     incarnation: Incarnation,
-    /// Its founding never changes. That of a fresh process is 0, which no group has.
+    /// The highest promised ballot. Its `founding` field identifies the bootstrap that created this
+    /// acceptor's group, and is fixed for the incarnation. That field is 0 until the process has joined a
+    /// group.
     promised: Ballot,
-    /// In the instance that starts at `index`. Those of earlier instances are not needed: their values are chosen.
+    /// The proposal accepted in the instance that starts at `index`. Proposals of earlier instances are not
+    /// needed, because their values are already chosen.
     accepted: Option<Proposal>,
-    /// Up to where the replica has applied the commands; `None` until it has got the state.
+    /// The replica's applied index, or `None` until this incarnation has received the state.
     index: Option<Index>,
-    /// As of `index`.
+    /// The voters as of `index`. Maps each member id to the random id (incarnation) of the process that may
+    /// vote for that member.
     seats: Seats,
     /// The latest chosen batches, without gaps, and their size.
     log: VecDeque<Arc<Batch>>,
@@ -66,7 +81,7 @@ struct IncarnationState {
 }
 
 impl Acceptor {
-    /// The acceptor of a process that starts at `now`.
+    /// Creates the acceptor of a process that starts at `now`.
     pub(crate) fn new(id: NodeId, members: Vec<Member>, replica: Replica, now: Instant) -> Self {
         let current = IncarnationState { incarnation: rand::rng().random(), ..Default::default() };
         let leader = watch::Sender::new(None);
@@ -101,18 +116,22 @@ impl Acceptor {
         Reply { answer, incarnation, promised, index }
     }
 
-    /// Phase 1b: promises to accept nothing below `ballot`, and reports what it has accepted.
+    /// Phase 1b: promises to accept nothing below `ballot`, and reports the proposal that this acceptor has
+    /// accepted.
     fn prepare(&mut self, ballot: Ballot, index: Index, now: Instant) -> Answer {
-        // An acceptor that is ahead has dropped what it accepted in the proposer's instance, so it cannot report it.
-        // One that is behind may promise: it has accepted nothing there.
+        // An acceptor that is ahead of the proposer must refuse, because it has discarded the proposal that
+        // it accepted in the proposer's instance. An acceptor that is behind may promise, because it has
+        // accepted nothing there.
         if self.current.index > Some(index) || !self.promise(ballot, now) {
             return Answer::Refused;
         }
         Answer::Promised(self.current.accepted.clone())
     }
 
-    /// Phase 2b: accepts a proposal unless it has promised a higher ballot. Without a proposal it is a heartbeat, and
-    /// the rules are the same: it is the proof of a renewal, so a deposed proposer must not get it.
+    /// Phase 2b: accepts `proposal` unless this acceptor has promised a higher ballot.
+    ///
+    /// A heartbeat has no proposal, but follows the same rules. Votes on heartbeats confirm session renewals,
+    /// so a deposed proposer must not receive them.
     fn accept(
         &mut self,
         ballot: Ballot,
@@ -120,7 +139,8 @@ impl Acceptor {
         chosen: &Chosen,
         now: Instant,
     ) -> Answer {
-        // This is how a restarted process, or one that was left out of a founding, finds the living group.
+        // If this acceptor follows no proposer, join the sender's group. This is how a restarted process, or
+        // a process that was left out of a bootstrap, finds the running group.
         if ballot.founding != self.current.promised.founding && self.leader().is_none() {
             self.leave_for(ballot.founding);
         }
@@ -128,7 +148,8 @@ impl Acceptor {
             return Answer::Refused;
         }
         self.learn(ballot, chosen);
-        // It votes in its current instance only, so that `accepted` is all that phase 1 has to ask for.
+        // Vote only after applying every earlier Paxos instance. An acceptor then holds at most one undecided
+        // proposal, `accepted`, so phase 1 has only that proposal to collect.
         if self.current.index < Some(chosen.index) {
             return Answer::Behind;
         }
@@ -144,14 +165,18 @@ impl Acceptor {
         Answer::Voted { through }
     }
 
-    /// Raises the promise to `ballot`; false if it is higher already. Every message of a proposer does that, not just
-    /// `Prepare`: an acceptor that missed phase 1 could otherwise replace what it has accepted by an older proposal.
+    /// Raises the promise to `ballot`. Returns `false` if a higher ballot was promised, or if `ballot`
+    /// belongs to a group from another bootstrap.
+    ///
+    /// Every message from a proposer raises the promise, not just `Prepare`. Otherwise an acceptor that
+    /// missed phase 1 could replace its accepted proposal with an older proposal.
     fn promise(&mut self, ballot: Ballot, now: Instant) -> bool {
         if ballot.founding != self.current.promised.founding || ballot < self.current.promised {
             return false;
         }
         if ballot > self.current.promised {
-            // Stop serving under this lock: another proposer may now change the state.
+            // Stop serving clients while the acceptor is still locked, because another proposer may now
+            // change the state.
             self.replica.stop_leading();
             self.current.promised = ballot;
         }
@@ -159,9 +184,11 @@ impl Acceptor {
         true
     }
 
-    /// Applies what the proposer of `ballot` reports as chosen, and returns the outcomes of this member's accepted batch.
+    /// Applies the batches that the proposer of `ballot` reports as chosen. If they include the batch that
+    /// this acceptor has accepted under `ballot`, returns the outcomes of that batch's commands.
     pub(crate) fn learn(&mut self, ballot: Ballot, chosen: &Chosen) -> Vec<Outcome> {
-        // A ballot proposes one batch per instance, and moves on only when that is chosen. What was accepted under
+        // A proposer proposes one batch per instance, and advances only when that batch is chosen. So if
+        // `chosen.index` covers a batch accepted under this ballot, that batch was chosen. A batch from
         // another ballot may have lost.
         let own = self.accepted_under(ballot).filter(|batch| batch.end() <= chosen.index).cloned();
         let outcomes = own.map(|batch| self.apply(batch)).unwrap_or_default();
@@ -184,7 +211,7 @@ impl Acceptor {
         (current.index, current.accepted) = (Some(batch.end()), None);
         current.seats.extend(&batch.seats);
         if batch.seats.get(&node) == Some(&current.incarnation) {
-            tracing::info!(name: "paxos.seated", node, founding, "this member has its seat, and votes");
+            tracing::info!(name: "paxos.seated", node, founding, "this member is now a voter");
         }
         current.log_bytes += batch.size();
         current.log.push_back(batch);
@@ -196,7 +223,8 @@ impl Acceptor {
         outcomes
     }
 
-    /// The state is encoded only if the event is enabled, as it is in the simulation.
+    /// Logs the state at trace level. The state is encoded only if the event is enabled, as it is in the
+    /// simulation.
     fn trace_state(&self) {
         tracing::trace!(
             name: "paxos.state",
@@ -207,8 +235,11 @@ impl Acceptor {
         );
     }
 
-    /// Takes the state as of `index` from the proposer of `ballot`; false if it has promised a higher one. The state
-    /// has no deadlines: they would be on another clock, and older than the latest renewals.
+    /// Installs the snapshot at `index` from the proposer of `ballot`. Returns `false` if the ballot is
+    /// rejected.
+    ///
+    /// A snapshot contains no session deadlines, because they would refer to another member's clock, and
+    /// would miss the latest renewals.
     pub(crate) fn install(
         &mut self,
         ballot: Ballot,
@@ -229,20 +260,22 @@ impl Acceptor {
             if self.is_seated() {
                 let node = self.id;
                 let founding = ballot.founding;
-                tracing::info!(name: "paxos.seated", node, founding, "this member has its seat, and votes");
+                tracing::info!(name: "paxos.seated", node, founding, "this member is now a voter");
             }
         }
         true
     }
 
-    /// Leaves its group for a new one, if no leadership can still rest on its votes: see [`crate::founding`].
+    /// Handles an invitation to bootstrap a new group. The acceptor leaves its old group only if no lease can
+    /// still depend on its votes: see [`crate::founding`].
     fn found(&mut self, founding: FoundingId, founder: NodeId, founders: &Founders, now: Instant) -> Answer {
         if !self.is_silent(now) {
             return Answer::Refused;
         }
         if founding != self.current.promised.founding {
-            // Let a rival founder finish. And keep a state that the founder has not seen: with it, the old group might
-            // be able to go on.
+            // Refuse while following another member, so that a concurrent bootstrap can finish. Also refuse
+            // if this acceptor's incarnation or index has changed since the bootstrapping member polled it.
+            // The acceptor may have rejoined the old group, which might then have a majority again.
             let own = (self.current.incarnation, self.current.index);
             if self.leader().is_some() || founders.get(&self.id) != Some(&own) {
                 return Answer::Refused;
@@ -255,28 +288,31 @@ impl Acceptor {
         Answer::Joined { floor: self.highest + FOUNDING_GAP }
     }
 
-    /// Whether every lease that this id has helped to prove has run out. Promises prove none, so they do not count.
+    /// Returns whether at least `MAX_TTL` has passed since this member id last voted. If so, every lease that
+    /// its votes confirmed has expired. Promises do not count as votes, because they confirm no lease.
     fn is_silent(&self, now: Instant) -> bool {
         now >= self.last_vote + MAX_TTL
     }
 
-    /// Becomes a new acceptor, of another founding. That is always safe, because it is what a restart does. There is
-    /// no way back: an incarnation belongs to one founding.
+    /// Discards all state, and becomes a new acceptor in the group that the bootstrap `founding` created.
+    /// This is always safe, because it is equivalent to a restart. The old incarnation (random id) is never
+    /// used again.
     fn leave_for(&mut self, founding: FoundingId) {
-        tracing::info!(name: "paxos.reincarnated", node = self.id, founding, "this member joins a group, with an empty state");
+        tracing::info!(name: "paxos.reincarnated", node = self.id, founding, "clearing this member's state to join a Paxos group");
         let incarnation = rand::rng().random();
         let promised = Ballot { founding, ..Ballot::default() };
         self.current = IncarnationState { incarnation, promised, ..Default::default() };
         self.replica.install(State::default(), 0, Vec::new());
     }
 
-    /// Counts the silence from `until`, because another process may vote until then: a previous one of this id, or a
-    /// member with another list.
+    /// Acts as if this member had voted at `until`, which postpones any bootstrap until `MAX_TTL` after that
+    /// time. Call this when another process may vote until then: a previous process with this id, or a member
+    /// with a different member list.
     pub(crate) fn assume_vote(&mut self, until: Instant) {
         self.last_vote = self.last_vote.max(until);
     }
 
-    /// Notes an index that another member has heard of.
+    /// Records an index that another member has seen.
     pub(crate) fn raise_highest(&mut self, index: Index) {
         self.highest = self.highest.max(index);
     }
@@ -286,12 +322,12 @@ impl Acceptor {
         self.last_heard = now;
     }
 
-    /// Stops following the proposer of `ballot`, until it is heard again.
+    /// Stops following the proposer of `ballot`, until that proposer's next message arrives.
     pub(crate) fn suspect(&mut self, ballot: Ballot) {
         self.leader.send_if_modified(|leader| leader.take_if(|leader| *leader == ballot).is_some());
     }
 
-    /// The ballot of the proposer that it follows, which may be this member's own.
+    /// Returns the ballot of the proposer that this acceptor follows. The proposer may be this member itself.
     pub(crate) fn leader(&self) -> Option<Ballot> {
         *self.leader.borrow()
     }
@@ -320,12 +356,12 @@ impl Acceptor {
         &self.current.seats
     }
 
-    /// Whether its own state says that its answers count.
+    /// Returns whether this incarnation holds its member's seat (is a voter), according to the local state.
     pub(crate) fn is_seated(&self) -> bool {
         self.current.seats.get(&self.id) == Some(&self.current.incarnation)
     }
 
-    /// The batch that it has accepted in its current instance, if that was under `ballot`.
+    /// Returns the batch accepted in the current instance, if it was accepted under `ballot`.
     pub(crate) fn accepted_under(&self, ballot: Ballot) -> Option<&Arc<Batch>> {
         self.current
             .accepted
@@ -334,19 +370,20 @@ impl Acceptor {
             .map(|accepted| &accepted.batch)
     }
 
-    /// How long the batch that it has accepted in its current instance takes on a link of 1 Mbit/s. Where a link has
-    /// one queue for all connections, nothing else passes in that time.
+    /// Returns how long it takes to send the currently accepted batch at 1 Mbit/s. If all connections share
+    /// one network queue, no other message gets through during that time.
     pub(crate) fn batch_time(&self) -> Duration {
         let bytes = self.current.accepted.as_ref().map_or(0, |accepted| accepted.batch.size());
         Duration::from_micros(8 * bytes as u64)
     }
 
-    /// Lets the log grow to [`CATCH_UP_LOG_BYTES`] until the result is dropped.
+    /// Lets the log grow to [`CATCH_UP_LOG_BYTES`] until the returned guard is dropped.
     pub(crate) fn keep_log(&self) -> Arc<()> {
         self.catching_up.clone()
     }
 
-    /// About `budget` bytes of the batches that were chosen after `index`; `None` if the log does not reach back to it.
+    /// Returns about `budget` bytes of the batches that were chosen after `index`, or `None` if the log no
+    /// longer reaches back that far.
     pub(crate) fn chosen_after(&self, index: Index, budget: usize) -> Option<Vec<Arc<Batch>>> {
         if Some(index) >= self.current.index {
             return Some(Vec::new());

@@ -1,22 +1,23 @@
 //! [`AddressCheck`]: finds out which process answers at each address of the member list.
 //!
-//! The protocol assumes that all members have one list, and that each address leads all of them to the same process.
-//! Without a disk, a member cannot remember which processes are its group. So it keeps asking, each time on a new
-//! connection, which follows the name servers where an open connection does not:
+//! The protocol assumes that all members have the same list, and that each address resolves to the same
+//! process for all of them. Without a disk, a member cannot remember which processes belong to its group, so
+//! it checks every address periodically. Each check opens a new connection, because an existing connection
+//! would not notice DNS changes.
 //!
-//! | it finds | it concludes | so it |
+//! | observation | conclusion | this member's reaction |
 //! | --- | --- | --- |
-//! | a sender that is not the process at its id's address | that is a second process under the id, or a member of another group with the same names | refuses its messages |
-//! | another process at its own address | the same, of itself | founds no group |
-//! | a member with another list | a majority of that list may be a group, or become one | founds no group |
-//! | such a member with a seat and a proposer | there are two groups: a *rival* | does not propose |
-//! | a member that refuses this one | the two could not form a majority | is not ready |
+//! | a sender is not the process at its id's address | the sender is a second process with that id, or belongs to another group with the same host names | rejects its messages |
+//! | another process answers at this member's own address | this member is a second process with its id, or the other process belongs to another group | does not bootstrap a group |
+//! | a member has a different list | a majority of that list may already be a group, or become one | does not bootstrap a group |
+//! | a member with a different list is a voter and has a proposer | a second group, a *rival*, is running | does not propose |
+//! | a member rejects this member | the two cannot form a majority together | reports that it is not ready |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, about, log_due};
+use election_core::backend::{Mutex, align_nearest, should_log};
 use election_core::clock::Instant;
 use election_embedded::network::{CallError, Failure, HandshakeError, Request, Response, Sender};
 use election_embedded::state_machine::NodeId;
@@ -28,20 +29,23 @@ use crate::config::LIST_SEPARATOR;
 use crate::context::{CALL_TIMEOUT, Context};
 use crate::messages::{self, Message, Reply};
 
-/// The pause between two checks of an address while something is amiss.
+/// The interval between checks of an address while there is no proposer, or while that member rejects this
+/// member.
 const INTERVAL: Duration = Duration::from_secs(1);
-/// The pause between two checks while the group works, in multiples of [`INTERVAL`].
+/// The interval between checks while the group is healthy, in multiples of [`INTERVAL`].
 const QUIET_INTERVALS: usize = 10;
 
-/// The ids at whose addresses a member of a rival group answers.
+/// The member ids at whose addresses a rival answers. A rival is a member of another running group, which has
+/// a different member list.
 pub(crate) type Rivals = BTreeSet<NodeId>;
 
 pub(crate) struct AddressCheck {
     ctx: Arc<Context>,
-    /// The nonce of the process that last answered at each address.
+    /// For each member's address, the nonce (random process id) of the process that last answered there.
     processes: Mutex<BTreeMap<NodeId, u64>>,
     rivals: watch::Sender<Rivals>,
-    /// The other members that refuse this one, or have not been asked yet. One that is down refuses nothing.
+    /// The other members that reject this member, or have not been asked yet. Members that are down are not
+    /// included.
     refusing: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -51,7 +55,8 @@ impl AddressCheck {
         Self { ctx, processes: Mutex::default(), rivals: watch::Sender::default(), refusing }
     }
 
-    /// A member that may be up and not answer this one, for example because its name server still has an old address.
+    /// Returns a member that may be up but rejects this member, for example because its DNS server still
+    /// returns an old address for this member.
     pub(crate) fn refused_by(&self) -> Option<NodeId> {
         self.refusing.lock().first().copied()
     }
@@ -60,14 +65,14 @@ impl AddressCheck {
         self.rivals.subscribe()
     }
 
-    /// Checks all addresses, this member's too. Never returns.
+    /// Periodically checks all addresses, including this member's own. Never returns.
     pub(crate) async fn run(&self) {
         let ctx = &*self.ctx;
         let keep_checking = |node: NodeId| async move {
             loop {
                 self.check(node).await;
                 for _ in 0..QUIET_INTERVALS {
-                    sleep(about(INTERVAL)).await;
+                    sleep(align_nearest(INTERVAL)).await;
                     let is_refused = ctx.peers.get(&node).is_some_and(|peer| peer.refused().is_some())
                         || self.refusing.lock().contains(&node);
                     if is_refused || ctx.acceptor().leader().is_none() {
@@ -79,46 +84,50 @@ impl AddressCheck {
         join_all(ctx.ids.iter().copied().map(keep_checking)).await;
     }
 
-    /// Fails unless the process with this nonce is the one at the address of `node`. The failure makes the sender close
-    /// its connection, and look this member's name up again.
+    /// Fails unless the process with the nonce `process` is the one that answers at the address of `node`.
+    /// The failure makes the sender close its connection and resolve this member's host name again.
     pub(crate) async fn verify(&self, node: NodeId, process: u64) -> Result<(), Failure> {
         if self.processes.lock().get(&node) == Some(&process) {
             return Ok(());
         }
-        // The sender tries again as soon as it is refused, which costs both sides a handshake.
+        // Delay a rejection, because the sender retries immediately and each retry costs both sides a
+        // handshake.
         let pause = sleep(INTERVAL);
         let address = self.ctx.address(node);
         let why = match self.call(node).await {
             Ok(found) if found == process => return Ok(()),
             Ok(_) => two_processes(node, &address),
             Err(error) => format!(
-                "node {} cannot reach node {node} at {address} ({error}): let every member reach every other one at \
-                 its address in the list",
+                "node {} cannot reach node {node} at {address} ({error}): every member must be able to reach every \
+                 other member at its listed address",
                 self.ctx.id
             ),
         };
-        if log_due(&format!("paxos address {node}")) {
-            tracing::warn!(node, "refused a member: {why}");
+        if should_log(&format!("paxos address {node}")) {
+            tracing::warn!(node, "rejected a message from another member: {why}");
         }
         pause.await;
         Err(Failure::Removed(HandshakeError::Unavailable { why }))
     }
 
-    /// Notes that there is a member with another list. `origin` is its address, or the name in its certificate.
+    /// Postpones bootstrapping and logs an error, because `node` has a different member list. `origin` is
+    /// that member's address, or the name in its certificate.
     pub(crate) fn met_other_list(&self, node: NodeId, origin: &str) {
         self.put_off_founding();
-        if log_due("paxos other list") {
+        if should_log("paxos other list") {
             tracing::error!(
                 node,
                 origin,
                 ours = self.ctx.config.list(),
-                "this member founds no group while it meets a member whose list has other ids or addresses: stop \
-                 that member or correct its list, or stop all members, and start them with one list"
+                "refusing to bootstrap a Paxos group because another member has a different member list: stop that \
+                 member or correct its list, or stop all members and restart them with the same list"
             );
         }
     }
 
-    /// The process that this member has met may prove leases until the next check finds it gone.
+    /// Postpones bootstrapping until after the next address check. A process with a duplicate id or a
+    /// different member list may belong to a group that still renews sessions. If a new group started now,
+    /// an election could have a leader in each group.
     fn put_off_founding(&self) {
         self.ctx.acceptor().assume_vote(Instant::now() + INTERVAL * 2);
     }
@@ -143,9 +152,9 @@ impl AddressCheck {
             Ok(_) if node != ctx.id => self.check_refusal(node).await,
             Ok(process) if process != ctx.boot.nonce => {
                 self.put_off_founding();
-                if log_due("paxos own address") {
+                if should_log("paxos own address") {
                     tracing::error!(
-                        "this member founds no group: {}",
+                        "refusing to bootstrap a Paxos group: {}",
                         two_processes(node, &ctx.address(node))
                     );
                 }
@@ -162,7 +171,7 @@ impl AddressCheck {
             .send_if_modified(|rivals| if is_rival { rivals.insert(node) } else { rivals.remove(&node) });
     }
 
-    /// Finds out whether `node` answers this member. A poll changes nothing there.
+    /// Checks whether `node` accepts this member's messages, by sending a `Poll`, which has no side effects.
     async fn check_refusal(&self, node: NodeId) {
         match self.ctx.send::<Reply>(node, &Message::Paxos(messages::Request::Poll)).await {
             Ok(_) => self.refusing.lock().remove(&node),
@@ -171,23 +180,27 @@ impl AddressCheck {
         };
     }
 
-    /// Whether the member with another list at the address of `node` belongs to a group that works.
+    /// Returns whether the member at the address of `node`, which has a different list, belongs to a running
+    /// group.
     async fn is_rival(&self, node: NodeId) -> bool {
         let client = self.ctx.connect(node, Sender::Client);
         let Ok(Response::Status(status)) = client.call(Request::Status, CALL_TIMEOUT).await else {
             return false;
         };
-        // If its list has another address for it, a stale name has led to a group that shares no member with this one.
+        // If that member lists itself at a different address, a stale DNS record has led us to an unrelated
+        // group, which shares no member with this group.
         let is_shared = status.list.get(&node).is_some_and(|address| address == client.address());
-        // A rival that has stopped because of this group stays one, or the two would take turns.
+        // Once the other group has been seen running, treat it as running even if it now has no proposer. It
+        // may have stopped proposing only because it saw this group. If each group resumed whenever the other
+        // paused, the two groups would take turns at electing leaders.
         let is_rival = is_shared && (status.leader.is_some() || self.rivals.borrow().contains(&node));
-        if is_rival && log_due("paxos rival") {
+        if is_rival && should_log("paxos rival") {
             tracing::error!(
                 node,
                 ours = self.ctx.config.list(),
                 theirs = ?status.list,
-                "this member does not propose, because a group with another list runs beside its own, and elections \
-                 could have two leaders: stop all members, and start them with one list"
+                "refusing to act as proposer because a second group with a different member list is running, so elections \
+                 could have two leaders: stop all members and restart them with the same list"
             );
         }
         is_rival
@@ -196,7 +209,7 @@ impl AddressCheck {
 
 fn two_processes(node: NodeId, address: &str) -> String {
     format!(
-        "two processes run as one member, node {node}, and the other one answers at {address}: stop one; or, if they \
-         belong to two groups whose host names are alike, give each group its own cluster=NAME"
+        "two processes are running as node {node}, and the other process answers at {address}: stop one of them; or, if \
+         they belong to two groups with the same host names, set a different `cluster=NAME` for each group"
     )
 }

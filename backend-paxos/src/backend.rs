@@ -15,8 +15,8 @@ impl BackendConfig for Config {
     type Backend = Paxos;
 }
 
-/// The backend that [`Coordinator::backend`](election_core::Coordinator::backend) returns. It tells whether this process's
-/// member is ready, or has failed.
+/// The Paxos backend, as returned by [`Coordinator::backend`](election_core::Coordinator::backend). Use it to
+/// check whether this process's member is ready or has failed.
 pub type Paxos = Embedded<Config>;
 
 #[doc(hidden)]

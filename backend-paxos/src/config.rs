@@ -11,10 +11,12 @@ use election_embedded::config::{Group, Schemes, node_parameter};
 use election_embedded::state_machine::{INDEX_BITS, MAX_EPOCH, Member};
 use serde::{Deserialize, Deserializer};
 
-/// The longest TTL of a session. Members wait this long before they form a group, so that all earlier sessions have
-/// expired. They do so at the first start, and after a majority has restarted.
+/// The maximum session TTL. Members wait this long before they bootstrap a group, so that all sessions of an
+/// earlier group have expired. A group is bootstrapped at the first start, and after a majority of the
+/// members have restarted.
 ///
-/// It is not configurable, because restarted members cannot know which limit applied before the restart.
+/// The limit is not configurable, because restarted members cannot know which limit applied before the
+/// restart.
 pub const MAX_TTL: Duration = Duration::from_secs(5);
 
 /// The name of this backend in errors and logs.
@@ -50,50 +52,59 @@ pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 /// ```
 ///
 /// # Connecting
-/// A client waits for its first session. A member starts as [`Member::start`] describes, without waiting for the
-/// others, so start them in any order. A new group serves [`MAX_TTL`] after a majority has started. The
-/// member stops when the coordinator closes.
+/// For a client, connecting waits until the first session is open. A member starts as described in
+/// [`Member::start`](crate::Member::start). It does not wait for the other members, so you can start them in
+/// any order. A new group begins to serve clients [`MAX_TTL`] after a majority of its members have started.
+/// The member stops when the coordinator closes.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
-    /// Every member as `host:port` or `id@host:port`. Without an id, a member's id is its position in the list, from 1.
-    /// All members must list the same ids with the same addresses, spelled alike.
+    /// The members, each as `host:port` or `id@host:port`. The default id of a member is its position in the
+    /// list, starting at 1. All members must list the same ids with identically spelled addresses.
     pub servers: Vec<String>,
-    /// The group's name. Processes that carry another one are refused. Give each group on a network its own.
+    /// The group's name. Processes with a different cluster name are rejected. Use a different name for each
+    /// group on a network.
     pub cluster: String,
-    /// The member that this process embeds; without it the process is a client.
+    /// The member to run in this process. If `None`, the process is only a client.
     pub node: Option<NodeConfig>,
-    /// The time between two heartbeats of the proposer: 2 ms to 500 ms, and longer than a round trip. The others take
-    /// over after three missed ones, or at once if its connections close. It must be the same on every member.
+    /// The proposer's heartbeat interval. It must be between 2 ms and 500 ms, longer than a network round
+    /// trip, and the same on every member. Another member takes over after three missed heartbeats, or
+    /// immediately if the proposer's connections close.
     pub heartbeat: Duration,
-    /// The TTL of the session, in whole milliseconds and at most [`MAX_TTL`], and the other settings that all backends have.
-    /// A TTL of 2 s or more is raised to that maximum, with a warning, for a session that is opened while renewals take
-    /// more than a quarter of it.
+    /// The session TTL, in whole milliseconds and at most [`MAX_TTL`], and the other settings that are common
+    /// to all backends.
+    ///
+    /// If renewals take more than a quarter of the TTL when a session is opened, a TTL of 2 s or more is
+    /// raised to [`MAX_TTL`] for that session, and a warning is logged.
     pub session: SessionOptions,
-    /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use a CA that is dedicated to this group.
-    /// New certificates take effect within seconds, even on open connections. Replace each file by an atomic rename.
+    /// The certificates for mutual TLS 1.3. `ca`, `cert` and `key` are all required. Use a dedicated CA for
+    /// this group. New certificates take effect within seconds, even on open connections. Replace each file
+    /// by an atomic rename.
     pub tls: Option<TlsOptions>,
-    /// Without TLS, allows addresses other than loopback, and logs a warning. Any process that can reach a member's port
-    /// can then read everything, vote, and end any leadership, so use it only on a trusted network.
+    /// Allows unencrypted connections on non-loopback addresses, and logs a warning. Any process that can
+    /// reach a member's port can then read all data, vote, and end any leadership, so use this only on a
+    /// trusted network.
     pub plaintext: bool,
 }
 
-/// The member that a process embeds.
+/// The settings of the member that runs in this process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeConfig {
-    /// The member's id in [`Config::servers`]. Never run two processes under one id at the same time.
+    /// The member's id in [`Config::servers`]. Never run two processes with the same id at the same time.
     pub id: u64,
     /// The address to listen on, if it differs from the member's address in the list (behind a NAT, for example).
     pub listen: Option<String>,
-    /// Adds `epoch` × 2^44 to a new group's tokens, which start from the wall clock. Raise it if tokens have decreased
-    /// because all members restarted with their clocks set back, or because the clocks were ahead when the previous
-    /// group started. It must be the same on every member.
+    /// An offset for fencing tokens, which must be the same on every member. A new group's tokens start at
+    /// the wall clock in microseconds, plus `epoch` × 2^44.
+    ///
+    /// Raise `epoch` if tokens have decreased after all members restarted. Tokens can decrease if the clocks
+    /// were set back, or were ahead when the previous group started.
     pub epoch: u64,
 }
 
 impl NodeConfig {
-    /// The member with this id.
+    /// Creates the default settings for the member with this id.
     #[must_use]
     pub fn new(id: u64) -> Self {
         Self { id, listen: None, epoch: 0 }
@@ -108,7 +119,7 @@ impl NodeConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum Profile {
-    /// On hosts with processor time to spare: heartbeat 30 ms, session TTL 600 ms. A crashed election leader is
+    /// For hosts with spare CPU time: heartbeat 30 ms, session TTL 600 ms. A crashed election leader is
     /// replaced within a second.
     Fast,
     /// Tolerates busy hosts and CPU limits: heartbeat 200 ms, session TTL 2 s.
@@ -117,7 +128,7 @@ pub enum Profile {
 }
 
 impl Profile {
-    /// The time between two heartbeats of the proposer.
+    /// Returns this profile's heartbeat interval.
     #[must_use]
     pub fn heartbeat(self) -> Duration {
         match self {
@@ -126,7 +137,7 @@ impl Profile {
         }
     }
 
-    /// The TTL of a session.
+    /// Returns this profile's session TTL.
     #[must_use]
     pub fn ttl(self) -> Duration {
         match self {
@@ -136,7 +147,7 @@ impl Profile {
     }
 }
 
-/// A client without servers, with the timings of the default profile.
+/// The default is a client with an empty server list and the timings of the default profile.
 impl Default for Config {
     fn default() -> Self {
         Self {
@@ -144,7 +155,8 @@ impl Default for Config {
             cluster: "election".into(),
             node: None,
             heartbeat: Profile::Default.heartbeat(),
-            // The timeout is longer than a founding, so that the first campaign in a new group does not fail.
+            // A new group needs `MAX_TTL` to bootstrap. The request timeout is twice that, so that the first
+            // campaign waits for the group instead of failing.
             session: SessionOptions::new(Profile::Default.ttl(), MAX_TTL * 2),
             tls: None,
             plaintext: false,
@@ -174,15 +186,16 @@ impl Config {
         let epoch = node_parameter(url, id, "epoch")?.unwrap_or_default();
         let node = id.map(|id| NodeConfig { id, listen, epoch });
         let config = Self { servers: url.servers(), node, tls: url.tls()?, ..Self::default() };
-        // Before `ttl` and `heartbeat`, which override the profile's.
+        // Apply the profile first, so that an explicit `ttl` or `heartbeat` overrides it.
         let profile = url.take::<String>("profile")?;
         let mut config = config.with_profile(match profile.as_deref() {
             Some("fast") => Profile::Fast,
             Some("default") | None => Profile::Default,
-            Some(other) => return invalid(format!("profile is {other:?}: give fast or default")),
+            Some(other) => return invalid(format!("`profile` is {other:?}: use `fast` or `default`")),
         });
         url.read_session(&mut config.session)?;
-        // Shorter sessions might not outlast a failover at the default timings.
+        // A short TTL selects the fast heartbeat. With the default heartbeat, the session might expire before
+        // a failed proposer is replaced.
         if profile.is_none() && config.session.ttl < Profile::Default.ttl() {
             config.heartbeat = Profile::Fast.heartbeat();
         }
@@ -192,7 +205,7 @@ impl Config {
         Ok(config)
     }
 
-    /// Sets the heartbeat and the TTL to those of `profile`.
+    /// Sets the heartbeat interval and the session TTL from `profile`.
     #[must_use]
     pub fn with_profile(mut self, profile: Profile) -> Self {
         self.heartbeat = profile.heartbeat();
@@ -200,41 +213,43 @@ impl Config {
         self
     }
 
-    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
+    /// Checks that the settings are in range and consistent with each other. Parsing and connecting also run
+    /// this check.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidConfig`](election_core::ErrorKind::InvalidConfig); the message names the field, its value, the
-    /// limit and what to do.
+    /// Returns [`ErrorKind::InvalidConfig`](election_core::ErrorKind::InvalidConfig) if a setting is invalid.
+    /// The message names the field, its value, the limit and a remedy.
     pub fn validate(&self) -> Result<()> {
         let Self { heartbeat, session: SessionOptions { ttl, .. }, .. } = *self;
         if ttl > MAX_TTL {
             return invalid(format!(
-                "ttl is {ttl:?}: give at most {MAX_TTL:?}, or use Raft for longer sessions"
+                "`ttl` is {ttl:?}: it must be at most {MAX_TTL:?}; use the Raft backend for longer sessions"
             ));
         }
         if !(Duration::from_millis(2)..=MAX_TTL / 10).contains(&heartbeat) {
-            return invalid(format!("heartbeat is {heartbeat:?}: give 2ms to {:?}", MAX_TTL / 10));
+            return invalid(format!("`heartbeat` is {heartbeat:?}: it must be 2ms to {:?}", MAX_TTL / 10));
         }
-        // The other half of the range is for the wall clock.
+        // A token is the epoch's offset plus the wall clock, so reserve half of the token range for the
+        // clock.
         if let Some(NodeConfig { epoch, .. }) = self.node.as_ref().filter(|node| node.epoch > MAX_EPOCH / 2) {
-            return invalid(format!("epoch is {epoch}: give at most {}", MAX_EPOCH / 2));
+            return invalid(format!("`epoch` is {epoch}: it must be at most {}", MAX_EPOCH / 2));
         }
         self.group().validate().map_err(|error| error.with_backend(BACKEND))
     }
 
-    /// Creates an administrative client of the group. It sends nothing yet.
+    /// Creates an administrative client for the group, without connecting yet.
     ///
     /// # Errors
-    /// `InvalidConfig` as [`validate`](Self::validate), or if a certificate cannot be used.
+    /// Returns `InvalidConfig` if [`validate`](Self::validate) fails, or if a certificate cannot be used.
     ///
     /// # Cancel safety
-    /// Cancel safe: it only reads the certificates.
+    /// This method is cancel safe. It only reads the certificates.
     pub async fn admin(&self) -> Result<Admin> {
         self.validate()?;
         admin(self.group()).await
     }
 
-    /// The part that every embedded backend has.
+    /// Returns the settings that are common to all embedded backends.
     pub(crate) fn group(&self) -> Group<'_> {
         Group {
             schemes: &SCHEMES,
@@ -253,15 +268,17 @@ impl Config {
         self.group().by_id().into_iter().map(|(id, address)| Member { id, address, votes: true }).collect()
     }
 
-    /// The members as `id@host:port,…`, in the order of their ids.
+    /// Formats the members as `id@host:port,…`, ordered by id.
     pub(crate) fn list(&self) -> String {
         let entry = |(id, address)| format!("{id}@{address}");
         self.group().by_id().into_iter().map(entry).collect::<Vec<_>>().join(",")
     }
 
-    /// The cluster name plus a hash (FNV-1a) of the member list. A process that embeds a member sends this in every
-    /// handshake, including its client's, so that members with a different list reject it. Majorities of different
-    /// lists need not intersect, and a wrong address may belong to another group.
+    /// Returns the cluster name plus a hash (FNV-1a) of the member list.
+    ///
+    /// A process that embeds a member sends this string in every handshake, even on its client connections,
+    /// so that members with a different list reject it. Majorities of different lists need not intersect, and
+    /// a wrong address may belong to another group.
     pub(crate) fn cluster_and_list(&self) -> String {
         let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         format!(
@@ -271,12 +288,12 @@ impl Config {
         )
     }
 
-    /// How long a proposer or a founder goes on without a majority.
+    /// Returns how long a proposer or a bootstrapping member waits for a majority before it gives up.
     pub(crate) fn quorum_timeout(&self) -> Duration {
         self.heartbeat.saturating_mul(10)
     }
 
-    /// How long a request may wait inside a member.
+    /// Returns how long a request may wait inside a member.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.quorum_timeout().max(Duration::from_millis(500))
     }

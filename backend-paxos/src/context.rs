@@ -1,11 +1,11 @@
-//! [`Context`]: what the tasks of a member share, and how they reach the acceptors.
+//! [`Context`]: the state that a member's tasks share, and helpers for sending requests to the acceptors.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use election_core::clock::{Instant, unix_micros};
 use election_embedded::network::{
     self, BootInfo, CallError, Failure, Hello, NodeClient, NodeClientConfig, Response, Security, Sender,
@@ -23,7 +23,8 @@ use crate::acceptor::Acceptor;
 use crate::config::{Config, NodeConfig};
 use crate::messages::{self, Index, Message, Reply, Request};
 
-/// How long one message may take. Suspicion and stepping down have timeouts of their own, so this one can be long.
+/// Timeout of one message. It can be long, because failure detection and stepping down have their own
+/// timeouts.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The latest reply of each acceptor.
@@ -31,7 +32,7 @@ pub(crate) type Replies = BTreeMap<NodeId, Reply>;
 
 pub(crate) struct Context {
     pub(crate) id: NodeId,
-    /// All seats.
+    /// The ids of all listed members, including this member.
     pub(crate) ids: Vec<NodeId>,
     pub(crate) config: Config,
     /// Identifies this process in handshakes.
@@ -66,17 +67,17 @@ impl Context {
         ctx
     }
 
-    /// How this member introduces itself.
+    /// Returns the identity that this member presents in handshakes.
     pub(crate) fn sender(&self) -> Sender {
         Sender::Member { id: self.id, boot: self.boot }
     }
 
-    /// The listed address of a member.
+    /// Returns the listed address of a member.
     pub(crate) fn address(&self, node: NodeId) -> String {
         self.config.group().by_id().remove(&node).unwrap_or_default()
     }
 
-    /// A client of a member, with a connection of its own. Must be called on the member's runtime.
+    /// Creates a client with a new connection to member `node`. Must be called on the member's runtime.
     pub(crate) fn connect(&self, node: NodeId, sender: Sender) -> NodeClient {
         let cluster = match sender {
             Sender::Member { .. } => self.config.cluster_and_list(),
@@ -91,12 +92,12 @@ impl Context {
         })
     }
 
-    /// This member's wall clock plus its epoch, as an index.
+    /// Returns this member's wall clock in microseconds plus its epoch offset, as an index.
     pub(crate) fn clock(&self) -> Index {
         unix_micros().min(1 << 61) + self.clock_offset
     }
 
-    /// This member's acceptor.
+    /// Locks this member's acceptor.
     pub(crate) fn acceptor(&self) -> MutexGuard<'_, Acceptor> {
         // No update panics halfway, so a poisoned lock still guards a consistent state.
         self.acceptor.lock().unwrap_or_else(PoisonError::into_inner)
@@ -120,23 +121,23 @@ impl Context {
         self.send_encoded(node, messages::encode(message)?).await
     }
 
-    /// The same for a message that is encoded already.
+    /// Like [`send`](Self::send), for a message that is already encoded.
     pub(crate) async fn send_encoded<T: DeserializeOwned>(
         &self,
         node: NodeId,
         message: Bytes,
     ) -> Result<T, CallError> {
-        let peer = self.peers.get(&node).ok_or_else(|| messages::malformed("it names no other member"))?;
+        let peer = self.peers.get(&node).ok_or_else(|| messages::malformed("unknown recipient"))?;
         call(peer, message).await.inspect_err(|error| {
             if matches!(error, CallError::Failure(Failure::Forbidden { .. } | Failure::Removed(_)))
-                && log_due("paxos refused")
+                && should_log("paxos refused")
             {
-                tracing::error!(node, %error, "a member refuses this one");
+                tracing::error!(node, %error, "another member rejected this member's message");
             }
         })
     }
 
-    /// Whether `node` is still the proposer, after it has held the request for a while.
+    /// Long-polls `node`, and returns whether it is still the proposer. Returns `None` if the request fails.
     pub(crate) async fn follow(&self, node: NodeId) -> Option<bool> {
         let request = network::Request::Peer(messages::encode(&Message::Follow).ok()?);
         let Response::Peer(bytes) = self.peers.get(&node)?.long_poll(request, CALL_TIMEOUT).await.ok()?
@@ -146,24 +147,25 @@ impl Context {
         messages::decode(&bytes).ok()
     }
 
-    /// The longest time that another member takes to answer.
+    /// Returns the longest round-trip time to any other member.
     pub(crate) fn round_trip(&self) -> Duration {
         self.peers.values().map(NodeClient::round_trip).max().unwrap_or_default()
     }
 
-    /// A timeout that the configuration implies, plus the two round trips that a step of the protocol can take. So a
-    /// group still works on a link that is slower than its heartbeat allows for.
+    /// Extends `timeout` by the two round trips that a protocol step can take, so that the group still works
+    /// on a network that is too slow for the configured heartbeat.
     pub(crate) fn with_round_trips(&self, timeout: Duration) -> Duration {
         timeout + self.round_trip() * 2
     }
 
-    /// Whether a large message passes to another member, and back.
+    /// Returns whether this member can send a large message to `node` and receive the echo.
     pub(crate) async fn reaches(&self, node: NodeId) -> bool {
         let Some(peer) = self.peers.get(&node) else { return false };
         echoes(peer).await
     }
 
-    /// Sends a request to every acceptor, this member's included, again and again, until `decide` has a result.
+    /// Sends `request` repeatedly to every acceptor, including the local one, until `decide` returns a result
+    /// for the latest replies.
     pub(crate) async fn gather<T>(&self, request: Request, decide: impl Fn(&Replies) -> Option<T>) -> T {
         let message = &Message::Paxos(request.clone());
         let request = &request;

@@ -1,4 +1,5 @@
-//! [`PaxosEngine`]: passes the clients' writes and renewals to this member's proposer, whenever it has one.
+//! [`PaxosEngine`]: passes clients' writes and renewals to the local proposer while this member is the
+//! proposer.
 
 use std::sync::Arc;
 
@@ -13,11 +14,11 @@ use crate::config::MAX_TTL;
 use crate::context::Context;
 use crate::proposer::Proposer;
 
-/// What a member does besides accepting.
+/// A member's current role, in addition to always being an acceptor.
 #[derive(Clone)]
 pub(crate) enum Role {
     Follower,
-    /// It is founding a group or taking over.
+    /// The member is bootstrapping a group, or taking over as the proposer.
     Candidate,
     Proposer(Arc<Proposer>),
 }
@@ -36,9 +37,9 @@ impl PaxosEngine {
         self.role.send_replace(role);
     }
 
-    /// Waits until this member has a role that matches.
+    /// Waits until this member's role satisfies `matches`.
     pub(crate) async fn role(&self, matches: impl FnMut(&Role) -> bool) {
-        // The sender lives as long as self.
+        // This cannot fail, because `self` owns the sender.
         self.role.subscribe().wait_for(matches).await.ok();
     }
 
@@ -54,11 +55,12 @@ impl PaxosEngine {
 impl Engine for PaxosEngine {
     fn write(&self, command: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>> {
         async move {
-            // A founding relies on this limit, so the member enforces it, whatever the client has checked.
+            // Bootstrapping is safe only if no session outlasts `MAX_TTL`, so do not rely on the client's own
+            // check.
             if let Command::OpenSession { ttl_ms, .. } = command
                 && u128::from(ttl_ms) > MAX_TTL.as_millis()
             {
-                let why = format!("ttl is {ttl_ms} ms: a Paxos group allows at most {MAX_TTL:?}");
+                let why = format!("`ttl` is {ttl_ms} ms: a Paxos group allows at most {MAX_TTL:?}");
                 return Err(Failure::Forbidden { why });
             }
             self.proposer()?.write(command).await

@@ -1,28 +1,35 @@
-//! Founds a group: at the first start, and whenever no majority of the seats is left that remembers the old one.
+//! Bootstraps a group: at the first start, and whenever fewer than a majority of the old group's voters still
+//! have their state. In identifiers, a bootstrap is called a *founding*, and the members that take part are
+//! its *founders*.
 //!
-//! The founders cannot know what an earlier group has promised. So they wait until it cannot matter:
+//! The bootstrapping members cannot know which leases an earlier group has granted, so they wait until all
+//! such leases must have expired:
 //!
-//! 1. A process joins a founding only if its id has not voted for [`MAX_TTL`]. A new process counts
-//!    from its start. That limit is a constant, because no member remembers the settings of an earlier group.
-//! 2. It leaves its old group *when it joins*, and draws a new incarnation. If it stayed until the new group worked,
-//!    it could help the old one to a majority again in between.
-//! 3. When a majority of the ids has joined, the founder seats exactly these incarnations in an empty state. From there
-//!    on it is Paxos: nothing is served before a majority of the seats has accepted a first batch.
+//! 1. A process joins a bootstrap only if its id has not voted for [`MAX_TTL`]. A new process counts from its
+//!    start. The limit is a constant, because no member remembers the settings of an earlier group.
+//! 2. The process leaves its old group *at the moment it joins*, and picks a new incarnation. If it stayed
+//!    until the new group was working, it could give the old group a majority again in the meantime.
+//! 3. When a majority of the ids has joined, the initiating member creates an empty state in which exactly
+//!    these incarnations hold seats (are voters). From then on the protocol is ordinary Paxos: no client is
+//!    served until a majority of the seats has accepted a first batch.
 //!
-//! Why two groups never have leaders at once: take the instant of step 3. The voters of the first batch are a majority
-//! of the ids; they all belong to the new group at that instant, and have been silent for `MAX_TTL`. Every lease of an
-//! earlier group was proven by a majority, so by one of these ids, and has therefore run out. And that group can never
-//! have a majority again: it would have to seat a later incarnation of one of these ids, which takes a majority.
+//! Two groups never have leaders at the same time. Consider the instant of step 3. The voters of the first
+//! batch are a majority of the ids. At that instant they all belong to the new group, and have not voted for
+//! `MAX_TTL`. Every lease of an earlier group was confirmed by a majority, which includes one of these ids,
+//! so every such lease has expired. The earlier group can also never regain a majority: it would have to give
+//! a seat to a later incarnation of one of these ids, and doing so itself requires a majority.
 //!
-//! Rival founders need no ballots. An incarnation belongs to one founding, so the same argument covers them.
+//! Concurrent bootstraps need no ballots. An incarnation belongs to only one bootstrap, so the same argument
+//! applies.
 //!
-//! All this assumes that an id's previous process has ended when the next one starts. Without a disk, nothing can tell
-//! a member that has restarted from one that runs twice. It also assumes one member list. What a member can see of
-//! either, [`crate::address_check`] turns into a longer wait.
+//! The argument makes two assumptions: all members have the same member list, and an id's previous process
+//! has exited before the next one starts. (Without a disk, a member that has restarted is indistinguishable
+//! from one that runs twice.) When [`crate::address_check`] detects that an assumption is violated, it
+//! postpones the bootstrap.
 
 use std::time::Duration;
 
-use election_core::backend::{about, log_due};
+use election_core::backend::{align_nearest, should_log};
 use election_core::clock::Instant;
 use election_embedded::state_machine::State;
 use futures::StreamExt;
@@ -35,14 +42,17 @@ use crate::context::{Context, Replies, call};
 use crate::messages::{Answer, Ballot, Founders, Index, Message, Request, Seats, encode};
 use crate::metrics;
 
-/// Wall clocks that differ by less cannot lower the tokens, because a founding takes longer. In microseconds.
+/// The tolerated wall clock skew, in microseconds. A new group's tokens start at the wall clock. While members
+/// wait to bootstrap, the clock advances by more than this tolerance. So even with this much skew, the new
+/// group's tokens start above those of the old group.
 const CLOCK_TOLERANCE: Index = MAX_TTL.as_micros() as Index / 2;
-/// How long a founder waits for a member's clock.
+/// How long a bootstrapping member waits for another member to report its clock.
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a founder waits for the members that are missing, if the clocks of the others differ.
+/// How long a bootstrapping member keeps waiting for unresponsive members if the clocks that it has read
+/// disagree.
 const MISSING_CLOCKS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Tries to found a group. Returns the ballot under which this member should propose its first batch.
+/// Tries to bootstrap a group. Returns the ballot under which this member should propose its first batch.
 pub(crate) async fn found(ctx: &Context, founders: Founders) -> Option<Ballot> {
     let mut started = Instant::now();
     let give_up = started + MISSING_CLOCKS_TIMEOUT;
@@ -64,7 +74,8 @@ pub(crate) async fn found(ctx: &Context, founders: Founders) -> Option<Ballot> {
         for (node, reply) in replies {
             if let Answer::Joined { floor } = reply.answer {
                 seats.insert(*node, reply.incarnation);
-                // Tokens are indices, so the new group starts above whatever any founder knows of.
+                // Tokens are indices, so the new group must start above every index that a joining member
+                // knows of.
                 index = index.max(floor);
             }
         }
@@ -73,23 +84,24 @@ pub(crate) async fn found(ctx: &Context, founders: Founders) -> Option<Ballot> {
     };
     let (seats, index) =
         timeout(ctx.with_round_trips(ctx.config.quorum_timeout()), ctx.gather(request, decide)).await.ok()?;
-    // After so long a pause, another group may have come and gone since the clocks were read.
+    // Give up if this process was paused for `MAX_TTL` or longer. Another group may have started and ended
+    // since the clocks were read, and may have issued tokens above `index`.
     (Instant::now() < started + MAX_TTL).then_some(())?;
     let ballot = Ballot { founding, round: 1, node: ctx.id, incarnation: own.incarnation };
     let founders: Vec<_> = seats.keys().copied().collect();
     ctx.acceptor().install(ballot, index, seats, State::default(), Instant::now()).then_some(())?;
-    tracing::info!(name: "paxos.founded", node = ctx.id, founding, ?founders, index, "this member has founded a group");
+    tracing::info!(name: "paxos.founded", node = ctx.id, founding, ?founders, index, "bootstrapped a new Paxos group");
     metrics::count(metrics::FOUNDINGS);
     Some(ballot)
 }
 
-/// Whether sorted clocks are further apart than the tolerance.
+/// Returns whether the sorted `clocks` differ by more than [`CLOCK_TOLERANCE`].
 fn differ(clocks: &[Index]) -> bool {
     clocks[clocks.len() - 1] - clocks[0] > CLOCK_TOLERANCE
 }
 
-/// The sorted wall clocks of a majority that agrees, or else of all members within reach. `None` if no majority has
-/// answered.
+/// Reads the members' wall clocks, and returns them sorted. Stops early if a majority has answered and their
+/// clocks agree, and otherwise waits for all reachable members. Returns `None` if no majority answers.
 async fn read_clocks(ctx: &Context) -> Option<Vec<Index>> {
     let message = encode(&Message::Clock).ok()?;
     let ask = |peer| timeout(ctx.with_round_trips(CLOCK_TIMEOUT), call::<Index>(peer, message.clone()));
@@ -106,32 +118,37 @@ async fn read_clocks(ctx: &Context) -> Option<Vec<Index>> {
     ctx.is_majority(clocks.len()).then_some(clocks)
 }
 
-/// The lowest of the sorted clocks that is not behind a majority of the members' clocks: of three, the median. A minority
-/// of clocks that are behind cannot lower it. A minority that are ahead raise it only if too few of the others answer.
+/// Picks the clock value at which a new group's tokens start: the n-th lowest of the sorted `clocks`, where n
+/// is the size of a majority. With three members, this is the median.
+///
+/// A minority of slow clocks cannot lower the result. A minority of fast clocks can raise it only if too few
+/// of the other members answer.
 fn group_clock(ctx: &Context, clocks: &[Index]) -> Index {
     let majority = ctx.ids.len() / 2 + 1;
     let clock = clocks[majority - 1];
-    if differ(clocks) && log_due("paxos clocks") {
+    if differ(clocks) && should_log("paxos clocks") {
         tracing::warn!(
             ?clocks,
             chosen = clock,
-            "the members' wall clocks differ (in microseconds, with their epochs), and a new group's tokens start at \
-             one of them: set the clocks, and give all members the same epoch"
+            "the members' wall clocks differ, so the new group's fencing tokens may start too high or too low (`chosen` is the \
+             clock value used, in microseconds plus the `epoch` offset): synchronise the clocks, and set the same `epoch` on all members"
         );
     }
     clock
 }
 
-/// Warns while the tokens are ahead of this member's wall clock: nothing can tell any more once all members have
-/// restarted. Never returns.
+/// Logs a warning while the group's tokens are ahead of this member's wall clock. If all members restarted
+/// now, the new group's tokens would start at the clock and so decrease, and no member would remember the old
+/// tokens to notice it. Never returns.
 pub(crate) async fn watch_clock(ctx: &Context) {
     loop {
-        sleep(about(CLOCK_TIMEOUT)).await;
+        sleep(align_nearest(CLOCK_TIMEOUT)).await;
         let ahead = ctx.acceptor().index().unwrap_or(0).saturating_sub(ctx.clock());
-        if ahead > CLOCK_TOLERANCE && log_due("paxos tokens ahead") {
+        if ahead > CLOCK_TOLERANCE && should_log("paxos tokens ahead") {
             tracing::warn!(
-                "the group's tokens are {} s ahead of this member's wall clock, and may fall if all members restart \
-                 within that time: set this clock if it is wrong, or else give every member a higher epoch",
+                "a group's fencing tokens start from the wall clock, but this group's tokens are {} s ahead of this member's wall clock, \
+                 and may decrease if all members restart before the clock catches up: correct this clock if it is wrong, \
+                 or else raise `epoch` on every member",
                 ahead / 1_000_000
             );
         }

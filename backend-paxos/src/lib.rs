@@ -1,15 +1,16 @@
-//! Leader election on an embedded Paxos group. It needs no server and no disk: the group lives in the memory of the
-//! application's own processes. In return, when a majority of them restarts at once, every leadership ends, and no
-//! leader is elected for [`MAX_TTL`]. The same wait applies when a group first starts.
+//! Leader election on an embedded Paxos group. It needs no server and no disk: the group lives in the memory
+//! of the application's own processes. The trade-off is that if a majority of the members restart at once,
+//! every leadership ends, and no leader is elected for [`MAX_TTL`]. The same delay applies when a group first
+//! starts.
 //!
-//! | our word | the service's word |
+//! | concept | implementation in this backend |
 //! | --- | --- |
 //! | coordination service | a group of 1 to 9 members, each an acceptor in some process; one of them is the proposer |
 //! | session | an entry in the replicated state machine, renewed through the proposer |
-//! | election | a queue in the replicated state machine, in order of index |
+//! | election | a queue in the replicated state machine, ordered by command index |
 //! | leader (of an election) | the first candidate in that queue; unrelated to the proposer |
 //! | fencing token | index of the command that granted the leadership; a group's indices start at the wall clock, in µs |
-//! | proof of a renewal | after the renewal arrived, a majority confirmed the proposer's ballot |
+//! | proof of a renewal | a majority confirms the proposer's ballot after the renewal request has arrived |
 //! | checkpoint | an entry in the replicated state machine; it is lost when a majority restarts, and then reads as empty with `may_be_stale` set |
 //! | request to step down or requeue | a message that the proposer passes to the session's watch, without a command |
 //! | root | the group itself: its `cluster` name |
@@ -25,7 +26,7 @@
 //! let coordinator = Coordinator::connect(url.parse::<Config>()?).await?;
 //! let work = |leadership: LeadershipHandle| async move {
 //!     println!("leading with token {}", leadership.token()); // your work goes here
-//!     leadership.cancelled().await; // also completes at a shutdown
+//!     leadership.cancelled().await; // also completes on shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
 //! let worker = coordinator.spawn("billing", work)?;
@@ -35,9 +36,9 @@
 //! # }
 //! ```
 //!
-//! To check the engine against Lamport's "Paxos Made Simple", read `messages.rs`, `acceptor.rs`, `proposer.rs`,
-//! `takeover.rs` and `founding.rs`, in that order. Log events whose names begin with `paxos.` have stable fields: the
-//! simulation checks safety from them.
+//! To check the engine against Lamport's "Paxos Made Simple", read `messages.rs`, `acceptor.rs`,
+//! `proposer.rs`, `takeover.rs` and `founding.rs` (bootstrapping), in that order. Log events whose names
+//! begin with `paxos.` have stable fields, because the simulation tests use them to check safety.
 
 mod acceptor;
 mod address_check;
@@ -66,7 +67,7 @@ pub use member::Member;
 #[doc(hidden)]
 pub use messages::{reencode_request, reencode_response};
 
-/// The README's Rust blocks are doc tests.
+/// Runs the README's Rust code blocks as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

@@ -1,8 +1,9 @@
-//! [`Link`]: carries a proposer's messages to one acceptor, however slow the network between them is.
+//! [`Link`]: sends a proposer's messages to one acceptor, and copes with a slow network.
 //!
-//! A large message holds up its connection, possibly for longer than either side waits for the other. The proposer
-//! would step down, and its successor would send the same message. So a link fits its messages to the measured speed,
-//! and while a large one is under way, it keeps in contact over a second connection.
+//! A large message blocks its connection, possibly for longer than the proposer's or the acceptor's timeout.
+//! The proposer would then step down, and its successor would send the same message again. To prevent this, a
+//! link sizes its messages to the measured throughput, and sends keepalives on a second connection while a
+//! large message is in flight.
 
 use std::convert::Infallible;
 
@@ -15,21 +16,22 @@ use tokio::time::sleep;
 use crate::context::{Context, call};
 use crate::messages::{BATCH_BYTES, Ballot, Chosen, MAX_BYTES, Message, Reply, Request, encode};
 
-/// A smaller message that is late is not waiting for bandwidth: its connection is in trouble, and a second one must not
-/// hide that.
+/// Keepalives are sent only during messages of at least this size. If a smaller message is late, the cause is
+/// a faulty connection and not a lack of bandwidth, and keepalives must not hide that.
 const LARGE_BYTES: usize = 4096;
 
 pub(crate) struct Link<'a> {
     ctx: &'a Context,
     node: NodeId,
     ballot: Ballot,
-    /// The second connection. It is opened when it is first needed.
+    /// The second connection, for keepalives. It is opened on first use.
     spare: NodeClient,
-    /// Called with each reply on it.
+    /// Called with each reply to a keepalive.
     on_contact: &'a (dyn Fn(&Reply) + Sync),
     budget: usize,
-    /// Whether the last message failed. Contact is then not kept: on a link that drops only large packets, it would hold
-    /// the acceptor to a proposer that gets nothing chosen.
+    /// Whether the last message failed. If so, no keepalives are sent. On a network that drops only large
+    /// packets, the small keepalives would still arrive, and the acceptor would keep following a proposer
+    /// whose proposals never arrive.
     has_failed: bool,
 }
 
@@ -44,7 +46,8 @@ impl<'a> Link<'a> {
         Self { ctx, node, ballot, spare, on_contact, budget: BATCH_BYTES, has_failed: false }
     }
 
-    /// How many bytes the next message should carry: what passes in two heartbeats, at the speed of the last one.
+    /// Returns how many bytes the next message should carry: the amount that can be sent in two heartbeat
+    /// intervals, at the throughput of the last message.
     pub(crate) fn budget(&self) -> usize {
         self.budget
     }
@@ -67,7 +70,9 @@ impl<'a> Link<'a> {
         reply
     }
 
-    /// Sends heartbeats for index 0, at which no acceptor is. It follows the ballot, but neither learns nor votes.
+    /// Sends keepalives on the second connection. A keepalive is a heartbeat for index 0. An acceptor votes
+    /// only for its current index, which is never 0. So a keepalive keeps the acceptor following this
+    /// proposer, but teaches it no batch and gets no vote.
     async fn keep_in_contact(&self) -> Infallible {
         let heartbeat = Message::Paxos(Request::Heartbeat(self.ballot, Chosen::default()));
         loop {

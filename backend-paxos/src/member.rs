@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, about};
+use election_core::backend::{ErrorExt, align_nearest};
 use election_core::clock::Instant;
 use election_core::{Error, ErrorKind, Operation, Result};
 use election_embedded::host::{MemberRuntime, host};
@@ -27,10 +27,10 @@ const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 /// A member of the group that does not campaign: it only votes, holds the state and answers requests.
 ///
 /// In a process that also campaigns, use [`Coordinator`](election_core::Coordinator), which embeds a member. Dropping
-/// the member stops it. If it was the proposer, another one takes over as soon as the connections close.
+/// a `Member` stops it. If it was the proposer, another member takes over as soon as the connections close.
 pub struct Member {
     pub(crate) service: Arc<PaxosService>,
-    /// Why it cannot listen, and never will.
+    /// Receives the error if the member permanently fails to bind its port.
     failure: watch::Receiver<Option<Error>>,
     stop: DropGuard,
     task: JoinHandle<()>,
@@ -39,20 +39,23 @@ pub struct Member {
 }
 
 impl Member {
-    /// Starts the member that [`Config::node`] describes, without waiting for the others. If its name does not
-    /// resolve, its address is not assigned or its port is in use, it logs why and keeps trying. After
-    /// [`SessionOptions::timeout`](election_core::SessionOptions::timeout) this returns, and the attempts continue in
-    /// the background.
+    /// Starts the member described by [`Config::node`], without waiting for the other members.
+    ///
+    /// If the member's host name does not resolve, its address is not assigned or its port is in use, the
+    /// member logs the reason and keeps retrying. This method then returns after
+    /// [`SessionOptions::timeout`](election_core::SessionOptions::timeout), and the retries continue in the
+    /// background.
     ///
     /// # Errors
-    /// `InvalidConfig` if the configuration or a certificate file is invalid, or if it may not listen at its address.
+    /// Returns `InvalidConfig` if the configuration or a certificate file is invalid, or if the member is not
+    /// allowed to listen at its address.
     ///
     /// # Cancel safety
-    /// Dropping the future stops what was started.
+    /// Dropping the future stops the partially started member.
     pub async fn start(config: &Config) -> Result<Self> {
         config.validate()?;
         let Some(own) = &config.node else {
-            return invalid("node is missing: give the id of the member to start".into());
+            return invalid("`node` is missing: set it to the id of the member to start".into());
         };
         Self::start_with(config.clone(), own.clone(), config.group().security().await?).await
     }
@@ -83,22 +86,24 @@ impl Member {
         Ok(Self { service, failure, stop: guard, task, _runtime: runtime })
     }
 
-    /// Completes with the reason if the member stops by itself, and with `None` once it listens or is stopped.
+    /// Returns a future that yields the error if the member fails, or `None` once the member is listening or
+    /// has been shut down.
     pub(crate) fn failure(&self) -> impl Future<Output = Option<Error>> + use<> {
         let mut failure = self.failure.clone();
         async move { failure.wait_for(Option::is_some).await.ok()?.clone() }
     }
 
-    /// Waits until the member has stopped by itself, and returns the reason.
+    /// Waits until the member fails and stops, and returns the error.
     ///
     /// # Cancel safety
-    /// Cancel safe: it holds no state.
+    /// This method is cancel safe.
     pub async fn failed(&self) -> Error {
         let Some(error) = self.failure().await else { return std::future::pending().await };
         error
     }
 
-    /// The id of the proposer that this member follows; `None` if there is none, or if this member is not a voter yet.
+    /// Returns the id of the proposer that this member follows, or `None` if there is no proposer or this
+    /// member is not a voter yet.
     #[must_use]
     pub fn leader(&self) -> Option<u64> {
         self.service.leader()
@@ -111,7 +116,7 @@ impl Member {
     /// no reachable member rejects it.
     ///
     /// # Cancel safety
-    /// Cancel safe: it holds no state.
+    /// This method is cancel safe.
     pub async fn ready(&self) -> u64 {
         loop {
             if let (Ok(_), Some(leader)) = (self.service.confirm().await, self.leader()) {
@@ -143,20 +148,20 @@ async fn run(
     let listener = match ctx.config.group().listen().await {
         Ok(listener) => listener,
         Err(error) => {
-            tracing::error!(%error, "the member has failed permanently");
+            tracing::error!(%error, "the member has failed permanently: it cannot listen on its address");
             refused.send_replace(Some(Error::invalid_config(error.to_string()).with_backend(BACKEND)));
             return;
         }
     };
     service.has_port.store(true, Ordering::SeqCst);
     drop(refused);
-    // The previous process may have held the port until now.
+    // A previous process with this id may have held the port, and voted, until just now.
     ctx.acceptor().assume_vote(Instant::now());
     tracing::info!(
         node = ctx.id,
-        "this member joins its group, or founds one in {MAX_TTL:?} if there is none"
+        "joining the Paxos group, or bootstrapping a new group in {MAX_TTL:?} if none exists"
     );
-    let limiter = ConnectionLimiter::new(ConnectionLimits::fitting());
+    let limiter = ConnectionLimiter::new(ConnectionLimits::for_open_file_limit());
     let context = Arc::new(ServerContext { handler: service.clone(), security, limiter: limiter.clone() });
     tokio::join!(
         serve(listener, context, CancellationToken::new()),
@@ -168,13 +173,13 @@ async fn run(
     );
 }
 
-/// Logs when a link has become slower than the timings expect. Never returns.
+/// Logs a warning when the network is too slow for the heartbeat interval. Never returns.
 async fn warn_of_slowness(ctx: &Context) {
     let heartbeat = ctx.config.heartbeat;
     let slow_link = |round_trip| {
         tracing::warn!(
-            "the round trip to another member takes {round_trip:?}, and the timings expect at most {heartbeat:?}: \
-             leaderships may end needlessly; raise heartbeat on all members, and ttl on all processes"
+            "the round trip to another member takes {round_trip:?}, longer than the heartbeat of {heartbeat:?}, so \
+             healthy leaders may lose their leadership: raise `heartbeat` on all members, and `ttl` on all processes"
         );
     };
     warn_while_slow("paxos slow link", heartbeat, || ctx.round_trip(), slow_link).await;
@@ -190,7 +195,7 @@ async fn report_gauges(service: &PaxosService, limiter: &ConnectionLimiter) {
         metrics::set(metrics::CONNECTIONS, limiter.clients() as u64);
         metrics::set(metrics::LEADER_ID, service.leader().unwrap_or(0));
         metrics::set(metrics::IS_LEADER, service.is_serving().into());
-        sleep(about(GAUGE_INTERVAL)).await;
+        sleep(align_nearest(GAUGE_INTERVAL)).await;
     }
 }
 

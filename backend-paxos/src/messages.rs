@@ -1,5 +1,5 @@
-//! The terms of the protocol, and the messages between members. postcard encodes fields and variants by position, so
-//! never reorder them.
+//! The protocol's basic types, and the messages between members. postcard encodes fields and variants by
+//! position, so never reorder them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,79 +13,87 @@ use serde::{Deserialize, Serialize};
 /// The number of a command. Fencing tokens and session ids are indices.
 pub(crate) type Index = u64;
 
-/// Identifies one life of the group, from a [founding](crate::founding) until a majority has forgotten it. Random.
+/// A random id for one generation of the group, which lasts from a [bootstrap](crate::founding) until a
+/// majority of the members have lost their state.
 pub(crate) type FoundingId = u64;
 
-/// The acceptors of the group. Each id of the member list is a *seat*, held by at most one *incarnation*: a random
-/// number that a process draws whenever it starts from nothing. A quorum is a majority of all seats, vacant or not.
+/// The group's voters. Each id in the member list is a *seat*, which is held by at most one *incarnation*. An
+/// incarnation is a random number that a process picks whenever it starts with an empty state. A quorum is a
+/// majority of all seats, including vacant seats.
 pub(crate) type Seats = BTreeMap<NodeId, Incarnation>;
 
-/// The members that are to found a group, each with the incarnation and the index that a poll has shown.
+/// The members that are invited to bootstrap a group. Each value is the incarnation (random id) and the
+/// applied index that the member reported in its reply to `Poll`.
 pub(crate) type Founders = BTreeMap<NodeId, (Incarnation, Option<Index>)>;
 
-/// The paper's proposal number. Ballots of different foundings are never compared.
+/// A Paxos proposal number. `founding` identifies the bootstrap that created the group. Ballots from
+/// different bootstraps are never compared.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Ballot {
     pub(crate) founding: FoundingId,
     pub(crate) round: u64,
     pub(crate) node: NodeId,
-    /// A restarted proposer has forgotten its rounds, and must still not use a ballot twice.
+    /// Keeps ballots unique across restarts, because a restarted proposer has forgotten which rounds it used.
     pub(crate) incarnation: Incarnation,
 }
 
-/// The paper's value: what one instance of Paxos chooses. Instances run one after the other, so each has one set of
-/// acceptors, the seats as of `start`.
+/// The value that one Paxos instance chooses. Instances run strictly one after another, so each instance has
+/// a fixed set of acceptors: the voters ([`Seats`]) as of index `start`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Batch {
-    /// Identifies the instance: the index up to which everything was chosen before it.
+    /// Identifies the instance. This is the last index that was chosen before this batch.
     pub(crate) start: Index,
-    /// They get the indices after `start`.
+    /// The commands get consecutive indices, beginning at `start + 1`.
     pub(crate) commands: Vec<Command>,
-    /// The seats that change hands.
+    /// The new voters: each entry gives a member id's vote to a new incarnation of that member.
     pub(crate) seats: Seats,
 }
 
 impl Batch {
-    /// Where the next instance starts. A batch without commands takes one index, or two instances would share a start.
+    /// Returns the `start` of the next instance. An empty batch still uses one index, or two instances would
+    /// have the same `start`.
     pub(crate) fn end(&self) -> Index {
         self.start + self.commands.len().max(1) as u64
     }
 
-    /// Roughly how many bytes of memory it takes.
+    /// Returns the approximate size of the batch in memory, in bytes.
     pub(crate) fn size(&self) -> usize {
         size_of::<Self>() + self.commands.iter().map(command_size).sum::<usize>()
     }
 }
 
-/// Roughly how many bytes of memory a command takes.
+/// Returns the approximate size of a command in memory, in bytes.
 pub(crate) fn command_size(command: &Command) -> usize {
     size_of::<Command>() + command.size()
 }
 
-/// A batch takes no further command once it has this many bytes. Renewals wait behind it, so it must pass a slow link
-/// quickly: with the largest value it takes a tenth of a second at 10 Mbit/s.
+/// No more commands are added to a batch once it has this many bytes. Renewals queue behind a batch, so it
+/// must cross a slow link quickly. Even with the largest candidate value, a batch takes a tenth of a second
+/// at 10 Mbit/s.
 pub(crate) const BATCH_BYTES: usize = 48 * 1024;
 
-/// The limit for the batches that a lagging acceptor gets at once, and for a chunk of the state, in bytes.
+/// Maximum bytes per catch-up message to a lagging acceptor, whether it carries missed batches or a snapshot
+/// chunk.
 pub(crate) const MAX_BYTES: usize = 1024 * 1024;
 
-/// A batch under a ballot.
+/// A batch, and the ballot under which it is proposed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Proposal {
     pub(crate) ballot: Ballot,
     pub(crate) batch: Arc<Batch>,
 }
 
-/// What a proposer knows to be chosen. It rides on every `Accept` and `Heartbeat`, so learning costs no message.
+/// What a proposer knows to be chosen. It is piggybacked on every `Accept` and `Heartbeat`, so learners need
+/// no separate message.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Chosen {
-    /// Everything up to here is chosen.
+    /// All commands up to and including this index are chosen.
     pub(crate) index: Index,
     /// Chosen batches that the recipient lacks, oldest first.
     pub(crate) missed: Vec<Arc<Batch>>,
 }
 
-/// A part of the encoded state as of `index`.
+/// One chunk of an encoded snapshot of the state as of `index`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Chunk {
     pub(crate) ballot: Ballot,
@@ -96,12 +104,13 @@ pub(crate) struct Chunk {
     pub(crate) is_last: bool,
 }
 
-/// A request to an acceptor. Each may be repeated, delayed or lost.
+/// A request to an acceptor. Any request may be duplicated, delayed or lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Request {
-    /// Asks whether a takeover or a founding could succeed. Changes nothing.
+    /// Asks whether a takeover or a bootstrap could succeed, like Raft's pre-vote. It has no side effects.
     Poll,
-    /// Asks the process to leave its group for a new one, if it is among the `founders` and has not changed.
+    /// Invites the process to leave its group and bootstrap a new group. The process accepts only if
+    /// `founders` lists it with its current incarnation and index.
     Found { founding: FoundingId, founder: NodeId, founders: Founders },
     /// Phase 1a, for the instance that starts at `index` and all later ones.
     Prepare { ballot: Ballot, index: Index },
@@ -111,30 +120,31 @@ pub(crate) enum Request {
     Heartbeat(Ballot, Chosen),
 }
 
-/// What only one kind of [`Reply`] says.
+/// The part of a [`Reply`] that depends on the request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Answer {
-    /// To `Poll`.
+    /// Answers `Poll`.
     Polled {
-        /// It follows no proposer.
+        /// The acceptor follows no proposer.
         leaderless: bool,
-        /// It has not voted for [`MAX_TTL`](crate::MAX_TTL).
+        /// The acceptor has not voted for at least [`MAX_TTL`](crate::MAX_TTL).
         silent: bool,
-        /// The highest index that it has heard of, in any founding.
+        /// The highest command index that the acceptor has seen, even before the group was last bootstrapped.
         highest: Index,
-        /// The seats in its state.
+        /// The group's voters, according to the acceptor's state.
         seats: Seats,
     },
-    /// To `Found`: it has left its group. The new one must not start below `floor`, which is above all
-    /// indices that it knows of.
+    /// Answers `Found`: the acceptor has left its old group. The new group must not start below `floor`,
+    /// which is above every index that the acceptor has seen.
     Joined { floor: Index },
-    /// Phase 1b, with the proposal that it has accepted in its current instance.
+    /// Phase 1b. Carries the proposal that the acceptor has accepted in its current instance, if any.
     Promised(Option<Proposal>),
-    /// Phase 2b. It has all batches up to `through`: chosen, or accepted under this ballot.
+    /// Phase 2b. The acceptor has all batches up to `through`, each either chosen or accepted under this
+    /// ballot.
     Voted { through: Index },
-    /// It cannot vote before it gets what was chosen after [`Reply::index`].
+    /// The acceptor cannot vote until it receives the batches that were chosen after [`Reply::index`].
     Behind,
-    /// To anything but `Poll`.
+    /// The acceptor rejects the request. `Poll` is never rejected.
     Refused,
 }
 
@@ -142,11 +152,13 @@ pub(crate) enum Answer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reply {
     pub(crate) answer: Answer,
-    /// Who answers. An address does not tell: the process there may have restarted.
+    /// Identifies the acceptor. The address is not enough, because the process at that address may have
+    /// restarted.
     pub(crate) incarnation: Incarnation,
-    /// The highest ballot that it has promised, which also names its founding.
+    /// The highest ballot that the acceptor has promised. Its `founding` field also tells which bootstrap
+    /// created the acceptor's group.
     pub(crate) promised: Ballot,
-    /// Up to where it has applied the commands; `None` if it has no state yet.
+    /// The acceptor's applied index, or `None` if it has not received the state yet.
     pub(crate) index: Option<Index>,
 }
 
@@ -155,13 +167,14 @@ pub(crate) struct Reply {
 pub(crate) enum Message {
     /// Answered with a [`Reply`].
     Paxos(Request),
-    /// Answered with whether the chunk was taken.
+    /// A snapshot chunk. Answered with whether the recipient accepted the chunk.
     State(Chunk),
-    /// Answered with `false` as soon as the recipient does not propose, or with `true` after a while.
+    /// A follower's long poll. Answered with `false` as soon as the recipient is no longer the proposer, or
+    /// with `true` after a while.
     Follow,
     /// Answered with the recipient's wall clock, as an [`Index`].
     Clock,
-    /// Answered with whether the recipient reaches that member.
+    /// Answered with whether the recipient can reach the given member.
     Reaches(NodeId),
 }
 
@@ -173,12 +186,12 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     postcard::from_bytes(bytes).map_err(malformed)
 }
 
-/// For the fuzzer: decodes a request, and encodes it again.
+/// Decodes a request and encodes it again. Only for the fuzzer.
 pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<Message>(bytes).ok()?).ok()
 }
 
-/// The same for a response.
+/// Decodes a response and encodes it again. Only for the fuzzer.
 pub fn reencode_response(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<Reply>(bytes).ok()?).ok()
 }

@@ -8,9 +8,9 @@ election_embedded::declare_metrics! {
     pub(crate) prefix "election_paxos_";
     LEADER_ID = "leader_id", Gauge, Count, "id of the proposer that this member follows, 0 if there is none or this member may not vote yet";
     IS_LEADER = "is_leader", Gauge, Count, "1 while this member serves as the proposer";
-    VOTERS = "voters", Gauge, Count, "voting members that answer this proposer, itself included; 0 on the others";
+    VOTERS = "voters", Gauge, Count, "on the proposer, the number of voters that answer it, itself included; 0 on other members";
     LEADERSHIPS = "leaderships_total", Counter, Count, "times that this member became the proposer";
-    FOUNDINGS = "foundings_total", Counter, Count, "groups that this member has founded; each ends all sessions";
+    FOUNDINGS = "foundings_total", Counter, Count, "groups that this member has bootstrapped; each bootstrap ends all sessions";
 }
 
 #[cfg(test)]

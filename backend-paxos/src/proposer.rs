@@ -1,15 +1,15 @@
-//! The [`Proposer`] of "Paxos Made Simple", as the leader of section 3: it runs phase 1 once for all instances to
-//! come, and then phase 2 for one batch after the other.
+//! The [`Proposer`] of "Paxos Made Simple", acting as the leader of section 3. It runs phase 1 once for all
+//! future instances, and then runs phase 2 for one batch at a time.
 //!
-//! The local acceptor votes first, by the same rules as any other. As long as its promise is this ballot, it has
-//! learned nothing from another proposer, so the local state holds exactly the batches chosen up to this proposer's
-//! latest.
+//! The local acceptor votes first, by the same rules as any other acceptor. As long as its promise is still
+//! this proposer's ballot, it has learned nothing from another proposer. The local state therefore contains
+//! exactly the batches chosen up to this proposer's latest batch.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
-use election_core::backend::at_most;
+use election_core::backend::align_down;
 use election_core::clock::Instant;
 use election_embedded::network::Failure;
 use election_embedded::server::expire_sessions;
@@ -28,20 +28,21 @@ use crate::messages::{
 };
 use crate::{metrics, state_transfer};
 
-/// A command, and who waits for its index and outcome.
+/// A command, and the channel that receives its index and outcome.
 type Write = (Command, oneshot::Sender<(Index, Outcome)>);
 
-/// The proposer of one ballot. In its methods, `None` means that it must step down.
+/// The proposer for one ballot. Its methods return `None` when the proposer must step down.
 pub(crate) struct Proposer {
     ctx: Arc<Context>,
     ballot: Ballot,
-    /// The queue ends with the ballot. An expiry that waited for the next one could end a session that another
-    /// proposer has renewed in between.
+    /// The queue of pending writes, which is dropped when this ballot ends. If a queued session expiry
+    /// survived until the next ballot, it could end a session that another proposer had renewed in between.
     writes: mpsc::UnboundedSender<Write>,
-    /// Counts up whenever the acceptors must be asked again.
+    /// Incremented to start a new round of requests to the acceptors.
     sequence: watch::Sender<u64>,
     tally: watch::Sender<Tally>,
-    /// Notified when an acceptor without a seat has caught up.
+    /// Notified when an acceptor that is not a voter yet has caught up, so that the next batch can make it a
+    /// voter.
     applicant: Notify,
     stepped_down: CancellationToken,
 }
@@ -50,7 +51,8 @@ pub(crate) struct Proposer {
 #[derive(Debug, Clone, Copy)]
 struct Vote {
     incarnation: Incarnation,
-    /// [`Proposer::sequence`], read before the request was sent.
+    /// The round of requests that this vote answers: [`Proposer::sequence`], read before the request was
+    /// sent.
     sequence: u64,
     /// See [`Answer::Voted`].
     through: Index,
@@ -59,12 +61,13 @@ struct Vote {
 
 #[derive(Debug, Default)]
 struct Tally {
-    /// Whose votes count.
+    /// The incarnations whose votes count.
     seats: Seats,
     votes: BTreeMap<NodeId, Vote>,
-    /// The acceptors that are being sent the state.
+    /// The acceptors that are currently receiving a snapshot.
     receiving: Seats,
-    /// When each acceptor last followed the ballot without voting: it was behind, or a large message was under way.
+    /// When each acceptor last acknowledged the ballot without voting, because it was behind or because a
+    /// large message was in flight.
     contacts: BTreeMap<NodeId, (Incarnation, Instant)>,
 }
 
@@ -73,20 +76,22 @@ impl Tally {
         self.seats.get(&node) == Some(&vote.incarnation)
     }
 
-    /// How many seated acceptors have cast a vote that matches.
+    /// Counts the votes that satisfy `matches`, ignoring acceptors that are not voters.
     fn count(&self, matches: impl Fn(&Vote) -> bool) -> usize {
         self.votes.iter().filter(|(node, vote)| self.is_seated(**node, vote) && matches(vote)).count()
     }
 }
 
-/// Runs `ballot` until it is preempted or has lost its majority. Calls `serve` when clients may use the proposer.
+/// Runs a proposer for `ballot` until it is preempted or loses its majority. Calls `serve` once the proposer
+/// is ready for clients.
 pub(crate) async fn run(ctx: &Arc<Context>, ballot: Ballot, serve: impl FnOnce(Arc<Proposer>)) -> Option<()> {
     let (index, seats) = {
         let acceptor = ctx.acceptor();
         (acceptor.promised().founding == ballot.founding).then_some(())?;
         (acceptor.index()?, acceptor.seats().clone())
     };
-    // Its own promise comes first, so that the next attempt takes a higher round whatever becomes of this one.
+    // Get the local acceptor's promise first, so that the next attempt uses a higher round even if this
+    // attempt fails.
     (ctx.handle(&Request::Prepare { ballot, index }).answer != Answer::Refused).then_some(())?;
     let (writes, queue) = mpsc::unbounded_channel();
     let proposer = Arc::new(Proposer {
@@ -104,7 +109,7 @@ pub(crate) async fn run(ctx: &Arc<Context>, ballot: Ballot, serve: impl FnOnce(A
         let mut links: FuturesUnordered<_> = ctx.peers.keys().map(|node| proposer.link(*node)).collect();
         tokio::select! {
             biased;
-            // First, so that a proposer that wakes from a pause sends nothing more.
+            // Check this first, so that a proposer that resumes after a long pause sends nothing more.
             () = proposer.majority_lost() => None,
             ended = proposer.lead(unfinished, queue, serve) => ended,
             Some(ended) = links.next() => ended,
@@ -119,8 +124,9 @@ pub(crate) async fn run(ctx: &Arc<Context>, ballot: Ballot, serve: impl FnOnce(A
 }
 
 impl Proposer {
-    /// Phase 1: gets promises from a majority of the seats. Returns the batch with the highest ballot that any of them
-    /// has accepted in the instance at `index`. It may have been chosen, so it must be proposed again.
+    /// Phase 1: gets promises from a majority of the voters. If any of them has accepted a batch in the
+    /// instance at `index`, returns the batch with the highest ballot. That batch may have been chosen, so it
+    /// must be proposed again.
     async fn prepare(&self, index: Index) -> Option<Arc<Batch>> {
         let seats = self.tally.borrow().seats.clone();
         let decide = |replies: &Replies| {
@@ -136,7 +142,7 @@ impl Proposer {
         self.ctx.gather(Request::Prepare { ballot: self.ballot, index }, decide).await
     }
 
-    /// Finishes what earlier proposers have left, then serves.
+    /// Completes any batch that an earlier proposer left unfinished, and then serves clients.
     async fn lead(
         self: &Arc<Self>,
         unfinished: Option<Arc<Batch>>,
@@ -150,7 +156,8 @@ impl Proposer {
         // batch is not enough. If that batch was already chosen, a minority may hold a proposal for the next instance,
         // such as a session expiry. A later proposer could commit that expiry after we have renewed the session.
         self.choose(self.batch(Vec::new(), Seats::new())?).await?;
-        // Gives every session a full TTL from now, which is after every renewal that an earlier proposer has proven.
+        // Give every session a full TTL from now. Earlier proposers confirmed all their renewals before now,
+        // so no session ends sooner than its client was promised.
         let term = self.acceptor().map(|_locked| self.ctx.replica.start_leading())?;
         serve(self.clone());
         let Ballot { node, founding, round, .. } = self.ballot;
@@ -163,7 +170,8 @@ impl Proposer {
         }
     }
 
-    /// Proposes as one batch whatever has come up while the previous one was being chosen.
+    /// Proposes batches in a loop. Each batch holds the writes that were queued while the previous batch was
+    /// being chosen, and makes voters of the acceptors that have caught up.
     async fn choose_batches(&self, mut queue: mpsc::UnboundedReceiver<Write>) -> Option<()> {
         loop {
             let mut next = tokio::select! {
@@ -201,8 +209,9 @@ impl Proposer {
 
     /// Phase 2: waits until a majority has accepted `batch`, and applies it.
     async fn choose(&self, batch: Arc<Batch>) -> Option<Vec<Outcome>> {
-        // A seat that changes hands does not vote. The voters are then a majority of the next instance's seats too, so
-        // their votes serve as its phase 1.
+        // If this batch replaces a voter, ignore that voter's vote on the batch. The majority that accepts
+        // the batch then consists of voters that remain in the next instance, so their votes also serve as
+        // phase 1 of that instance.
         self.tally.send_modify(|tally| tally.seats.retain(|node, _| !batch.seats.contains_key(node)));
         let end = batch.end();
         self.request_votes(Some(batch))?;
@@ -218,23 +227,23 @@ impl Proposer {
         Some(outcomes)
     }
 
-    /// Has a command chosen, and returns its index and outcome.
+    /// Proposes a command, waits until it is chosen, and returns its index and outcome.
     pub(crate) async fn write(&self, command: Command) -> Result<(Index, Outcome), Failure> {
         let (waiter, outcome) = oneshot::channel();
         self.writes.send((command, waiter)).map_err(|_| Failure::NotLeader { leader: None })?;
         outcome.await.map_err(|_| Failure::OutcomeUnknown)
     }
 
-    /// Has a majority confirm the ballot, in answer to requests that are sent after this call. No higher ballot had
-    /// finished phase 1 by then. Returns the index up to which batches are chosen.
+    /// Confirms the ballot with a majority, and returns the chosen index. Only votes on requests sent after
+    /// this call count, which proves that no higher ballot had completed phase 1 when the call was made.
     pub(crate) async fn confirm(&self) -> Option<Index> {
         let (sequence, index) = self.request_votes(None)?;
         let confirmed = self.majority(|vote| vote.sequence >= sequence);
         self.stepped_down.run_until_cancelled(confirmed).await.map(|()| index)
     }
 
-    /// Gets this member's vote, for a batch or a heartbeat, and wakes the links to get the others'. Returns the
-    /// new sequence number, and the index.
+    /// Gets the local acceptor's vote on a batch or a heartbeat, and wakes the `link` tasks to collect the
+    /// other votes. Returns the new sequence number and the chosen index.
     fn request_votes(&self, batch: Option<Arc<Batch>>) -> Option<(u64, Index)> {
         let mut acceptor = self.acceptor()?;
         let index = acceptor.index()?;
@@ -252,7 +261,7 @@ impl Proposer {
         }
     }
 
-    /// Records a vote, and returns its index.
+    /// Records `reply` if it is a vote, and returns the index up to which the acceptor has all batches.
     fn record(&self, node: NodeId, sequence: u64, reply: &Reply) -> Option<Index> {
         let Answer::Voted { through } = reply.answer else { return None };
         let vote = Vote { incarnation: reply.incarnation, sequence, through, received: Instant::now() };
@@ -265,7 +274,8 @@ impl Proposer {
         Some(through)
     }
 
-    /// Records that an acceptor follows this ballot, if it does. That proves nothing, and only keeps the proposer going.
+    /// Records that an acceptor follows this ballot, if `reply` shows that. This does not count as a vote. It
+    /// only keeps the proposer from stepping down.
     fn record_contact(&self, node: NodeId, reply: &Reply) {
         if reply.promised == self.ballot {
             self.tally
@@ -274,15 +284,16 @@ impl Proposer {
     }
 
     async fn majority(&self, matches: impl Fn(&Vote) -> bool) {
-        // The sender lives as long as self.
+        // This cannot fail, because `self` owns the sender.
         self.tally.subscribe().wait_for(|tally| self.ctx.is_majority(tally.count(&matches))).await.ok();
     }
 
-    /// Keeps another acceptor up to date, one request at a time, and collects its votes.
+    /// Replicates to the acceptor on `node`, one request at a time, and collects its votes.
     async fn link(&self, node: NodeId) -> Option<()> {
         let ctx = &*self.ctx;
         let mut asked = self.sequence.subscribe();
-        // How far it is believed to have the batches. If that is wrong, it answers `Behind`.
+        // The index up to which the peer is assumed to have all batches. If the guess is too high, the peer
+        // answers `Behind`.
         let mut through = self.acceptor()?.index()?;
         // Retains the log from the start of a state transfer until the peer votes or fails. If the log were trimmed
         // meanwhile, the peer would need another transfer.
@@ -294,7 +305,8 @@ impl Proposer {
             let request = {
                 let acceptor = self.acceptor()?;
                 let missed = acceptor.chosen_after(through, link.budget()).unwrap_or_default();
-                // An acceptor that stays behind cannot vote, so the batch would only take up the link.
+                // Include the current batch only if this message brings the peer up to date. A peer that is
+                // still behind cannot vote, so the batch would waste bandwidth.
                 let reached = missed.last().map_or(through, |batch| batch.end());
                 let batch = acceptor.accepted_under(self.ballot).filter(|batch| batch.start == reached);
                 self.request(batch.cloned(), Chosen { index: acceptor.index()?, missed })
@@ -307,7 +319,7 @@ impl Proposer {
             if let Some(voted) = self.record(node, sequence, &reply) {
                 through = voted;
                 kept_log.take();
-                timeout(at_most(ctx.config.heartbeat), asked.changed()).await.ok();
+                timeout(align_down(ctx.config.heartbeat), asked.changed()).await.ok();
             } else if reply.promised.founding == self.ballot.founding && reply.promised > self.ballot {
                 return None;
             } else if reply.answer != Answer::Behind {
@@ -334,14 +346,15 @@ impl Proposer {
         self.ctx.acceptor().chosen_after(index, 0).is_some()
     }
 
-    /// Completes when no majority has been in contact for a while. The acceptors that this proposer still reaches must
-    /// be free to follow another one, or to fall silent for a founding.
+    /// Completes when this proposer has been out of contact with a majority for [`patience`](Self::patience).
+    /// The proposer must then step down, so that the acceptors that it still reaches stop voting for it. They
+    /// can then follow another proposer, or go without voting for `MAX_TTL`, as a bootstrap requires.
     async fn majority_lost(&self) {
-        // The timeout counts from `excused`: the start, or the last time that the majority depended on an acceptor
-        // that is still being sent what it needs to vote.
+        // The timeout runs from the time in `excused`. That time is reset whenever the proposer lacks a
+        // majority only because some acceptors are still receiving the data that they need to vote.
         let mut excused = Instant::now();
         loop {
-            sleep(at_most(self.ctx.config.heartbeat)).await;
+            sleep(align_down(self.ctx.config.heartbeat)).await;
             let patience = self.patience();
             let now = Instant::now();
             let tally = self.tally.borrow();
@@ -349,8 +362,9 @@ impl Proposer {
                 |vote: &Vote| vote.incarnation == self.ballot.incarnation || now < vote.received + patience;
             let voters = tally.count(is_recent);
             metrics::set(metrics::VOTERS, voters as u64);
-            // A state transfer, a catch-up or one large message can outlast the timeout. Do not step down while its
-            // recipient is needed for a majority, or it would be sent again forever.
+            // A state transfer, a catch-up or one large message can outlast the timeout. If its recipient is
+            // needed for a majority, do not step down. Otherwise each new proposer would restart the transfer
+            // and time out too.
             let loading = tally.seats.iter().filter(|(node, seated)| {
                 let is_in_contact =
                     |(from, at): &(Incarnation, Instant)| from == *seated && now < *at + patience;
@@ -366,18 +380,19 @@ impl Proposer {
             } else if now >= excused + patience {
                 return tracing::warn!(
                     voters,
-                    "the proposer steps down: no majority has voted for {patience:?}"
+                    "this member steps down as the Paxos proposer, because no majority has answered in {patience:?}: check the other members"
                 );
             }
         }
     }
 
-    /// How long it goes on without a majority.
+    /// Returns how long the proposer waits for a majority before it steps down.
     fn patience(&self) -> Duration {
         self.ctx.with_round_trips(self.ctx.config.quorum_timeout()) + self.ctx.acceptor().batch_time()
     }
 
-    /// This member's acceptor, unless it has promised another ballot since.
+    /// Locks the local acceptor. Returns `None` if the acceptor has moved on to another ballot or
+    /// incarnation.
     fn acceptor(&self) -> Option<MutexGuard<'_, Acceptor>> {
         let acceptor = self.ctx.acceptor();
         (acceptor.promised() == self.ballot && acceptor.incarnation() == self.ballot.incarnation)

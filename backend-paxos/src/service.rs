@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use election_embedded::network::{
     Answer, BootInfo, Failure, HandshakeError, Hello, Identity, Lifecycle, LocalNode, Principal, Request,
     Response, Security, Sender, Status,
@@ -26,7 +26,8 @@ use crate::engine::{PaxosEngine, Role};
 use crate::messages::{Message, decode, encode};
 use crate::state_transfer;
 
-/// How long a [`Message::Follow`] is held. The server does not learn when a follower gives up on one.
+/// How long a [`Message::Follow`] long poll is held. It needs a limit, because the server is not told when a
+/// follower abandons the request.
 const FOLLOW_PERIOD: Duration = Duration::from_secs(1);
 
 pub(crate) struct PaxosService {
@@ -62,7 +63,8 @@ impl PaxosService {
 
     async fn serve_client(&self, caller: &ConnectionInfo, request: Request) -> Answer {
         if !self.is_serving() {
-            // A takeover ends within round trips, so waiting for it is faster than redirecting the client.
+            // A takeover completes within a few round trips, so waiting for it is faster than redirecting the
+            // client.
             let decided = self.engine.role(|role| !matches!(role, Role::Candidate));
             timeout(self.ctx.config.heartbeat, decided).await.ok();
         }
@@ -70,7 +72,7 @@ impl PaxosService {
             Request::Status => Ok(Response::Status(self.clients.run_expensive(|| self.status()).await)),
             Request::Confirm => self.confirm().await.map(Response::Confirmed),
             Request::ChangeMembership(_) => Err(Failure::InvalidChange {
-                why: "the members of a Paxos group are fixed: a new host takes the id of the old one".into(),
+                why: "cannot change the members of a Paxos group: to replace a host, start the new one with the same id".into(),
             }),
             request => match self.clients.serve(caller, request).await {
                 Ok(answer) => return answer,
@@ -84,12 +86,14 @@ impl PaxosService {
         match request {
             Request::Peer(message) => self.serve_message(decode(&message)?).await.map(Response::Peer),
             Request::Confirm => self.read_index().await.map(Response::Confirmed),
-            _ => Err(Failure::Forbidden { why: "not a request between members".into() }),
+            _ => Err(Failure::Forbidden {
+                why: "client requests are not allowed on a member's connection".into(),
+            }),
         }
     }
 
-    /// Refuses a member, and the client in its process, unless it has this member's list. Returns the `Hello` with the
-    /// bare name of the cluster.
+    /// Rejects a process that embeds a member with a different member list, even on its client connections.
+    /// Otherwise returns the `Hello` with the list's hash removed from the cluster name.
     fn check_list(&self, hello: &Hello, origin: &Result<Principal, String>) -> Result<Hello, HandshakeError> {
         let config = &self.ctx.config;
         let name = hello.cluster.split_once(LIST_SEPARATOR).map_or(hello.cluster.as_str(), |(name, _)| name);
@@ -101,11 +105,11 @@ impl PaxosService {
                 self.addresses.met_other_list(id, &origin.to_string());
             }
             let list = config.list();
-            if log_due("paxos list") {
+            if should_log("paxos list") {
                 tracing::error!(
                     list,
-                    "refused a member whose list has other ids or addresses: correct its list, or stop all members, \
-                     and start them with one list"
+                    "rejected a member whose member list has different ids or addresses: correct its list, or stop all \
+                     members and restart them with the same list"
                 );
             }
             let theirs = format!("{name}{LIST_SEPARATOR}{list}");
@@ -128,21 +132,25 @@ impl PaxosService {
         }
     }
 
-    /// Has a majority confirm this member as the proposer, and returns its index.
+    /// Confirms with a majority that this member is the proposer, and returns the applied index.
     async fn read_index(&self) -> Result<u64, Failure> {
         self.reads.confirm().await?;
         Ok(self.ctx.acceptor().index().unwrap_or(0))
     }
 
-    /// The readiness check: a majority confirms the proposer, this member has applied everything chosen before, it has
-    /// its seat, and no member that it reaches refuses it. The group can then lose another member.
+    /// Runs the readiness check. This member is ready if a majority confirms the proposer, this member is a
+    /// voter and has applied everything chosen before the check, and no reachable member rejects it. The
+    /// group can then tolerate the loss of another member.
     pub(crate) async fn confirm(&self) -> Result<u64, Failure> {
         let ctx = &self.ctx;
         let within = self.ctx.config.request_timeout();
         let fail = |why: &str| Failure::Unconfirmed { why: format!("node {} is not ready: {why}", ctx.id) };
-        let leader = self.leader().ok_or_else(|| fail("it has no seat in a group that has a proposer"))?;
+        let leader = self.leader().ok_or_else(|| fail("it is not a voter yet, or there is no proposer"))?;
         if let Some(node) = self.addresses.refused_by() {
-            return Err(fail(&format!("node {node} has not found it at its address in the list")));
+            return Err(fail(&format!(
+                "node {node} has not yet confirmed that it can reach the address that is listed for node {}",
+                ctx.id
+            )));
         }
         let index = match ctx.peers.get(&leader) {
             None => self.read_index().await.ok(),
@@ -151,12 +159,13 @@ impl PaxosService {
                 _ => None,
             },
         };
-        let index = index.ok_or_else(|| fail("no majority confirms its proposer"))?;
+        let index =
+            index.ok_or_else(|| fail("the proposer could not confirm that it still has a majority"))?;
         timeout(within, ctx.replica.applied(index)).await.map_err(|_| fail("it lags behind the proposer"))?;
         Ok(index)
     }
 
-    /// The proposer that this member follows, if it has a seat.
+    /// Returns the proposer that this member follows, if this member is a voter.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let acceptor = self.ctx.acceptor();
         acceptor.leader().filter(|_| acceptor.is_seated()).map(|ballot| ballot.node)
@@ -175,7 +184,8 @@ impl PaxosService {
             incarnation: acceptor.incarnation(),
             nonce: self.ctx.boot.nonce,
             list: self.ctx.config.group().by_id(),
-            // Even before a founding: a client asks each address only once whether they all belong to one group.
+            // Report the members even before the group is bootstrapped, because a client queries each address
+            // only once to check that all addresses belong to the same group.
             members: self.ctx.config.voters(),
             leader,
             term: promised.round,
@@ -203,11 +213,12 @@ impl Handler for PaxosService {
             Sender::Member { id, .. } => Some(id),
             Sender::Client => principal.node(),
         };
-        // Reject unlisted ids on client connections too: a member's certificate also grants an administrator's rights.
+        // Reject unlisted ids on client connections too, because a member's certificate also grants admin
+        // permissions.
         match node.filter(|node| !ids.contains(node)) {
             Some(node) => Err(HandshakeError::Identity {
                 shown: Identity::Node(node).name(&config.cluster),
-                claimed: format!("a member, but the members are {ids:?}"),
+                claimed: format!("one of the members {ids:?}"),
             }),
             None => Ok(principal),
         }

@@ -1,5 +1,7 @@
-//! Sends the whole state to an acceptor that has none, or lags by more than the log holds. It travels in chunks,
-//! because it may be larger than a frame, and is encoded and decoded off the thread that answers heartbeats.
+//! Sends a snapshot to an acceptor that has no state, or that lags by more than the log holds.
+//!
+//! A snapshot may be larger than a network frame, so it is sent in chunks. Encoding and decoding run on a
+//! blocking thread, so that they do not delay heartbeats.
 
 use std::io;
 
@@ -24,7 +26,8 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// The replica changes only under the acceptor's lock, so the parts fit together.
+    /// Takes a snapshot. The replica changes only while the acceptor is locked, so the state matches the
+    /// acceptor's index and its list of voters (`seats`).
     pub(crate) fn of(acceptor: &Acceptor, replica: &Replica) -> Option<Self> {
         let ballot = acceptor.promised();
         let index = acceptor.index()?;
@@ -32,7 +35,7 @@ impl Snapshot {
         Some(Self { ballot, index, seats, state: replica.state() })
     }
 
-    /// Returns the snapshot's index if `node` has taken it.
+    /// Sends the snapshot, and returns its index if `node` has installed it.
     pub(crate) async fn send(self, link: &mut Link<'_>, node: NodeId) -> Option<Index> {
         let Self { ballot, index, seats, state } = self;
         let encoded = blocking::run(move || state.encode().map_err(io::Error::other)).await;
@@ -56,7 +59,8 @@ impl Snapshot {
 pub(crate) struct Receiver(Mutex<((Ballot, Index), Vec<u8>)>);
 
 impl Receiver {
-    /// Takes a chunk, and installs the state after the last one. False if the sender must start again.
+    /// Adds a chunk, and installs the snapshot after the last chunk. Returns `false` if the sender must start
+    /// over.
     pub(crate) async fn receive(&self, ctx: &Context, chunk: Chunk) -> Result<bool, Failure> {
         let Chunk { ballot, index, seats, offset, bytes, is_last } = chunk;
         let encoded = {

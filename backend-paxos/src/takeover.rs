@@ -1,10 +1,13 @@
-//! Selects the proposer ("Paxos Made Simple", 2.4). Nothing here is needed for safety: a wrong suspicion costs a few
-//! round trips and no session, so a member may suspect early. A founding loses the state, so it is the last resort.
+//! Selects the proposer ("Paxos Made Simple", 2.4).
+//!
+//! Safety does not depend on this module. Wrongly suspecting the proposer costs a few round trips and ends no
+//! session, so the failure detector can be aggressive. Bootstrapping a new group loses all state, so it is
+//! the last resort.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, log_due};
+use election_core::backend::{Mutex, should_log};
 use election_core::clock::Instant;
 use election_embedded::network::NodeClient;
 use election_embedded::server::{ConnectionLimiter, unreachable_by_majority};
@@ -20,14 +23,15 @@ use crate::engine::{PaxosEngine, Role};
 use crate::messages::{Answer, Ballot, Founders, Message, Reply, Request, Seats, encode};
 use crate::{founding, metrics, proposer};
 
-/// What a majority would support.
+/// The action that a majority would support: taking over as the proposer, or bootstrapping a new group.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Plan {
     TakeOver(Ballot),
     Found(Founders),
 }
 
-/// The life of a member: it follows a proposer, and when there is none it tries to become one. Never returns.
+/// Runs a member's main loop: follows the proposer, and tries to become the proposer when there is none.
+/// Never returns.
 pub(crate) async fn run(
     ctx: Arc<Context>,
     engine: Arc<PaxosEngine>,
@@ -60,7 +64,8 @@ pub(crate) async fn run(
         };
         let mut is_unreachable = false;
         if let Some(ballot) = ballot {
-            // Each follower keeps a connection to its proposer, for `Message::Follow`.
+            // The check for an unreachable proposer relies on each follower keeping a connection to its
+            // proposer. Followers do so for their `Message::Follow` long polls.
             let others = || ctx.peers.clone().into_iter().collect();
             tokio::select! {
                 biased;
@@ -78,12 +83,14 @@ pub(crate) async fn run(
         let own = leader.borrow().filter(|ballot| ballot.node == ctx.id);
         if let Some(ballot) = own {
             ctx.acceptor().suspect(ballot);
-            // At random, so that two members do not fail against each other again.
+            // Back off for a random time, so that two competing proposers do not preempt each other again.
             let pause = rand::rng().random_range(Duration::ZERO..ctx.config.heartbeat);
             sleep(pause).await;
         }
         if is_unreachable {
-            // The others would support this member again, so let them take over first.
+            // This member stepped down because the others cannot connect to it. Its own requests still reach
+            // them, so it could become the proposer again at once. Wait for another member to take over
+            // first.
             timeout(ctx.config.quorum_timeout(), leader.wait_for(Option::is_some)).await.ok();
         }
     }
@@ -101,7 +108,8 @@ async fn proposer_lost(ctx: &Context, ballot: Ballot) {
         loop {
             let due = {
                 let acceptor = ctx.acceptor();
-                // A new proposer sends the unfinished batch again, and so would the next one.
+                // A new proposer first resends the unfinished batch. Allow time for that, because replacing
+                // the proposer would only make its successor send the same batch.
                 let is_sent_again = acceptor.accepted_under(ballot).is_none();
                 let sending = if is_sent_again { acceptor.batch_time() } else { Duration::ZERO };
                 let round_trip = ctx.peers.get(&ballot.node).map_or(Duration::ZERO, NodeClient::round_trip);
@@ -119,8 +127,9 @@ async fn proposer_lost(ctx: &Context, ballot: Ballot) {
     }
 }
 
-/// Asks until a majority would support a takeover or a founding, then waits for its turn. Asking first changes nothing,
-/// so a member that has merely lost its own link to the proposer does not depose it.
+/// Polls the acceptors until a majority would support a takeover or a bootstrap, and then waits for this
+/// member's turn. Polling has no side effects, so a member that has only lost its own link to the proposer
+/// does not depose it.
 async fn pre_vote(ctx: &Context) -> Plan {
     let started = Instant::now();
     let majority_since = Mutex::new(None);
@@ -128,7 +137,7 @@ async fn pre_vote(ctx: &Context) -> Plan {
         let (now, mut since) = (Instant::now(), majority_since.lock());
         *since = ctx.is_majority(replies.len()).then(|| since.unwrap_or(now));
         let plan = decide(ctx, replies, now.saturating_duration_since(since.unwrap_or(now)));
-        if plan.is_none() && now > started + MAX_TTL * 2 && log_due("paxos leaderless") {
+        if plan.is_none() && now > started + MAX_TTL * 2 && should_log("paxos leaderless") {
             let answering: Vec<_> = replies.keys().collect();
             let members = ctx.ids.len();
             let ahead = replies.iter().max_by_key(|(_, reply)| reply.index).map(|(node, _)| node);
@@ -136,7 +145,8 @@ async fn pre_vote(ctx: &Context) -> Plan {
                 ?answering,
                 members,
                 ahead,
-                "this member has no proposer: is a majority up, and can the member that is ahead connect to it?"
+                "found no Paxos proposer: check that a majority of the members is up, and that the most up-to-date member \
+                 (its id is in the `ahead` field) can connect to this member"
             );
         }
         plan
@@ -148,8 +158,8 @@ async fn pre_vote(ctx: &Context) -> Plan {
     plan
 }
 
-/// The plan that the replies allow, and how many of its supporters should try it first: those with lower ids. A
-/// majority has been answering for the time `in_contact`.
+/// Returns the plan that the poll `replies` allow, and how many members with lower ids should try that plan
+/// first. `in_contact` is how long a majority has been responding.
 pub(crate) fn decide(ctx: &Context, replies: &Replies, in_contact: Duration) -> Option<(Plan, usize)> {
     let mut own = ctx.acceptor();
     let mut supporters = Vec::<(_, &Reply)>::new();
@@ -157,9 +167,11 @@ pub(crate) fn decide(ctx: &Context, replies: &Replies, in_contact: Duration) -> 
     let founding = own.promised().founding;
     for (node, reply) in replies {
         let Answer::Polled { leaderless, silent, highest, .. } = reply.answer else { continue };
-        // So that tokens grow even if the only member that remembers them is not among the founders.
+        // Remember the highest index, so that tokens keep increasing even if the only member that knew the
+        // index does not take part in the bootstrap.
         own.raise_highest(highest);
-        // One that is ahead would refuse. It is the better proposer, and is polling too.
+        // Do not count on an acceptor that has applied more than this member, because it would refuse to
+        // promise. That member is trying to take over too, and is the better choice.
         let would_promise = own.seats().get(node) == Some(&reply.incarnation) && reply.index <= own.index();
         if leaderless && would_promise {
             supporters.push((*node, reply));
@@ -176,8 +188,9 @@ pub(crate) fn decide(ctx: &Context, replies: &Replies, in_contact: Duration) -> 
         return Some((Plan::TakeOver(ballot), ahead.count()));
     }
     let turn = founders.keys().position(|node| *node == ctx.id)?;
-    // After a failure of the network the links do not all return at once, and a missing member may complete the old
-    // group's majority. This delays no founding after a restart: those members need as long to become silent.
+    // Wait for missing members before bootstrapping. After a network failure the links do not all recover at
+    // once, and a missing member may restore the old group's majority. This adds no delay after a restart,
+    // because restarted members have to wait for `MAX_TTL` anyway.
     let awaits_missing = in_contact < MAX_TTL
         && replies.len() < ctx.ids.len()
         && replies.values().any(|reply| reply.index.is_some());
@@ -185,8 +198,9 @@ pub(crate) fn decide(ctx: &Context, replies: &Replies, in_contact: Duration) -> 
         .then_some((Plan::Found(founders), turn))
 }
 
-/// Whether a majority still has its seats in the state of one of them. Of these, the one that is furthest ahead can take
-/// over.
+/// Returns whether the existing group can continue without a bootstrap. It can if a majority of its voters,
+/// as listed in some voter's state, have responded and still have their state. The most up-to-date of them
+/// can then take over.
 fn can_go_on(ctx: &Context, replies: &Replies) -> bool {
     let holds = |node: &NodeId, seats: &Seats| {
         replies.get(node).is_some_and(|it| seats.get(node) == Some(&it.incarnation))

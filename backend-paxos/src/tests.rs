@@ -1,4 +1,5 @@
-//! One test for each rule of `PROTOCOL.md` that a single member can break. The mutants named `paxos-*` break them.
+//! One test for each rule in `PROTOCOL.md` that a single member can break. The patches
+//! `verification/mutants/paxos-*.patch` break these rules, to check that the tests notice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -39,7 +40,7 @@ fn heartbeat(round: u64, index: Index) -> Request {
     Request::Heartbeat(ballot(round), up_to(index))
 }
 
-/// A batch that opens one session.
+/// Returns a batch that opens one session.
 fn batch(start: Index, nonce: u128) -> Arc<Batch> {
     Arc::new(Batch {
         start,
@@ -57,7 +58,7 @@ fn fresh() -> Acceptor {
     Acceptor::new(1, Vec::new(), Replica::default(), START)
 }
 
-/// Gives member 1 the group's first state, and a seat in it.
+/// Installs the group's initial state on member 1's acceptor, with that acceptor as a voter.
 fn seat(acceptor: &mut Acceptor, now: Instant) {
     assert_eq!(acceptor.handle(&heartbeat(1, FIRST), now).answer, Answer::Behind);
     let seats = Seats::from([(1, acceptor.incarnation())]);
@@ -70,13 +71,14 @@ fn seated() -> Acceptor {
     acceptor
 }
 
-/// The request of a founder that has just polled `acceptor`.
+/// Returns the invitation to bootstrap that a member would send right after polling `acceptor`.
 fn found(acceptor: &Acceptor) -> Request {
     let founders = Founders::from([(1, (acceptor.incarnation(), acceptor.index()))]);
     Request::Found { founding: 8, founder: 3, founders }
 }
 
-/// The floor that it reports if it joins a founding, after it has lost its proposer.
+/// Makes `acceptor` lose its proposer, and invites it to a bootstrap. Returns the `floor` that it reports if
+/// it joins.
 fn join(acceptor: &mut Acceptor, now: Instant) -> Option<Index> {
     acceptor.suspect(acceptor.promised());
     match acceptor.handle(&found(acceptor), now).answer {
@@ -191,7 +193,7 @@ fn an_accepted_batch_belongs_to_its_instance_and_ballot() {
     assert_eq!(answer(Request::Prepare { ballot: ballot(3), index: FIRST + 1 }), Answer::Promised(None));
 }
 
-/// The only member of a group, with its seat.
+/// Returns the context of a single-member group whose member is already a voter.
 fn alone() -> Arc<Context> {
     let config = "paxos://127.0.0.1:1?profile=fast".parse::<Config>().unwrap();
     let ctx = Context::new(config.clone(), &NodeConfig::new(1), &Security::Plaintext);
@@ -199,7 +201,8 @@ fn alone() -> Arc<Context> {
     Arc::new(ctx)
 }
 
-/// Lets the member take over, and calls `look` at the moment when it begins to serve.
+/// Makes the member take over as the proposer, and calls `look` at the moment when it begins to serve
+/// clients.
 async fn take_over<T>(ctx: &Arc<Context>, look: impl FnOnce() -> T) -> T {
     let own = Ballot { node: 1, incarnation: ctx.acceptor().incarnation(), ..ballot(2) };
     let (seen, serves) = oneshot::channel();
@@ -260,7 +263,7 @@ async fn an_id_outside_the_list_is_refused_in_the_handshake() {
 fn the_log_is_kept_while_a_member_catches_up() {
     let mut acceptor = seated();
     let choose = |acceptor: &mut Acceptor| {
-        // A batch of a mebibyte.
+        // A batch of 1 MiB.
         let commands =
             vec![Command::ExpireSessions { sessions: Vec::new() }; (1 << 20) / size_of::<Command>()];
         let batch = Arc::new(Batch { start: acceptor.index().unwrap(), commands, seats: Seats::new() });

@@ -1,4 +1,4 @@
-//! [`Adapter`]: the application's own client.
+//! [`Adapter`]: lets the library use the application's own PostgreSQL client.
 
 mod connection;
 #[cfg(feature = "sqlx")]
@@ -15,32 +15,35 @@ use tokio::sync::broadcast;
 
 pub(crate) use connection::{AdaptedConnection, Settings};
 
-/// The application's own client, for [`Config::with_client`](crate::Config::with_client).
+/// Lets the library use the application's own client, through [`Config::with_client`](crate::Config::with_client).
 ///
 /// It is implemented for a `PgPool` of sqlx 0.9 (feature `sqlx`), and for the pair of a `tokio_postgres::Config` and its
 /// TLS connector (feature `tokio-postgres`). The guide's page `docs/guide/postgres-client.md` has the adapters for other
 /// versions of sqlx, and for SeaORM, diesel-async and deadpool.
 ///
-/// A coordinator keeps two connections: one for renewals, and one for the rest. It replaces one that fails or does not
-/// answer in time. Every few seconds it briefly opens a third, to [check the address](crate::Config::check_address).
+/// A coordinator keeps two connections: one for renewals, and one for all other requests. It replaces a
+/// connection that fails or does not answer in time. Every few seconds it briefly opens a third, to
+/// [check the address](crate::Config::check_address).
+///
 /// All methods run on the library's own runtime, so they must not block. Their futures may be dropped.
 pub trait Adapter: Send + Sync + 'static {
     /// One connection of the client.
     type Connection: Send + 'static;
 
-    /// Opens a connection to the primary, which is not in a transaction.
+    /// Opens a connection to the primary. The connection must not be in a transaction.
     ///
-    /// Open a new one with the pool's settings. To take one from the pool works too, but then a busy pool or a blocked
-    /// runtime can cost the leadership.
+    /// Prefer to open a new connection with the pool's settings. Taking a connection from the pool also works,
+    /// but then a busy pool or a blocked runtime can make the process lose its leadership.
     ///
     /// # Errors
     /// The client's error. It is logged, so it must not contain the password.
     fn connect(&self) -> impl Future<Output = Result<Self::Connection, BoxError>> + Send;
 
-    /// Runs one statement, which has no parameters, and returns its rows. They have one column, of the type `text`.
+    /// Runs one statement without parameters, and returns its rows. Each row has a single column of type `text`.
     ///
     /// **Read the response to its end**, as `fetch_all` does: the commit comes after the last row. Do not cache the
-    /// statement, because most differ. If the client can, send it without preparing it: that works through every pooler.
+    /// statement, because most statements are unique. If the client allows it, send the statement unprepared,
+    /// which works through every pooler.
     ///
     /// # Errors
     /// The client's error. Its text, or that of one of its sources, must contain the server's message.
@@ -49,9 +52,11 @@ pub trait Adapter: Send + Sync + 'static {
         sql: &str,
     ) -> impl Future<Output = Result<Vec<String>, BoxError>> + Send;
 
-    /// Waits for a notification, and returns its payload; `None` if the connection has ended. The library sends the `LISTEN`.
+    /// Waits for a notification and returns its payload, or `None` if the connection has ended. The library sends
+    /// the `LISTEN` statement itself.
     ///
-    /// Without this method, a handover takes up to [`poll`](crate::Config::poll). It must be cancel safe.
+    /// If you do not implement this method, a handover takes up to one [`poll`](crate::Config::poll) interval. An
+    /// implementation must be cancel safe.
     fn notification(connection: &mut Self::Connection) -> impl Future<Output = Option<String>> + Send {
         let _ = connection;
         async { None }
@@ -64,17 +69,17 @@ pub trait Adapter: Send + Sync + 'static {
     }
 }
 
-/// How many notifications may wait to be handled. If more arrive, everything is polled.
+/// The capacity of the notification channel. If the channel overflows, the poller polls all watches.
 pub(crate) const NOTIFICATIONS: usize = 1024;
 
-/// Where a connection that listens sends the payloads of its notifications.
+/// The channel to which a listening connection sends the payloads of its notifications.
 pub(crate) type Notifications = Option<broadcast::Sender<String>>;
 
-/// An [`Adapter`] as a setting.
+/// A type-erased [`Adapter`] that can be stored in a `Config`.
 #[derive(Clone)]
 pub(crate) struct SharedAdapter(Arc<dyn Spawn>);
 
-/// Hides the type of an adapter.
+/// The dyn-compatible form of [`Adapter`].
 trait Spawn: Send + Sync {
     fn spawn(self: Arc<Self>, settings: Settings) -> AdaptedConnection;
     fn query_once<'a>(

@@ -28,11 +28,11 @@ pub struct Record {
     watch: WatchGuard,
     mailbox: Mailbox,
     predecessor: watch::Sender<Ahead>,
-    /// Whether the join has not been answered, so that it may still take effect.
+    /// Whether the join request is unanswered, and so may still take effect.
     join_pending: AtomicBool,
     /// Whether an earlier attempt may have removed the row.
     withdrawn: AtomicBool,
-    /// The number of the last value, so that a delayed request cannot undo a later one.
+    /// The version of the last value that was set. It prevents a delayed request from overwriting a later value.
     version: AtomicU64,
 }
 
@@ -42,7 +42,8 @@ impl Record {
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Self> {
-        // Connect first: a join that cannot be sent needs no withdrawal, whose tombstone would stay as long as the session.
+        // Connect first, so that a connection failure leaves nothing to withdraw. Withdrawing after a join
+        // request that got no response would write a tombstone row, which remains until the session ends.
         session.database.connect(Operation::Campaign).await?;
         let serial = session.next_serial();
         Ok(Self {
@@ -69,7 +70,9 @@ impl Record {
         self.join_pending.store(false, Ordering::SeqCst);
         let token = FencingToken::new(row.token);
         if token.get() <= highest {
-            let evidence = format!("the token {token} was issued after the token {highest}");
+            let evidence = format!(
+                "the database's fencing tokens stopped increasing: the token {token} was issued after the token {highest}"
+            );
             return Err(session.end_epoch(Operation::Campaign, &evidence).await);
         }
         session.known.token.fetch_max(token.get(), Ordering::SeqCst);
@@ -95,7 +98,7 @@ impl Record {
 }
 
 impl CandidateRecord for Record {
-    /// The row's token, and what the polls say about it.
+    /// The row's token, and a receiver for its status in each poll.
     type Position = (FencingToken, watch::Receiver<Status>);
 
     async fn join(&self) -> ControlFlow<Result<Joined<Self::Position>>, Error> {
@@ -147,11 +150,11 @@ impl CandidateRecord for Record {
         let arguments = format!("{}, {}", self.serial, self.join_pending.load(Ordering::SeqCst));
         let response = self.session.call(Operation::Resign, "withdraw", &arguments).await;
         let error = |kind, message| Error::new(kind, Operation::Resign).with_message(message);
-        let gone = || error(ErrorKind::NotLeader, "the record was already gone");
+        let gone = || error(ErrorKind::NotLeader, "this candidate had already been removed from the queue");
         match response.and_then(Row::only::<String>).as_deref() {
             Ok("fenced") => ControlFlow::Continue(error(
                 ErrorKind::Timeout,
-                "a fenced transaction is still open: the next leader is elected when it ends, or has been ended",
+                "a transaction still holds this leader's fence lock: the next leader is elected once that transaction ends",
             )),
             Ok("absent") if !is_retry => ControlFlow::Break(Err(gone())),
             Ok(_) => ControlFlow::Break(Ok(())),

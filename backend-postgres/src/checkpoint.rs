@@ -1,7 +1,8 @@
 //! Checkpoints: the rows of `checkpoints`.
 //!
-//! A save holds the fence's lock on the leader's row, and the next leader is elected only once that row is deleted. So
-//! every save of a leadership has ended before its successor can load, and a load needs no lock.
+//! A save locks the leader's row in `candidates`, which prevents the deletion of that row. The next leader is
+//! elected only once that row is deleted. So every save of a leadership has ended before its successor can
+//! load, and a load needs no lock.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ columns! {
     struct Saved { token: Option<u64>, hex: Option<String>, may_be_stale: bool, epoch_age_ms: u64, sequence: Option<i64> }
 }
 
-/// Reads the checkpoint for the leader, which holds a permit of the limiter.
+/// Reads the checkpoint for the leader. The caller already holds a permit from the request limiter.
 pub(crate) async fn load(session: &Session, election: &ElectionName) -> Result<Checkpoint> {
     let rows = session.call(OPERATION, "read_checkpoint", &format!("'{election}'")).await?;
     session.state.valid().map_err(|loss| loss.during(OPERATION))?;
@@ -37,7 +38,7 @@ pub(crate) async fn save(
     if Row::only::<bool>(session.call(OPERATION, "try_save_checkpoint", &arguments).await?)? {
         return Ok(());
     }
-    let why = "an open transaction holds the checkpoint's row: commit it or roll it back, and save again";
+    let why = "an open transaction has locked the checkpoint's row: commit or roll back, then save again";
     Err(Error::new(ErrorKind::Timeout, OPERATION).with_message(why))
 }
 
@@ -55,7 +56,8 @@ pub(crate) async fn remove(session: &Session, election: &ElectionName) -> Result
     let saved: Saved =
         Row::only(session.call_limited(OPERATION, "read_checkpoint", &format!("'{election}'")).await?)?;
     let arguments = format!("'{election}', {}, {}", literal(saved.token), literal(saved.sequence));
-    // The last candidates of a retired election may have crashed. A list waits until they have expired.
+    // The rows of crashed candidates would block the removal. Listing the candidates waits until such rows
+    // expire.
     observe::list(session, election).await?;
     Row::only(session.call_limited(OPERATION, "remove_checkpoint", &arguments).await?)
 }

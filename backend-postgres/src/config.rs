@@ -14,8 +14,10 @@ use crate::adapter::{Adapter, SharedAdapter};
 use crate::error::invalid;
 
 /// The settings of a [`Coordinator`](election_core::Coordinator). Parse them from a URL, deserialise them from
-/// a URL or a map of its parameters, or set the fields of `Config::default()`. URLs need the feature `url`, which is
-/// `postgres` in `election`. Without it, give the application's [client](Self::with_client).
+/// a URL or a map of its parameters, or set the fields of `Config::default()`.
+///
+/// URLs require the `url` feature, which the `postgres` feature of `election` enables. Without that feature,
+/// pass your existing [client](Self::with_client).
 ///
 /// `postgres://user:password@h1:5432,h2:5432/database?ttl=5s`
 ///
@@ -24,7 +26,7 @@ use crate::error::invalid;
 /// | `h1:5432,h2:5432` | [`servers`](Self::servers) | the local socket; port 5432 |
 /// | `user:password@`, or `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | the process's user; `~/.pgpass` |
 /// | `/database` or `dbname=NAME`, `options` and the like | [`connection`](Self::connection) | the user's name |
-/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | what libpq's `sslmode` says: by default `prefer` |
+/// | `ca`, `cert`, `key` | [`tls`](Self::tls) | follows libpq's `sslmode`, which defaults to `prefer` |
 /// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 4 s |
 /// | `schema=election` | [`schema`](Self::schema) | `election` |
 /// | `create=yes` | [`create`](Self::create) | `no` |
@@ -34,45 +36,47 @@ use crate::error::invalid;
 /// | `listen=no` | [`listen`](Self::listen) | `yes`, except through a pooler |
 /// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
 ///
-/// # As in `psql`
+/// # Compatibility with `psql`
 ///
-/// A URL means [what it means to libpq](https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-PARAMKEYWORDS).
-/// Parsing fills in what it leaves out from a service file and from the `PG*` variables, and looks for `~/.pgpass` and
-/// the files in `~/.postgresql`. [`Config::default`] does none of that.
+/// A URL has [the same meaning as in libpq](https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-PARAMKEYWORDS).
+/// Parsing takes missing settings from a service file and from the `PG*` variables, and looks for `~/.pgpass`
+/// and the files in `~/.postgresql`. [`Config::default`] reads none of these sources.
 ///
 /// **Give all candidates the same environment**, or they may use different databases and each elect a leader. A warning
 /// is logged when one of these settings selects the server or the database:
 ///
 /// - `PGHOST`, `PGPORT` and `PGDATABASE`, if the URL leaves that part out;
-/// - `PGHOSTADDR`, even if the URL names a host. An empty `hostaddr=` in the URL turns it off;
-/// - `PGUSER`, if the URL has no user and no database is named: the database then has the user's name;
+/// - `PGHOSTADDR`, even if the URL names a host. An empty `hostaddr=` in the URL overrides the variable;
+/// - `PGUSER`, if the URL has no user and no database is named: the database name then defaults to the user name;
 /// - the same settings in the service that `service` or `PGSERVICE` names.
 ///
-/// A warning is logged once if the server is not verified, unless `sslmode` is `disable`, or the server is on this
-/// machine and TLS is optional. These are the differences from libpq:
+/// A warning is logged once if the server's certificate is not verified. There is no warning with
+/// `sslmode=disable`, or if the server is on this machine and TLS is optional. These are the differences from
+/// libpq:
 ///
-/// - The primary is used, wherever it is in the list. `target_session_attrs=read-only` and `standby` are refused.
+/// - The primary is used, wherever it is in the list. `target_session_attrs=read-only` and `standby` are rejected.
 /// - With `sslrootcert` in the URL, `sslmode` defaults to `verify-full`. A certificate file that you specify must
 ///   exist, unless it is specified by `PGSSLCERT`. The permissions of a key file are not checked.
 /// - With `verify-ca` or `verify-full` and no root certificate, the system's roots verify the certificate and the name.
 /// - A `?` in a password must be written as `%3F`.
 /// - Without a host, the socket is in `/var/run/postgresql` on Linux, and in `/tmp` elsewhere.
-/// - `connect_timeout` limits only the TCP connection, which never gets more than a third of `timeout`. `timeout` limits
-///   the rest.
-/// - Refused, because they are not supported: GSSAPI, OAuth, revocation lists, encrypted keys, `require_auth`,
-///   `requirepeer`, `sslcertmode=require`, abstract sockets, a server's certificate of version 1 from an intermediate
-///   authority, keys on the curve P-521, and strings of the form `host=db user=app`.
+/// - `connect_timeout` limits only the TCP connection attempt, which never gets more than a third of `timeout`.
+///   The remaining steps are limited by `timeout`.
+/// - These are not supported, and are rejected: GSSAPI, OAuth, revocation lists, encrypted keys, `require_auth`,
+///   `requirepeer`, `sslcertmode=require`, abstract sockets, an X.509 version 1 server certificate issued by an
+///   intermediate CA, P-521 keys, and connection strings of the form `host=db user=app`.
 ///
-/// # As in sqlx
+/// # Compatibility with sqlx
 ///
 /// sqlx's parameters are understood too: `ssl-mode`, `ssl-root-cert`, `ssl-ca`, `ssl-cert`, `ssl-key`, `options[name]` and
-/// `statement-cache-capacity`. Any other is ignored with a warning, as sqlx does. It is refused if it is one letter away
-/// from a known one, or stands beside `schema`. A `+` is a plus sign, as in libpq, except between options.
+/// `statement-cache-capacity`. As in sqlx, an unknown parameter is ignored with a warning. However, it is
+/// rejected if its name is one letter away from a known parameter, or if the URL also has `schema`. A `+` is a
+/// literal plus sign, as in libpq, except where it separates `options`.
 ///
 /// **If you reuse a Prisma URL, remove its `schema` parameter.**
-/// Here it selects the schema of the elections, so processes with and without it would elect separate leaders. As a
-/// safeguard, a schema without the election tables is refused if it is `public` or has other tables. But if it is
-/// missing or empty, `create=yes` uses it and only logs a warning.
+/// Here `schema` selects where the elections are stored, so processes with and without the parameter would
+/// elect separate leaders. As a safeguard, a schema without the election tables is rejected if it is `public` or
+/// has other tables. But if the schema is missing or empty, `create=yes` uses it and only logs a warning.
 ///
 /// # A password from a callback
 ///
@@ -89,8 +93,8 @@ use crate::error::invalid;
 /// ```
 ///
 /// # Connecting
-/// The coordinator has two connections, one for renewals and one for the rest, and briefly opens a third to [check the
-/// address](Config::check_address).
+/// The coordinator keeps two connections: one for renewals, and one for all other requests. It briefly opens a
+/// third to [check the address](Config::check_address).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -105,7 +109,7 @@ pub struct Config {
     /// The role to log in as.
     #[cfg(feature = "url")]
     pub user: Option<String>,
-    /// Its password.
+    /// The role's password.
     #[cfg(feature = "url")]
     pub password: Option<Credential>,
     /// If set, TLS is required, and the server's certificate and name are verified, as with libpq's
@@ -114,26 +118,33 @@ pub struct Config {
     pub tls: Option<TlsOptions>,
     /// The TTL of the session, and the other settings that all backends have.
     pub session: SessionOptions,
-    /// The database and other connection settings. It must name no host or port. Its `ssl_mode` can require TLS, but not
-    /// turn it off.
+    /// The database and other connection settings. They must not include a host or port. Their `ssl_mode` can
+    /// require TLS, but cannot disable it.
     #[cfg(feature = "url")]
     pub connection: tokio_postgres::Config,
-    /// The schema of the tables and functions: up to 63 of `a-z`, `0-9` and `_`. Give them a schema of their own.
+    /// The schema for the election tables and functions: up to 63 characters from `a-z`, `0-9` and `_`. Use a
+    /// dedicated schema.
     pub schema: String,
     /// Whether to apply the [`migration`](Self::migration) at startup if the schema is missing or empty.
     pub create: bool,
-    /// The longest TTL that the schema accepts from any process, and how long no leader is elected after a failover.
-    /// It is stored when the schema is created: to change it later, see [the schema](crate#the-schema).
+    /// The longest TTL that the schema accepts from any process, and the length of the pause after a database
+    /// failover, during which no leader is elected. It is stored when the schema is created: to change it
+    /// later, see [the schema](crate#the-schema).
     pub max_ttl: Option<Duration>,
-    /// Unlike `ttl`, this affects neither the polls nor the `max_ttl` of a new schema.
+    /// The TTL to use if the schema's `max_ttl` allows it. Unlike `ttl`, this affects neither the poll interval
+    /// nor the `max_ttl` of a new schema.
     pub(crate) preferred_ttl: Option<Duration>,
-    /// The interval between polls. It adds to the time of a takeover, and without notifications also to a handover.
+    /// The interval between polls. Replacing a crashed leader can take up to one interval longer than its
+    /// TTL. Without [notifications](Self::listen), a handover after a resignation also takes up to one
+    /// interval.
     pub poll: Option<Duration>,
-    /// Whether to `LISTEN` for changes. `None` means yes, unless a pooler such as PgBouncer is detected: in transaction
-    /// mode its other clients would receive the notifications. For a pooler in session mode, set it to `Some(true)`.
+    /// Whether to `LISTEN` for changes. `None` means yes, unless a pooler such as PgBouncer is detected, because in
+    /// transaction mode the pooler's other clients would receive the notifications. For a pooler in session mode,
+    /// use `Some(true)`.
     pub listen: Option<bool>,
-    /// Whether to open a short-lived connection three times per `max_ttl`, to notice that the address now leads to another
-    /// server. Without this check, a leader on the old server leads beside its successor for as long as that server runs.
+    /// Whether to open a short-lived connection three times per `max_ttl`, to detect that the database's
+    /// address now points to another server. Without this check, a leader on the old server keeps leading at
+    /// the same time as its successor, for as long as the old server runs.
     pub check_address: bool,
     #[cfg(feature = "url")]
     pub(crate) libpq: url::Libpq,
@@ -169,8 +180,9 @@ impl Default for Config {
 }
 
 impl Config {
-    /// Connects through the application's own client, instead of the servers, credentials and connection settings of this
-    /// `Config`. The coordinator opens two connections beside the application's, so that a busy pool delays no renewal.
+    /// Connects through the application's own client, instead of using the servers, credentials and connection
+    /// settings of this `Config`. The coordinator opens two connections in addition to the application's, so that
+    /// a busy pool cannot delay a renewal.
     ///
     /// ```no_run
     /// # #[cfg(feature = "sqlx")]
@@ -184,12 +196,13 @@ impl Config {
     /// # Ok(()) }
     /// ```
     ///
-    /// What a URL can promise, and a client cannot:
+    /// Compared with connecting by URL, this has two limitations:
     ///
-    /// - The client chooses the server. After a failover, it must find the new primary.
-    /// - **Except with `(tokio_postgres::Config, tls)`, we cannot see the server's warning that a wait for a synchronous
-    ///   standby was cancelled.** A former primary on which `pg_cancel_backend` is called can then keep a leader valid
-    ///   beside its successor. Stop the old primary before you promote a standby.
+    /// - The client chooses the server, so the client must find the new primary after a failover.
+    /// - **Except with `(tokio_postgres::Config, tls)`, the library cannot see the server's warning that a wait
+    ///   for a synchronous standby was cancelled.** If `pg_cancel_backend` is called on a former primary, a leader
+    ///   can then remain valid at the same time as its successor. Stop the old primary before you promote a
+    ///   standby.
     #[must_use]
     pub fn with_client(self, client: impl Adapter) -> Self {
         Self { client: Some(SharedAdapter::new(client)), ..self }
@@ -221,7 +234,7 @@ impl Config {
     /// ```
     ///
     /// # Errors
-    /// As [`validate`](Self::validate).
+    /// The same errors as [`validate`](Self::validate).
     pub fn migration(&self) -> Result<String> {
         self.validate()?;
         let sql = include_str!("schema.sql").replace("@schema@", &quoted(&self.schema)?);
@@ -241,7 +254,7 @@ impl Config {
     }
 }
 
-/// Rounds up, because other processes must wait for at least our TTL.
+/// Converts a duration to milliseconds. Rounds up, because other processes must wait for at least our TTL.
 pub(crate) fn millis(duration: Duration) -> u128 {
     duration.as_nanos().div_ceil(1_000_000)
 }
@@ -252,5 +265,5 @@ pub(crate) fn quoted(schema: &str) -> Result<String> {
     if (1..=63).contains(&schema.len()) && schema.bytes().all(is_valid) {
         return Ok(format!("\"{schema}\""));
     }
-    Err(invalid(format!("schema is {schema:?}: give 1 to 63 of a-z, 0-9 and _")))
+    Err(invalid(format!("`schema` is {schema:?}: use 1 to 63 characters from `a-z`, `0-9` and `_`")))
 }

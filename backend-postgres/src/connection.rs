@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use election_core::backend::url::Address;
-use election_core::backend::{ErrorExt, ServerList, log_due};
+use election_core::backend::{ErrorExt, ServerList, should_log};
 use election_core::{BoxError, Error, Operation, Result};
 use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::Mutex;
@@ -24,15 +24,15 @@ use crate::time_limit::TimeLimit;
 /// One pipelined connection, opened on first use.
 pub(crate) struct Connection {
     connector: Arc<Connector>,
-    /// The current server is the one to try first.
+    /// The listed servers. A new connection tries the list's current server first.
     servers: ServerList<Address>,
     notifications: Notifications,
-    /// Whether the last connection got no `LISTEN`, because it leads to a pooler.
+    /// Whether the last connection went through a pooler, and therefore did not run `LISTEN`.
     is_pooled: AtomicBool,
     is_discarded: AtomicBool,
     current: Mutex<Option<Arc<Open>>>,
-    /// How long the last connection took to open. With TLS and a password that is some nine round trips, which on a slow
-    /// link is more than a renewal's time limit.
+    /// How long the last connection took to open. With TLS and a password, opening takes about nine round trips,
+    /// which on a slow link exceeds the timeout of a renewal.
     open_millis: AtomicU32,
 }
 
@@ -55,7 +55,7 @@ impl Connection {
         }
     }
 
-    /// Whether notifications may arrive.
+    /// Returns whether notifications may arrive.
     pub(crate) fn listens(&self) -> bool {
         self.notifications.is_some() && !self.is_pooled.load(Ordering::Relaxed)
     }
@@ -96,13 +96,15 @@ impl Connection {
     pub(crate) fn follow(&self, other: &Self) {
         let server = other.servers.current();
         self.servers.prefer(server);
-        // Fails while it is connecting. If that ends on another server, the next session corrects it.
+        // If the lock is taken, a connection attempt may be running, so do not wait. Should that attempt pick
+        // another server, opening the next session calls this method again.
         if let Ok(mut current) = self.current.try_lock() {
             current.take_if(|open| open.server != server);
         }
     }
 
-    /// Asks every server which cluster it belongs to. Fails if two differ, or if one rejects us and no primary answers.
+    /// Asks every server which cluster it belongs to. Fails if two servers belong to different clusters, or if a
+    /// server rejects the login and no primary answers.
     pub(crate) async fn check_servers(&self) -> Result<()> {
         columns! { struct Identity { system: i64, in_recovery: bool } }
         let timeout = self.connector.config.session.timeout;
@@ -115,7 +117,8 @@ impl Connection {
         let mut asked: FuturesUnordered<_> = (0..self.servers.len())
             .map(async |server| (server, limit.wait(identify(server)).await))
             .collect();
-        // A silent server must not hold up the start for long. How long is enough shows in the first answer.
+        // An unresponsive server must not delay startup for long. After the first answer, shorten the deadline to
+        // twice that answer's latency, but to no less than a quarter of the timeout.
         let mut answers = BTreeMap::new();
         let mut deadline = limit.deadline;
         while let Ok(Some((server, answer))) = timeout_at(deadline, asked.next()).await {
@@ -126,8 +129,11 @@ impl Connection {
         }
         for server in (0..self.servers.len()).filter(|server| !answers.get(server).is_some_and(Result::is_ok))
         {
-            if log_due(&format!("unchecked {}", self.servers[server])) {
-                tracing::warn!(server = %self.servers[server], "cannot check that this server is of the same cluster");
+            if should_log(&format!("unchecked {}", self.servers[server])) {
+                tracing::warn!(
+                    server = %self.servers[server],
+                    "cannot check that this server belongs to the same cluster as the other listed servers: it returned an error or did not answer"
+                );
             }
         }
         let mut first = None;
@@ -140,7 +146,7 @@ impl Connection {
                     if system != others_system {
                         let [a, b] = [*other, server].map(|server| &self.servers[server]);
                         return Err(invalid(format!(
-                            "{a} and {b} are different clusters: list one primary and its physical standbys"
+                            "servers {a} and {b} belong to different clusters: list one primary and its physical standbys"
                         )));
                     }
                     has_primary |= !in_recovery;
@@ -168,7 +174,7 @@ impl Connection {
         if let Some(open) = current.as_ref().filter(|open| !open.client.inner.is_closed()) {
             return Ok(open.clone());
         }
-        // Staggered attempts, as in Happy Eyeballs: a silent server does not use up the time of the others.
+        // Stagger the attempts, as in Happy Eyeballs, so that an unresponsive server cannot use up the whole timeout.
         let count = self.servers.len();
         let first = self.servers.current();
         let stagger =
@@ -197,7 +203,7 @@ impl Connection {
                 Err(error) => errors.push((server, error)),
             }
         }
-        // One standby's refusal is not final while the primary is merely down.
+        // Prefer a retryable error: a standby's refusal must not be fatal while the primary is temporarily down.
         let reasons: Vec<_> = errors.iter().map(|(server, error)| self.quote(*server, error)).collect();
         let errors = errors.into_iter().map(|(_, error)| error);
         let error = errors.max_by_key(Error::is_retryable).expect("there is at least one server");
@@ -210,7 +216,7 @@ impl Connection {
         role: TargetSessionAttrs,
         limit: TimeLimit,
     ) -> Result<Open, BoxError> {
-        // The limit is per address, so a name whose first address is silent leaves time for the next.
+        // The limit applies per IP address, so that an unresponsive first address leaves time to try the next.
         let client = self.connector.connect(server, role, limit.timeout / 3, &self.notifications).await?;
         if let (Some(_), Ok(channel)) = (&self.notifications, quoted(&self.connector.config.schema)) {
             let may_listen = self.connector.may_listen(&client).await;

@@ -1,4 +1,4 @@
-//! [`Connector`]: logs in to one server, with TLS or without, in the order in which libpq tries them.
+//! [`Connector`]: logs in to one server, trying TLS and plain text in the same order as libpq.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -22,22 +22,22 @@ use crate::libpq::SYNTAX;
 use crate::passfile;
 use crate::tls::{Mode, Tls};
 
-/// What the connections of a coordinator share.
+/// The settings and credentials that the connections of a coordinator share.
 pub(crate) struct Connector {
     pub(crate) config: Arc<Config>,
     pub(crate) addresses: Vec<Address>,
-    /// Without a server and a password.
+    /// The connection settings, except for the server address and the password.
     settings: tokio_postgres::Config,
     tls: Tls,
     credentials: Credentials<Login>,
     has_warned: AtomicBool,
 }
 
-/// What the current credentials amount to.
+/// The passwords and the TLS connector that are derived from the current credentials.
 struct Login {
-    /// For each server.
+    /// One entry per server.
     passwords: Vec<Option<Vec<u8>>>,
-    /// The error says that the program has no TLS. That is fatal only where TLS is required.
+    /// An error if the binary has no TLS support. The error is fatal only if TLS is required.
     tls: Result<MakeRustlsConnect>,
 }
 
@@ -47,7 +47,7 @@ impl Connector {
         let mut settings = config.connection.clone();
         let user = match config.user.as_deref().or(settings.get_user()) {
             Some(user) => user.to_owned(),
-            None => whoami::username().map_err(|_| invalid("this process's user has no name: give user@"))?,
+            None => whoami::username().map_err(|_| invalid("cannot find the OS user name: set `user`"))?,
         };
         settings.user(&user);
         if settings.get_application_name().is_none() {
@@ -55,8 +55,8 @@ impl Connector {
         }
         if !config.libpq.location_outside_url.is_empty() {
             tracing::warn!(
-                "the URL alone does not say where the election is, because {}: give all candidates the same \
-                 settings, best in the URL",
+                "settings outside the URL decide where the election is stored ({}): make sure that all candidates use \
+                 the same settings, preferably by putting them in the URL",
                 config.libpq.location_outside_url.join(" and ")
             );
         }
@@ -102,12 +102,13 @@ impl Connector {
         Ok(Arc::new(Self { config, addresses, settings, tls, credentials, has_warned: false.into() }))
     }
 
-    /// Tries the addresses of one server, until one accepts or rejects us. Each has at most `patience` to be reached.
+    /// Tries each IP address of one server, until one accepts or rejects the login. `max_wait` limits each TCP
+    /// connection attempt.
     pub(crate) async fn connect(
         &self,
         server: usize,
         role: TargetSessionAttrs,
-        patience: Duration,
+        max_wait: Duration,
         notifications: &Notifications,
     ) -> Result<Client, BoxError> {
         let login = self.credentials.load().await?;
@@ -118,9 +119,9 @@ impl Connector {
             settings.password(password);
         }
         settings.connect_timeout(
-            self.settings.get_connect_timeout().map_or(patience, |given| patience.min(*given)),
+            self.settings.get_connect_timeout().map_or(max_wait, |given| max_wait.min(*given)),
         );
-        // Not left to tokio-postgres, which would hide a rejection behind the error of the last address.
+        // Resolve the name here, because tokio-postgres would hide a rejected login behind the last address's error.
         let ips = match self.config.libpq.hostaddrs.get(server) {
             _ if is_socket(address) => {
                 settings.ssl_mode(SslMode::Disable).ssl_negotiation(SslNegotiation::Postgres);
@@ -129,7 +130,7 @@ impl Connector {
             Some(Some(ip)) => vec![*ip],
             _ => lookup_host((&*address.host, address.port)).await?.map(|found| found.ip()).collect(),
         };
-        let mut failure = "the name has no address".into();
+        let mut failure = "the host name resolves to no address".into();
         for ip in ips {
             let mut settings = settings.clone();
             settings.hostaddr(ip);
@@ -146,7 +147,7 @@ impl Connector {
         Err(failure)
     }
 
-    /// For a program that has no TLS, which `no_tls` says how to get.
+    /// Connects in plain text, because the binary has no TLS support. `no_tls` explains how to enable TLS.
     async fn connect_without_tls(
         &self,
         mut settings: tokio_postgres::Config,
@@ -157,24 +158,26 @@ impl Connector {
         let is_asked_for = self.tls.mode == Mode::Disable;
         let connected = settings.ssl_mode(SslMode::Disable).connect(NoTls).await.map_err(|error| {
             let error = from_client(error.into(), Operation::Connect);
-            // How the server and PgBouncer refuse plain text, among other things.
+            // These codes can mean that the server or PgBouncer refuses unencrypted connections, but they
+            // have other causes too.
             if is_asked_for || error.is_retryable() || !has_code(&error, &["28000", "08P01"]) {
                 return error;
             }
-            let why = format!("{}. If the server requires it: {}", error.reason(), no_tls.reason());
+            let why = format!("{}. If the server requires TLS: {}", error.reason(), no_tls.reason());
             error.with_message(why)
         })?;
         if !is_asked_for && !ip.is_loopback() && !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 address = %ip,
-                "the connection is not encrypted: {}. On a trusted network, give sslmode=disable",
+                "the connection is not encrypted: {}. On a trusted network, set `sslmode=disable`",
                 no_tls.reason()
             );
         }
         Ok(Client::drive(connected, notifications.clone()))
     }
 
-    /// `prefer` tries again without TLS if the handshake fails or the server rejects us, and `allow` the other way round.
+    /// Connects according to `sslmode`. If the handshake fails or the server rejects the login, `prefer` retries
+    /// without TLS, and `allow` retries with TLS.
     async fn negotiate(
         &self,
         settings: tokio_postgres::Config,
@@ -213,7 +216,7 @@ impl Connector {
             if first.reason() == second.reason() {
                 return second;
             }
-            // A handshake that was cut is not final, although the server refuses plain text.
+            // An interrupted handshake stays retryable, even if the server then refuses plain text.
             let kind = if first.is_retryable() { first.kind() } else { second.kind() };
             let way = if is_encrypted { "without" } else { "with" };
             let both = format!("{}; then {way} TLS: {}", first.reason(), second.reason());
@@ -221,7 +224,8 @@ impl Connector {
         })
     }
 
-    /// Not where plain text was asked for, nor within this machine unless TLS was.
+    /// Warns once if the server's identity was not verified. There is no warning with `sslmode=disable`, or for a
+    /// loopback address unless TLS is required.
     fn warn_unless_verified(&self, address: IpAddr, is_encrypted: bool) {
         let is_bound = self.settings.get_channel_binding() == ChannelBinding::Require;
         let is_verified = is_encrypted && (self.tls.has_roots() || is_bound);
@@ -231,24 +235,26 @@ impl Connector {
             tracing::warn!(
                 %address,
                 is_encrypted,
-                "the server is not verified: give sslmode=verify-full and sslrootcert, or sslmode=disable on a trusted network"
+                "the server is not verified, so it could be impersonated: set `sslmode=verify-full` and `sslrootcert`, or `sslmode=disable` on a trusted network"
             );
         }
     }
 
-    /// Whether `LISTEN` would stay with `client`. A pooler would leave it on a connection that it lends to others.
+    /// Returns whether `client` can use `LISTEN`. A pooler would leave the `LISTEN` on a server connection that it
+    /// lends to other clients.
     ///
-    /// A pooler opens its connections before it knows their clients. So the server has our `application_name` from the
-    /// startup message only if there is none.
+    /// The test is whether the server received our `application_name` in the startup message. That happens
+    /// only on a direct connection, because a pooler opens its server connections before it knows their
+    /// clients.
     pub(crate) async fn may_listen(&self, client: &Client) -> bool {
         if self.config.listen == Some(true) {
             return true;
         }
         let sql = "SELECT setting FROM pg_catalog.pg_settings WHERE name = 'application_name' AND source = 'client'";
         let ours = self.settings.get_application_name().unwrap_or_default();
-        // The server shortens a name, and replaces what is not ASCII.
+        // The server truncates a long name, and replaces non-ASCII characters.
         let is_ours = |name: &String| ours.starts_with(name) || !ours.is_ascii();
-        // The view may be denied to us. Polls work in any case.
+        // The role may lack access to this view. Then assume a pooler, because polling always works.
         let is_direct = client.query(sql).await.is_ok_and(|rows| rows.iter().any(is_ours));
         if !is_direct {
             log_pooler();
@@ -261,7 +267,7 @@ fn is_socket(address: &Address) -> bool {
     address.host.starts_with('/')
 }
 
-/// Whether the handshake failed, or the server or its pooler refused the login.
+/// Returns whether the handshake failed, or the server or its pooler refused the login.
 fn is_rejection(error: &tokio_postgres::Error) -> bool {
     match error.code() {
         Some(state) => state.code().starts_with("28") || state.code() == "08P01",
@@ -269,7 +275,7 @@ fn is_rejection(error: &tokio_postgres::Error) -> bool {
     }
 }
 
-/// Notes whether a handshake began, which tokio-postgres does not tell.
+/// Wraps a TLS connector to record whether a handshake began, which tokio-postgres does not report.
 struct Noted<T> {
     tls: T,
     began: Arc<AtomicBool>,

@@ -1,4 +1,4 @@
-//! [`Coordinator`]: core's coordinator on this backend.
+//! Implements [`Backend`] for [`Postgres`], so that `election_core::Coordinator` can run on PostgreSQL.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

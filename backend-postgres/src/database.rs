@@ -23,15 +23,16 @@ pub(crate) struct Database {
     pub(crate) config: Arc<Config>,
     /// The payloads of the schema's notifications.
     pub(crate) notifications: broadcast::Sender<String>,
-    /// Requests share one connection, where they run one after another and a poll waits behind them.
+    /// Limits the requests in flight. They run sequentially on one connection, so each request delays the next poll.
     pub(crate) limiter: RequestLimiter,
-    /// As an SQL identifier.
+    /// The schema name, quoted as an SQL identifier.
     pub(crate) schema: String,
     transport: Transport,
     tags: RandomState,
 }
 
-/// Sessions have a connection to themselves, so that a renewal never waits behind campaigns.
+/// The two connections. Sessions are opened and renewed on their own connection, so that a renewal never waits
+/// behind campaigns.
 enum Transport {
     #[cfg(feature = "url")]
     Own {
@@ -51,7 +52,8 @@ impl Database {
         let (schema, config) = (quoted(&config.schema)?, Arc::new(config));
         let notifications = broadcast::Sender::new(NOTIFICATIONS);
         let listening = (config.listen != Some(false)).then(|| notifications.clone());
-        // Our own connection is pipelined. On an adapter's, each request in flight delays a poll by a round trip.
+        // An adapter's connection allows fewer requests in flight than the library's own connection. It is
+        // not pipelined, so each request in flight delays the next poll by a round trip.
         let (transport, in_flight) = match &config.client {
             Some(client) => {
                 let listens_through_pooler = config.listen == Some(true);
@@ -68,7 +70,7 @@ impl Database {
                 (Transport::Own { sessions, requests: Connection::new(connector, listening) }, 16)
             }
             #[cfg(not(feature = "url"))]
-            None => return Err(invalid("there is no client: give yours to Config::with_client")),
+            None => return Err(invalid("no client is configured: pass one to `Config::with_client`")),
         };
         let limiter = RequestLimiter::new(in_flight);
         Ok(Self { schema, config, notifications, limiter, transport, tags: RandomState::new() })
@@ -77,26 +79,28 @@ impl Database {
     /// Runs `call`, such as `renew(7, 1)` or `sessions WHERE id = 7`, in a transaction of its own, and returns after the
     /// commit.
     ///
-    /// It is one statement without parameters, which every client can send through every pooler. So the arguments are
-    /// literals: numbers, hexadecimal digits, or names of `[A-Za-z0-9._-]`.
+    /// The request is a single statement without parameters, which every client can send through every pooler.
+    /// The arguments must therefore be safe literals: numbers, hexadecimal digits, or names of `[A-Za-z0-9._-]`.
     pub(crate) async fn call(&self, operation: Operation, call: &str) -> Result<Vec<Row>> {
         self.call_after(operation, None, call).await
     }
 
-    /// The same, after a call of `procedure` in the same transaction.
+    /// Like [`call`](Self::call), but first calls `procedure` in the same transaction.
     pub(crate) async fn call_after(
         &self,
         operation: Operation,
         procedure: Option<&str>,
         call: &str,
     ) -> Result<Vec<Row>> {
-        // The server gives up first, so that it does not keep waiting for a lock, and its error names that cause.
+        // Make the server's lock timeout shorter than ours. The server then stops waiting for a lock before we
+        // give up, and its error identifies the lock as the cause.
         let wait = millis(self.timeout(operation) * 3 / 4).max(1);
         let schema = &self.schema;
         let first = procedure.map_or("NULL".into(), |procedure| format!("$$CALL {schema}.{procedure}$$"));
         let arguments = format!("{wait}, {first}, $$SELECT * FROM {schema}.{call}$$");
-        // A pooler can run another client's prepared statement in place of ours, so a response must name its request. The
-        // tag is a hash, because with a random one each renewal would get an entry in `pg_stat_statements`.
+        // A pooler can run another client's prepared statement in place of ours, so each response must echo a tag
+        // that identifies its request. The tag is a hash of the arguments, because a random tag would create an
+        // entry in `pg_stat_statements` for every renewal.
         let tag = format!("{:016x}", self.tags.hash_one(&arguments));
         let response =
             self.run(operation, &format!("CALL {schema}.request('{tag}', {arguments}, NULL)")).await?;
@@ -104,14 +108,15 @@ impl Database {
         Row::parse(rows.ok_or_else(|| foreign_response(operation))?)
     }
 
-    /// Runs one statement, and returns its only column. Unlike that of a [`call`](Self::call), the response proves nothing.
+    /// Runs one statement, and returns its only column. Unlike [`call`](Self::call), this does not verify that the
+    /// response belongs to the statement or that the statement has committed.
     pub(crate) async fn run(&self, operation: Operation, sql: &str) -> Result<Vec<String>> {
         let limit = TimeLimit::start(operation, self.timeout(operation));
         match (&self.transport, operation) {
             #[cfg(feature = "url")]
             (Transport::Own { sessions, requests }, Operation::Connect | Operation::Renew) => {
                 let rows = sessions.run(sql, limit).await?;
-                // If two servers accept writes, the new session exists only on this one.
+                // If two servers accept writes, the new session exists only on this server, so send requests here too.
                 if operation == Operation::Connect {
                     requests.follow(sessions);
                 }
@@ -136,7 +141,8 @@ impl Database {
                 Transport::Adapted { client, .. } => limit.wait(client.query_once(&sql, &self.schema)).await,
             }
         };
-        // Hashing the password for SCRAM takes tenths of a second in a debug build, and must not delay the renewals.
+        // Use a separate thread. Hashing the password for SCRAM takes tenths of a second in a debug build, and must
+        // not delay the renewals.
         let (runtime, (sender, rows)) = (Handle::current(), oneshot::channel());
         let started = thread::Builder::new().spawn(move || sender.send(runtime.block_on(run)));
         started.map_err(|error| from_client(error.into(), Operation::Connect))?;
@@ -164,7 +170,7 @@ impl Database {
         }
     }
 
-    /// Whether notifications may arrive.
+    /// Returns whether notifications may arrive.
     pub(crate) fn listens(&self) -> bool {
         match &self.transport {
             #[cfg(feature = "url")]
@@ -184,8 +190,10 @@ impl Database {
         }
     }
 
-    /// Fails if the schema has no elections and is another application's. Prisma's URLs have a `schema` too, and with it
-    /// a process would elect a leader apart from those that were given the URL without.
+    /// Fails if the schema has no election tables and belongs to another application.
+    ///
+    /// Prisma's URLs also have a `schema` parameter. A process that reuses such a URL would elect a separate leader
+    /// from the processes whose URL lacks the parameter.
     pub(crate) async fn check_schema_is_ours(&self) -> Result<()> {
         let name = &self.config.schema;
         if *name == Config::default().schema {
@@ -199,15 +207,15 @@ impl Database {
         if self.run(Operation::Connect, &sql).await?.is_empty() {
             if self.config.create {
                 tracing::warn!(
-                    "setting up elections in schema {name:?}: remove `schema` from the URL if it is Prisma's"
+                    "creating the election tables in schema {name:?}: if the URL's `schema` is meant for Prisma, remove it"
                 );
             }
             return Ok(());
         }
         Err(invalid(format!(
-            "schema is {name:?}, which has no elections and is shared with other tables: remove the parameter if it is \
-             meant for another tool, such as Prisma, or name a new schema. A Rust program can keep elections there \
-             with Config::migration"
+            "`schema` is {name:?}, which has no election tables and is shared with other tables: remove the parameter if \
+             it is meant for another tool, such as Prisma, or specify a new schema. To store elections in this schema \
+             anyway, apply the SQL from `Config::migration`"
         )))
     }
 

@@ -4,12 +4,12 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::iter::successors;
 
-use election_core::backend::{ErrorExt, log_due};
+use election_core::backend::{ErrorExt, should_log};
 use election_core::{BoxError, Error, ErrorKind, Operation};
 
 pub(crate) const BACKEND: &str = "postgres";
 
-/// The SQLSTATEs that the functions in `schema.sql` raise.
+// The SQLSTATEs that the functions in `schema.sql` raise.
 const SESSION_ENDED: &str = "EL001";
 pub(crate) const EARLIER_EPOCH: &str = "EL002";
 const NOT_LEADER: &str = "EL003";
@@ -20,14 +20,16 @@ const MANAGED_CHECKPOINT: &str = "EL009";
 pub(crate) const LATER_EPOCH: &str = "EL010";
 
 const DENIED: &str = "42501";
-/// `request` cannot commit.
+/// The `request` procedure cannot commit, because the connection is already in a transaction.
 const FOREIGN_TRANSACTION: &str = "2D000";
 
-/// The SQLSTATEs for a missing schema, function or table, and for a `cluster` without its row.
+/// The SQLSTATEs for a missing schema, function or table, and for an empty `cluster` table.
 pub(crate) const NO_SCHEMA: [&str; 4] = ["3F000", "42883", "42P01", "P0002"];
 
-/// Errors that arise outside `request`, for clients that hide the SQLSTATE: how the message begins in English, and what
-/// follows. The first row that matches counts.
+/// Recognises errors by their English text, for clients that hide the SQLSTATE. These errors arise outside the
+/// `request` procedure, which would add the SQLSTATE to the message.
+///
+/// Each row has the SQLSTATE, the start of the message, and a later part of the message. The first match wins.
 const BY_MESSAGE: &[(&str, &str, &str)] = &[
     (OF_POOLER, "server login", ""),
     ("26000", "prepared statement", "does not exist"),
@@ -45,29 +47,30 @@ const BY_MESSAGE: &[(&str, &str, &str)] = &[
     ("53300", "remaining connection slots", ""),
 ];
 
-/// PgBouncer has one SQLSTATE for all its errors.
+/// PgBouncer uses this SQLSTATE for all of its own errors.
 pub(crate) const OF_POOLER: &str = "08P01";
 
-const POOLER_LOGIN: &str = "check the credentials and the pooler's users";
+const POOLER_LOGIN: &str = "check the credentials and the pooler's user list";
 
-/// Parts of its messages, which are not translated. The first row that matches counts. Other errors pass by themselves.
+/// Fragments of PgBouncer's messages, which are never localised, with the error kind and the advice for each.
+/// The first match wins. PgBouncer's other errors are transient.
 const POOLER: &[(&str, ErrorKind, &str)] = &[
-    // It may quote a refusal, but is about the pooler's own login.
+    // This message may quote an authentication failure, but it is about the pooler's own login to the server.
     ("server login", ErrorKind::Unavailable, "check that the pooler can log in to the primary"),
     ("authentication failed", ErrorKind::PermissionDenied, POOLER_LOGIN),
     ("login rejected", ErrorKind::PermissionDenied, POOLER_LOGIN),
     ("no such user", ErrorKind::PermissionDenied, POOLER_LOGIN),
-    ("SSL required", ErrorKind::PermissionDenied, "give sslmode=require or a stronger mode"),
-    ("no such database", ErrorKind::InvalidConfig, "check the name of the database"),
+    ("SSL required", ErrorKind::PermissionDenied, "set `sslmode=require` or a stronger mode"),
+    ("no such database", ErrorKind::InvalidConfig, "check the database name"),
     (
         "unsupported startup parameter",
         ErrorKind::InvalidConfig,
-        "remove options from the URL, and unset PGOPTIONS",
+        "remove `options` from the URL, and unset `PGOPTIONS`",
     ),
 ];
 
-const MIXED_UP: &str = "a client that prepares its statements needs a pooler that keeps track of them, such as PgBouncer \
-                        1.21 with max_prepared_statements. Or connect past the pooler, or by URL";
+const MIXED_UP: &str = "a client that uses prepared statements needs a pooler that tracks them, such as PgBouncer 1.21 \
+                        with `max_prepared_statements`. Alternatively, bypass the pooler, or connect by URL";
 
 /// Marks a response that belongs to another client's statement.
 #[derive(Debug)]
@@ -75,7 +78,7 @@ struct ForeignResponse;
 
 impl fmt::Display for ForeignResponse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the response belongs to another statement: {MIXED_UP}")
+        write!(f, "a pooler returned another statement's response: {MIXED_UP}")
     }
 }
 
@@ -85,7 +88,7 @@ pub(crate) fn foreign_response(operation: Operation) -> Error {
     invalid(ForeignResponse.to_string()).with_source(ForeignResponse).during(operation)
 }
 
-/// Whether a pooler has confused our prepared statements with those of other clients.
+/// Returns whether a pooler has confused our prepared statements with those of other clients.
 pub(crate) fn is_mixed_up(error: &Error) -> bool {
     error.downcast_ref::<ForeignResponse>().is_some() || has_code(error, &["26000", "42P05"])
 }
@@ -99,7 +102,7 @@ pub(crate) fn invalid(message: impl Into<String>) -> Error {
 struct ServerError {
     code: String,
     message: String,
-    /// The client's form of it.
+    /// The client library's original error.
     source: BoxError,
 }
 
@@ -115,10 +118,10 @@ impl StdError for ServerError {
     }
 }
 
-/// Returns the SQLSTATE and the message of the server's error, if `error` or one of its sources is one.
+/// Returns the SQLSTATE and the message, if `error` or one of its sources is an error from the server.
 fn sqlstate(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
     let causes = || successors(Some(error), |&error| error.source());
-    let typed = causes().find_map(of_known_client);
+    let typed = causes().find_map(typed_sqlstate);
     let mut texts = typed.iter().map(|(_, message)| message.clone()).chain(causes().map(ToString::to_string));
     let written = texts.find_map(|text| {
         let (code, message) = text.split_once("SQLSTATE ")?.1.lines().next()?.split_once(": ")?;
@@ -136,7 +139,7 @@ fn by_message(text: &str) -> Option<(String, String)> {
 }
 
 #[allow(unused_variables, reason = "used only with a client's feature")]
-fn of_known_client(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
+fn typed_sqlstate(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
     #[cfg(feature = "tokio-postgres")]
     if let Some(error) = error.downcast_ref::<tokio_postgres::error::DbError>() {
         return Some((error.code().code().into(), error.message().into()));
@@ -152,7 +155,7 @@ pub(crate) fn has_sqlstate(error: &(dyn StdError + 'static)) -> bool {
     sqlstate(error).is_some()
 }
 
-/// Returns one statement that runs all of `sql`, and writes the SQLSTATE into the message of an error, as `request` does.
+/// Wraps `sql` in a single statement that adds the SQLSTATE to any error message, as the `request` procedure does.
 pub(crate) fn with_sqlstate(sql: &str) -> String {
     format!(
         "DO $block$ BEGIN EXECUTE $sql${sql}$sql$; \
@@ -166,16 +169,17 @@ pub(crate) fn message_with_code<'a>(error: &'a Error, codes: &[&str]) -> Option<
     codes.contains(&found.code.as_str()).then_some(&found.message)
 }
 
-/// A former primary may accept connections and answer reads, so a connection is replaced after any of these.
+/// Returns whether the connection must be replaced after this error. Even a connection that is still open may
+/// lead to a former primary, which can continue to accept connections and answer reads.
 pub(crate) fn is_connection_useless(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout)
 }
 
 pub(crate) fn log_pooler() {
-    if log_due("a pooler is in front of PostgreSQL") {
+    if should_log("a pooler is in front of PostgreSQL") {
         tracing::info!(
-            "connected through a pooler: a handover takes up to one poll. If the pooler is in session mode, give \
-             listen=yes in the URL or `listen = Some(true)` in the Config"
+            "connected through a pooler, so `LISTEN` is disabled and a handover takes up to one `poll` interval. If the \
+             pooler is in session mode, set `listen=yes` in the URL or `listen = Some(true)` in the `Config`"
         );
     }
 }
@@ -184,14 +188,14 @@ pub(crate) fn has_code(error: &Error, codes: &[&str]) -> bool {
     message_with_code(error, codes).is_some()
 }
 
-/// Whether the database, the schema or a part of the schema does not exist.
+/// Returns whether the error says that the database, the schema or a part of the schema does not exist.
 pub(crate) fn is_missing(error: &Error) -> bool {
     // `ON CONFLICT` fails with 42P10 until a restore has created the primary keys, which it does last.
     has_code(error, &NO_SCHEMA) || has_code(error, &["3D000", "42P10"])
 }
 
 pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
-    // Such as a credential that could not be read.
+    // One of this library's own errors, such as a credential that could not be read.
     if let Some(ours) = error.downcast_ref::<Error>() {
         return ours.clone().during(operation);
     }
@@ -209,7 +213,7 @@ pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
     let (kind, advice) = if is_login || cause.contains("certificate") {
         (ErrorKind::PermissionDenied, "check the credentials and the certificates")
     } else if cause.contains("does not support TLS") {
-        (ErrorKind::Unavailable, "turn it on in the server, or give sslmode=prefer")
+        (ErrorKind::Unavailable, "enable TLS on the server, or set `sslmode=prefer`")
     } else {
         (ErrorKind::Unavailable, "check that the primary is running and reachable")
     };
@@ -224,15 +228,16 @@ fn classify_pooler(code: &str, message: &str) -> Option<(ErrorKind, &'static str
     Some((*kind, advice))
 }
 
-/// `insufficient_privilege` has several remedies. In another language than English, the general one is given.
+/// Chooses specific advice for `insufficient_privilege` from the English message. Returns `None` for other
+/// messages and languages, which get the general advice of `classify`.
 fn classify_denial(code: &str, message: &str) -> Option<(ErrorKind, &'static str)> {
     let advice = match code {
         DENIED if message.contains("row-level security") => {
-            "a role must see all candidates: run ALTER TABLE … DISABLE ROW LEVEL SECURITY on the schema's tables, or use \
-             their owner"
+            "the role must see all candidates: run `ALTER TABLE … DISABLE ROW LEVEL SECURITY` on the schema's tables, or \
+             connect as their owner"
         }
         DENIED if message.contains("for database") => {
-            "the role needs GRANT CONNECT ON DATABASE to log in, and GRANT CREATE ON DATABASE for create=yes"
+            "the role needs `GRANT CONNECT ON DATABASE` to log in, and `GRANT CREATE ON DATABASE` for `create=yes`"
         }
         _ => return None,
     };
@@ -242,63 +247,65 @@ fn classify_denial(code: &str, message: &str) -> Option<(ErrorKind, &'static str
 fn classify(code: &str) -> (ErrorKind, &'static str) {
     match (code, code.get(..2).unwrap_or_default()) {
         (SESSION_ENDED | LATER_EPOCH, _) => (ErrorKind::SessionLost, "campaign again"),
-        (EARLIER_EPOCH, _) => {
-            (ErrorKind::Unavailable, "it is a former primary, an unrelated server, or was restored")
-        }
+        (EARLIER_EPOCH, _) => (
+            ErrorKind::Unavailable,
+            "the server is a former primary, belongs to another cluster, or was restored",
+        ),
         (NOT_LEADER, _) => (ErrorKind::NotLeader, "roll back, stop the work, and campaign again"),
         (SUPERSEDED, _) => (
             ErrorKind::Refused,
             "a later save has committed: roll back, and continue from the later checkpoint",
         ),
         (MANAGED_CHECKPOINT, _) => {
-            (ErrorKind::Refused, "roll back, and give this work an election of its own")
+            (ErrorKind::Refused, "roll back, and use a separate election for this work")
         }
         (REJECTED_SETTING, _) => (
             ErrorKind::InvalidConfig,
-            "use the version of the library that created the schema; or stop all processes and give them a new schema, \
-             where tokens start again and there are no checkpoints",
+            "use the version of the library that created the schema, or stop all processes and switch them to a new \
+             schema. In a new schema, fencing tokens start again and the old checkpoints are absent",
         ),
-        // Retryable: the next connection may be clean.
+        // Retryable, because the next connection may not be in a transaction.
         (FOREIGN_TRANSACTION, _) => {
             (ErrorKind::Unavailable, "the adapter must not return a connection that is in a transaction")
         }
         _ if NO_SCHEMA.contains(&code) => (
             ErrorKind::InvalidConfig,
-            "on first use, start a process with create=yes in its URL or `create = true` in its Config, or apply Config::migration; if a restore is under \
-             way, wait for it; if a table was dropped, restore it from a backup",
+            "on first use, create the schema with `create=yes` in the URL, `create = true` in the `Config`, or \
+             `Config::migration`; if a restore is in progress, wait for it; if a table was dropped, restore it from a backup",
         ),
         // A table or function of the same name exists, or lacks a column.
         ("42P07" | "42723" | "42703", _) => (
             ErrorKind::InvalidConfig,
-            "the schema holds other objects, or only a part of ours: choose another one, or drop it while no process runs",
+            "the schema has conflicting objects or is incomplete: choose another schema, or drop this one while no process runs",
         ),
         ("26000" | "42P05", _) => (ErrorKind::InvalidConfig, MIXED_UP),
         ("0A000", _) => {
-            (ErrorKind::InvalidConfig, "this server lacks a feature of PostgreSQL: use another one")
+            (ErrorKind::InvalidConfig, "this server lacks a required PostgreSQL feature: use another server")
         }
-        ("3D000", _) => (ErrorKind::InvalidConfig, "check the name of the database"),
-        (NOT_OWNER, _) => (ErrorKind::PermissionDenied, "start a process with create=yes as that role"),
+        ("3D000", _) => (ErrorKind::InvalidConfig, "check the database name"),
+        (NOT_OWNER, _) => (ErrorKind::PermissionDenied, "connect once as that owner with `create=yes`"),
         (DENIED, _) => (
             ErrorKind::PermissionDenied,
-            "check the role's grants: it needs USAGE on the schema and its sequences, and \
-             SELECT, INSERT, UPDATE, DELETE ON ALL TABLES and EXECUTE ON ALL ROUTINES in it",
+            "check the role's grants: it needs `USAGE` on the schema and its sequences, and \
+             `SELECT, INSERT, UPDATE, DELETE ON ALL TABLES` and `EXECUTE ON ALL ROUTINES` in the schema",
         ),
         (_, "28") => (ErrorKind::PermissionDenied, "check the credentials and the role's grants"),
         ("55P03", _) => (
             ErrorKind::Timeout,
-            "retry; if it lasts, the schema's function foreign_lockers() lists who may hold the lock",
+            "retry; if this persists, call the schema's `foreign_lockers()` function to see who may hold the lock",
         ),
         // A cancelled statement, a deadlock or a serialization failure.
         ("57014", _) | (_, "40") => (ErrorKind::Timeout, "retry"),
-        ("25P03", _) => {
-            (ErrorKind::Unavailable, "a fence limits idle time to `ttl`: pause outside transactions")
-        }
+        ("25P03", _) => (
+            ErrorKind::Unavailable,
+            "a transaction that holds the fence lock may idle for at most `ttl`: commit before pausing",
+        ),
         ("53300", _) => (
             ErrorKind::Unavailable,
-            "raise the limit on connections: each process needs two, and briefly a third",
+            "raise the connection limit: each process needs two connections, and briefly a third",
         ),
         (_, "53" | "54") => (ErrorKind::Unavailable, "free that resource on the server, or raise its limit"),
-        // Connections, a read-only server, a standby, a shutdown, I/O.
+        // A connection failure, a read-only server, a standby, a shutdown or an I/O error.
         (_, "08" | "25" | "55" | "57" | "58") => (ErrorKind::Unavailable, "retry on a running primary"),
         _ => (ErrorKind::Unexpected, "see the server's log"),
     }
@@ -330,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_poolers_passing_troubles_are_not_final() {
+    fn transient_pooler_errors_are_retryable() {
         for message in [
             "no more connections allowed (max_client_conn)",
             "query_wait_timeout",
@@ -353,7 +360,7 @@ mod tests {
     #[test]
     fn mixed_up_statements_are_recognised_by_type_and_not_by_text() {
         let foreign = foreign_response(Operation::Renew);
-        assert_eq!(foreign.reason(), format!("the response belongs to another statement: {MIXED_UP}"));
+        assert_eq!(foreign.reason(), format!("a pooler returned another statement's response: {MIXED_UP}"));
         assert!(is_mixed_up(&foreign.with_message("reworded")));
         for code in ["26000", "42P05"] {
             assert!(is_mixed_up(&from_client(format!("SQLSTATE {code}: s7").into(), Operation::Renew)));
@@ -361,7 +368,7 @@ mod tests {
         assert!(!is_mixed_up(&invalid(MIXED_UP)));
     }
 
-    /// From a client that shows the SQLSTATE, and from one that hides it.
+    /// Returns the error kind of `message` from a client that shows the SQLSTATE, and from one that hides it.
     fn kinds(message: &str) -> [ErrorKind; 2] {
         [format!("SQLSTATE 08P01: {message}"), message.into()]
             .map(|text| from_client(text.into(), Operation::Connect).kind())

@@ -1,14 +1,14 @@
-//! Leader election on PostgreSQL: the backend of `election` for `postgres://`.
+//! Leader election on PostgreSQL: the `election` backend for `postgres://` URLs.
 //!
-//! | our word | in PostgreSQL |
+//! | concept | in PostgreSQL |
 //! | --- | --- |
-//! | coordinator | two connections: from a URL, or of the application's client through an [`Adapter`] |
-//! | session | a row of `sessions` with a counter of renewals; other processes end it when the counter stops increasing |
+//! | coordinator | two connections, opened from a URL or by the application's client through an [`Adapter`] |
+//! | session | a row of `sessions` with a renewal counter; other processes end the session when the counter stops increasing |
 //! | candidacy, record | a row of `candidates` |
 //! | queue | an election's rows in token order |
 //! | leadership | the first row, for as long as its session's renewals commit in time |
 //! | fencing token | the epoch in the high bits, a number from a sequence in the low 44 |
-//! | epoch | a number that grows with every failover, and every restore that is noticed |
+//! | epoch | a number that increases with every failover, and with every restore that is detected |
 //! | fence | a lock on the leader's row: [`RecordFence`] |
 //! | observe | `LISTEN`, and one poll for all elections of the process |
 //! | checkpoint | a row of `checkpoints`, written under the fence; also [in your own transaction](RecordFence::save_checkpoint) |
@@ -33,24 +33,27 @@
 //! # }
 //! ```
 //!
-//! A URL needs the feature `url`, which is `postgres` in `election`. [`Config::with_client`] takes the application's client
-//! instead.
+//! Connecting by URL requires the `url` feature, which the `postgres` feature of `election` enables. To use your
+//! existing client instead, call [`Config::with_client`].
 //!
-//! An uncontested campaign and a resignation take one round trip each. No clock of the database decides who leads, and
-//! no state is tied to a connection, so it works through a transaction pooler. The protocol is in `src/schema.sql`.
+//! An uncontested campaign and a resignation take one round trip each. The database's clock never decides who
+//! leads. No state is tied to a connection, so the backend works through a transaction pooler. The protocol is
+//! in `src/schema.sql`.
 //!
-//! The database does not expire sessions. Other processes end a session once they have seen no renewal for its TTL.
-//! Several short-lived processes can each observe a part of that time.
+//! The database does not expire sessions. Other processes end a session once they have seen no renewal for
+//! its TTL. A process stores the remainder of this wait in the database, so that another process can continue
+//! it. A dead session therefore expires even if every other process lives for less than a TTL.
 //!
-//! So a process that starts when no other is running waits one TTL behind a dead leader. If the leader's last renewal
-//! is older than its TTL by the database's clock, then listing candidates, observing and `try_campaign` also wait until
-//! it is clear whether the leader is alive.
+//! As a result, a process that starts when no other is running waits one TTL before it replaces a dead leader.
+//! If the leader's last renewal is older than its TTL by the database's clock, then listing candidates,
+//! observing and `try_campaign` also wait until the leader has either renewed or expired.
 //! [`live_candidates`](election_core::Coordinator::live_candidates) always waits to see a renewal.
 //!
 //! # The schema
 //!
-//! `create=yes` creates it at startup; [`Config::migration`] returns the same SQL for your own migration tool. Neither
-//! needs a superuser. A role that does not own the schema needs these grants, even if it only observes:
+//! `create=yes` creates the schema at startup, and [`Config::migration`] returns the same SQL for your own
+//! migration tool. Neither needs a superuser. A role that does not own the schema needs these grants, even if
+//! it only observes:
 //!
 //! ```sql
 //! GRANT USAGE ON SCHEMA election TO app;
@@ -62,25 +65,30 @@
 //! The last grant is needed if `PUBLIC` may not execute routines. `ALL FUNCTIONS` is not enough, because some of the
 //! routines are procedures. A role that is subject to row-level security on these tables is refused.
 //!
-//! The schema has format 5. Both the library and the migration refuse a schema of another format, and leave it unchanged.
+//! The schema's format version is 5. Both the library and the migration reject a schema with another format
+//! version, and leave it unchanged.
 //!
-//! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. To raise that limit to
-//! 50 s, at any time: `UPDATE election.cluster SET max_ttl_ms = 50000`. Let the change reach the standbys before you use it.
+//! The schema limits the TTL of all processes to the [`Config::max_ttl`] with which it was created. You can
+//! raise the limit at any time. For 50 s, run `UPDATE election.cluster SET max_ttl_ms = 50000`, and let the
+//! change reach the standbys before you use a longer TTL.
 //!
 //! # Failover
 //!
-//! A promotion starts a new epoch. It ends all sessions, and no leader is elected for [`Config::max_ttl`]. Meanwhile
-//! observers report `Disconnected`, because the old leader may still be valid. Tokens of the
-//! new epoch are higher than all before, even if commits were lost. A save may have been lost too, so each checkpoint, even an
-//! absent one, [may be stale](election_core::Checkpoint::may_be_stale) until it is saved in the new epoch.
+//! Promoting a standby starts a new epoch. All sessions end, and no leader is elected for
+//! [`Config::max_ttl`]. Meanwhile observers report `Disconnected`, because the old leader may still be valid.
+//! Tokens of the new epoch are higher than all earlier tokens, even if commits were lost. A checkpoint save
+//! may have been lost too, so each election's checkpoint [may be
+//! stale](election_core::Checkpoint::may_be_stale) until it is saved in the new epoch. This also applies to
+//! an election that appears to have no checkpoint.
 //!
-//! **There is at most one leader only if the old primary acknowledges no commit after the promotion.** Either stop it
-//! first, or use synchronous replication in which it needs the promoted standby for every commit. `ANY 1 (b, c)` does
-//! not ensure that, because `c` can go on acknowledging after `b` is promoted. If the old primary keeps running with
-//! asynchronous replication, each server has its own leader, and the fence holds only within each server.
+//! **There is at most one leader only if the old primary acknowledges no commit after the promotion.** Either
+//! stop the old primary first, or use synchronous replication in which every commit needs the standby that you
+//! promote. `ANY 1 (b, c)` is not sufficient, because `c` can continue to acknowledge commits after `b` is
+//! promoted. If the old primary keeps running with asynchronous replication, each server has its own leader, and
+//! the fence holds only within each server.
 //!
-//! If a server does not report its WAL timeline, a failover cannot be told from a restart, so every start begins a new
-//! epoch. On such a server, tokens keep increasing only if a failover loses no commit.
+//! If a server does not report its WAL timeline, a failover is indistinguishable from a restart, so every server
+//! start begins a new epoch. On such a server, tokens keep increasing only if a failover loses no commit.
 //!
 //! # Restores
 //!
@@ -91,11 +99,12 @@
 //! These cases are detected, and begin a new epoch so that leaders do not overlap:
 //!
 //! - A dump is restored, or the sequence is restarted.
-//! - After a restart, the server's first request arrives at an address or port that no session has used. An example is
-//!   a standby that was started without `standby.signal`. The address is `inet_server_addr()`, which is the same on all
-//!   machines if you connect over a Unix socket or loopback.
-//! - A new token is not higher than those in its queue or those that its process has seen, or a leader finds a row
-//!   ahead of its own.
+//! - The first request that a server receives after a restart arrives at an address or port that no session
+//!   has used. An example is a standby that was started without `standby.signal`. The address is
+//!   `inet_server_addr()`, which is the same on all machines if you connect over a Unix socket or loopback.
+//! - Tokens stop increasing: a joining candidate gets a token that is not the highest in its queue, or not
+//!   the highest that its process has seen. A leader that finds another row ahead of its own detects this
+//!   too.
 //!
 //! A newly started process cannot detect the following, so stop all processes before you:
 //!
@@ -106,9 +115,11 @@
 //! Unless you raise the epoch, tokens can repeat after any of these. They can also repeat if you restore a backup from
 //! an earlier epoch, restore one backup twice, or promote two standbys that share no WAL archive to the same timeline.
 //!
-//! **Never write a token by hand.** One that is too high looks like the remains of a restore, and so harms all elections
-//! of the schema. Until new tokens exceed it, each campaign begins a new epoch if it joins that row's queue, or if its
-//! process has seen the token. Delete the row, then restart the processes that log "was issued after the token".
+//! **Never write a token by hand.** A token that is too high looks like evidence of a restore, which disrupts
+//! all elections in the schema. Each campaign that joins the same queue, or whose process has seen that
+//! token, begins a new epoch and so ends all sessions. This repeats until new tokens exceed that token. To
+//! recover, delete the row with the hand-written token, then restart the processes that log "was issued after
+//! the token".
 
 mod adapter;
 mod backend;

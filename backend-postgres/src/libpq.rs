@@ -1,4 +1,6 @@
-//! [`Parameters`]: libpq's connection parameters, and sqlx's, from the URL, a service file and the environment, in that order.
+//! [`Parameters`]: libpq's and sqlx's connection parameters.
+//!
+//! They are read from the URL, a service file and the environment, in that order of precedence.
 
 use std::collections::BTreeMap;
 use std::env::{self, VarError};
@@ -12,13 +14,13 @@ use election_core::{Error, Result};
 
 use crate::error::{BACKEND, invalid};
 
-/// tokio-postgres has no Unix sockets on Windows.
+/// The URL syntax. It allows sockets only on Unix, because tokio-postgres has no Unix sockets on Windows.
 pub(crate) const SYNTAX: Syntax = {
     let syntax = Syntax::new(BACKEND, &["postgres", "postgresql"]).with_default_port(5432).with_login();
     if cfg!(unix) { syntax.with_sockets() } else { syntax }
 };
 
-/// Where the server is if no host is given: as in the packages of Linux distributions, and elsewhere as upstream.
+/// The default host. On Linux it matches the distributions' packages, and elsewhere upstream PostgreSQL.
 pub(crate) const DEFAULT_HOST: &str = if cfg!(target_os = "linux") {
     "/var/run/postgresql"
 } else if cfg!(unix) {
@@ -27,20 +29,21 @@ pub(crate) const DEFAULT_HOST: &str = if cfg!(target_os = "linux") {
     "localhost"
 };
 
-/// What becomes of a parameter.
+/// How a connection parameter is handled.
 #[derive(Clone, Copy)]
 enum Use {
     /// This crate reads it.
     Read,
     /// tokio-postgres reads it, under this name.
     Passed(&'static str),
-    /// It changes nothing for an election, or only matters to a login that fails with an error of its own.
-    Moot,
-    /// These values ask for what is done in any case. Others are refused, for this reason.
+    /// It is ignored. It either has no effect on an election, or matters only to a login method that fails anyway.
+    Ignored,
+    /// Only these values are accepted, because this crate always behaves as they specify. The string says why
+    /// others are not.
     Only(&'static [&'static str], &'static str),
 }
 
-/// Each parameter, its variable if it has one, and its use.
+/// Each parameter's name, its environment variable (or `""`), and how it is handled.
 const PARAMETERS: &[(&str, &str, Use)] = &[
     ("host", "PGHOST", Use::Read),
     ("hostaddr", "PGHOSTADDR", Use::Read),
@@ -73,14 +76,14 @@ const PARAMETERS: &[(&str, &str, Use)] = &[
     ("keepalives_interval", "", Use::Passed("keepalives_interval")),
     ("keepalives_count", "", Use::Passed("keepalives_retries")),
     ("keepalives_retries", "", Use::Passed("keepalives_retries")),
-    ("load_balance_hosts", "PGLOADBALANCEHOSTS", Use::Moot),
-    ("client_encoding", "PGCLIENTENCODING", Use::Moot),
-    ("sslcompression", "PGSSLCOMPRESSION", Use::Moot),
-    ("sslpassword", "", Use::Moot),
-    ("krbsrvname", "PGKRBSRVNAME", Use::Moot),
-    ("gsslib", "PGGSSLIB", Use::Moot),
-    ("gssdelegation", "PGGSSDELEGATION", Use::Moot),
-    ("max_protocol_version", "PGMAXPROTOCOLVERSION", Use::Moot),
+    ("load_balance_hosts", "PGLOADBALANCEHOSTS", Use::Ignored),
+    ("client_encoding", "PGCLIENTENCODING", Use::Ignored),
+    ("sslcompression", "PGSSLCOMPRESSION", Use::Ignored),
+    ("sslpassword", "", Use::Ignored),
+    ("krbsrvname", "PGKRBSRVNAME", Use::Ignored),
+    ("gsslib", "PGGSSLIB", Use::Ignored),
+    ("gssdelegation", "PGGSSDELEGATION", Use::Ignored),
+    ("max_protocol_version", "PGMAXPROTOCOLVERSION", Use::Ignored),
     ("min_protocol_version", "PGMINPROTOCOLVERSION", Use::Only(&["3.0"], "only 3.0 is supported")),
     (
         "target_session_attrs",
@@ -88,13 +91,13 @@ const PARAMETERS: &[(&str, &str, Use)] = &[
         Use::Only(&["any", "read-write", "primary", "prefer-standby"], "an election needs the primary"),
     ),
     ("gssencmode", "PGGSSENCMODE", Use::Only(&["disable", "prefer"], "GSSAPI is not supported")),
-    ("replication", "", Use::Only(&["0", "false", "off", "no"], "an election needs an ordinary connection")),
+    ("replication", "", Use::Only(&["0", "false", "off", "no"], "replication connections are not supported")),
     ("requirepeer", "PGREQUIREPEER", Use::Only(&[], "the owner of a socket cannot be checked")),
-    ("require_auth", "PGREQUIREAUTH", Use::Only(&[], "only channel_binding=require can restrict the login")),
+    ("require_auth", "PGREQUIREAUTH", Use::Only(&[], "only `channel_binding=require` is supported")),
 ];
 
-/// sqlx's other names for libpq's parameters.
-const OF_SQLX: [(&str, &str); 5] = [
+/// sqlx's aliases for libpq's parameters.
+const ALIASES: [(&str, &str); 5] = [
     ("ssl-mode", "sslmode"),
     ("ssl-root-cert", "sslrootcert"),
     ("ssl-ca", "sslrootcert"),
@@ -102,16 +105,16 @@ const OF_SQLX: [(&str, &str); 5] = [
     ("ssl-key", "sslkey"),
 ];
 
-/// Not `Debug`, because it may hold a password.
+/// The parameters from all sources. This type is not `Debug`, because it may hold a password.
 #[derive(Default)]
 pub(crate) struct Parameters {
     values: BTreeMap<&'static str, Value>,
-    /// The names in the URL that are meant for another tool.
+    /// The names of unknown URL parameters, which are presumably meant for another tool.
     pub(crate) ignored: Vec<String>,
 }
 
 struct Value {
-    /// An empty one stands for the default, and hides the sources that come later.
+    /// An empty string selects the default, and overrides the sources with lower precedence.
     text: String,
     source: Source,
 }
@@ -123,7 +126,8 @@ enum Source {
 }
 
 impl Parameters {
-    /// Takes the servers, the path and all parameters that are left in `url`, and adds those of the other sources.
+    /// Takes the servers, the path and all remaining parameters from `url`, then adds the parameters from the
+    /// service file and the environment.
     pub(crate) fn read(url: &mut Url<'_>) -> Result<Self> {
         let mut parameters = Self::default();
         parameters.read_url(url)?;
@@ -142,7 +146,7 @@ impl Parameters {
             if let (Use::Only(accepted, why), Some(text)) = (usage, parameters.get(name))
                 && !accepted.contains(&text)
             {
-                return Err(parameters.refuse(name, &format!("{why}, so remove it")));
+                return Err(parameters.refuse(name, &format!("{why}, so remove this setting")));
             }
         }
         Ok(parameters)
@@ -150,7 +154,8 @@ impl Parameters {
 
     fn read_url(&mut self, url: &mut Url<'_>) -> Result<()> {
         let servers = url.servers();
-        // Before they are split and joined again, which would accept an IPv6 address without its brackets.
+        // Validate addresses with several colons now. Splitting and rejoining them below would accept an IPv6
+        // address without brackets.
         for server in
             servers.iter().filter(|server| split_port(server).0.contains(':') && !server.starts_with('/'))
         {
@@ -164,25 +169,25 @@ impl Parameters {
             let (name, text) = match (name, text.as_str()) {
                 // As in `postgres://:@host`.
                 ("user" | "password", "") => continue,
-                // It may be the end of the password, and so is not quoted.
+                // This name may be the rest of a password that contains `&`, so the error must not quote it.
                 (_, "") if known(name).is_none() && self.get("password").is_some() => {
                     return Err(invalid(
-                        "a word without a value follows the password: write %26 for an '&' in it",
+                        "a parameter without a value follows the password: if the password contains `&`, write %26 instead",
                     ));
                 }
-                // JDBC's name, and an old one.
+                // JDBC's `ssl` and libpq's deprecated `requiressl`.
                 ("ssl", "true" | "1") | ("requiressl", "1") => ("sslmode", "require".into()),
-                // asyncpg's.
+                // asyncpg's form of `sslmode`.
                 ("ssl", "require" | "verify-ca" | "verify-full") => ("sslmode", text),
                 ("statement-cache-capacity", _) => continue,
                 _ => (
-                    OF_SQLX.iter().find(|(theirs, _)| *theirs == name).map_or(name, |(_, libpqs)| libpqs),
+                    ALIASES.iter().find(|(theirs, _)| *theirs == name).map_or(name, |(_, libpqs)| libpqs),
                     text,
                 ),
             };
             let (name, text) = match option(name, &text) {
                 Some(option) => {
-                    // To libpq, `options` replaces the variable. To sqlx, its own form adds to that.
+                    // In libpq, `options` replaces `PGOPTIONS`. In sqlx, `options[name]` is appended to `PGOPTIONS`.
                     let inherited = variable("PGOPTIONS")?.filter(|_| name != "options");
                     let earlier = self.get("options").map(Into::into).or(inherited);
                     ("options", earlier.map_or(option.clone(), |earlier| format!("{earlier} {option}")))
@@ -200,7 +205,7 @@ impl Parameters {
         Ok(())
     }
 
-    /// Reads the section `[service]` of the user's service file, or else of the system's.
+    /// Reads the section `[service]` from the user's service file, or else from the system-wide file.
     fn read_service(&mut self, service: &str) -> Result<()> {
         let named = variable("PGSERVICEFILE")?.map(PathBuf::from);
         let system =
@@ -226,7 +231,7 @@ impl Parameters {
                 let setting = line.split_once('=').and_then(|(name, text)| Some((known(name)?, text)));
                 let (name, text) = setting.filter(|(name, _)| *name != "service").ok_or_else(|| {
                     invalid(format!(
-                        "line {number} of {file:?} is invalid: give one of libpq's parameters as name=value"
+                        "line {number} of {file:?} is invalid: expected a libpq parameter in the form `name=value`"
                     ))
                 })?;
                 self.values
@@ -237,7 +242,7 @@ impl Parameters {
         }
         let files: Vec<_> = files.iter().flatten().collect();
         Err(invalid(format!(
-            "the service {service:?} is in none of {files:?}: set PGSERVICEFILE to its file"
+            "the service {service:?} is not defined in {files:?}: set `PGSERVICEFILE` to the file that defines it"
         )))
     }
 
@@ -253,7 +258,7 @@ impl Parameters {
         self.values.get(name).is_some_and(|value| matches!(value.source, Source::Variable(_)))
     }
 
-    /// Describes the settings that decide where the election is, and are not in the URL.
+    /// Describes the settings that select the server or the database, but come from outside the URL.
     pub(crate) fn location_outside_url(&self) -> Vec<String> {
         let database = if self.get("dbname").is_some() { "dbname" } else { "user" };
         let names = ["host", "hostaddr", "port", database].into_iter();
@@ -261,17 +266,17 @@ impl Parameters {
         outside.map(|name| self.describe(name)).collect()
     }
 
-    /// Returns what the value of `name` stands for among `choices`. An empty value is refused.
+    /// Looks up the value of the parameter `name` in `choices`. An empty value is rejected.
     pub(crate) fn choose<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>> {
         let Some(Value { text, .. }) = self.values.get(name) else { return Ok(None) };
         let chosen = choices.iter().find(|(choice, _)| choice.eq_ignore_ascii_case(text));
         chosen.map(|(_, meaning)| Some(*meaning)).ok_or_else(|| {
             let choices: Vec<_> = choices.iter().map(|(choice, _)| *choice).collect();
-            self.refuse(name, &format!("give one of {}", choices.join(", ")))
+            self.refuse(name, &format!("use one of {}", choices.join(", ")))
         })
     }
 
-    /// Returns the error for a parameter that is not a secret. It says where the value comes from.
+    /// Returns an error that quotes the parameter's value and its source. Do not use this for secrets.
     pub(crate) fn refuse(&self, name: &str, why: &str) -> Error {
         invalid(format!("{}: {why}", self.describe(name)))
     }
@@ -295,7 +300,7 @@ impl Parameters {
         let count = if hosts.is_empty() { addresses.len().max(1) } else { hosts.len() };
         if ports.len() > 1 && ports.len() != count {
             return Err(invalid(format!(
-                "{} ports are given for {count} hosts: give one, or one each",
+                "{} ports are given for {count} hosts: specify a single port, or one port per host",
                 ports.len()
             )));
         }
@@ -309,23 +314,23 @@ impl Parameters {
         Ok((0..count).map(server).collect())
     }
 
-    /// Returns `hostaddr`: nothing, or for each server the address to use instead of looking up its name.
+    /// Parses `hostaddr`. The result is either empty, or has each server's IP address to use instead of a DNS lookup.
     pub(crate) fn addresses(&self) -> Result<Vec<Option<IpAddr>>> {
         let parse = |address: &str| Some(address).filter(|it| !it.is_empty()).map(str::parse).transpose();
         let addresses: Result<_, _> = self.list("hostaddr").into_iter().map(parse).collect();
-        addresses.map_err(|_| self.refuse("hostaddr", "give IP addresses, with commas between several"))
+        addresses.map_err(|_| self.refuse("hostaddr", "expected a comma-separated list of IP addresses"))
     }
 
-    /// Returns the settings that tokio-postgres takes as they are.
+    /// Returns the settings that are passed to tokio-postgres unchanged.
     pub(crate) fn connection(&self) -> Result<tokio_postgres::Config> {
         let mut connection = tokio_postgres::Config::new();
         let mut url = "postgres://?".to_owned();
         for (name, _, usage) in PARAMETERS {
             if let (Use::Passed(theirs), Some(text)) = (usage, self.get(name)) {
                 url.extend([theirs, "=", &encode(text), "&"]);
-                // After each one, to know which is at fault.
+                // Parse after adding each parameter, so that an error can name the invalid one.
                 connection =
-                    url.parse().map_err(|_| self.refuse(name, "see libpq's manual for its values"))?;
+                    url.parse().map_err(|_| self.refuse(name, "see libpq's manual for valid values"))?;
             }
         }
         if let (None, Some(name)) = (self.get("application_name"), self.get("fallback_application_name")) {
@@ -348,10 +353,12 @@ fn known(name: &str) -> Option<&'static str> {
     PARAMETERS.iter().map(|(known, ..)| *known).find(|known| *known == name)
 }
 
-/// Returns what a parameter adds to `options`, if anything. As in sqlx, `options[name]=value` is a setting of the server.
+/// Returns the text that a parameter adds to `options`, if any. As in sqlx, `options[name]=value` sets a server
+/// setting.
 fn option(name: &str, text: &str) -> Option<String> {
     if name == "options" {
-        // sqlx reads a '+' as a space. Elsewhere it can be part of a value, as libpq reads it.
+        // sqlx decodes `+` as a space, but libpq keeps it as part of a value. Convert it only where it separates
+        // options.
         return Some(text.replace("-c+", "-c ").replace("+-", " -"));
     }
     let name = decode("options", name).ok()?;
@@ -362,12 +369,14 @@ fn option(name: &str, text: &str) -> Option<String> {
     ))
 }
 
-/// To ignore a misspelt `sslmode` or `schema` would weaken TLS, or move the election. `ours` has commas between its names.
+/// Rejects a parameter name that is one edit away from a known name. Ignoring a misspelt `sslmode` would weaken
+/// TLS, and ignoring a misspelt `schema` would select another election. `ours` is a comma-separated list of this
+/// library's own parameters.
 fn refuse_misspelling(name: &str, ours: &str) -> Result<()> {
     let mut names =
-        ours.split(", ").chain(PARAMETERS.iter().map(|(known, ..)| *known)).chain(OF_SQLX.map(|it| it.0));
+        ours.split(", ").chain(PARAMETERS.iter().map(|(known, ..)| *known)).chain(ALIASES.map(|it| it.0));
     let letters = |name: &str| name.to_lowercase().replace(['-', '_'], "");
-    // `pool` is a parameter of Rails.
+    // `pool` is a Rails parameter, not a misspelling of `poll`.
     match names.find(|known| name != "pool" && strsim::osa_distance(&letters(name), &letters(known)) <= 1) {
         Some(meant) => {
             Err(invalid(format!("unknown option `{name}` in the URL: write `{meant}`, or remove it")))
@@ -376,7 +385,7 @@ fn refuse_misspelling(name: &str, ours: &str) -> Result<()> {
     }
 }
 
-/// An empty variable counts as unset.
+/// Reads an environment variable. An empty variable counts as unset.
 fn variable(name: &str) -> Result<Option<String>> {
     match env::var(name) {
         Err(VarError::NotUnicode(_)) => Err(invalid(format!("{name} is not UTF-8: change or unset it"))),
@@ -384,7 +393,7 @@ fn variable(name: &str) -> Result<Option<String>> {
     }
 }
 
-/// Splits `host:port`. Either may be empty. The directory of a socket may have colons of its own, as Cloud SQL's has.
+/// Splits `host:port`. Either part may be empty. A socket directory may itself contain colons, as on Cloud SQL.
 fn split_port(server: &str) -> (&str, &str) {
     let is_port = |text: &str| {
         if server.starts_with('/') {

@@ -20,7 +20,7 @@ use crate::row::{Decode, Row, columns, from_hex, required};
 use crate::session_row::Session;
 use crate::watches::{Place, Status, Subject, WatchGuard};
 
-/// What to read.
+/// The rows of `candidates` that [`read`] returns.
 #[derive(Clone, Copy)]
 enum Scope {
     /// The first row of an election.
@@ -43,15 +43,19 @@ columns! {
 
 /// Reads the live candidates of the election or prefix `name`.
 ///
-/// It waits until an overdue leader has renewed or expired, and up to `patience` for a closed epoch. Otherwise
-/// processes that only read and exit would report a dead leader, or none, for ever. A listing waits for no leader: one
-/// dead process would hold up the news of all other elections, and the polls end it in any case.
-async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -> Result<Vec<(Listed, Row)>> {
-    let gives_up_at = Instant::now() + patience;
+/// If the leader's renewal is overdue, this waits until the leader has renewed or expired. If elections are
+/// still paused after a database failover, this waits for up to `max_wait`. A dead session expires, and the
+/// pause ends, only while some process waits for that. So without these waits, processes that only read and
+/// exit would report a dead leader, or no leader, for ever.
+///
+/// `Scope::Leaders` does not wait for overdue leaders. One dead process would delay the result for all other
+/// elections, and the poller expires its session anyway.
+async fn read(session: &Session, name: &str, scope: Scope, max_wait: Duration) -> Result<Vec<(Listed, Row)>> {
+    let gives_up_at = Instant::now() + max_wait;
     let (function, arguments) = match scope {
         Scope::Leader => ("list", format!("'{name}', 1")),
         Scope::Queue => ("list_queues", format!("'{name}', '{name}', false")),
-        // The tilde sorts after all characters of a name.
+        // The tilde sorts after every character that is allowed in a name.
         Scope::Leaders => ("list_queues", format!("'{name}', '{name}~', true")),
     };
     let mut watched = None;
@@ -60,12 +64,14 @@ async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -
         for mut row in session.call_limited(Operation::Observe, function, &arguments).await? {
             match Option::<Listed>::decode(&mut row)? {
                 Some(listed) => rows.push((listed, row)),
-                // Not a vacancy: a leader of the previous epoch may still be valid, and its row may be lost.
+                // A row of NULLs means that elections are still paused after a database failover. Do not
+                // report "no leader": a leader from before the failover may still be valid, although its row
+                // may have been lost.
                 None => is_closed = true,
             }
         }
         if is_closed && Instant::now() >= gives_up_at {
-            let why = "the leader is unknown until max_ttl has passed since the failover";
+            let why = "the leader is unknown, because elections pause for `max_ttl` after a database failover or restore: retry later";
             return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(why));
         }
         let is_overdue = rows.first().is_some_and(|(row, _)| row.is_overdue == Some(true));
@@ -81,13 +87,15 @@ async fn read(session: &Session, name: &str, scope: Scope, patience: Duration) -
     }
 }
 
-/// While this watch exists, the poller times the subject's sessions, ends the dead ones, and reports every poll.
+/// Adds a watch. While the watch exists, the poller monitors the sessions of `subject`, expires the dead ones, and
+/// reports the result of every poll.
 fn watch(session: &Session, election: &str, subject: Subject) -> (WatchGuard, watch::Receiver<Status>) {
     let serial = session.next_serial();
     (session.watches.guard(election, serial), session.watches.add(election, serial, subject, Status::Waiting))
 }
 
-/// Decodes the value of a row, and lets the renewals run first: in a debug build, a long list takes more than a second.
+/// Decodes the value of a row. Yields first so that renewals can run, because decoding a long list takes more
+/// than a second in a debug build.
 async fn value(row: &Listed) -> Result<Vec<u8>> {
     yield_now().await;
     from_hex(&row.hex)
@@ -116,8 +124,8 @@ pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<V
 
 pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
     let mut leaders = BTreeMap::new();
-    let patience = session.database.config.session.timeout;
-    for (row, mut rest) in read(session, prefix, Scope::Leaders, patience).await? {
+    let max_wait = session.database.config.session.timeout;
+    for (row, mut rest) in read(session, prefix, Scope::Leaders, max_wait).await? {
         if let Ok(election) = ElectionName::new(Location::decode(&mut rest)?.election) {
             let value = value(&row).await?;
             leaders.insert(election, Leader::new(row.id, value, FencingToken::new(row.token)));
@@ -126,7 +134,9 @@ pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<
     Ok(leaders)
 }
 
-/// Waits until the first row of the queue is of a session that has renewed or joined since the call, or there is none.
+/// Returns whether the election has a live leader. Waits until the first candidate in the queue shows that it
+/// is alive, by renewing its session or by having joined after this call began. A candidate of our own
+/// session counts as alive at once. The wait also ends if the first candidate ends or the queue is empty.
 pub(crate) async fn confirm_leader(session: &Session, election: &ElectionName) -> Result<bool> {
     let queue =
         read(session, election.as_str(), Scope::Queue, session.database.config.session.timeout).await?;
@@ -149,13 +159,13 @@ pub(crate) async fn confirm_leader(session: &Session, election: &ElectionName) -
     }
 }
 
-/// Returns the leader, and the status that polls report as long as it and its value stay the same.
+/// Returns the leader, and the status that polls will report for as long as the leader and its value stay the same.
 async fn leader(
     session: &Session,
     election: &ElectionName,
-    patience: Duration,
+    max_wait: Duration,
 ) -> Result<(Option<Leader>, Status)> {
-    if let Some((row, _)) = read(session, election.as_str(), Scope::Leader, patience).await?.pop()
+    if let Some((row, _)) = read(session, election.as_str(), Scope::Leader, max_wait).await?.pop()
         && row.leads
     {
         let leader = Leader::new(row.id, from_hex(&row.hex)?, FencingToken::new(row.token));
@@ -164,22 +174,24 @@ async fn leader(
     Ok((None, Status::Leader(None)))
 }
 
-/// Follows an election for as long as one session lasts. It waits at most `patience` for that session.
+/// Publishes an election's leaders for as long as one session lasts. Waits at most `max_wait` for a session.
 pub(crate) async fn follow(
     sessions: &Sessions<Postgres>,
-    patience: Duration,
+    max_wait: Duration,
     election: &ElectionName,
     feed: &mut LeaderFeed,
 ) -> Result<()> {
-    let session = current(sessions, patience).await?;
+    let session = current(sessions, max_wait).await?;
     let (_guard, mut polls) = watch(&session, election.as_str(), Subject::Leader);
-    // After an earlier session, observers may still show a leader of its epoch, and are told at once that it is unknown.
-    let patience = if session.is_first { patience } else { Duration::ZERO };
+    // If this is not the first session, observers may still show a leader from before a database failover. So
+    // if elections are paused after a failover, do not wait for them to resume: tell the observers
+    // immediately that the leader is unknown.
+    let max_wait = if session.is_first { max_wait } else { Duration::ZERO };
     loop {
-        // Polls carry no values, so every change needs a read.
+        // A poll does not return the leader's value, so every change needs a separate read.
         let ticket = feed.begin_read();
-        let (leader, status) = match leader(&session, election, patience).await {
-            // Not an outage, unless the next session cannot be opened.
+        let (leader, status) = match leader(&session, election, max_wait).await {
+            // Losing the session is not an outage, unless the next session cannot be opened.
             Err(error) if error.kind() == ErrorKind::SessionLost => return Ok(()),
             read => read?,
         };
@@ -192,14 +204,14 @@ pub(crate) async fn follow(
     }
 }
 
-/// Watches a queue for as long as one session lasts. It waits at most `patience` for that session.
+/// Watches a queue for as long as one session lasts. Waits at most `max_wait` for a session.
 pub(crate) async fn watch_queue(
     sessions: &Sessions<Postgres>,
-    patience: Duration,
+    max_wait: Duration,
     election: &ElectionName,
     changed: &Notify,
 ) -> Result<()> {
-    let session = current(sessions, patience).await?;
+    let session = current(sessions, max_wait).await?;
     let (seen, mut queues) = watch::channel(None);
     let (_guard, mut polls) = watch(&session, election.as_str(), Subject::Queue(seen));
     loop {
@@ -209,7 +221,7 @@ pub(crate) async fn watch_queue(
             _ = queues.changed() => changed.notify_one(),
             _ = polls.changed() => {
                 if *polls.borrow() == Status::Unreachable {
-                    let why = "the queue cannot be polled: the log says why";
+                    let why = "cannot poll the election's queue: see the log for the cause";
                     return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(why));
                 }
             }
@@ -217,7 +229,7 @@ pub(crate) async fn watch_queue(
     }
 }
 
-async fn current(sessions: &Sessions<Postgres>, patience: Duration) -> Result<Arc<Session>> {
-    let session = timeout(patience, sessions.current(Operation::Observe)).await;
+async fn current(sessions: &Sessions<Postgres>, max_wait: Duration) -> Result<Arc<Session>> {
+    let session = timeout(max_wait, sessions.current(Operation::Observe)).await;
     session.map_err(|_| Error::new(ErrorKind::Unavailable, Operation::Observe))?
 }

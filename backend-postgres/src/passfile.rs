@@ -10,7 +10,7 @@ use election_core::backend::url::Address;
 
 use crate::libpq::{DEFAULT_HOST, Parameters, user_file};
 
-/// Returns the file, unless libpq would ignore it.
+/// Returns the password file, unless libpq would ignore it.
 pub(crate) fn find(parameters: &Parameters) -> Option<Credential> {
     let named = parameters.get("passfile").map(PathBuf::from);
     let path = named.clone().or_else(|| user_file(".pgpass", "pgpass.conf"))?;
@@ -18,15 +18,15 @@ pub(crate) fn find(parameters: &Parameters) -> Option<Credential> {
         Err(_) if named.is_none() => return None,
         Err(why) => why.to_string(),
         Ok(file) if !file.is_file() || file.len() == 0 => return None,
-        // Windows has no modes, and libpq checks nothing there.
+        // Windows has no Unix permissions, and libpq skips this check there.
         #[cfg(unix)]
-        Ok(file) if file.permissions().mode() & 0o077 != 0 => "other users have access: use chmod 600".into(),
+        Ok(file) if file.permissions().mode() & 0o077 != 0 => "other users have access: run chmod 600".into(),
         Ok(_) => match File::open(&path) {
             Ok(_) => return Some(Credential::file(path)),
             Err(why) => why.to_string(),
         },
     };
-    tracing::warn!(?path, why, "the password file is ignored");
+    tracing::warn!(?path, why, "ignoring the PostgreSQL password file");
     None
 }
 
@@ -46,7 +46,7 @@ pub(crate) fn look_up(contents: &[u8], server: &Address, database: &str, user: &
     })
 }
 
-/// Returns the first field without its escapes and, if a colon ends it, what follows.
+/// Returns the first field, unescaped, and the rest of the line if a colon follows the field.
 fn field(line: &[u8]) -> (Vec<u8>, Option<&[u8]>) {
     let mut field = Vec::new();
     let mut bytes = line.iter();

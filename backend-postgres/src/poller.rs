@@ -1,13 +1,14 @@
 //! The task that polls all watches of a session in one statement, and ends the sessions that have expired.
 //!
-//! The database expires nothing by itself. A process times the sessions of its predecessors, of the leaders and queues
-//! that it observes, and of its neighbours in id order. Notifications only make a poll happen sooner.
+//! The database expires nothing by itself. Each process runs expiry timers for three kinds of session: those
+//! directly ahead of its candidates in a queue, those in the elections that it observes, and those next to
+//! its own session in id order. Notifications only trigger a poll sooner.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, about, log_due};
+use election_core::backend::{ErrorExt, align_nearest, should_log};
 use election_core::clock::Instant;
 use election_core::{Backoff, Error, Loss, Operation, Result};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -19,16 +20,18 @@ use crate::row::{Row, columns, literal, required};
 use crate::session_row::Session;
 use crate::watches::{Key, Place, Status};
 
-/// How many neighbours a session times. So many dead sessions in a row expire together, not one TTL after another.
+/// Number of adjacent sessions that each session monitors for expiry. Up to this many consecutive dead sessions
+/// expire together, instead of taking one TTL each.
 const NEIGHBOURS: usize = 32;
 
-/// A session that has observed more elections than this subscribes to all.
+/// A session that has observed more elections than this subscribes to the notifications of all elections.
 const SUBSCRIPTIONS: usize = 32;
 
 columns! {
-    /// A row of `poll`. It describes the candidate ahead of a watch, or only a session that is to be timed.
+    /// A result row of the SQL function `poll`. It describes a watched candidate's predecessor, the first candidate
+    /// of an observed election, or just a session to monitor for expiry.
     pub(crate) struct Polled {
-        /// The number of the watch, from 1. It is 0 in all other rows.
+        /// The 1-based index of the watch, or 0 if the row belongs to no watch.
         watch: usize,
         is_present: bool, is_open: bool, token: Option<u64>, version: Option<i64>,
         session: Option<i64>, renewals: Option<i64>, left_ms: Option<u64>, has_ended: Option<bool>, id: Option<String>,
@@ -36,7 +39,8 @@ columns! {
 }
 
 columns! {
-    /// A row of the `poll` that also returns queues and requests.
+    /// A result row of the `poll` overload that also returns whole queues, and requests to step down or
+    /// requeue.
     struct Extended { row: Polled, election: Option<String>, request: Option<String> }
 }
 
@@ -59,11 +63,11 @@ pub(crate) async fn run(session: &Session) {
     loop {
         let all = Instant::now() >= poller.next;
         if all {
-            poller.next = Instant::now() + about(interval);
+            poller.next = Instant::now() + align_nearest(interval);
         }
         if let Err(error) = poller.poll(all).await {
-            if session.state.valid().is_ok() && log_due(&error.reason()) {
-                tracing::warn!(%error, "a poll failed, retrying");
+            if session.state.valid().is_ok() && should_log(&error.reason()) {
+                tracing::warn!(%error, "cannot poll the database for changes to the elections, retrying");
             }
             // The schema was dropped, and the leaders' rows with it.
             if has_code(&error, &NO_SCHEMA) {
@@ -72,7 +76,8 @@ pub(crate) async fn run(session: &Session) {
             session.watches.unreachable();
             poller.next = Instant::now() + poller.retry.next_delay();
         }
-        // Notifications are matched only between polls, so they are compared with the latest predecessors.
+        // Handle notifications only between polls. Whether a notification concerns a candidate depends on the
+        // candidate's predecessor, which a running poll may change.
         loop {
             tokio::select! {
                 biased;
@@ -90,7 +95,8 @@ pub(crate) async fn run(session: &Session) {
 
 struct Poller<'a> {
     session: &'a Session,
-    /// The elections that the server knows to be observed; `None` once it needs to be told nothing more.
+    /// The elections for which the server sends us notifications. `None` once the subscription is final: either
+    /// for all elections, or for none.
     subscribed: Option<BTreeSet<String>>,
     /// When to poll all watches again.
     next: Instant,
@@ -125,14 +131,16 @@ impl Poller<'_> {
         let rows = if all {
             session.call_saving_timers(Operation::Observe, "poll", &arguments).await?
         } else {
-            // A handover may be waiting for this one.
+            // Skip saving the timers, because a handover may be waiting for this poll.
             session.call(Operation::Observe, "poll", &arguments).await?
         };
-        // Not when the request was sent: it may show a renewal that was sent after that.
+        // Expiry timers must start when the response arrives, not when the request was sent. The response may
+        // include a renewal that was sent after our request.
         let received = Instant::now();
         session.polled.store(received.as_nanos(), Ordering::Relaxed);
 
-        // The sessions to purge, each with the counter at which it has expired, if it has.
+        // The sessions whose rows need purging. The value is the renewal counter at which the session has expired,
+        // or `None` if the session or one of its candidacies has already ended.
         let mut dead = HashMap::new();
         let mut seen = HashSet::new();
         let mut overtaken = None;
@@ -161,15 +169,17 @@ impl Poller<'_> {
             session.timers.lock().retain(|other| seen.contains(&other));
         }
         if let Some(election) = overtaken {
-            let evidence =
-                format!("the leader of {election} has a row ahead of its own, or its epoch is closed");
+            let evidence = format!(
+                "the database unexpectedly shows the current leader of election {election} as a waiting candidate"
+            );
             return Err(session.end_epoch(Operation::Observe, &evidence).await);
         }
         self.publish(&rows, &queues)?;
         self.expire(dead, all).await
     }
 
-    /// Passes on the rows that name an election: the requests to yield, and the `queues`.
+    /// Passes two kinds of row to the watches: requests to step down or requeue, and the candidates of the
+    /// elections in `queues`. Only these rows have the `election` column set.
     fn publish(&self, rows: &[Extended], queues: &BTreeSet<&str>) -> Result<()> {
         let watches = &self.session.watches;
         let mut found: HashMap<&str, Vec<&Polled>> = HashMap::new();
@@ -179,7 +189,7 @@ impl Poller<'_> {
                 (Some(request), Ok(number)) => {
                     watches.deliver(election, required(row.token)?, number, request)
                 }
-                // A request that was written by hand may have no number.
+                // A request that was written by hand may have no sequence number.
                 (Some(_), Err(_)) => {}
                 (None, _) => found.entry(election).or_default().push(row),
             }
@@ -197,7 +207,8 @@ impl Poller<'_> {
         Ok(())
     }
 
-    /// Tells the server which notifications are of use, before the poll that they are to follow.
+    /// Tells the server which notifications this session needs. This runs before the poll, so that no change after
+    /// the poll is missed.
     async fn subscribe(&mut self, watches: &[(Key, Option<u64>)]) -> Result<()> {
         let Some(subscribed) = &mut self.subscribed else { return Ok(()) };
         let observed = watches.iter().filter(|(_, token)| token.is_none()).map(|((election, _), _)| election);
@@ -228,15 +239,16 @@ impl Poller<'_> {
         let expire = |(other, renewals)| async move {
             let arguments = format!("{other}, {}", literal(renewals));
             let expired: Expired = Row::only(session.call(Operation::Observe, "expire", &arguments).await?)?;
-            if let Some(why) = expired.blocked_by.filter(|why| log_due(why)) {
-                tracing::warn!("no leader can be elected in {why}");
+            if let Some(why) = expired.blocked_by.filter(|why| should_log(why)) {
+                tracing::warn!("no leader can be elected in the election {why}");
             }
             Ok::<_, Error>(expired.deleted)
         };
         // A few at a time, so that other requests do not wait behind all of them.
         let deleted: Vec<bool> = stream::iter(dead).map(expire).buffer_unordered(2).try_collect().await?;
         let deleted = deleted.contains(&true);
-        // If nothing was deleted, a fence may hold the row, and no notification announces its release.
+        // If nothing was deleted, a former leader's transaction may still hold the fence lock on its row. No
+        // notification announces the end of that transaction, so poll again with backoff.
         let delay = if deleted { Duration::ZERO } else { self.retry.next_delay() };
         self.next = self.next.min(Instant::now() + delay);
         Ok(())
@@ -250,7 +262,9 @@ fn status(row: &Polled, is_candidate: bool) -> Result<Status> {
         }
         _ if !is_candidate => Status::Leader(None),
         _ if !row.is_present => Status::Gone,
-        // A row that has ended still counts: only its deletion shows that no fence holds it.
+        // The candidate leads only if no row precedes its own. Even a predecessor that has ended blocks it,
+        // because the predecessor's transactions can hold the fence lock, and commit, until its row is
+        // deleted.
         None if row.is_open => Status::Leading,
         _ => Status::Waiting,
     })

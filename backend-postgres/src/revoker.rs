@@ -12,12 +12,12 @@ use crate::error::{NO_SCHEMA, has_code};
 use crate::row::Row;
 
 impl Revoke for Database {
-    /// The id is random, so no other database has it.
+    /// Session ids are random, so a match cannot be an unrelated session in another database.
     async fn exists(&self, handle: &str) -> Result<bool> {
         let (id, _) = parse(handle)?;
         let exists = has_row(self, id).await?;
         if exists {
-            rehearse(self).await?;
+            dry_run(self).await?;
         }
         Ok(exists)
     }
@@ -26,8 +26,9 @@ impl Revoke for Database {
         let (id, epoch) = parse(handle)?;
         let close = format!("close_session({id}, {epoch})");
         call(self, &close).await?;
-        // A fenced transaction keeps the rows, and its statement can outlive the client. The next leader would end it
-        // too, but only at its next poll.
+        // A transaction that holds the fence lock prevents the deletion of the session's rows in
+        // `candidates`. Such a transaction can keep running after its client has died, so terminate the
+        // transaction now. The next leader would do so too, but only at its next poll.
         let poll = self.config.poll_interval().min(self.config.session.timeout);
         let (until, mut backoff) = (Instant::now() + poll, Backoff::new(Duration::from_millis(1), poll / 4));
         while Instant::now() < until && has_row(self, id).await? {
@@ -52,11 +53,13 @@ async fn has_row(database: &Database, id: i64) -> Result<bool> {
     }
 }
 
-/// Closes a made-up session with one candidate, and rolls that back. This shows that the role may. And the server compiles
-/// and plans each statement at its first use on a connection, for which a takeover would otherwise wait.
-async fn rehearse(database: &Database) -> Result<()> {
+/// Performs a dry run: closes a dummy session with one candidate, then rolls back.
+///
+/// This checks that the role has the necessary permissions. It also makes the server compile and plan the
+/// statements on this connection now, instead of during a failover.
+async fn dry_run(database: &Database) -> Result<()> {
     let (schema, wait_ms) = (&database.schema, millis(database.config.session.timeout / 2));
-    // Real ids are positive, and the pid keeps two rehearsals from waiting for each other.
+    // Real session ids are positive. Using the PID keeps two concurrent dry runs from waiting for each other.
     let id = "-pg_backend_pid()";
     let sql = format!(
         "DO $$ BEGIN \
@@ -73,7 +76,7 @@ async fn rehearse(database: &Database) -> Result<()> {
         .map(drop)
 }
 
-/// With retries, because the connection may have been reset while it was idle.
+/// Runs `call` with retries, because the connection may have been reset while it was idle.
 async fn call(database: &Database, call: &str) -> Result<Vec<Row>> {
     Retry::within(database.config.session.timeout).run(|| database.call(Operation::Close, call)).await
 }

@@ -60,7 +60,7 @@ impl Decode for bool {
     }
 }
 
-/// A NULL consumes one column, so no field may follow an optional struct.
+/// A NULL consumes only one column, even if `T` has several. So an optional struct must be the last field.
 impl<T: Decode> Decode for Option<T> {
     fn decode(row: &mut Row) -> Result<Self> {
         if required(row.0.front())?.is_some() {
@@ -94,8 +94,10 @@ pub(crate) fn from_hex(column: &str) -> Result<Vec<u8>> {
     hex::decode(column).map_err(|_| malformed())
 }
 
-/// Returns the first field, and what follows it. A response can have megabytes, and is parsed on the thread that renews:
-/// so this searches, which is fast also in a debug build.
+/// Returns the first field and the remaining text.
+///
+/// A response can be several megabytes long, and is parsed on the thread that renews the session. So this function
+/// uses `str::find`, which is fast even in a debug build.
 fn split_field(text: &str) -> Option<(Option<String>, &str)> {
     let Some(quoted) = text.strip_prefix('"') else {
         let last = text.find(')')?;
@@ -120,9 +122,10 @@ pub(crate) fn literal(number: Option<impl ToString>) -> String {
 }
 
 fn malformed() -> Error {
-    Error::new(ErrorKind::Unexpected, Operation::Observe)
-        .with_message("a function of the schema returned an unexpected result: to restore the functions, drop the one named \
-         prepare, and start a process with create=yes as the schema's owner")
+    Error::new(ErrorKind::Unexpected, Operation::Observe).with_message(
+        "a function in the election schema returned an unexpected result: to restore the functions, drop the \
+         function `prepare`, then start a process with `create=yes` as the schema's owner",
+    )
 }
 
 #[cfg(test)]

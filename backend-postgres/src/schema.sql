@@ -1,15 +1,16 @@
--- Leader election on PostgreSQL: the tables and functions of the crate election-postgres, format 5.
--- Run this in one transaction. It creates the schema. If its owner runs it again, it restores the routines and keeps the data.
+-- Leader election on PostgreSQL: the tables and functions of the election-postgres crate, format version 5.
+-- Run this script in one transaction to create the schema. If the schema's owner runs the script again, it
+-- restores the routines and keeps the data.
 -- The database's clock never decides who leads.
 
 DO $$
 DECLARE
     _format text;
 BEGIN
-    -- Processes that start together take turns. A commit reaches the catalog caches of other connections only just before
-    -- it releases its locks: until then, they can neither create the schema nor find it.
+    -- Serialise concurrent migrations. A commit becomes visible in the catalog caches of other connections only
+    -- just before it releases its locks. Until then, those connections can neither create the schema nor find it.
     PERFORM pg_advisory_xact_lock(hashtextextended('migration of @schema@', 0));
-    -- CREATE SCHEMA IF NOT EXISTS would need the right to create schemas even if this one exists.
+    -- CREATE SCHEMA IF NOT EXISTS would require permission to create schemas even if this schema exists.
     IF to_regnamespace('@schema@') IS NULL THEN CREATE SCHEMA @schema@; END IF;
     IF to_regclass('@schema@.cluster') IS NOT NULL THEN
         IF NOT (SELECT pg_has_role(relowner, 'USAGE') FROM pg_class WHERE oid = to_regclass('@schema@.cluster')) THEN
@@ -22,12 +23,13 @@ BEGIN
         END IF;
         RETURN;
     END IF;
-    -- They may be an application's, and would be replaced below.
+    -- Functions with these names may belong to an application, and this script would replace them.
     IF coalesce(to_regproc('@schema@.timeline'), to_regproc('@schema@.epoch'), to_regproc('@schema@.notify')) IS NOT NULL THEN
-        RAISE 'the schema @schema@ has a function named timeline, epoch or notify' USING ERRCODE = '42723';
+        RAISE 'the schema @schema@ already has a function named timeline, epoch or notify' USING ERRCODE = '42723';
     END IF;
 
-    -- One row. The epoch is epoch_offset + timeline. After restoring a backup, raise epoch_offset.
+    -- This table has a single row. The current epoch is epoch_offset + timeline. After restoring a backup, raise
+    -- epoch_offset.
     CREATE TABLE @schema@.cluster (
         singleton    boolean PRIMARY KEY DEFAULT true CHECK (singleton),
         format       int NOT NULL DEFAULT 5,
@@ -35,15 +37,16 @@ BEGIN
         timeline     bigint NOT NULL,
         epoch_offset bigint NOT NULL,
         open_epoch   bigint NOT NULL,  -- leaders are elected only while this is the current epoch
-        opened       timestamptz,      -- when open_epoch() set that; in the first epoch, when the first session was opened
-        -- The longest TTL of any session, and so the wait before a new epoch is opened. It can be raised at any time.
-        -- Lower it only while no process is connected: a wait that is shorter than a session's TTL allows two leaders.
+        opened       timestamptz,      -- when open_epoch was set; in the first epoch, when the first session was opened
+        -- The longest TTL that any session may have, and therefore the wait before a new epoch is opened for
+        -- elections. You can raise it at any time. Lower it only while no process is connected, because a wait that
+        -- is shorter than a session's TTL allows two leaders.
         max_ttl_ms   bigint NOT NULL,
-        first_epoch  bigint,       -- no checkpoint was saved before it
-        sequence_file bigint,      -- of `numbers`, as of the last session that was opened
-        started      timestamptz,  -- of the server that got the last request; NULL before the first
-        addresses    text[] NOT NULL DEFAULT '{}',  -- of that server, at which sessions were opened
-        timed_epoch  bigint,       -- this epoch may be opened after left_ms: see save_timers()
+        first_epoch  bigint,       -- no checkpoint was saved before this epoch
+        sequence_file bigint,      -- the file node of the sequence `numbers`, as of the last session that was opened
+        started      timestamptz,  -- start time of the server that handled the last request; NULL before any request
+        addresses    text[] NOT NULL DEFAULT '{}',  -- that server's addresses at which sessions were opened
+        timed_epoch  bigint,       -- the epoch that may be opened after another left_ms: see save_timers()
         left_ms      bigint
     );
 
@@ -55,11 +58,12 @@ BEGIN
         renewals bigint NOT NULL DEFAULT 0,
         ended    boolean NOT NULL DEFAULT false,
         renewed  timestamptz NOT NULL DEFAULT now(),  -- see is_overdue()
-        timed_renewals bigint,  -- with this counter, the session expires after left_ms: see save_timers()
+        timed_renewals bigint,  -- while renewals has this value, the session expires after left_ms: see save_timers()
         left_ms  bigint,
         listens  boolean NOT NULL DEFAULT true,  -- listens and observes: see subscribe()
         observes text[] DEFAULT '{}',
-        -- Here and below: a row that clients cannot read would fail the polls and lists of other elections too.
+        -- This check, like the one on candidates, rejects rows that clients cannot decode. Such a row would also
+        -- make the polls and listings of other elections fail.
         CHECK (least(ttl_ms, left_ms) >= 0 AND isfinite(renewed) AND (timed_renewals IS NULL OR left_ms IS NOT NULL))
     ) WITH (fillfactor = 50);
 
@@ -71,48 +75,52 @@ BEGIN
         token    bigint,
         id       text,
         value    bytea,
-        version  bigint NOT NULL DEFAULT 0,  -- of the value
+        version  bigint NOT NULL DEFAULT 0,  -- the version of value: see set_value()
         ended    boolean NOT NULL DEFAULT false,
-        ended_at timestamptz,  -- of a withdrawal that a fence has held up: see end_fences()
+        ended_at timestamptz,  -- the time of a withdrawal that a fenced transaction has blocked: see end_fences()
         attributes text,
-        request  text,    -- the latest request to yield
-        requests bigint,  -- their number, so that one that repeats the last is delivered too
+        request  text,    -- the latest request to yield (step down or requeue)
+        requests bigint,  -- counts the requests, so that a repeated request is delivered too
         PRIMARY KEY (session, serial),
         CHECK (least(token, version) >= 0 AND num_nulls(election, token, id, value) IN (0, 4))
     );
     CREATE INDEX ON @schema@.candidates (election, token);
     CREATE INDEX candidates_with_request ON @schema@.candidates (session) WHERE request IS NOT NULL;
 
-    -- The low 44 bits of a token; the epoch is above them. With a cache, the numbers would not be in order.
+    -- Provides the low 44 bits of a token; the high bits are the epoch. With a larger cache, connections would
+    -- draw numbers out of order.
     CREATE SEQUENCE @schema@.numbers MAXVALUE 17592186044415 CACHE 1;
 
     CREATE TABLE @schema@.checkpoints (
         election text COLLATE "C" PRIMARY KEY,
         token    bigint NOT NULL,
-        sequence bigint NOT NULL,  -- counts the saves of that token
+        sequence bigint NOT NULL,  -- counts the saves that were made with this token
         value    bytea NOT NULL
     ) WITH (fillfactor = 50);
 END $$;
 
--- Returns 0 if a primary does not tell its timeline, as is reported of Amazon Aurora. Fails on a standby.
+-- Returns the WAL timeline, or 0 if the primary does not report it (reportedly the case on Amazon Aurora). Fails on
+-- a standby.
 CREATE OR REPLACE FUNCTION @schema@.timeline() RETURNS bigint LANGUAGE plpgsql AS $$
 BEGIN
-    -- Not pg_control_checkpoint(), which still shows the old timeline after a promotion.
+    -- pg_control_checkpoint() is unsuitable, because it still shows the old timeline right after a promotion.
     RETURN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint;
 EXCEPTION WHEN object_not_in_prerequisite_state OR feature_not_supported THEN
     IF pg_is_in_recovery() THEN RAISE; END IF;
     RETURN 0;
 END $$;
 
--- If the row is missing although tokens were issued, the table was emptied, and a leader may still be valid.
+-- Create the cluster row. If it is missing although tokens were issued, the table was emptied and a leader may
+-- still be valid, so the epoch starts closed.
 INSERT INTO @schema@.cluster (system_id, timeline, epoch_offset, open_epoch, first_epoch, sequence_file, max_ttl_ms)
 SELECT s.system_identifier, t, greatest(t, 1) - t, e, e, pg_relation_filenode('@schema@.numbers'),
        @max_ttl_ms@ FROM pg_control_system() s, @schema@.timeline() t, @schema@.numbers n,
        CAST(CASE WHEN n.is_called THEN 0 ELSE greatest(t, 1) END AS bigint) e
 ON CONFLICT DO NOTHING;
 
--- A notification only saves its receiver the wait for the next poll. But PostgreSQL commits the transactions that notify
--- one at a time, and fails them if the queue is full, which all databases share. So few are sent.
+-- Notifies listeners of a change to a queue, but only if some session may be waiting for it. A notification merely
+-- saves its receiver the wait for the next poll, and it is expensive: PostgreSQL commits notifying transactions
+-- one at a time, and fails them if the notification queue, which all databases share, is full.
 CREATE OR REPLACE FUNCTION @schema@.notify() RETURNS trigger LANGUAGE plpgsql AS $$
 DECLARE
     _election text := coalesce(OLD.election, NEW.election);
@@ -121,7 +129,8 @@ BEGIN
     IF coalesce(OLD.token, NEW.token) IS NULL THEN
         RETURN NULL;
     ELSIF TG_OP = 'INSERT' OR current_setting('election.queue_is_locked', true) = 'on' THEN
-        -- The row's owner knows, and no join or subscription is under way.
+        -- The row's own process already knows of the change, and no join or subscription is in progress. So only
+        -- later candidates and the election's observers need a notification.
         _is_awaited := EXISTS (
             SELECT FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
             WHERE c.election = _election AND c.token > OLD.token AND s.listens
@@ -142,14 +151,15 @@ DO $$ BEGIN
     END IF;
 END $$;
 
--- The recorded epoch, or a later one if the data may be from another time. open_session() then records that.
+-- Returns the recorded epoch, or a later epoch if a failover or restore may have lost data. In that case
+-- open_session() records the later epoch.
 CREATE OR REPLACE FUNCTION @schema@.epoch() RETURNS bigint LANGUAGE plpgsql STABLE AS $$
 DECLARE
     _timeline bigint := @schema@.timeline();
     _epoch bigint;
 BEGIN
     SELECT c.epoch_offset + c.timeline + CASE
-        -- pg_upgrade and the restore of a dump into a new cluster start the timelines again.
+        -- pg_upgrade, or restoring a dump into a new cluster, resets the timeline.
         WHEN c.system_id <> s.system_identifier OR c.timeline > _timeline THEN greatest(_timeline, 1)
         -- A promotion skips the epochs that the old primary may have begun without the standby's knowledge.
         ELSE 16 * (_timeline - c.timeline)
@@ -159,26 +169,27 @@ BEGIN
     RETURN _epoch;
 END $$;
 
--- Whether this epoch may have leaders. Call it in the statement that reads the queue, whose snapshot it shares: once
--- a later epoch has begun, the rows of this one are deleted without waiting for their TTL.
+-- Returns whether _epoch is current and open for elections. Call this in the same statement that reads the queue,
+-- so that both use one snapshot: once a later epoch has begun, the rows of _epoch are deleted without waiting for
+-- their TTL.
 CREATE OR REPLACE FUNCTION @schema@.epoch_is_open(_epoch bigint) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
     RETURN @schema@.epoch() = _epoch
         AND EXISTS (SELECT FROM @schema@.cluster c WHERE c.singleton AND c.open_epoch = _epoch);
 END $$;
 
--- Every request is one call of this, which any client can send: it runs _first, if there is one, and then _query, in a
--- transaction of their own. _rows has _tag, and then the text of all rows. Without a _query it only shows that it can
--- be called.
+-- The entry point for every request, in a form that any client can send. Runs the statement _first, if any, and
+-- then _query, in a separate transaction. _rows returns _tag followed by the text of all result rows. If _query is
+-- NULL, the call only checks that this procedure exists and may be executed.
 --
--- The transaction commits after the call has ended. A COMMIT in here would run under statement_timeout, which would cancel
--- the wait for a synchronous standby with only a warning.
+-- The transaction commits after the call has ended. A final COMMIT inside the procedure would be subject to
+-- statement_timeout, which would cancel the wait for a synchronous standby with only a warning.
 CREATE OR REPLACE PROCEDURE @schema@.request(_tag text, _lock_timeout_ms bigint, _first text, _query text,
                                              INOUT _rows text)
 LANGUAGE plpgsql AS $$
 BEGIN
     IF _query IS NULL THEN RETURN; END IF;
-    -- This fails inside a transaction of the caller, where a response would not imply a commit.
+    -- COMMIT fails if the caller has an open transaction. That is intended: a response would not imply a commit.
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     BEGIN
@@ -187,12 +198,12 @@ BEGIN
         EXECUTE 'SELECT coalesce(string_agg(r::text, ''''), '''') FROM (' || _query || ') r' INTO _rows;
         _rows := _tag || _rows;
     EXCEPTION WHEN OTHERS THEN
-        -- Some clients show only the message.
+        -- Put the SQLSTATE into the message, because some clients expose only the message.
         RAISE 'SQLSTATE %: %', SQLSTATE, SQLERRM USING ERRCODE = SQLSTATE;
     END;
 END $$;
 
--- Begins every request. Returns the current epoch, which must be at least the highest that the client knows.
+-- Runs at the start of every request. Returns the current epoch, and fails if the client knows of a later epoch.
 CREATE OR REPLACE FUNCTION @schema@.prepare(_known_epoch bigint) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
     _epoch bigint;
@@ -204,12 +215,14 @@ BEGIN
     PERFORM set_config('synchronous_commit', 'on', true),
             -- The client must get the warning that the wait for a synchronous standby was cancelled.
             set_config('client_min_messages', 'warning', true),
-            -- A policy that hid other candidates would make two leaders. With this, it fails the request.
+            -- A row security policy that hid other candidates would allow two leaders. With this setting, such a
+            -- policy makes the request fail instead.
             set_config('row_security', 'off', true),
             -- Plans are cached while the tables are nearly empty, and must still be good when they are not.
             set_config('enable_seqscan', 'off', true), set_config('jit', 'off', true);
-    -- The first request after a start of the server. At an unknown address it may be a copy that lacks commits, such as
-    -- a standby that was started without standby.signal. Without a timeline, any start may be a failover.
+    -- On the first request after a server start, decide whether to begin a new epoch. A server at an unknown address
+    -- may be a copy that lacks commits, such as a standby that was started without standby.signal. If the server
+    -- reports no timeline, any start may be a failover.
     IF EXISTS (SELECT FROM @schema@.cluster c WHERE c.singleton AND c.started IS DISTINCT FROM pg_postmaster_start_time()) THEN
         UPDATE @schema@.cluster c SET (started, epoch_offset, addresses) = (
             SELECT pg_postmaster_start_time(), c.epoch_offset + (same_epoch AND NOT same_server)::int,
@@ -225,7 +238,7 @@ BEGIN
     RETURN _epoch;
 END $$;
 
--- Begins every request of a session, and fails unless the session is live.
+-- Runs at the start of every request of a session, and fails unless the session is live.
 CREATE OR REPLACE FUNCTION @schema@.enter(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
     _current bigint := @schema@.prepare(_epoch);
@@ -249,14 +262,14 @@ DECLARE
     _found int;
 BEGIN
     PERFORM @schema@.prepare(_known_epoch);
-    -- With this lock only one attempt at a time waits for a missing synchronous standby. The others fail with
-    -- lock_timeout, and so do not use up the server's connections.
+    -- This row lock ensures that only one attempt at a time waits for a missing synchronous standby. The other
+    -- attempts fail with lock_timeout, and so do not use up the server's connections.
     SELECT c.format, c.max_ttl_ms INTO STRICT _found, wait_ms FROM @schema@.cluster c WHERE c.singleton FOR UPDATE;
     IF _found <> _format THEN
         RAISE 'the schema has format %, and the client needs format %', _found, _format USING ERRCODE = 'EL004';
     ELSIF _ttl_ms > wait_ms THEN
-        RAISE 'ttl is % ms, above the schema''s max_ttl of % ms', _ttl_ms, wait_ms USING ERRCODE = 'EL004';
-    -- A client retries what is refused after its first session, so missing grants must show now.
+        RAISE 'ttl is % ms, which exceeds the schema''s max_ttl of % ms', _ttl_ms, wait_ms USING ERRCODE = 'EL004';
+    -- Check the grants now, because a client treats permission errors as transient once it has opened a session.
     ELSIF NOT has_sequence_privilege('@schema@.numbers', 'USAGE, UPDATE') OR EXISTS (
         SELECT FROM unnest('{candidates,checkpoints}'::text[]) t, unnest('{SELECT,INSERT,UPDATE,DELETE}'::text[]) p
         WHERE NOT has_table_privilege('@schema@.' || t, p)
@@ -271,16 +284,17 @@ BEGIN
     UPDATE @schema@.cluster c SET opened = clock_timestamp() WHERE c.singleton AND c.opened IS NULL;
     SELECT c.epoch_offset + c.timeline INTO epoch FROM @schema@.cluster c WHERE c.singleton;
     system := (pg_control_system()).system_identifier;
-    -- Only a later epoch may be on another system, as after pg_upgrade.
+    -- The system identifier may change only together with the epoch, as it does after pg_upgrade.
     IF epoch = _known_epoch AND system <> _known_system THEN
-        RAISE 'epoch % belongs to another PostgreSQL cluster than this server''s', epoch USING ERRCODE = 'EL002';
+        RAISE 'epoch % was begun on a different PostgreSQL cluster', epoch USING ERRCODE = 'EL002';
     END IF;
     INSERT INTO @schema@.sessions (id, epoch, ttl_ms) VALUES (_session, epoch, _ttl_ms);
     SELECT c.open_epoch = epoch, CASE WHEN c.timed_epoch = epoch AND c.open_epoch <> epoch THEN c.left_ms ELSE wait_ms END
     INTO is_open, wait_ms FROM @schema@.cluster c WHERE c.singleton;
 END $$;
 
--- This epoch has been known for max_ttl, so every session of an earlier one is past its deadline.
+-- Opens the epoch for elections. Call this only after the epoch has been known for max_ttl, so that every session
+-- of an earlier epoch is past its deadline.
 CREATE OR REPLACE FUNCTION @schema@.open_epoch(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
@@ -294,15 +308,15 @@ BEGIN
     IF NOT FOUND THEN RAISE 'the session has ended' USING ERRCODE = 'EL001'; END IF;
 END $$;
 
--- Whether the database's clock says that a session should have expired. That clock can be stepped, so this is only a
--- reason to time the session, never one to end it.
+-- Returns whether a session should have expired according to the database's clock. That clock can jump, so an
+-- overdue session is only a reason to start an expiry timer, never a reason to end the session.
 CREATE OR REPLACE FUNCTION @schema@.is_overdue(_renewed timestamptz, _ttl_ms bigint) RETURNS boolean LANGUAGE sql STABLE AS $$
     SELECT abs(extract(epoch FROM now() - _renewed)) * 1000 > _ttl_ms
 $$;
 
--- Stores how much is left of the caller's timers, so that the next process continues them, and no process has to outlive
--- a whole wait. What was left when the request was sent is still an upper bound at any later time. It writes nothing
--- while all sessions are renewed, and waits for no lock.
+-- Stores the time left on the caller's expiry timers. The next process continues from there, so no single process
+-- has to live through a whole wait. The time left when the request was sent remains an upper bound at any later
+-- time. This procedure writes nothing while all sessions renew on time, and never waits for a lock.
 CREATE OR REPLACE PROCEDURE @schema@.save_timers(_epoch bigint, _epoch_left_ms bigint,
                                       _sessions bigint[], _counters bigint[], _left_ms bigint[]) LANGUAGE plpgsql AS $$
 BEGIN
@@ -320,8 +334,8 @@ BEGIN
     WHERE s.id = shorter.id;
 END $$;
 
--- Says whether the session's process listens for notifications, and adds to the elections that it observes. NULL means
--- all of them, and takes the place of a long list.
+-- Records whether the session's process listens for notifications, and adds _elections to the elections that it
+-- observes. NULL means all elections, and is used instead of a long list.
 CREATE OR REPLACE FUNCTION @schema@.subscribe(_session bigint, _epoch bigint, _listens boolean, _elections text[]) RETURNS void
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -334,13 +348,13 @@ BEGIN
     WHERE s.id = _session;
 END $$;
 
--- The key of the advisory lock by which pg_locks shows who holds a token's fence. A transaction that must not be ended
--- has that key with the lowest bit flipped.
+-- Returns the advisory lock key that identifies the holders of a token's fence in pg_locks. A transaction that
+-- must not be terminated uses this key with the lowest bit flipped.
 CREATE OR REPLACE FUNCTION @schema@.fence_key(_election text, _token bigint) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
     SELECT hashtextextended('@schema@.' || _election, _token)
 $$;
 
--- The transactions that hold a token's fence. A prepared one has no pid.
+-- Returns the transactions that hold a token's fence. A prepared transaction has no pid.
 CREATE OR REPLACE FUNCTION @schema@.fence_holders(_election text, _token bigint) RETURNS TABLE (pid int, may_end boolean)
 LANGUAGE sql AS $$
     SELECT l.pid, l.pid IS NOT NULL AND bool_and(k.key = @schema@.fence_key(_election, _token))
@@ -350,7 +364,7 @@ LANGUAGE sql AS $$
     GROUP BY l.pid
 $$;
 
--- The session's elections whose fence is held by a transaction that has been idle for longer than _idle_ms.
+-- Returns the session's elections whose fence is held by a transaction that has been idle for more than _idle_ms.
 CREATE OR REPLACE FUNCTION @schema@.idle_fences(_session bigint, _epoch bigint, _idle_ms bigint) RETURNS SETOF text
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -366,8 +380,9 @@ BEGIN
         WHERE l.locktype = 'advisory' AND l.objsubid = 1 AND l.pid = ANY (_pids)));
 END $$;
 
--- The transactions of other programs that hold locks on these tables, and so may hold up the elections. A prepared one
--- has no pid. Requests and fences are told apart by this: they have read `cluster`, and are brief or hold a fence's key.
+-- Returns the transactions of other programs that hold locks on the election tables, and so may block elections.
+-- A prepared transaction has no pid. The library's own requests and fenced transactions are excluded. They are
+-- recognised by having read `cluster`, and by either being brief or holding a fence's advisory lock.
 CREATE OR REPLACE FUNCTION @schema@.foreign_lockers() RETURNS TABLE (pid int) LANGUAGE sql AS $$
     SELECT l.pid FROM pg_locks l LEFT JOIN pg_stat_activity a USING (pid)
     WHERE l.pid IS DISTINCT FROM pg_backend_pid()
@@ -375,14 +390,14 @@ CREATE OR REPLACE FUNCTION @schema@.foreign_lockers() RETURNS TABLE (pid int) LA
     HAVING bool_and(l.granted)
        AND bool_or(l.database = (SELECT d.oid FROM pg_database d WHERE d.datname = current_database())
            AND l.relation IN ('@schema@.cluster'::regclass, '@schema@.sessions'::regclass, '@schema@.candidates'::regclass)
-           -- The modes of reads and of VACUUM.
+           -- Ignore the lock modes that reads and VACUUM use.
            AND l.mode NOT IN ('AccessShareLock', 'SIReadLock', 'ShareUpdateExclusiveLock'))
        AND NOT (bool_or(l.relation IS NOT DISTINCT FROM '@schema@.cluster'::regclass AND l.mode = 'AccessShareLock')
            AND (coalesce(a.xact_start > now() - interval '1 s', true)
                 OR bool_or(l.locktype = 'advisory' AND l.objsubid = 1 AND l.mode = 'ShareLock')))
 $$;
 
--- Ends a server process. Returns NULL, or why this role may not.
+-- Terminates a server process. Returns NULL on success, or the reason why the current role may not do so.
 CREATE OR REPLACE FUNCTION @schema@.terminate(_pid int) RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
     PERFORM pg_terminate_backend(_pid);
@@ -391,9 +406,12 @@ EXCEPTION WHEN insufficient_privilege THEN
     RETURN format('the role %s may not end it (%s)', current_user, SQLERRM);
 END $$;
 
--- Ends the fenced transactions of a session's leaderships that have ended: at once if the session has ended too, and
--- otherwise half a TTL after the resignation, so that they can still commit. It is always safe to abort one. Returns
--- what is left, and the remedy. Another program's transaction is only named.
+-- Terminates the fenced transactions of a session's ended leaderships. This happens immediately if the session has
+-- ended too. Otherwise it happens half a TTL after the resignation, which gives the transactions time to commit.
+-- Aborting a fenced transaction is always safe.
+--
+-- Returns each election that is still blocked, with the cause and the remedy. A transaction of another program is
+-- reported, but never terminated.
 CREATE OR REPLACE FUNCTION @schema@.end_fences(_target bigint) RETURNS TABLE (election text, blocked_by text)
 LANGUAGE plpgsql AS $$
 DECLARE
@@ -404,7 +422,8 @@ BEGIN
         SELECT c.election, c.token FROM @schema@.candidates c JOIN @schema@.sessions s ON s.id = c.session
         WHERE s.id = _target AND c.token IS NOT NULL AND (s.ended OR @schema@.is_overdue(c.ended_at, s.ttl_ms / 2))
     LOOP
-        -- One statement finds the processes and ends them: behind a pooler, a pid serves others a moment later.
+        -- Find and terminate the processes in one statement. Behind a pooler, the same pid may serve another client
+        -- a moment later.
         WITH tried AS MATERIALIZED (
             SELECT h.pid, CASE WHEN h.may_end THEN @schema@.terminate(h.pid) ELSE 'has asked not to be ended' END AS why
             FROM @schema@.fence_holders(election, _token) h)
@@ -427,7 +446,8 @@ BEGIN
     END LOOP;
 END $$;
 
--- The same for the first row of an election's queue. Returns NULL unless a transaction is left.
+-- Calls end_fences() for the session of the first row in an election's queue. Returns a description of the
+-- transaction that still blocks the election, or NULL if there is none.
 CREATE OR REPLACE FUNCTION @schema@.blocked_by(_session bigint, _epoch bigint, _election text) RETURNS text
 LANGUAGE plpgsql AS $$
 BEGIN
@@ -437,8 +457,9 @@ BEGIN
         WHERE f.election = _election LIMIT 1);
 END $$;
 
--- Deletes what has ended of a session, and returns whether any candidate was deleted. It skips the rows that a
--- fence has locked, and so never waits: `ended` is committed, no new fence succeeds, and a later call deletes them.
+-- Deletes a session's ended candidates, and the session itself if it has ended and has no candidates left. Returns
+-- whether any candidate was deleted. This function never waits, because it skips rows that a fenced transaction
+-- has locked. Their `ended` flag is still committed, so no new fence succeeds, and a later call deletes them.
 CREATE OR REPLACE FUNCTION @schema@.purge(_target bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
     _ended boolean := (SELECT s.ended FROM @schema@.sessions s WHERE s.id = _target);
@@ -456,8 +477,9 @@ BEGIN
     RETURN _deleted;
 END $$;
 
--- Ends another session if it belongs to an earlier epoch, or if its counter is still _renewals, which the caller
--- has timed for that session's TTL, or for what was left of it. Returns the results of purge() and end_fences().
+-- Ends the session _target if it belongs to an earlier epoch, or if its renewal counter is still _renewals. The
+-- caller must have seen that counter value unchanged for the target's TTL, or for the stored remainder of the TTL.
+-- Returns the results of purge() and end_fences().
 CREATE OR REPLACE FUNCTION @schema@.expire(_session bigint, _epoch bigint, _target bigint, _renewals bigint,
                                 OUT deleted boolean, OUT blocked_by text)
 LANGUAGE plpgsql AS $$
@@ -470,7 +492,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION @schema@.close_session(_session bigint, _epoch bigint) RETURNS void LANGUAGE plpgsql
--- So that one rehearsal prepares a supervisor's connection.
+-- With generic plans, a single dry run prepares the connection over which a supervisor later revokes a session.
 SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     PERFORM @schema@.prepare(_epoch);
@@ -478,7 +500,7 @@ BEGIN
     PERFORM @schema@.purge(_session);
 END $$;
 
--- Appends a candidate to a queue. Returns no token if the candidate was withdrawn before.
+-- Appends a candidate to a queue. Returns no token if the candidate has already been withdrawn.
 CREATE OR REPLACE FUNCTION @schema@.join_queue(_session bigint, _epoch bigint, _serial bigint, _election text, _id text,
                                     _value bytea, _attributes text, OUT new_token bigint, OUT leads boolean)
 LANGUAGE plpgsql AS $$
@@ -491,19 +513,20 @@ BEGIN
     INSERT INTO @schema@.candidates AS c (session, serial, election, token, id, value, attributes)
     VALUES (_session, _serial, _election, _epoch * 17592186044416 + nextval('@schema@.numbers'), _id, _value, _attributes)
     ON CONFLICT DO NOTHING RETURNING c.token INTO new_token;
-    -- The sequence was set back, and this row would overtake a leader. Only a new epoch ends that one in time.
+    -- If the queue already has a token that is at least as high, the sequence was set back, and this row would
+    -- overtake the leader. Only a new epoch makes sure that the leader has stopped before a successor is elected.
     IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token >= new_token
                                                    AND (c.session, c.serial) <> (_session, _serial)) THEN
         UPDATE @schema@.cluster c SET epoch_offset = c.epoch_offset + 1
         WHERE c.singleton AND c.epoch_offset + c.timeline = _epoch;
-        RAISE LOG 'the sequence @schema@.numbers was set back: epoch % ends', _epoch;
+        RAISE LOG 'the sequence @schema@.numbers was set back: ending epoch %', _epoch;
     END IF;
     leads := new_token IS NOT NULL
         AND NOT EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election AND c.token < new_token)
         AND @schema@.epoch_is_open(_epoch);
 END $$;
 
--- Leaves a request to yield in a candidate's row, for its owner's next poll.
+-- Stores a request to yield in a candidate's row. The candidate's process reads the request in its next poll.
 CREATE OR REPLACE FUNCTION @schema@.send_request(_session bigint, _epoch bigint, _election text, _target bigint,
                                       _serial bigint, _request bytea) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -512,8 +535,9 @@ BEGIN
     WHERE c.session = _target AND c.serial = _serial AND c.election = _election AND NOT c.ended;
 END $$;
 
--- Removes a candidate. Returns 'removed', 'absent', or 'fenced' if a fence still holds the row. _join_pending says
--- that the join may still be on its way. A tombstone then makes it fail, and stays until the session ends.
+-- Removes a candidate. Returns 'removed', 'absent', or 'fenced' if a fenced transaction still locks the row.
+-- _join_pending means that the candidate's join request may still be in flight. In that case a tombstone row makes
+-- the late join fail. The tombstone stays until the session ends.
 CREATE OR REPLACE FUNCTION @schema@.withdraw(_session bigint, _epoch bigint, _serial bigint, _join_pending boolean)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
@@ -525,12 +549,14 @@ BEGIN
         INSERT INTO @schema@.candidates (session, serial, ended) VALUES (_session, _serial, true)
         ON CONFLICT (session, serial) DO UPDATE SET ended = true;
     END IF;
-    -- The UPDATE waits for a request that holds the row, but not for a fence. So only a fence fails the second attempt.
+    -- The UPDATE below waits for another request that has locked the row, but not for a fenced transaction. So if
+    -- the second attempt also finds the row locked, a fenced transaction must be the cause.
     FOR attempt IN 1..2 LOOP
         SELECT c.election INTO _election FROM @schema@.candidates c
         WHERE c.session = _session AND c.serial = _serial AND c.token IS NOT NULL FOR UPDATE SKIP LOCKED;
         IF FOUND THEN
-            -- For notify(). A join that has not committed yet sees this row, and is not seen.
+            -- Tell notify() if no join is in progress, so that it may skip the notification. An uncommitted join is
+            -- invisible to notify(), but has seen this row and will wait for its removal.
             IF pg_try_advisory_xact_lock_shared('@schema@.candidates'::regclass::oid::int, hashtext(_election)) THEN
                 PERFORM set_config('election.queue_is_locked', 'on', true);
             END IF;
@@ -545,7 +571,8 @@ BEGIN
     RETURN CASE WHEN FOUND THEN 'fenced' ELSE 'absent' END;
 END $$;
 
--- Returns whether the candidate still exists. The version keeps a delayed request from overwriting a later one.
+-- Sets a candidate's value, and returns whether the candidate still exists. _version prevents a delayed request
+-- from overwriting a later value.
 CREATE OR REPLACE FUNCTION @schema@.set_value(_session bigint, _epoch bigint, _serial bigint, _version bigint, _value bytea)
 RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -556,8 +583,8 @@ BEGIN
     RETURN FOUND;
 END $$;
 
--- The live candidates among the first _limit rows of a queue, and a row of NULLs if the epoch is not open. Only the
--- leader is reported as overdue.
+-- Returns the live candidates among the first _limit rows of a queue, plus a row of NULLs if the epoch is not
+-- open. Only the leader can be reported as overdue.
 CREATE OR REPLACE FUNCTION @schema@.list(_session bigint, _epoch bigint, _election text, _limit bigint)
 RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text, is_overdue boolean) LANGUAGE plpgsql AS $$
 BEGIN
@@ -573,7 +600,8 @@ BEGIN
     ORDER BY 1;
 END $$;
 
--- The same, for all elections from _from to _to, and with what it takes to send a request.
+-- Like list(), but for all elections from _from to _to. Also returns the columns that are needed to send a
+-- candidate a request to yield.
 CREATE OR REPLACE FUNCTION @schema@.list_queues(_session bigint, _epoch bigint, _from text, _to text, _only_leaders boolean)
 RETURNS TABLE (token bigint, version bigint, leads boolean, id text, value text, is_overdue boolean,
                election text, session bigint, serial bigint, attributes text) LANGUAGE plpgsql AS $$
@@ -591,14 +619,14 @@ BEGIN
     ORDER BY 1;
 END $$;
 
--- Reads everything that a process watches, in one snapshot. For the n-th election it returns whether the candidate
--- with the n-th token is present, and its predecessor; if that token is NULL, the first row of the queue. Rows
--- with n = 0 are the sessions that follow the caller's in id order, so that every session is watched by some other.
--- ttl_ms is what is left of a session's TTL, as far as is known.
+-- Reads everything that a process watches, in one snapshot. For the n-th election, it returns whether the
+-- candidate with the n-th token is present, and that candidate's predecessor. If the token is NULL, it returns the
+-- first row of the queue instead. Rows with n = 0 are the sessions that follow the caller's session in id order,
+-- so that every session is monitored by another. ttl_ms is a session's remaining TTL, as far as it is known.
 CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int)
 RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
                session bigint, renewals bigint, ttl_ms bigint, ended boolean, id text) LANGUAGE plpgsql
--- Otherwise the query is planned at each call, which takes longer than to run it. Every handover waits for that.
+-- Without this setting, every call would plan the query, which takes longer than running it and delays handovers.
 SET plan_cache_mode = force_generic_plan AS $$
 BEGIN
     PERFORM @schema@.enter(_session, _epoch);
@@ -627,8 +655,9 @@ BEGIN
      ORDER BY s.id < _session, s.id LIMIT _neighbours);
 END $$;
 
--- The same, and more rows with n = 0, which name an election: all rows of the _queues, in order; and the latest request
--- to each of the session's candidates, with its number as the version.
+-- Like the poll() above, with additional rows that have n = 0 and an election. These rows are all candidates of
+-- _queues in token order, and the latest request to yield for each of the session's candidates. In a request's
+-- row, version is the request's sequence number.
 CREATE OR REPLACE FUNCTION @schema@.poll(_session bigint, _epoch bigint, _elections text[], _tokens bigint[], _neighbours int,
                               _queues text[])
 RETURNS TABLE (n bigint, present boolean, is_open boolean, token bigint, version bigint,
@@ -652,7 +681,7 @@ END $$;
 
 -- Call this first in each transaction of a leader. It fails, which aborts the transaction, unless the candidate with
 -- this token leads. Otherwise it locks the candidate's row, and no successor is elected until the transaction ends.
--- With _may_end, the transaction is ended soon after the leadership is: see end_fences().
+-- If _may_end is true, the transaction is terminated soon after the leadership ends: see end_fences().
 CREATE OR REPLACE FUNCTION @schema@.fence(_election text, _token bigint, _may_end boolean DEFAULT true) RETURNS void
 LANGUAGE plpgsql SET enable_seqscan = off SET jit = off SET row_security = off AS $$
 DECLARE
@@ -669,43 +698,43 @@ BEGIN
         RAISE 'token % does not lead the election %', _token, _election USING ERRCODE = 'EL003';
     END IF;
     PERFORM pg_try_advisory_xact_lock_shared(@schema@.fence_key(_election, _token) # (NOT _may_end)::int);
-    -- A leader that is paused or cut off inside its transaction must not block its successor for ever.
+    -- A leader that is paused or partitioned inside its transaction must not block its successor for ever.
     IF _idle = '0' OR _idle > _ttl_ms * interval '1 ms' THEN
         PERFORM set_config('idle_in_transaction_session_timeout', _ttl_ms::text, true);
     END IF;
 END $$;
 
--- Saves an election's checkpoint in the caller's transaction, and fences that. So the next leader is elected, and loads,
--- only after the transaction has ended. Unless _sequence is above that of the token's last save, it changes nothing, and
--- fails if not _may_repeat.
+-- Saves an election's checkpoint in the caller's transaction, and fences that transaction. The next leader is
+-- therefore elected, and loads the checkpoint, only after the transaction has ended. If _sequence is not higher
+-- than in the token's last save, the function changes nothing, and fails unless _may_repeat is true.
 CREATE OR REPLACE FUNCTION @schema@.save_checkpoint(_election text, _token bigint, _sequence bigint, _value bytea,
                                          _may_repeat boolean DEFAULT false) RETURNS void LANGUAGE plpgsql
 SET row_security = off AS $$
 BEGIN
     IF length(_value) > 4096 THEN
-        RAISE 'the value has % bytes, the limit is 4096: store the data elsewhere and save its address', length(_value)
+        RAISE 'the checkpoint has % bytes, but the limit is 4096: store the data elsewhere and save its address', length(_value)
         USING ERRCODE = '22001';
     END IF;
     PERFORM @schema@.fence(_election, _token);
-    -- The library checks its own requests, which alone may repeat.
+    -- Only the library's own requests set _may_repeat, and the library makes this check for them itself.
     IF NOT _may_repeat AND EXISTS (SELECT FROM @schema@.checkpoints c WHERE c.election = _election
                                    AND substr(c.value, 1, 16) = 'election-recipe='::bytea) THEN
         RAISE 'the checkpoint of the election % is managed by a recipe, such as a scheduled job', _election
         USING ERRCODE = 'EL009';
     END IF;
-    -- A crash begins no epoch, so it would lose the save without a sign.
+    -- A server crash does not begin a new epoch, so the loss of an asynchronous commit would go undetected.
     IF current_setting('synchronous_commit') = 'off' THEN PERFORM set_config('synchronous_commit', 'on', true); END IF;
-    -- Under the fence, any other token is of a leadership that has ended.
+    -- While the fence is held, any other token in the row belongs to a leadership that has ended.
     INSERT INTO @schema@.checkpoints AS c (election, token, sequence, value) VALUES (_election, _token, _sequence, _value)
     ON CONFLICT (election) DO UPDATE SET token = _token, sequence = _sequence, value = _value
     WHERE c.token <> _token OR c.sequence < _sequence;
     IF NOT FOUND AND NOT _may_repeat THEN
-        RAISE 'save % of token % in the election % is superseded', _sequence, _token, _election USING ERRCODE = 'EL008';
+        RAISE 'checkpoint save % of token % in the election % is superseded', _sequence, _token, _election USING ERRCODE = 'EL008';
     END IF;
 END $$;
 
--- The same as a request of a session, which can be repeated. Returns false if another transaction holds the checkpoint's
--- row: to wait for it would hold up the polls on the same connection.
+-- Like save_checkpoint(), but for a session's own requests, which may be retried. Returns false if another
+-- transaction has locked the checkpoint's row, because waiting would delay the polls on the same connection.
 CREATE OR REPLACE FUNCTION @schema@.try_save_checkpoint(_session bigint, _epoch bigint, _election text, _token bigint,
                                              _sequence bigint, _value bytea) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -713,7 +742,7 @@ BEGIN
     BEGIN
         PERFORM set_config('lock_timeout', '2ms', true);
         PERFORM @schema@.save_checkpoint(_election, _token, _sequence, _value, true);
-        -- The commit must not fail for a lock.
+        -- Remove the short timeout again, so that it cannot make the commit fail.
         PERFORM set_config('lock_timeout', '0', true);
         RETURN true;
     EXCEPTION WHEN lock_not_available THEN
@@ -721,8 +750,9 @@ BEGIN
     END;
 END $$;
 
--- An epoch begins whenever commits may have been lost. So only a save of this epoch is known to be the last, and only
--- in the first epoch is it known that there was none. The age is 0 until this epoch is open: `opened` is of an earlier one.
+-- Reads an election's checkpoint. A new epoch begins whenever commits may have been lost. So a checkpoint is known
+-- to be the latest only if it was saved in the current epoch, and a missing checkpoint is trusted only in the first
+-- epoch. epoch_age_ms is 0 until the current epoch is open, because until then `opened` refers to an earlier epoch.
 CREATE OR REPLACE FUNCTION @schema@.read_checkpoint(_session bigint, _epoch bigint, _election text,
                                          OUT token bigint, OUT value text, OUT may_be_stale boolean,
                                          OUT epoch_age_ms bigint, OUT sequence bigint) LANGUAGE plpgsql AS $$
@@ -741,12 +771,13 @@ BEGIN
     RETURN QUERY SELECT p.election FROM @schema@.checkpoints p;
 END $$;
 
--- Returns false if the queue has a row. One that has ended counts too, because a transaction with a save may hold it.
--- The request may come late, so it also returns false if there is another save than the one that the caller has read.
+-- Deletes a checkpoint. Returns false if the election's queue has any row. An ended row counts too, because a
+-- transaction that saves a checkpoint may still lock it. This request may arrive late, so the function also
+-- returns false if the stored save differs from the one that the caller has read (_token and _sequence).
 CREATE OR REPLACE FUNCTION @schema@.remove_checkpoint(_session bigint, _epoch bigint, _election text, _token bigint,
                                            _sequence bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
-    -- No candidate joins until this has committed.
+    -- This lock prevents candidates from joining until the transaction has committed.
     PERFORM pg_advisory_xact_lock('@schema@.candidates'::regclass::oid::int, hashtext(_election));
     PERFORM @schema@.enter(_session, _epoch);
     IF EXISTS (SELECT FROM @schema@.candidates c WHERE c.election = _election) THEN RETURN false; END IF;

@@ -1,10 +1,11 @@
 //! How a [`Session`] is opened, renewed and closed.
 //!
-//! # What proves a renewal
-//! A renewal adds one to the counter in the session's row. Its response is the proof, once the commit is acknowledged.
+//! # Why renewals are safe
+//! A renewal increments the counter in the session's row. It extends the session's deadline once the server has
+//! acknowledged the commit.
 //!
-//! The database expires nothing by itself. Another process, B, does: it polls the counter of our session, A, and ends A
-//! when the counter has stood still for A's TTL. That cannot happen before A's deadline:
+//! The database expires nothing by itself. Instead another process, B, polls the counter of our session, A, and
+//! ends A when the counter has not changed for A's TTL. B cannot end A before A's deadline:
 //!
 //! ```text
 //! A:  sends renewal 7 ------------------- one TTL -------------------> deadline
@@ -15,21 +16,23 @@
 //! 1. B cannot receive the value 7 before A has sent the renewal that wrote it. So B's TTL starts later than A's, and
 //!    ends later. Both allow for the drift of their clocks.
 //! 2. B's `UPDATE` ends A only if the counter is still 7, and A's next renewal succeeds only if A has not ended. Both
-//!    lock the same row, so only one of them succeeds. Either A gets a new deadline and B starts again, or A keeps the
-//!    old one, which has passed.
-//! 3. B may store what is left of its wait, together with the 7. C, which receives that later, waits only for the rest.
+//!    lock the same row, so only one of them succeeds. Either A gets a new deadline and B restarts its timer, or A
+//!    keeps its old deadline, which has passed.
+//! 3. B may store the remainder of its wait, together with the value 7. A process C that later reads both waits
+//!    only for the remainder.
 //!
 //! # Across a failover
-//! The new primary may lack A's row, while A still leads. So each promotion starts a new *epoch*, in which no leader is
-//! elected until `max_ttl` has passed, and a session is renewed only in the epoch that opened it. By then A's deadline
-//! has passed, provided that the old primary acknowledged no renewal that was sent after the promotion.
+//! The new primary may lack A's row while A still leads. So each promotion starts a new *epoch*, in which no
+//! leader is elected until `max_ttl` has passed, and a session can be renewed only in its original epoch. After
+//! `max_ttl`, A's deadline has passed, provided that the old primary acknowledged no renewal that was sent after
+//! the promotion.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_core::backend::{
-    Answered, ErrorExt, Mutex, Revoke, SessionService, SessionState, random, until_address_moves,
+    ErrorExt, Mutex, ProbeResult, Revoke, SessionService, SessionState, random, until_address_moves,
 };
 use election_core::clock::{BootClock, Instant};
 use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
@@ -47,11 +50,11 @@ use crate::row::{Row, columns};
 use crate::session_row::Session;
 use crate::timers::Timers;
 
-/// The format of `schema.sql`. A schema of another format refuses the session.
+/// The format version of `schema.sql`. `open_session` fails if the database has another version.
 const FORMAT: u32 = 5;
 
 impl Postgres {
-    /// The timing of the next session. `open_session` checks its TTL against the limit again, under a lock.
+    /// Returns the timing of the next session. `open_session` checks the TTL against `max_ttl` again, under a lock.
     async fn next_timing(&self) -> Result<Timing> {
         let config = &self.database.config;
         let Some(preferred) = config.preferred_ttl else { return Ok(config.timing()) };
@@ -59,7 +62,8 @@ impl Postgres {
         // If the row is missing, `open_session` reports that.
         let limit = self.database.run(Operation::Connect, &sql).await?.concat().parse().unwrap_or(0);
         let ttl = preferred.min(Duration::from_millis(limit)).clamp(config.session.ttl, Timing::MAX_TTL);
-        // Renewals stay as frequent, so all of the added time is available during an outage.
+        // Raise only the TTL, and keep renewing as often as the configured `ttl` requires. All of the added
+        // time is then available for surviving an outage.
         let mut timing = config.timing();
         timing.ttl = ttl;
         Ok(timing)
@@ -83,7 +87,7 @@ impl Postgres {
             tracing::warn!(
                 epoch,
                 wait_ms,
-                "a failover or a restore: no leader is elected until max_ttl has passed"
+                "detected a database failover or restore: no leader will be elected until `max_ttl` has passed"
             );
         }
         Ok(Session {
@@ -107,14 +111,16 @@ impl Postgres {
     async fn create_and_open(&self) -> Result<Session> {
         let created =
             self.database.run(Operation::Connect, &with_sqlstate(&self.database.config.migration()?)).await;
-        // The migration also fails if another process was faster, so try the session in any case.
+        // The migration can fail because another process has created the schema first, so try to open a session anyway.
         match (self.try_open().await, created) {
-            // After a retryable error the connection is closed, which is all that `error` may say.
+            // Report the migration's error. A retryable migration error closes the connection, so the error
+            // from opening the session may say only that the connection is closed.
             (Err(error), Err(cause)) if has_code(&error, &NO_SCHEMA) || cause.is_retryable() => {
                 Err(match message_with_code(&cause, &NO_SCHEMA) {
                     Some(why) => {
-                        let why =
-                            format!("{why}: this server lacks a feature of PostgreSQL, use another one");
+                        let why = format!(
+                            "{why}: this server lacks a required PostgreSQL feature: use another server"
+                        );
                         cause.with_message(why)
                     }
                     None => cause,
@@ -124,7 +130,7 @@ impl Postgres {
         }
     }
 
-    /// Gives the remedy for a refused session, where it depends on this process.
+    /// Adds advice to an error from `open_session`, if the advice depends on this process's TTL or known epoch.
     fn advise(&self, error: Error) -> Error {
         let Database { schema, config, .. } = &*self.database;
         let known = self.known.epoch.lock().map(|(epoch, _)| epoch);
@@ -132,14 +138,15 @@ impl Postgres {
             message_with_code(&error, &[REJECTED_SETTING]).filter(|why| why.starts_with("ttl is"))
         {
             format!(
-                "{why}: lower the ttl, or raise the limit, which is also the time without a leader after a failover, with \
-                 `UPDATE {schema}.cluster SET max_ttl_ms = {}`",
+                "{why}: lower the ttl, or raise the limit with `UPDATE {schema}.cluster SET max_ttl_ms = {}`. The limit is \
+                 also how long there is no leader after a database failover",
                 millis(config.session.ttl)
             )
         } else if let (Some(why), Some(epoch)) = (message_with_code(&error, &[EARLIER_EPOCH]), known) {
             format!(
-                "{why}: it is a former primary or an unrelated server. If it was restored or reset, and replaces the primary, run \
-                 `UPDATE {schema}.cluster SET epoch_offset = {epoch} + 1`. Restarting this process also works, but may lower the tokens"
+                "{why}: the server is a former primary or belongs to another cluster. If the server was restored or reset and now \
+                 replaces the primary, run `UPDATE {schema}.cluster SET epoch_offset = {epoch} + 1`. Restarting this process also \
+                 works, but tokens may then decrease"
             )
         } else {
             return error;
@@ -150,8 +157,10 @@ impl Postgres {
 
 /// Ends the session when a new connection reaches another primary.
 ///
-/// Of two servers, the earlier one is the server that has been electing leaders for longer. Epochs cannot decide this,
-/// because an empty database starts with the first epoch again. Each server measures that time on its own clock.
+/// If the other primary is older than the session's primary, this logs a warning, and ends the session only
+/// if new connections keep reaching the older primary. The older primary is the one that has been electing
+/// leaders for longer, which each server measures on its own clock. Comparing epochs would not work, because
+/// an empty database starts with the first epoch again.
 async fn check_address(session: &Session) {
     columns! { struct Server { system: i64, epoch: i64, open_for: f64 } }
     let Session { database, system, epoch, .. } = session;
@@ -165,15 +174,18 @@ async fn check_address(session: &Session) {
     let probe = async || {
         let (other, open_for) =
             match database.clone().run_on_new_connection(sql.clone()).await.and_then(parse) {
-                Ok(found) if (found.system, found.epoch) == (*system, *epoch) => return Ok(Answered::Same),
+                Ok(found) if (found.system, found.epoch) == (*system, *epoch) => {
+                    return Ok(ProbeResult::Same);
+                }
                 Ok(found) => (describe((found.system, found.epoch)), found.open_for),
-                // A process that creates the schema there will lead without any wait.
+                // A server without the schema counts as a new primary, because a process that creates the
+                // schema there will lead without waiting for our leaders to expire.
                 Err(error) if is_missing(&error) => ("a server without the schema".into(), 0.0),
                 Err(error) => return Err(error),
             };
         // This fails if the schema was dropped on the session's own server. The next poll then ends the session.
         let own = database.run(Operation::Renew, &sql).await.and_then(parse)?;
-        Ok(if open_for > own.open_for { Answered::Earlier(other) } else { Answered::New(other) })
+        Ok(if open_for > own.open_for { ProbeResult::Earlier(other) } else { ProbeResult::New(other) })
     };
     if database.config.check_address {
         until_address_moves(&describe((*system, *epoch)), session.max_ttl, session.is_first, probe).await;
@@ -188,8 +200,8 @@ impl SessionService for Postgres {
     type Session = Session;
 
     async fn open(&self) -> Result<Session> {
-        // Only before the first session. Later, `open_session` rejects another cluster, and a schema that was dropped
-        // would start its tokens again.
+        // Check the servers and create the schema only before the first session. Afterwards, `open_session` rejects
+        // another cluster, and recreating a dropped schema would reset its tokens.
         let is_first = self.known.epoch.lock().is_none();
         if is_first {
             self.database.check_servers().await?;
@@ -206,11 +218,12 @@ impl SessionService for Postgres {
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
-        let patience = session.state.timing().ttl + self.database.config.session.timeout;
+        let max_wait = session.state.timing().ttl + self.database.config.session.timeout;
         let sent = Instant::now();
-        // A process that can only renew neither removes its rows nor learns that it leads, and would block its queues.
-        if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + patience {
-            let why = "the session is not renewed while its polls fail: the log says why they do";
+        // Stop renewing if polls have been failing for too long. Without polls, this process can neither remove its
+        // rows nor learn that it leads, so a live session would block its queues.
+        if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + max_wait {
+            let why = "refusing to renew the session, because polling the database for election changes keeps failing: see the log for the cause";
             return Err(Error::new(ErrorKind::Unavailable, Operation::Renew)
                 .with_backend(BACKEND)
                 .with_message(why));
@@ -236,8 +249,8 @@ impl SessionService for Postgres {
         self.database.end_if_exists(handle).await
     }
 
-    /// A restore drops the schema or the database, and creates it again. A pooler that is being reconfigured may not
-    /// know the database.
+    /// A missing schema or database can be temporary, because a restore drops and recreates it. Similarly, a pooler
+    /// that is being reconfigured may not know the database.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
         error.kind() == ErrorKind::PermissionDenied || is_missing(error) || has_code(error, &[OF_POOLER])
     }

@@ -1,4 +1,4 @@
-//! [`Session`]: a row of `sessions`, and the requests that are made in its name.
+//! [`Session`]: a row of `sessions`, and the requests that are made on its behalf.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +15,7 @@ use crate::row::Row;
 use crate::timers::Timers;
 use crate::watches::Watches;
 
-/// A session's row.
+/// The client-side state of a row of `sessions`.
 pub struct Session {
     pub(crate) id: i64,
     pub(crate) epoch: i64,
@@ -23,14 +23,15 @@ pub struct Session {
     pub(crate) system: i64,
     /// A lower bound of the schema's `max_ttl`.
     pub(crate) max_ttl: Duration,
-    /// Whether the process has had no other session.
+    /// Whether this is the first session of the process.
     pub(crate) is_first: bool,
     pub(crate) timers: Mutex<Timers>,
     pub(crate) known: Arc<Known>,
     pub(crate) state: Arc<SessionState>,
     pub(crate) database: Arc<Database>,
     pub(crate) watches: Arc<Watches>,
-    /// Starts the checks for idle fenced transactions.
+    /// Notified when a `RecordFence` is created. This starts the checks for idle transactions that hold a
+    /// fence lock.
     pub(crate) fence_created: Notify,
     pub(crate) serials: AtomicU64,
     /// When the last poll was answered, in nanoseconds on the session's clock.
@@ -44,15 +45,17 @@ impl AsRef<Arc<SessionState>> for Session {
 }
 
 impl Session {
-    /// Calls a function whose first arguments are the session and its epoch. Ends the session if the server has.
+    /// Calls an SQL function with the session id, the epoch and `more` as its arguments. Ends the session locally
+    /// if the server reports that it has ended.
     pub(crate) async fn call(&self, operation: Operation, function: &str, more: &str) -> Result<Vec<Row>> {
         self.call_after(operation, None, function, more).await
     }
 
-    /// The same when the limiter allows it, unless the session ends first.
+    /// Like [`call`](Self::call), but waits for a permit from the request limiter, and fails if the session ends.
     ///
-    /// A former primary still answers reads. But a newer epoch elects no leader while a session of an older one is valid,
-    /// so the response is current if the session is valid after it.
+    /// A former primary still answers reads, so a response could be stale. But after a failover, the new
+    /// primary elects no leader until all sessions of the former primary have expired. The response is
+    /// therefore current if the session is still valid after the response has arrived.
     pub(crate) async fn call_limited(
         &self,
         operation: Operation,
@@ -69,7 +72,8 @@ impl Session {
         self.state.valid().map(|_| rows).map_err(|loss| loss.during(operation))
     }
 
-    /// The same as [`call`](Self::call), and leaves what remains of the session's timers to other processes.
+    /// Like [`call`](Self::call), but also stores the session's expiry timers, so that other processes can
+    /// continue them.
     pub(crate) async fn call_saving_timers(
         &self,
         operation: Operation,
@@ -91,8 +95,9 @@ impl Session {
         let call = format!("{function}({}, {}{comma}{more})", self.id, self.epoch);
         self.database.call_after(operation, procedure, &call).await.inspect_err(|error| {
             if is_mixed_up(error) {
-                // Another client may have repeated one of our joins. That row would block its queue while the session lasts.
-                tracing::error!(%error, "ending the session");
+                // Through the pooler, another client may have re-executed one of our `join_queue` statements. The
+                // resulting row would block its queue for as long as this session lasts.
+                tracing::error!(%error, "ending the session because a pooler has mixed up prepared statements");
                 self.state.end(Loss::SessionExpired);
             } else if has_code(error, &[LATER_EPOCH]) {
                 self.state.end(Loss::Replaced);
@@ -102,17 +107,24 @@ impl Session {
         })
     }
 
-    /// Ends this session and its epoch, because `evidence` shows that the data is from another time. The next epoch waits
-    /// for all leaders of this one, and has higher tokens.
+    /// Ends this session and increments the schema's epoch (the high bits of fencing tokens), because
+    /// `evidence` shows that the data was restored or reset. Elections then pause until all current leaders
+    /// have expired, and later leaders get higher tokens.
     pub(crate) async fn end_epoch(&self, operation: Operation, evidence: &str) -> Error {
         let Self { epoch, database, .. } = self;
-        tracing::error!(epoch, "{evidence}: the schema was restored or reset, so a new epoch begins");
+        tracing::error!(
+            epoch,
+            "{evidence}: the schema was restored or reset, so all sessions end, and elections pause for `max_ttl`"
+        );
         let raise = format!(
             "UPDATE {}.cluster SET epoch_offset = epoch_offset + 1 WHERE epoch_offset + timeline = {epoch}",
             database.schema
         );
         if let Err(error) = database.run(operation, &raise).await {
-            tracing::warn!(%error, "cannot begin a new epoch");
+            tracing::warn!(
+                %error,
+                "cannot raise the schema's epoch (the high bits of fencing tokens) after a restore or reset, so tokens may repeat"
+            );
         }
         self.state.end(Loss::SessionExpired);
         Loss::SessionExpired.during(operation).with_message(evidence)

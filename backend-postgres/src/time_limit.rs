@@ -30,7 +30,7 @@ impl TimeLimit {
     pub(crate) fn exceeded(self) -> Error {
         Error::new(ErrorKind::Timeout, self.operation).with_message(format!(
             "no answer within {:?}: check that the primary and its synchronous standbys are reachable, and that no other \
-             program holds a lock in the elections' schema; if they are only slow, raise {}",
+             program holds a lock in the election schema; if the servers are just slow, raise `{}`",
             rounded(self.timeout),
             if self.operation == Operation::Renew { "ttl" } else { "timeout" }
         ))

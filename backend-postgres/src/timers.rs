@@ -1,12 +1,14 @@
-//! [`Timers`]: how long a session still has to wait before it may end another one, or open its epoch.
+//! [`Timers`]: how long a session must still wait before it may expire another session, or end the pause in
+//! elections that follows a database failover ("open the epoch").
 //!
-//! No clock is shared, so each wait is measured on the clock of the process that waits. It stores what is left in the
-//! database, and the next process starts from there. So processes that each live for less than a TTL still finish a wait.
+//! Processes share no clock, so each process measures a wait on its own clock. It stores the remaining time in the
+//! database, and the next process continues from there. This lets a wait finish even if every process lives for
+//! less than a TTL.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
-use election_core::backend::{outlast, time_left};
+use election_core::backend::{pad_for_drift, time_left};
 use election_core::clock::Instant;
 
 use crate::config::millis;
@@ -14,9 +16,9 @@ use crate::row::literal;
 
 pub(crate) struct Timers {
     drift: f64,
-    /// When the epoch may be opened, unless it is open.
+    /// When elections may resume after a database failover, or `None` if they are not paused.
     pub(crate) opens_epoch_at: Option<Instant>,
-    /// By the id of the other session.
+    /// The expiry timers of the monitored sessions, by session id.
     sessions: HashMap<i64, Timer>,
 }
 
@@ -26,16 +28,18 @@ struct Timer {
 }
 
 impl Timers {
-    /// `closed_for_ms` is from a response that has just been received.
+    /// Creates the timers. `closed_for_ms` is the remaining wait before elections may resume after a database
+    /// failover, according to a response that has just been received.
     pub(crate) fn new(drift: f64, closed_for_ms: Option<u64>) -> Self {
-        let wait = closed_for_ms.map(|left_ms| outlast(Duration::from_millis(left_ms), drift));
+        let wait = closed_for_ms.map(|left_ms| pad_for_drift(Duration::from_millis(left_ms), drift));
         Self { drift, opens_epoch_at: wait.map(|wait| Instant::now() + wait), sessions: HashMap::new() }
     }
 
-    /// Notes a session's counter and what was left of its TTL in a response. Returns when it expires with that counter.
+    /// Records a session's renewal counter and remaining TTL from a response. Returns when that session expires if
+    /// its counter does not change.
     pub(crate) fn time(&mut self, session: i64, renewals: i64, left_ms: u64, received: Instant) -> Instant {
         let running = self.sessions.get(&session).filter(|timer| timer.renewals == renewals);
-        let latest = received + outlast(Duration::from_millis(left_ms), self.drift);
+        let latest = received + pad_for_drift(Duration::from_millis(left_ms), self.drift);
         let expires = running.map_or(latest, |timer| timer.expires.min(latest));
         self.sessions.insert(session, Timer { renewals, expires });
         expires
@@ -45,7 +49,7 @@ impl Timers {
         self.sessions.retain(|session, _| is_watched(*session));
     }
 
-    /// Returns the call of `save_timers` for the timers that still run, if any does.
+    /// Returns the SQL call of `save_timers` that stores the running timers, or `None` if no timer is running.
     pub(crate) fn save(&self, epoch: i64) -> Option<String> {
         let now = Instant::now();
         let left_ms = |at: Instant| millis(time_left(at, now, self.drift));

@@ -1,4 +1,4 @@
-//! [`Tls`]: libpq's `sslmode` and its files, and the TLS client that follows them.
+//! [`Tls`]: libpq's `sslmode` and certificate files, and the rustls configuration that implements them.
 
 mod verifier;
 
@@ -62,16 +62,18 @@ impl Default for Tls {
 }
 
 impl Tls {
-    /// `ours` has the URL's `ca`, `cert` and `key`, which come before libpq's names for them.
+    /// Reads the TLS settings. `ours` has the URL's `ca`, `cert` and `key`, which take precedence over libpq's
+    /// `sslrootcert`, `sslcert` and `sslkey`.
     pub(crate) fn read(parameters: &Parameters, ours: TlsOptions) -> Result<Self> {
         let mut uses_system_roots = ours.ca.is_none() && parameters.get("sslrootcert") == Some("system");
         let mut mode = read_mode(parameters, ours.ca.is_some(), uses_system_roots)?;
         if mode == Mode::Disable {
             return Ok(Self { mode, ..Self::default() });
         }
-        // libpq also skips a missing file that was named. Here that is an error, or a typo would turn verification off.
+        // libpq skips a missing file even if it was specified explicitly. Here a missing file is an error, because
+        // a typo would otherwise disable verification.
         let file = |name, default| match parameters.get(name) {
-            // sqlx takes these from the variables.
+            // As in sqlx, an environment variable may contain the PEM data itself instead of a path.
             Some(pem) if parameters.is_from_variable(name) && pem.trim_start().starts_with("-----BEGIN") => {
                 Ok(Some(Credential::new(pem)))
             }
@@ -82,13 +84,15 @@ impl Tls {
         if files.ca.is_none() && !uses_system_roots {
             files.ca = file("sslrootcert", "root.crt")?;
         }
-        // As in sqlx, where libpq fails. Anyone can get a certificate of a public authority, so the name is checked too.
+        // Without a root certificate, libpq fails, but sqlx uses the system's roots, and so do we. Anyone can get a
+        // certificate from a public CA, so the host name must be verified too.
         if files.ca.is_none() && mode >= Mode::VerifyCa {
             (mode, uses_system_roots) = (Mode::VerifyFull, true);
         }
         if parameters.choose("sslcertmode", &[("allow", true), ("disable", false)])? != Some(false) {
             let cert = file("sslcert", "postgresql.crt")?;
-            // Containers set `PGSSLCERT` to a missing file, to keep libpq out of a home that it cannot read.
+            // Containers often set `PGSSLCERT` to a missing file, to stop libpq from searching an unreadable home
+            // directory.
             let is_skipped = parameters.is_from_variable("sslcert")
                 && parameters
                     .get("sslcert")
@@ -128,13 +132,13 @@ impl Tls {
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
         let mut client = match &secrets.identity {
-            // Not `with_client_auth_cert`, which refuses a certificate of version 1.
+            // Avoid `with_client_auth_cert`, which rejects X.509 version 1 certificates.
             Some((cert, key)) => {
                 let chain = cert.certificates()?;
                 let signer = provider.key_provider.load_private_key(key.private_key()?);
                 let signer = signer.map_err(|why| key.invalid(why))?;
                 if signer.public_key() != Some(public_key(&chain[0]).map_err(|why| cert.invalid(why))?) {
-                    return Err(key.invalid("it does not fit the certificate"));
+                    return Err(key.invalid("the key does not match the certificate"));
                 }
                 let identity = SingleCertAndKey::from(CertifiedKey::new(chain, signer));
                 builder.with_client_cert_resolver(Arc::new(identity))
@@ -142,7 +146,7 @@ impl Tls {
             None => builder.with_no_client_auth(),
         };
         client.enable_sni = self.sends_name;
-        // `sslnegotiation=direct` needs it.
+        // `sslnegotiation=direct` requires ALPN.
         client.alpn_protocols = vec![b"postgresql".into()];
         Ok(client)
     }
@@ -151,20 +155,20 @@ impl Tls {
 fn read_mode(parameters: &Parameters, has_ca: bool, uses_system_roots: bool) -> Result<Mode> {
     let mode = match parameters.choose("sslmode", &MODES)? {
         Some(mode) if has_ca && mode < Mode::Require && parameters.is_in_url("sslmode") => {
-            return Err(parameters.refuse("sslmode", "ca=FILE requires TLS, so remove one of them"));
+            return Err(parameters.refuse("sslmode", "`ca` requires TLS, so remove `sslmode` or `ca`"));
         }
         _ if has_ca => Mode::VerifyFull,
         Some(mode) => mode,
-        // libpq would stay with `prefer`, and go on in plain text if the certificate is not the authority's.
+        // libpq would keep `prefer` here, and fall back to plain text if certificate verification fails.
         None if uses_system_roots || parameters.is_in_url("sslrootcert") => Mode::VerifyFull,
         None if parameters.get("requiressl") == Some("1") => Mode::Require,
         None => Mode::Prefer,
     };
     if uses_system_roots && mode != Mode::VerifyFull {
-        return Err(parameters.refuse("sslmode", "sslrootcert=system needs verify-full"));
+        return Err(parameters.refuse("sslmode", "`sslrootcert=system` requires `sslmode=verify-full`"));
     }
     if mode < Mode::Require && parameters.get("sslnegotiation") == Some("direct") {
-        return Err(parameters.refuse("sslnegotiation", "it needs sslmode=require or a stronger mode"));
+        return Err(parameters.refuse("sslnegotiation", "direct TLS requires `sslmode=require` or stronger"));
     }
     Ok(mode)
 }
@@ -174,18 +178,18 @@ fn read_versions(parameters: &Parameters) -> Result<Vec<&'static SupportedProtoc
     let lowest = parameters.choose("ssl_min_protocol_version", &minors)?.unwrap_or(2).max(2);
     let highest = parameters.choose("ssl_max_protocol_version", &minors)?.unwrap_or(3);
     if highest < lowest {
-        return Err(parameters.refuse("ssl_max_protocol_version", &format!("give at least TLSv1.{lowest}")));
+        return Err(parameters.refuse("ssl_max_protocol_version", &format!("use at least TLSv1.{lowest}")));
     }
     let minor = |version| if version == ProtocolVersion::TLSv1_2 { 2 } else { 3 };
     Ok(ALL_VERSIONS.iter().copied().filter(|it| (lowest..=highest).contains(&minor(it.version))).collect())
 }
 
 fn refuse_revocation_lists(parameters: &Parameters) -> Result<()> {
-    let why = "revocation lists are not supported, so remove it, and trust only authorities that have revoked nothing";
+    let why = "revocation lists are not supported: remove the list, and trust only CAs that have revoked no certificates";
     if let Some(name) = ["sslcrl", "sslcrldir"].into_iter().find(|name| parameters.get(name).is_some()) {
         return Err(parameters.refuse(name, why));
     }
-    default_file("root.crl").map_or(Ok(()), |file| Err(invalid(format!("there is {file:?}: {why}"))))
+    default_file("root.crl").map_or(Ok(()), |file| Err(invalid(format!("found {file:?}, but {why}"))))
 }
 
 fn is_missing(path: &str) -> bool {
@@ -198,6 +202,6 @@ fn default_file(name: &str) -> Option<PathBuf> {
 
 fn system_roots() -> Result<Vec<CertificateDer<'static>>> {
     Some(rustls_native_certs::load_native_certs().certs).filter(|roots| !roots.is_empty()).ok_or_else(|| {
-        invalid("the system has no certificates to verify the server: give sslrootcert=FILE, or install ca-certificates")
+        invalid("the system has no root certificates to verify the server: set `sslrootcert=FILE`, or install `ca-certificates`")
     })
 }

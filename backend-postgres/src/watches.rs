@@ -13,17 +13,18 @@ use tokio::sync::{Notify, watch};
 /// An election, and the serial number of a watch on it.
 pub(crate) type Key = (String, u64);
 
-/// The token and the candidate's id of the row that is ahead.
+/// The token and candidate id of the preceding row in the queue, if any.
 pub(crate) type Ahead = Option<(u64, String)>;
 
-/// What a poll says about a watch.
+/// The status of a watch, according to a poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Status {
-    /// The candidate is not first, or the epoch is not open. Also the status before the first poll.
+    /// The candidate is not first, or elections are paused after a database failover. Also the status before
+    /// the first poll.
     Waiting,
-    /// The candidate's row exists, no row is ahead of it, and the epoch is open, all in one snapshot.
+    /// The candidate's row exists, no row is ahead of it, and elections are not paused, all in one snapshot.
     Leading,
-    /// The candidate's row has ended or was deleted.
+    /// The candidate's row is marked as ended, or was deleted.
     Gone,
     /// For an observer: the leader's token and the version of its value.
     Leader(Option<(u64, u64)>),
@@ -53,9 +54,10 @@ struct Entry {
     subject: Subject,
 }
 
-/// What a watch is about.
+/// What a watch monitors.
 pub(crate) enum Subject {
-    /// A candidate of the session, with the number of the last request that its mailbox was given.
+    /// One of this session's candidates. `delivered` is the sequence number of the last request to step down
+    /// or requeue that was put into its mailbox.
     Candidate {
         token: u64,
         mailbox: Mailbox,
@@ -63,11 +65,11 @@ pub(crate) enum Subject {
         predecessor: watch::Sender<Ahead>,
     },
     Leader,
-    /// The leader and the rest of the queue, with a hash of what was last seen of it.
+    /// The whole queue, including the leader. The channel holds a hash of the queue as last seen.
     Queue(watch::Sender<Option<u64>>),
 }
 
-/// A live candidate, as far as it takes to tell whether a queue has changed.
+/// The fields of a live candidate that are needed to detect a change in its queue.
 #[derive(Hash)]
 pub(crate) struct Place {
     pub(crate) token: u64,
@@ -75,13 +77,13 @@ pub(crate) struct Place {
     pub(crate) leads: bool,
 }
 
-/// The keys of all watches on an election.
+/// Returns the key range of all watches on an election.
 fn of(election: &str) -> RangeInclusive<Key> {
     (election.to_owned(), 0)..=(election.to_owned(), u64::MAX)
 }
 
 impl Subject {
-    /// The candidate's token; `None` for an observer.
+    /// Returns the candidate's token, or `None` for an observer.
     fn token(&self) -> Option<u64> {
         if let Self::Candidate { token, .. } = self { Some(*token) } else { None }
     }
@@ -106,7 +108,7 @@ impl Watches {
         receiver
     }
 
-    /// Ends `leader` as soon as its row is gone.
+    /// Registers `leader` with its watch, so that the leadership ends as soon as its row is gone.
     pub(crate) fn elected(&self, serial: u64, leader: LeadershipHandle) {
         match self.state.lock().entries.get_mut(&(leader.election().to_string(), serial)) {
             Some(entry) if *entry.status.borrow() != Status::Gone => entry.leader = Some(leader),
@@ -114,8 +116,8 @@ impl Watches {
         }
     }
 
-    /// Marks the watches that a notification concerns, and returns whether there are any. Its payload is the election
-    /// and the token of a changed row, or 0 for a new row.
+    /// Marks the watches that a notification concerns as due, and returns whether any watch is due. The payload has
+    /// the election and the token of the changed row, or 0 for a new row.
     pub(crate) fn notified(&self, payload: &str) -> bool {
         let Some((election, token)) = payload.split_once(' ') else { return false };
         let changed = token.parse().ok();
@@ -142,7 +144,7 @@ impl Watches {
             .collect()
     }
 
-    /// Returns the elections whose whole queue one of these watches is about.
+    /// Returns the elections for which one of `watches` covers the whole queue.
     pub(crate) fn queues<'a>(&self, watches: &'a [(Key, Option<u64>)]) -> BTreeSet<&'a str> {
         let entries = &self.state.lock().entries;
         let is_queue = |key| entries.get(key).is_some_and(|entry| matches!(entry.subject, Subject::Queue(_)));
@@ -153,8 +155,9 @@ impl Watches {
             .collect()
     }
 
-    /// Publishes a queue that a poll or a list has shown. A list counts, because it may have seen a state between two
-    /// equal polls.
+    /// Publishes the contents of a queue, as seen by a poll or by listing the candidates. A listing may show
+    /// a short-lived state that no poll sees. Recording that state makes the next poll count as a change, so
+    /// that the caller lists the queue again.
     pub(crate) fn saw_queue(&self, election: &str, places: &[Place]) {
         let mut hasher = DefaultHasher::new();
         places.hash(&mut hasher);
@@ -166,7 +169,8 @@ impl Watches {
         }
     }
 
-    /// Delivers the request with this number to the candidate with the token `to`, unless an earlier poll has.
+    /// Delivers a step-down or requeue request to the candidate with the token `to`, unless an earlier poll
+    /// has already delivered the request with this sequence `number`.
     pub(crate) fn deliver(&self, election: &str, to: u64, number: u64, request: &str) {
         for (_, entry) in self.state.lock().entries.range_mut(of(election)) {
             if let Subject::Candidate { token, mailbox, delivered, .. } = &mut entry.subject
@@ -178,8 +182,8 @@ impl Watches {
         }
     }
 
-    /// Publishes the result of a poll. Returns whether it shows a leader as waiting, which the protocol rules out. That
-    /// leadership ends.
+    /// Publishes the result of a poll. Returns `true` if the poll shows a current leader as waiting, which the
+    /// protocol rules out unless the data was restored. In that case the leadership ends.
     pub(crate) fn update(&self, key: &Key, status: Status, ahead: Ahead) -> bool {
         let mut state = self.state.lock();
         let Some(entry) = state.entries.get_mut(key) else { return false };
@@ -192,7 +196,8 @@ impl Watches {
         let before = *entry.status.borrow();
         let is_overtaken = before == Status::Leading && status == Status::Waiting;
         let status = if is_overtaken || before == Status::Gone { Status::Gone } else { status };
-        // An observer hears of every poll, because its own reads may have seen a state between two equal polls.
+        // Wake observers even if the status is the same as in the last poll. An observer's own read in
+        // between may have seen a short-lived state, which the observer must now correct.
         let is_observer = entry.subject.token().is_none();
         entry.status.send_if_modified(|old| mem::replace(old, status) != status || is_observer);
         if let (Status::Gone, Some(leader)) = (status, &entry.leader) {
@@ -208,7 +213,7 @@ impl Watches {
         }
     }
 
-    /// Returns a guard that removes the watch with this serial number, if there is one by then.
+    /// Returns a guard that removes the watch with this serial number when dropped. The watch may be added later.
     pub(crate) fn guard(self: &Arc<Self>, election: &str, serial: u64) -> WatchGuard {
         WatchGuard(self.clone(), (election.to_owned(), serial))
     }
@@ -218,7 +223,7 @@ pub(crate) struct WatchGuard(Arc<Watches>, Key);
 
 impl WatchGuard {
     pub(crate) fn remove(&self) {
-        // Dropped after the lock is released: it may hold the last handle of a leadership.
+        // Drop the entry after releasing the lock, because the entry may hold the last handle of a leadership.
         let entry = self.0.state.lock().entries.remove(&self.1);
         drop(entry);
     }

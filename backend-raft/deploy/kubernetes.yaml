@@ -1,10 +1,10 @@
-# A Raft group of three members. See "Running it" in backend-raft/README.md.
+# A Raft group of three members. See "Deployment" in backend-raft/README.md.
 #
 #   kubectl create secret generic raft-tls --from-file=ca.pem --from-file=node-1.pem --from-file=node-1.key …
 #   kubectl apply -f kubernetes.yaml
 #
-# Every pod can read all three members' keys, so an attacker who takes over one can impersonate every member. If that is
-# not acceptable, run the members on separate hosts (raft-node.service).
+# Every pod can read all three members' keys, so an attacker who compromises one pod can impersonate every
+# member. If that is not acceptable, run the members on separate hosts (raft-node.service).
 apiVersion: v1
 kind: Service
 metadata:
@@ -23,15 +23,16 @@ kind: ConfigMap
 metadata:
   name: raft
 data:
-  # The ids of the members in raft-0, raft-1 and so on. A pod whose volume was lost gets the next free one.
+  # The member ids of the pods raft-0, raft-1 and so on. If a pod's volume is lost, use the next unused id.
   ids: "1 2 3"
   # The cluster's name, which is also the suffix of the names in its certificates.
   cluster: "election"
   # Use "wan" between regions. All members and clients need the same profile: put profile=wan in the URLs of your
   # clients first, then change it here and restart all pods.
   profile: "default"
-  # `raft.sh run` starts this pod's member, `raft.sh ready` is its readiness probe, and `raft.sh admin
-  # COMMAND …` does what `raft-node COMMAND URL …` does: kubectl exec raft-0 -- sh /etc/raft/raft.sh admin status
+  # `raft.sh run` starts this pod's member, and `raft.sh ready` is its readiness probe.
+  # `raft.sh admin COMMAND …` runs `raft-node COMMAND URL …`, for example:
+  #   kubectl exec raft-0 -- sh /etc/raft/raft.sh admin status
   raft.sh: |
     cd "${0%/*}"
     members=
@@ -44,7 +45,7 @@ data:
     : "${own:?ids has none for $HOSTNAME}"
     tls="cluster=$(cat cluster)&ca=/tls/ca.pem&cert=/tls/node-$own.pem&key=/tls/node-$own.key"
     profile="profile=$(cat profile)"
-    # The first three form the group. Later members ask to join.
+    # Members 1 to 3 form the group. Members with higher ids join the existing group.
     join=
     [ "$own" -le 3 ] || join="&join=yes"
     case $1 in
@@ -64,7 +65,7 @@ kind: PodDisruptionBudget
 metadata:
   name: raft
 spec:
-  # One at a time: two of three are a majority.
+  # Evict only one pod at a time, because the group needs two of its three members.
   maxUnavailable: 1
   selector:
     matchLabels: { app: raft }
@@ -76,7 +77,8 @@ metadata:
 spec:
   serviceName: raft
   replicas: 3
-  # The group forms only when all members are up, so start them together. Upgrades still go one by one.
+  # The group forms only when all members are up, so start the pods together. Upgrades still replace one pod
+  # at a time.
   podManagementPolicy: Parallel
   selector:
     matchLabels: { app: raft }
@@ -87,7 +89,7 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9464"
     spec:
-      # SIGTERM hands the Raft leadership over first.
+      # On SIGTERM, the member transfers the Raft leadership before it stops.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -96,7 +98,7 @@ spec:
         seccompProfile: { type: RuntimeDefault }
       affinity:
         podAntiAffinity:
-          # Two members on one host are lost together, and with them the majority.
+          # If two members shared a host, losing that host would lose the majority.
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
@@ -111,15 +113,17 @@ spec:
           ports:
             - { name: raft, containerPort: 7001 }
             - { name: metrics, containerPort: 9464 }
-          # No liveness probe: a failed member exits by itself, and a slow one must not be killed.
+          # There is no liveness probe: a failed member exits by itself, and a slow member must not be killed.
           readinessProbe:
             exec: { command: [/bin/sh, /etc/raft/raft.sh, ready] }
             periodSeconds: 5
             timeoutSeconds: 5
-          # The default timings tolerate a CPU limit. Set none with shorter ones, such as profile=fast.
+          # The default profile tolerates a CPU limit. Do not set a CPU limit with a faster profile, such as
+          # profile=fast.
           resources:
             requests: { cpu: 250m, memory: 128Mi }
-            # The state can reach 256 MiB (see "Limits"), and takes three times that during a snapshot.
+            # The state can reach 256 MiB (see "Limits" in the README), and needs three times that during a
+            # snapshot.
             limits: { memory: 2Gi }
           securityContext:
             allowPrivilegeEscalation: false

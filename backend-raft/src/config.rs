@@ -20,7 +20,8 @@ use serde::{Deserialize, Deserializer};
 pub(crate) const BACKEND: &str = "raft";
 const SCHEMES: Schemes = Schemes { plain: BACKEND, tls: "rafts" };
 
-/// A longer election timeout is a mistake in units, and could overflow openraft's arithmetic.
+/// Upper limit for the election timeout. A larger value is probably in the wrong unit, and could overflow
+/// openraft's arithmetic.
 const MAX_ELECTION: Duration = Duration::from_secs(3600);
 
 /// The settings of a member or client of a Raft group. Parse them from a URL, deserialise them from a URL or a map of
@@ -51,51 +52,61 @@ const MAX_ELECTION: Duration = Duration::from_secs(3600);
 /// ```
 ///
 /// # Connecting
-/// A client waits for its first session. A member does not wait for the others, so start them in any order. If its name
-/// does not resolve, its address is not assigned or its port is in use, it logs why and keeps trying. Connecting fails
-/// with `InvalidConfig` if the data directory belongs to another group or member, and with `PermissionDenied` if the
-/// process may not read it. The member stops when the coordinator closes.
+/// For a client, connecting waits until the first session is open. A member does not wait for the other
+/// members, so you can start them in any order. If the member's host name does not resolve, its address is
+/// not assigned or its port is in use, the member logs the reason and keeps retrying. The member stops when
+/// the coordinator closes.
+///
+/// Connecting fails with `InvalidConfig` if the data directory belongs to another group or member, and with
+/// `PermissionDenied` if the process is not allowed to read the directory.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
-    /// Every member as `host:port` or `id@host:port`. Without an id, a member's id is its position in the list, from 1.
-    /// After a membership change it is enough that one entry is still a member: it reports the others.
+    /// The members, each as `host:port` or `id@host:port`. The default id of a member is its position in the
+    /// list, starting at 1. After a membership change, the list only needs to contain one current member,
+    /// which reports the other members.
     pub servers: Vec<String>,
-    /// The group's name. Processes and data directories that carry another cluster name are refused.
+    /// The group's name. Processes and data directories with a different cluster name are rejected.
     pub cluster: String,
-    /// The member that this process embeds; without it the process is a client.
+    /// The member to run in this process. If `None`, the process is only a client.
     pub node: Option<NodeConfig>,
     /// Raft's timings. They must be the same on every member.
     pub raft: RaftTiming,
-    /// The TTL of the session, in whole milliseconds, and the other settings that all backends have. A TTL of 2 to 5 s is
-    /// raised to 5 s, with a warning, for a session that is opened while renewals take more than a quarter of it.
+    /// The session TTL, in whole milliseconds, and the other settings that are common to all backends.
+    ///
+    /// If renewals take more than a quarter of the TTL when a session is opened, a TTL between 2 and 5 s is
+    /// raised to 5 s for that session, and a warning is logged.
     pub session: SessionOptions,
-    /// The certificates for mutual TLS 1.3: all of `ca`, `cert` and `key`. Use a CA that is dedicated to this group.
-    /// New certificates take effect within seconds, even on open connections. Replace each file by an atomic rename.
+    /// The certificates for mutual TLS 1.3. `ca`, `cert` and `key` are all required. Use a dedicated CA for
+    /// this group. New certificates take effect within seconds, even on open connections. Replace each file
+    /// by an atomic rename.
     pub tls: Option<TlsOptions>,
-    /// Without TLS, allows addresses other than loopback, and logs a warning. Any process that can reach a member's port
-    /// can then read everything, vote, and end any leadership, so use it only on a trusted network.
+    /// Allows unencrypted connections on non-loopback addresses, and logs a warning. Any process that can
+    /// reach a member's port can then read all data, vote, and end any leadership, so use this only on a
+    /// trusted network.
     pub plaintext: bool,
 }
 
-/// The member that a process embeds.
+/// The settings of the member that runs in this process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeConfig {
     /// The member's id in [`Config::servers`].
     pub id: u64,
-    /// The data directory. It is tied to the id: a member that loses it must join under a new id.
+    /// The data directory. It is tied to the id: a member that loses its data must rejoin under a new id.
     pub data: PathBuf,
     /// The address to listen on, if it differs from the member's address in the list (behind a NAT, for example).
     pub listen: Option<String>,
     /// The number of log entries between snapshots.
     pub snapshot_every: u64,
-    /// How many entries to keep behind a snapshot, so that slightly lagging members can catch up from the log.
+    /// How many log entries to keep although a snapshot already covers them, so that slightly lagging members
+    /// can catch up from the log.
     pub keep_entries: u64,
-    /// Whether it forms a new group or joins an existing one: see [`Join`].
+    /// Whether this member bootstraps a new group or joins an existing group. See [`Join`].
     pub join: Join,
-    /// How many times the group was formed again after losing its data. Tokens of a higher epoch are higher, so fenced
-    /// resources accept the new leaders. It must be the same on every member.
+    /// The number of times that the group was recreated after losing its data. A higher epoch produces higher
+    /// fencing tokens, so resources that check fencing tokens accept the new group's leaders. The epoch must
+    /// be the same on every member.
     pub epoch: u64,
 }
 
@@ -103,19 +114,20 @@ pub struct NodeConfig {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Join {
-    /// Forms a new group with the other listed members, once all of them are up and none has data. The default.
+    /// Bootstraps a new group with the other listed members, once all of them are up and none has data. The default.
     #[default]
-    Form,
-    /// Asks the existing group to add it: `join=yes`.
-    Ask,
-    /// Like `Ask`, and replaces the member with this id in the same step: `join=yes&replaces=ID`.
+    Bootstrap,
+    /// Asks the existing group to add this member: `join=yes`.
+    Request,
+    /// Like `Request`, but also removes the member with the given id in the same step: `join=yes&replaces=ID`.
     Replace(u64),
-    /// Waits for an administrator to add it: `join=wait`.
+    /// Waits for an administrator to add this member: `join=wait`.
     Wait,
 }
 
 impl NodeConfig {
-    /// A member with the default snapshot policy: every 10,000 entries, keeping 1,000.
+    /// Creates the settings of a member with the default snapshot policy: take a snapshot every 10,000 log
+    /// entries, and keep the last 1,000 entries that the snapshot covers.
     #[must_use]
     pub fn new(id: u64, data: impl Into<PathBuf>) -> Self {
         let join = Join::default();
@@ -131,20 +143,22 @@ impl NodeConfig {
     }
 }
 
-/// The timings of Raft.
+/// Raft's heartbeat interval and election timeouts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RaftTiming {
     /// The time between two heartbeats of the Raft leader.
     pub heartbeat: Duration,
-    /// Lower bound of the randomized election timeout, which starts when the leader lease has run out (see
+    /// Lower bound of the randomised election timeout, which starts when the leader lease expires (see
     /// [`election_max`](Self::election_max)).
     pub election_min: Duration,
-    /// Upper bound of the election timeout. It is also the length of the leader lease (a follower grants no vote for
-    /// this long after a heartbeat or a restart), and how long a Raft leader keeps serving without a quorum. So a
-    /// follower starts an election between `election_max + election_min` and `2 × election_max` after the last
-    /// heartbeat, or at once when the leader's connections close. Each election that fails doubles the timeout, up to
-    /// 16 times its length.
+    /// Upper bound of the election timeout.
+    ///
+    /// This is also the length of the leader lease: a follower grants no vote for this long after a heartbeat
+    /// or a restart. A Raft leader without a quorum keeps serving for the same time. A follower waits for the
+    /// lease and then for the election timeout, so it starts an election between `election_max +
+    /// election_min` and `2 × election_max` after the last heartbeat. If the leader's connections close, it
+    /// starts one immediately. Each failed election doubles the timeout, up to 16 times the configured value.
     pub election_max: Duration,
 }
 
@@ -152,24 +166,24 @@ pub struct RaftTiming {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub enum Profile {
-    /// One rack or one availability zone: heartbeat 10 ms, election timeout 20–40 ms, session TTL 100 ms. A crash of
-    /// the Raft leader ends every leadership.
+    /// For one rack or one availability zone: heartbeat 10 ms, election timeout 20–40 ms, session TTL 100 ms.
+    /// A crash of the Raft leader ends every leadership.
     Lan,
-    /// One region, on hosts with processor time to spare: heartbeat 30 ms, election timeout 60–120 ms, session TTL
+    /// For one region, on hosts with spare CPU time: heartbeat 30 ms, election timeout 60–120 ms, session TTL
     /// 600 ms. A crashed election leader is replaced within a second, even if the Raft leader crashed with it.
-    /// Leaderships in other processes survive that.
+    /// Leaderships held by other processes survive the crash.
     Fast,
-    /// One region, even on busy hosts or under a CPU limit: heartbeat 100 ms, election timeout 250–450 ms, session TTL
-    /// 2 s. Leaderships survive a crash of the Raft leader.
+    /// For one region, even on busy hosts or under a CPU limit: heartbeat 100 ms, election timeout
+    /// 250–450 ms, session TTL 2 s. Leaderships survive a crash of the Raft leader.
     #[default]
     Default,
-    /// Between regions: heartbeat 300 ms, election timeout 750–1500 ms, session TTL 5 s. Leaderships survive a crash of
-    /// the Raft leader.
+    /// For multiple regions: heartbeat 300 ms, election timeout 750–1500 ms, session TTL 5 s. Leaderships
+    /// survive a crash of the Raft leader.
     Wan,
 }
 
 impl Profile {
-    /// The timings of Raft.
+    /// Returns this profile's Raft timings.
     #[must_use]
     pub fn raft(self) -> RaftTiming {
         let timing = |heartbeat, min, max| RaftTiming {
@@ -185,7 +199,7 @@ impl Profile {
         }
     }
 
-    /// The TTL of a session.
+    /// Returns this profile's session TTL.
     #[must_use]
     pub fn ttl(self) -> Duration {
         Duration::from_millis(match self {
@@ -197,7 +211,7 @@ impl Profile {
     }
 }
 
-/// A client without servers, with the timings of the default profile.
+/// The default is a client with an empty server list and the timings of the default profile.
 impl Default for Config {
     fn default() -> Self {
         Self {
@@ -231,17 +245,20 @@ impl Config {
     fn read(url: &mut Url<'_>) -> Result<Self> {
         let config =
             Self { servers: url.servers(), node: read_node(url)?, tls: url.tls()?, ..Self::default() };
-        // Before `ttl`, which overrides the profile's.
+        // Apply the profile first, so that an explicit `ttl` overrides the profile's TTL.
         let profile = url.take::<String>("profile")?;
         let mut config = config.with_profile(match profile.as_deref() {
             Some("lan") => Profile::Lan,
             Some("fast") => Profile::Fast,
             Some("default") | None => Profile::Default,
             Some("wan") => Profile::Wan,
-            Some(other) => return invalid(format!("profile is {other:?}: give lan, fast, default or wan")),
+            Some(other) => {
+                return invalid(format!("`profile` is {other:?}: use `lan`, `fast`, `default` or `wan`"));
+            }
         });
         url.read_session(&mut config.session)?;
-        // Shorter sessions might not outlast a failover at the default timings.
+        // Use the `fast` timings for a short TTL: at the default timings, the session might expire during a
+        // Raft failover.
         if profile.is_none() && config.session.ttl < Profile::Default.ttl() {
             config.raft = Profile::Fast.raft();
         }
@@ -250,7 +267,7 @@ impl Config {
         Ok(config)
     }
 
-    /// Sets the timings of Raft, and the TTL, to those of `profile`.
+    /// Sets the Raft timings and the session TTL from `profile`.
     #[must_use]
     pub fn with_profile(mut self, profile: Profile) -> Self {
         self.raft = profile.raft();
@@ -258,17 +275,20 @@ impl Config {
         self
     }
 
-    /// How long a session stays valid after a crash of the Raft leader, in the worst case: the crash comes just before
-    /// the next renewal, one renewal interval after the last.
+    /// Returns how long a session stays valid after the Raft leader crashes, in the worst case. The worst
+    /// case is a crash just before the session's next renewal.
     #[must_use]
     pub fn validity_at_crash(&self) -> Duration {
         let timing = self.group().timing();
         timing.validity().saturating_sub(timing.renew_every)
     }
 
-    /// Whether sessions are long enough to outlast a [failover](RaftTiming::failover) of the Raft leader. If not, a
-    /// crash of the Raft leader ends every leadership in the group, and candidates campaign again. That is safe, and a
-    /// trade-off: shorter sessions replace a crashed leader sooner.
+    /// Returns whether the session TTL is long enough for sessions to outlast a
+    /// [failover](RaftTiming::failover) of the Raft leader.
+    ///
+    /// If it is not, a crash of the Raft leader ends every leadership in the group, and the candidates
+    /// campaign again. Such a configuration is still safe, and shorter sessions replace a crashed leader
+    /// sooner.
     ///
     /// ```
     /// use election_raft::{Config, Profile};
@@ -282,7 +302,7 @@ impl Config {
         self.validity_at_crash() >= self.raft.failover()
     }
 
-    /// [`survives_failover`](Self::survives_failover) as a sentence for the log.
+    /// Describes the result of [`survives_failover`](Self::survives_failover) for the startup log.
     pub(crate) fn failover_summary(&self) -> String {
         let Timing { ttl, renew_every, .. } = self.group().timing();
         let left = self.validity_at_crash();
@@ -290,27 +310,27 @@ impl Config {
         let (verb, advice) = if self.survives_failover() {
             ("survive", "")
         } else {
-            ("do not survive", " (raise ttl if they should)")
+            ("do not survive", " (raise `ttl` if they should survive)")
         };
         format!(
-            "sessions of {ttl:?}, renewed every {renew_every:?}, {verb} a crash of the Raft leader: {left:?} remain, \
-             and a failover takes {failover:?}{advice}"
+            "sessions with a TTL of {ttl:?}, renewed every {renew_every:?}, {verb} a crash of the Raft leader: they stay \
+             valid for at least {left:?}, and a failover takes up to {failover:?}{advice}"
         )
     }
 
-    /// Creates an administrative client of the group. It sends nothing yet.
+    /// Creates an administrative client for the group, without connecting yet.
     ///
     /// # Errors
-    /// `InvalidConfig` as [`validate`](Self::validate), or if a certificate cannot be used.
+    /// Returns `InvalidConfig` if [`validate`](Self::validate) fails, or if a certificate cannot be used.
     ///
     /// # Cancel safety
-    /// Cancel safe: it only reads the certificates.
+    /// This method is cancel safe. It only reads the certificates.
     pub async fn admin(&self) -> Result<Admin> {
         self.validate()?;
         admin(self.group()).await
     }
 
-    /// The part that every embedded backend has.
+    /// Returns the settings that are common to all embedded backends.
     pub(crate) fn group(&self) -> Group<'_> {
         Group {
             schemes: &SCHEMES,
@@ -325,16 +345,17 @@ impl Config {
         }
     }
 
-    /// The members by id.
+    /// Returns the members' addresses by id.
     pub(crate) fn by_id(&self) -> BTreeMap<NodeId, String> {
         self.group().by_id()
     }
 
-    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
+    /// Checks that the settings are in range and consistent with each other. Parsing and connecting also run
+    /// this check.
     ///
     /// # Errors
-    /// [`ErrorKind::InvalidConfig`](election_core::ErrorKind::InvalidConfig); the message names the field, its value, the
-    /// limit and what to do.
+    /// Returns [`ErrorKind::InvalidConfig`](election_core::ErrorKind::InvalidConfig) if a setting is invalid.
+    /// The message names the field, its value, the limit and a remedy.
     pub fn validate(&self) -> Result<()> {
         self.validate_node()?;
         self.raft.validate()?;
@@ -343,34 +364,36 @@ impl Config {
 
     fn validate_node(&self) -> Result<()> {
         let Some(node) = &self.node else { return Ok(()) };
-        if node.join != Join::Form && self.servers.len() == 1 {
+        if node.join != Join::Bootstrap && self.servers.len() == 1 {
             return invalid(
-                "join is given with a list of this member alone: list a member of the group, too".into(),
+                "`join` is set, but the member list contains only this node: add a member of the existing group".into(),
             );
         }
         if node.join == Join::Replace(node.id) {
             return invalid(format!(
-                "replaces is {0}, this member itself: a new member has a new id",
+                "`replaces={0}` is this node's own id: the new member needs a new id in `node`",
                 node.id
             ));
         }
         if node.data.as_os_str().is_empty() {
-            return invalid("data is empty: give the member's data directory".into());
+            return invalid("`data` is empty: set it to the member's data directory".into());
         }
         if node.epoch > MAX_EPOCH {
-            return invalid(format!("epoch is {}: give at most {MAX_EPOCH}", node.epoch));
+            return invalid(format!("`epoch` is {}: it must be at most {MAX_EPOCH}", node.epoch));
         }
         if node.snapshot_every == 0 {
-            return invalid("snapshot_every is 0: give a number of log entries, 10000 if in doubt".into());
+            return invalid("`snapshot_every` is 0: it must be at least 1 (the default is 10000)".into());
         }
         Ok(())
     }
 }
 
 impl RaftTiming {
-    /// The longest time without a Raft leader after its machine has died: `election_max` for the leader lease, up to another for the
-    /// election timeout, and one heartbeat for the new leader's first commit. A split vote adds up to one more
-    /// `election_max`. If only its process has died, the next is elected at once.
+    /// Returns the longest time that the group has no Raft leader after the leader's machine dies.
+    ///
+    /// This is `election_max` for the leader lease, up to another `election_max` for the election timeout,
+    /// and one heartbeat for the new leader's first commit. A split vote adds up to one more `election_max`.
+    /// If only the leader's process dies, a new leader is elected immediately.
     #[must_use]
     pub fn failover(&self) -> Duration {
         self.election_max.saturating_mul(2).saturating_add(self.heartbeat)
@@ -379,22 +402,21 @@ impl RaftTiming {
     fn validate(&self) -> Result<()> {
         let Self { heartbeat, election_min, election_max } = *self;
         if heartbeat < Duration::from_millis(2) {
-            return invalid(format!("heartbeat is {heartbeat:?}: give at least 2 ms"));
+            return invalid(format!("`heartbeat` is {heartbeat:?}: it must be at least 2ms"));
         }
         if election_min < heartbeat.saturating_mul(2) {
             return invalid(format!(
-                "election_min is {election_min:?} with a heartbeat of {heartbeat:?}: give at least twice the \
-                 heartbeat"
+                "`election_min` is {election_min:?}: it must be at least twice `heartbeat`, which is {heartbeat:?}"
             ));
         }
         if election_max < election_min.saturating_add(heartbeat) {
             return invalid(format!(
-                "election_max is {election_max:?} with an election_min of {election_min:?}: give at least \
-                 election_min plus the heartbeat of {heartbeat:?}, so that split votes are rare"
+                "`election_max` is {election_max:?}: it must be at least `election_min` ({election_min:?}) plus \
+                 `heartbeat` ({heartbeat:?}), so that split votes are rare"
             ));
         }
         if election_max > MAX_ELECTION {
-            return invalid(format!("election_max is {election_max:?}: give at most {MAX_ELECTION:?}"));
+            return invalid(format!("`election_max` is {election_max:?}: the limit is {MAX_ELECTION:?}"));
         }
         Ok(())
     }
@@ -410,13 +432,13 @@ fn read_node(url: &mut Url<'_>) -> Result<Option<NodeConfig>> {
     node.keep_entries = node_parameter(url, id, "keep_entries")?.unwrap_or(node.keep_entries);
     let join: Option<String> = node_parameter(url, id, "join")?;
     node.join = match (join.as_deref().unwrap_or("no"), node_parameter(url, id, "replaces")?) {
-        ("no" | "false", None) => Join::Form,
-        ("yes" | "true", None) => Join::Ask,
+        ("no" | "false", None) => Join::Bootstrap,
+        ("yes" | "true", None) => Join::Request,
         ("yes" | "true", Some(old)) => Join::Replace(old),
         ("wait", None) => Join::Wait,
-        (other, None) => return invalid(format!("join is {other:?}: give yes, wait or no")),
+        (other, None) => return invalid(format!("`join` is {other:?}: use `yes`, `wait` or `no`")),
         (_, Some(old)) => {
-            url.defer(invalid(format!("replaces is {old} without join=yes: give both, or neither")));
+            url.defer(invalid(format!("`replaces={old}` requires `join=yes`")));
             Join::Replace(old)
         }
     };

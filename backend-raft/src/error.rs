@@ -13,35 +13,38 @@ use crate::config::BACKEND;
 use crate::store::{self, StoreError};
 use crate::types::{NodeId, TypeConfig};
 
-/// Why a member cannot start, or stopped by itself.
+/// The reason why a member failed to start, or stopped on its own.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum NodeError {
-    /// The address cannot be bound, or the other members could not reach it.
+    /// The listen address cannot be bound, or would be unreachable for the other members.
     #[error(transparent)]
     Listen(#[from] ListenError),
     /// The data directory cannot be used.
     #[error(transparent)]
     Store(Arc<StoreError>),
-    /// Another member permanently refuses this one.
-    #[error("node {by} refuses this node: {refused}")]
+    /// Member `by` rejected this node's handshake with a permanent error.
+    #[error("node {by} rejected this node: {refused}")]
     Refused { by: NodeId, refused: HandshakeError },
-    /// This node was removed. `by` is the member that reported it, or this node if it read that from its own disk.
-    #[error("this node was removed from the group, as node {by} says: {refused}")]
+    /// This node was removed from the group. `by` is the member that reported the removal, or this node's own
+    /// id if the removal was recorded in its data directory.
+    #[error("this node was removed from the group, according to node {by}: {refused}")]
     Removed { by: NodeId, refused: HandshakeError },
     /// A Raft leader's log contradicts what this node has committed.
     #[error("the group has lost committed entries: {seen}. {}", store::DIVERGED_ADVICE)]
     Diverged { seen: String },
-    /// The configured member list conflicts with the group's.
+    /// The configured member list conflicts with the group's member list.
     #[error("{why}")]
     List { why: String },
     /// The group rejected the request to join.
     #[error("node {node} cannot join the group: {why}")]
     NotAdmitted { node: NodeId, why: String },
     /// No space is left for the log.
-    #[error("the disk is full: free some space; nothing acknowledged is lost ({why})")]
+    #[error(
+        "the node stopped because the disk is full ({why}): free some space; no acknowledged write was lost"
+    )]
     DiskFull { why: String },
     /// The disk failed.
-    #[error("the disk failed, so the node stopped: repair it ({why})")]
+    #[error("the node stopped because of a disk error ({why}): repair the disk")]
     Disk { why: String },
     /// Raft stopped.
     #[error("the node has stopped: {why}")]
@@ -49,12 +52,13 @@ pub(crate) enum NodeError {
 }
 
 impl NodeError {
-    /// A stop with only a message as its cause.
+    /// Creates a `Stopped` error from a message.
     pub(crate) fn stopped(error: impl std::fmt::Display) -> Self {
         Self::Stopped { why: error.to_string() }
     }
 
-    /// Converts openraft's fatal error, preferring the store's record of a disk failure, which has the I/O error kind.
+    /// Converts openraft's fatal error. If the store has recorded a disk failure (`log`), that failure is
+    /// used instead, because it includes the I/O error kind.
     pub(crate) fn from_fatal(fatal: &Fatal<TypeConfig>, log: Option<&store::Failure>) -> Self {
         match (fatal, log) {
             (_, Some((io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded, why))) => {
@@ -66,7 +70,7 @@ impl NodeError {
         }
     }
 
-    /// Whether restarting the member would always fail in the same way.
+    /// Returns whether restarting the member would always fail in the same way.
     pub(crate) fn is_permanent(&self) -> bool {
         match self {
             Self::Removed { .. } | Self::NotAdmitted { .. } | Self::Diverged { .. } => true,
@@ -148,7 +152,7 @@ mod tests {
             (
                 store(StoreError::InUse { path: path.clone() }),
                 ErrorKind::Unavailable,
-                "give this node its own",
+                "use a separate directory",
             ),
             (
                 store(StoreError::OtherCluster {
@@ -201,7 +205,7 @@ mod tests {
                 "must join under a new id",
             ),
             (NodeError::DiskFull { why: "x".into() }, ErrorKind::Unavailable, "free some space"),
-            (NodeError::Disk { why: "x".into() }, ErrorKind::Unavailable, "repair it"),
+            (NodeError::Disk { why: "x".into() }, ErrorKind::Unavailable, "repair the disk"),
             (NodeError::stopped("x"), ErrorKind::Unavailable, "has stopped"),
         ] {
             let ours = Error::from(error);

@@ -1,19 +1,20 @@
 //! Leader election on an embedded Raft group. There is no server to run: the group lives in the application's own
 //! processes.
 //!
-//! | our word | the service's word |
+//! | concept | implementation in this backend |
 //! | --- | --- |
 //! | coordination service | a group of 1 to 9 members, each a Raft node in some process |
 //! | session | an entry in the replicated state machine, renewed through the Raft leader |
-//! | election | a queue in the replicated state machine, in order of log index |
+//! | election | a queue in the replicated state machine, ordered by log index |
 //! | leader (of an election) | the first candidate in that queue; unrelated to the Raft leader |
-//! | fencing token | log index of the entry that granted the leadership, with the group's epoch in the high bits |
-//! | proof of a renewal | after the renewal arrived, a quorum confirmed that the Raft leader still leads |
-//! | checkpoint | an entry in the replicated state machine; it may be stale after the epoch was raised |
+//! | fencing token | log index of the entry that granted the leadership, with the `epoch` setting in the high bits |
+//! | successful renewal, which extends the leader's deadline | a quorum confirms the Raft leader after the renewal request has arrived |
+//! | checkpoint | an entry in the replicated state machine; it may be stale after the group was recreated with a higher `epoch` |
 //! | request to step down or requeue | a message that the Raft leader passes to the session's watch, without a log entry |
-//! | root | the group itself: its `cluster` name |
+//! | root (the namespace of the elections) | the group itself: its `cluster` name |
 //!
-//! Log events whose names begin with `raft.` have stable fields: the simulation checks Raft's safety properties from them.
+//! Log events whose names begin with `raft.` have stable fields, because the simulation tests use them to
+//! check Raft's safety properties.
 //!
 //! ```no_run
 //! # async fn doc() -> election_core::Result<()> {
@@ -26,7 +27,7 @@
 //! let coordinator = Coordinator::connect(url.parse::<Config>()?).await?;
 //! let work = |leadership: LeadershipHandle| async move {
 //!     println!("leading with token {}", leadership.token()); // your work goes here
-//!     leadership.cancelled().await; // also completes at a shutdown
+//!     leadership.cancelled().await; // also completes on shutdown
 //!     Ok::<_, election_core::Error>(())
 //! };
 //! let worker = coordinator.spawn("billing", work)?;
@@ -62,7 +63,7 @@ pub use metrics::serve_metrics;
 #[doc(hidden)]
 pub use raft_messages::{reencode_request, reencode_response};
 
-/// The README's Rust blocks are doc tests.
+/// Runs the README's Rust code blocks as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;

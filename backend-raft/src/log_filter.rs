@@ -15,15 +15,18 @@ use tracing::{Dispatch, Event, Level, Metadata, Subscriber, dispatcher};
 
 /// Runs `future` without openraft's info and warn events, unless `openraft::verbose` is enabled at level debug.
 ///
-/// Use this only on a member's runtime, where the default subscriber is the global one.
+/// Call this only on a member's runtime, where the default `tracing` subscriber is the global subscriber.
 pub(crate) async fn quietly<F: Future>(future: F) -> F::Output {
     // Created once, because each new `Dispatch` makes `tracing` re-evaluate all call sites.
     static FILTER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(Filter(Dispatch::default())));
     let mut future = pin!(future);
     let filtered = poll_fn(|context| {
-        // Without a subscriber, `tracing` may be forwarding events to the `log` crate. Setting one, however briefly,
-        // would end that for the whole process. The level is tested with a span, because `enabled!` leaves state in
-        // per-layer filters that can hide the next event.
+        // If no subscriber is installed, `tracing` may be forwarding events to the `log` crate. Installing
+        // our filter, however briefly, would disable that forwarding for the whole process, so skip the
+        // filter.
+        //
+        // Test the level with a span and not with `enabled!`, which leaves state in per-layer filters that
+        // can hide the next event.
         let applies = !dispatcher::get_default(Dispatch::is::<NoSubscriber>)
             && tracing::debug_span!(target: "openraft::verbose", "poll").is_disabled();
         let _guard = applies.then(|| dispatcher::set_default(&FILTER));
@@ -36,7 +39,9 @@ fn is_noise(meta: &Metadata<'_>) -> bool {
     meta.target().starts_with("openraft") && [Level::INFO, Level::WARN].contains(meta.level())
 }
 
-/// Forwards everything else to the application's subscriber: our state machine and network run in openraft's tasks too.
+/// A subscriber that drops openraft's info and warn events, and forwards all other events to the
+/// application's subscriber. Forwarding is needed because our state machine and network code also log from
+/// openraft's tasks.
 struct Filter(Dispatch);
 
 impl Subscriber for Filter {
@@ -48,7 +53,8 @@ impl Subscriber for Filter {
         !is_noise(meta) && self.0.enabled(meta)
     }
 
-    /// `tracing` uses the most verbose hint of all subscribers, so this leaves the application's hint in effect.
+    /// Returns `OFF`. `tracing` uses the most verbose level hint of all subscribers, so the hint of the
+    /// application's subscriber stays in effect.
     fn max_level_hint(&self) -> Option<LevelFilter> {
         Some(LevelFilter::OFF)
     }

@@ -1,4 +1,5 @@
-//! The Raft metrics of a member, in addition to [`election_embedded::metrics`]. A test checks that the README lists both.
+//! The Raft metrics of a member, in addition to [`election_embedded::metrics`]. A test checks that the README
+//! lists both sets of metrics.
 
 #[cfg(feature = "prometheus")]
 mod endpoint;
@@ -37,15 +38,18 @@ election_embedded::declare_metrics! {
     FSYNC_BATCH = "fsync_batch_size", Histogram, Count, "appends and votes that shared one fsync";
 }
 
-/// Serves this process's metrics to Prometheus at `address` (`IP:port`). Call it once, before connecting, from within
-/// a tokio runtime: it installs the global metrics recorder.
+/// Serves this process's metrics to Prometheus at `address` (`IP:port`).
+///
+/// This function installs the global metrics recorder. Call it once, before connecting, from within a tokio
+/// runtime.
 ///
 /// # Errors
-/// `InvalidConfig` if the address cannot be bound, if a recorder is already installed, if there is no runtime, or if
-/// this crate was built without the feature `prometheus`.
+/// Returns `InvalidConfig` if the address cannot be bound, if a recorder is already installed, if there is no
+/// runtime, or if this crate was built without the `prometheus` feature.
 pub fn serve_metrics(address: &str) -> Result<()> {
     let invalid = |error: &dyn std::fmt::Display| {
-        Error::invalid_config(format!("metrics is {address:?}: {error}")).with_backend(crate::config::BACKEND)
+        Error::invalid_config(format!("cannot serve metrics at {address:?}: {error}"))
+            .with_backend(crate::config::BACKEND)
     };
     #[cfg(feature = "prometheus")]
     {
@@ -56,13 +60,14 @@ pub fn serve_metrics(address: &str) -> Result<()> {
         Ok(())
     }
     #[cfg(not(feature = "prometheus"))]
-    Err(invalid(&"this crate was built without its feature `prometheus`"))
+    Err(invalid(&"`election-raft` was built without the `prometheus` feature"))
 }
 
-/// Without buckets the exporter reports quantiles, which cannot be aggregated across members.
+/// Configures histogram buckets. Without buckets the exporter reports quantiles, which cannot be aggregated
+/// across members.
 #[cfg(feature = "prometheus")]
 fn with_buckets(mut exporter: PrometheusBuilder) -> Result<PrometheusBuilder, BuildError> {
-    // From 0.1 ms to 3.3 s, and from 1 to 2,048.
+    // Exponential buckets: durations from 0.1 ms to 3.3 s, and counts from 1 to 2,048.
     let times: Vec<f64> = (0..16).map(|power| 1e-4 * f64::from(1 << power)).collect();
     let counts: Vec<f64> = (0..12).map(|power| f64::from(1 << power)).collect();
     for (name, _, unit, _) in all().filter(|(_, sort, ..)| *sort == MetricType::Histogram) {
@@ -72,7 +77,7 @@ fn with_buckets(mut exporter: PrometheusBuilder) -> Result<PrometheusBuilder, Bu
     Ok(exporter)
 }
 
-/// Every metric of a process that has a member.
+/// Returns all metrics that a process with a member reports.
 #[cfg(any(test, feature = "prometheus"))]
 fn all() -> impl Iterator<Item = &'static Metric> {
     ALL.iter().chain(metrics::ALL)

@@ -1,20 +1,20 @@
 //! [`Node`]: one member of the group. This file starts and stops it.
 //!
-//! Each module imports only from those below it in this table:
+//! Each module imports only from the modules below it in this table:
 //!
 //! | module | what it does |
 //! | --- | --- |
 //! | [`supervisor`] | restarts a failed node inside the application's process |
 //! | [`raft_service`] | authenticates peers and dispatches requests |
-//! | [`health`] | stops a node that cannot go on; watches the disk |
-//! | [`bootstrap`] | forms a new group or joins an existing one |
+//! | [`health`] | stops the node after a fatal error; monitors the disk |
+//! | [`bootstrap`] | bootstraps a new group or joins an existing one |
 //! | [`membership`] | adds, replaces and removes members |
 //! | [`status`] | status reports, the readiness check, gauges |
 //! | [`reachability`] | replaces a Raft leader that cannot be reached, or cannot commit |
-//! | [`leader`] | duties of the Raft leader: the barrier, session expiry, leadership transfer |
-//! | [`election_timer`] | when to campaign, and when to vote |
-//! | [`divergence`] | detects a Raft leader with another history |
-//! | [`context`] | the state that all of these share |
+//! | [`leader`] | duties of the Raft leader: the initial barrier entry, session expiry, leadership transfer |
+//! | [`election_timer`] | decides when to start a Raft election, and when to grant a vote |
+//! | [`divergence`] | detects a Raft leader whose log conflicts with this node's committed entries |
+//! | [`context`] | the state that these modules share |
 //! | [`engine`] | proposals and quorum confirmation, on openraft |
 
 mod bootstrap;
@@ -78,9 +78,10 @@ pub(crate) struct Node {
 }
 
 impl Node {
-    /// Listens, opens the data directory and starts Raft, on a dedicated runtime. Does not wait for the other members.
+    /// Binds the port, opens the data directory and starts Raft, all on a dedicated runtime. Does not wait
+    /// for the other members.
     ///
-    /// Boxed, so that the future is compiled once, here, and not in every crate that awaits it.
+    /// The future is boxed so that it is compiled once here, and not in every crate that awaits it.
     pub(crate) fn start(
         config: Config,
         own: NodeConfig,
@@ -89,8 +90,9 @@ impl Node {
         Self::restart(None, config, own, security)
     }
 
-    /// Like [`start`](Self::start). With `min_commits`, the data directory must exist and have at least that many WAL
-    /// commits, which shows that it is not an older copy.
+    /// Like [`start`](Self::start), but if `min_commits` is set, the data directory must exist and have at
+    /// least that many commits (fsynced batches) in its write-ahead log. This detects a directory that was
+    /// replaced by an older copy.
     fn restart(
         min_commits: Option<u64>,
         config: Config,
@@ -98,7 +100,8 @@ impl Node {
         security: Security,
     ) -> BoxFuture<'static, Result<Self, NodeError>> {
         let open = async move {
-            // Bind the port before reading the log: if another process is running, that is the cheaper way to find out.
+            // Bind the port before reading the log: it is the cheaper way to detect that another process is
+            // already running as this member.
             let group = Group { node: Some(own.id), listen: own.listen.as_deref(), ..config.group() };
             let listener = group.listen().await?;
             let store = open_store(min_commits, &config, &own).await?;
@@ -130,7 +133,8 @@ impl Node {
         let ctx = Arc::new(start_raft(config, own, security, store).await?);
         let stop = CancellationToken::new();
         let guard = stop.clone().drop_guard();
-        // Shuts Raft down also if the node, or this future, is merely dropped.
+        // This task shuts Raft down even if the node, or this future, is dropped without a call to
+        // `shutdown`.
         let stopped = stop.clone().cancelled_owned();
         let engine = ctx.engine.clone();
         spawn(async move {
@@ -165,13 +169,14 @@ impl Node {
         }
     }
 
-    /// The Raft leader, as far as this node knows.
+    /// Returns the Raft leader, as far as this node knows.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         self.ctx.raft.metrics().borrow_watched().current_leader
     }
 
-    /// Waits until a Raft leader has committed an entry since this node started, and returns that leader. The leader
-    /// recorded on disk does not count: it may be gone.
+    /// Waits until a Raft leader has committed an entry since this node started, and returns that leader. A
+    /// leader that this node only remembers from before its restart does not count, because that leader may
+    /// be gone.
     pub(crate) async fn ready(&self) -> NodeId {
         let mut metrics = self.ctx.raft.metrics();
         loop {
@@ -188,14 +193,15 @@ impl Node {
         }
     }
 
-    /// Waits until the node has stopped by itself, and returns the reason.
+    /// Waits until the node fails and stops, and returns the error.
     pub(crate) async fn failed(&self) -> NodeError {
         let mut failure = self.failure.clone();
         let found = failure.wait_for(Option::is_some).await.ok().and_then(|error| error.clone());
         found.unwrap_or_else(|| NodeError::stopped("it was shut down"))
     }
 
-    /// Transfers the Raft leadership, if this node has it, then stops. Boxed like [`start`](Self::start).
+    /// Transfers the Raft leadership, if this node has it, and then stops the node. The future is boxed for
+    /// the same reason as in [`start`](Self::start).
     pub(crate) fn shutdown(self) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let lifecycle = *self.service.clients.lifecycle.lock();
@@ -262,14 +268,14 @@ async fn start_raft(
     let raft =
         Raft::new(id, Arc::new(openraft_config(config, own)?), peers.clone(), log.clone(), state_machine);
     let raft = crate::log_filter::quietly(Box::pin(raft)).await.map_err(NodeError::stopped)?;
-    // Enough for one election and some disk latency.
+    // Long enough for one Raft election plus some disk latency.
     let quorum_timeout = (config.raft.election_max * 4).max(Duration::from_millis(500));
     let engine = Arc::new(RaftEngine::start(raft.clone(), quorum_timeout));
     Ok(NodeContext {
         id,
         cluster: store.identity.cluster,
         boot,
-        joins: own.join != Join::Form,
+        joins: own.join != Join::Bootstrap,
         started_empty: store.pristine,
         timing: config.raft,
         quorum_timeout,
@@ -279,7 +285,7 @@ async fn start_raft(
         peers,
         replica,
         log,
-        limiter: ConnectionLimiter::new(ConnectionLimits::fitting()),
+        limiter: ConnectionLimiter::new(ConnectionLimits::for_open_file_limit()),
         last_leader_contact: Mutex::default(),
         cannot_commit_since: Mutex::default(),
         last_stepped_down: Mutex::default(),
@@ -290,21 +296,22 @@ async fn start_raft(
 fn openraft_config(config: &Config, own: &NodeConfig) -> Result<openraft::Config, NodeError> {
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let RaftTiming { heartbeat, election_max, .. } = config.raft;
-    // How old a quorum's acknowledgement may be for openraft to accept writes, and how long a transfer may take. It
-    // leaves room for round trips that are far longer than the profile expects.
+    // openraft's leader lease limits how old a quorum's acknowledgement may be for writes to be accepted, and
+    // how long a leadership transfer may take. Make it generous, to tolerate round trips that are much longer
+    // than the profile expects.
     let lease = millis(election_max * 4);
     let settings = openraft::Config {
         cluster_name: config.cluster.clone(),
         heartbeat_interval: millis(heartbeat),
-        // See `election_timer.rs`.
+        // We run our own election timer instead of openraft's: see `election_timer.rs`.
         enable_elect: false,
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         enable_pre_vote: Some(true),
         // A restarted leader has forgotten the session renewals it granted, so it must not resume its old term.
         enable_leader_restore: Some(false),
-        // Long, because a snapshot's last chunk is answered only once the snapshot is on disk. A broken connection is
-        // detected without this timeout.
+        // The timeout is long because the last chunk is acknowledged only after the whole snapshot is on
+        // disk. Broken connections are detected independently of this timeout.
         install_snapshot_timeout: millis(Duration::from_secs(60)),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(own.snapshot_every),
         max_in_snapshot_log_to_keep: own.keep_entries,
@@ -313,7 +320,8 @@ fn openraft_config(config: &Config, own: &NodeConfig) -> Result<openraft::Config
         // Only one batch per follower is in flight, so a distant follower needs large batches to keep up. Their size
         // in bytes is limited separately.
         max_payload_entries: 2048,
-        // Larger than the number of writes in flight, or the Raft core would block while a slow entry is applied.
+        // The channel must hold all pending writes, or the Raft core would block while a slow entry is
+        // applied.
         state_machine_channel_size: Some(2 * limits::MAX_PENDING_WRITES as u64),
         ..openraft::Config::default()
     };

@@ -45,8 +45,8 @@ fn members(membership: &Membership) -> Vec<Member> {
     membership.nodes().map(member).collect()
 }
 
-/// The encoded state, for trace events: with it, the traces of two members show where they diverged. `None` above 64
-/// KiB, which bounds the cost of tracing a large group.
+/// Encodes the state for trace events, so that comparing two members' traces shows where they diverged.
+/// Returns `None` if the state exceeds 64 KiB, which bounds the cost of tracing.
 fn traced_state(replica: &Replica) -> Option<Vec<u8>> {
     let mut buffer = vec![0; 64 * 1024];
     replica.with_state(|state| postcard::to_slice(state, &mut buffer).ok().map(|encoded| encoded.to_vec()))

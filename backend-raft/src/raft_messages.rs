@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::{LogId, NodeId, SnapshotMeta, TypeConfig, Vote};
 
-/// Chunks are sent in order. The last one is answered once the snapshot is installed.
+/// One chunk of a snapshot. Chunks are sent in order, and the last chunk is answered after the snapshot is
+/// installed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SnapshotChunk {
     /// The Raft leader's vote: in openraft, its term and node id.
@@ -39,7 +40,7 @@ pub(crate) enum RaftRequest {
     PreVote(VoteRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
     Transfer(TransferLeader),
-    /// Asks whether the recipient reaches member `to`.
+    /// Asks whether the recipient can reach member `to`.
     Reaches {
         from: NodeId,
         to: NodeId,
@@ -51,11 +52,11 @@ pub(crate) enum RaftResponse {
     /// Answers `Append`. The number counts the responder's WAL commits (fsyncs; not Raft's commit index). The caller
     /// remembers it, to notice if the responder later restarts from an older copy of its data directory.
     Append(StreamAppendResult<TypeConfig>, u64),
-    /// Answers `Vote` and `PreVote`. The number is as in `Append`.
+    /// Answers `Vote` and `PreVote`. The number counts the responder's WAL commits, as in `Append`.
     Vote(VoteResponse<TypeConfig>, u64),
     /// Answers the last chunk of a snapshot, with the responder's vote.
     Snapshot(Vote),
-    /// Answers every other chunk.
+    /// Answers every snapshot chunk except the last.
     Done,
     Transfer(TransferLeaderResponse<TypeConfig>),
     /// Answers every request once the responder has seen a leader whose log contradicts its committed entries.
@@ -64,7 +65,7 @@ pub(crate) enum RaftResponse {
 }
 
 impl RaftRequest {
-    /// The leader or candidate that the request claims to come from.
+    /// Returns the id of the node that the request claims to come from.
     pub(crate) fn sender(&self) -> NodeId {
         let vote = match self {
             Self::Append(rpc) => &rpc.vote,
@@ -85,12 +86,12 @@ pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
     postcard::from_bytes(bytes).map_err(malformed)
 }
 
-/// For the fuzzer: decodes a request, and encodes it again.
+/// Decodes a request and encodes it again. Only for the fuzzer.
 pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<RaftRequest>(bytes).ok()?).ok()
 }
 
-/// The same for a response.
+/// Decodes a response and encodes it again. Only for the fuzzer.
 pub fn reencode_response(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<RaftResponse>(bytes).ok()?).ok()
 }

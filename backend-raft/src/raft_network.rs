@@ -30,17 +30,20 @@ use crate::types::{NodeId, Snapshot, TypeConfig, Vote};
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 
-/// The timeout of `AppendEntries`, and of a request for a vote. Long, because the reply waits for the follower's fsync and possibly a
-/// slow link. After a timeout the entries are sent again and queue behind their first copy, which stalls replication.
-/// A broken or silent connection ends the wait sooner.
+/// Timeout of `AppendEntries` and vote requests.
+///
+/// It is long because the reply waits for the follower's fsync, and possibly for a slow link. After a timeout
+/// the entries are sent again and queue behind the first copy, which stalls replication. A broken or silent
+/// connection is detected sooner than this.
 const REPLY_TIMEOUT: Duration = limits::WRITE_TIMEOUT;
 const SNAPSHOT_CHUNK_BYTES: usize = 512 * 1024;
-/// Short, so that a node that comes back gets its entries soon. The client has its own backoff for reconnecting.
+/// Delay before an RPC is retried. It is short so that a node that comes back catches up quickly.
+/// `NodeClient` has its own backoff for reconnecting.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The connections to the other members. There are three to each, so that neither a batch of entries nor a snapshot
-/// delays a heartbeat.
+/// The connections to the other members. Each member has three connections (control, log and snapshot), so
+/// that neither a batch of entries nor a snapshot delays a heartbeat.
 #[derive(Clone)]
 pub(crate) struct Peers {
     config: Arc<PeersConfig>,
@@ -56,8 +59,8 @@ pub(crate) struct PeersConfig {
     /// This member's id, and the identity that it presents in handshakes.
     pub(crate) id: NodeId,
     pub(crate) sender: Sender,
-    /// The member list that this process was given. Its addresses override those in the log: ids are never reused, and
-    /// only the local configuration knows how a member is reached from here.
+    /// The configured member list. Its addresses override the addresses in the log, because ids are never
+    /// reused and only the local configuration knows how to reach a member from this host.
     pub(crate) list: BTreeMap<NodeId, String>,
     pub(crate) security: Security,
     pub(crate) verify: VerifyPeer,
@@ -73,7 +76,7 @@ enum Traffic {
 }
 
 impl Peers {
-    /// Starts with the listed members. Others are added when they are first called.
+    /// Creates clients for the listed members. Clients for other members are created on first use.
     pub(crate) fn new(config: PeersConfig) -> Self {
         let peers = Self {
             config: Arc::new(config),
@@ -87,25 +90,26 @@ impl Peers {
         peers
     }
 
-    /// The client for short messages to a member. `address` is used only if the member is not in the list.
+    /// Returns the client for a member's control connection. `address` is used only if the member is not in
+    /// the list.
     pub(crate) fn client(&self, id: NodeId, address: &str) -> NodeClient {
         self.client_for(Traffic::Control, id, address)
     }
 
-    /// The clients for short messages to all members. Each carries a probe or a heartbeat every few seconds, so their
-    /// handshake errors are current.
+    /// Returns the control connection clients of all members. Each connection carries a probe or a heartbeat
+    /// every few seconds, so its last handshake error is up to date.
     pub(crate) fn clients(&self) -> Vec<(NodeId, NodeClient)> {
         let clients = self.clients.lock();
         clients.iter().map(|(id, [control, ..])| (*id, control.clone())).collect()
     }
 
-    /// A new client that does not identify as a member, so that neither side records the other's data directory. For
-    /// requests made before the two are known to belong to the same group.
+    /// Creates a client that does not identify as a member, so that neither side records the other's data
+    /// directory. Use it until the two nodes are known to belong to the same group.
     pub(crate) fn anonymous_client(&self, id: NodeId, address: &str) -> NodeClient {
         self.connect(id, address, Sender::Client, None)
     }
 
-    /// An anonymous client for every other listed node.
+    /// Creates an anonymous client for each of the other listed nodes.
     pub(crate) fn anonymous_clients(&self) -> Vec<(NodeId, NodeClient)> {
         self.listed_others().map(|(id, address)| (*id, self.anonymous_client(*id, address))).collect()
     }
@@ -114,17 +118,17 @@ impl Peers {
         &self.config.boots
     }
 
-    /// The members that have told this one that they have another history.
+    /// Returns the members that have reported that their committed entries conflict with this node's log.
     pub(crate) fn diverged(&self) -> BTreeSet<NodeId> {
         self.diverged.lock().clone()
     }
 
-    /// Whether the last entries that were sent to a member were lost with their connection.
+    /// Returns whether the last attempt to replicate entries to member `id` failed with a connection error.
     pub(crate) fn is_log_broken(&self, id: NodeId) -> bool {
         self.broken_logs.lock().contains(&id)
     }
 
-    /// The member list that this process was given.
+    /// Returns the configured member list.
     pub(crate) fn list(&self) -> &BTreeMap<NodeId, String> {
         &self.config.list
     }
@@ -174,7 +178,7 @@ impl Peers {
     }
 }
 
-/// Asks a node for its status. Boxed, because it has many callers.
+/// Asks a node for its status. The future is boxed because it has many callers.
 pub(crate) fn fetch_status(
     client: &NodeClient,
     timeout: Duration,
@@ -182,7 +186,7 @@ pub(crate) fn fetch_status(
     Box::pin(async move {
         match client.call(Request::Status, timeout).await? {
             Response::Status(status) => Ok(status),
-            other => Err(CallError::Connection(format!("an unexpected answer {other:?}"))),
+            other => Err(CallError::Connection(format!("unexpected response {other:?}"))),
         }
     })
 }
@@ -191,7 +195,7 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, node: &BasicNode) -> Peer {
-        // What has failed in an earlier term says nothing about this one.
+        // Forget replication failures from an earlier term: they say nothing about the new term.
         self.broken_logs.lock().remove(&target);
         self.peer(target, node, Traffic::Log)
     }
@@ -222,7 +226,7 @@ impl Peer {
             let request = Request::Peer(raft_messages::encode(request)?);
             match self.client.call(request, timeout).await? {
                 Response::Peer(response) => Ok(raft_messages::decode(&response)?),
-                other => Err(CallError::Connection(format!("an unexpected answer {other:?}"))),
+                other => Err(CallError::Connection(format!("unexpected response {other:?}"))),
             }
         };
         match answered.await {
@@ -230,10 +234,10 @@ impl Peer {
                 if self.diverged.lock().insert(self.target) {
                     tracing::error!(
                         node = self.target,
-                        "a member has another history, and stops: see its log"
+                        "a member is stopping because its committed entries conflict with the Raft leader's: see that member's logs"
                     );
                 }
-                Err(self.rpc_error(action, CallError::Connection("it has another history".into())))
+                Err(self.rpc_error(action, CallError::Connection("the member's log has diverged".into())))
             }
             answered => answered.map_err(|error| self.rpc_error(action, error)),
         }
@@ -280,7 +284,7 @@ impl Peer {
     }
 
     fn unexpected(&self) -> RPCError<TypeConfig> {
-        let error = CallError::Connection(format!("node {} gave an unexpected answer", self.target));
+        let error = CallError::Connection(format!("unexpected response from node {}", self.target));
         RPCError::Network(NetworkError::new(&error))
     }
 }
@@ -317,8 +321,9 @@ impl RaftNetworkV2<TypeConfig> for Peer {
     where
         S: futures::Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // `option.hard_ttl()` is one heartbeat interval. Holding back a request that only advances the commit index for
-        // that long delays nothing: heartbeats carry the commit index too, on their own connection.
+        // `coalesce` holds back requests that only advance the commit index, for up to one heartbeat interval
+        // (`option.hard_ttl()`). That delays nothing, because heartbeats carry the commit index too, on their
+        // own connection.
         let input = coalesce(input, option.hard_ttl());
         stream_append_sequential(self, input, RPCOption::new(REPLY_TIMEOUT))
     }
@@ -354,7 +359,8 @@ impl RaftNetworkV2<TypeConfig> for Peer {
         let timeout = option.soft_ttl();
         let send = async {
             let sent = self.send_snapshot(vote, snapshot, timeout).await;
-            // Each attempt loads the snapshot from disk, which blocks the state machine. Do not retry while the node is down.
+            // Each attempt loads the snapshot from disk, which blocks the state machine. So wait until the
+            // target node is reachable before openraft retries.
             if let Err(StreamingError::Unreachable(_) | StreamingError::Timeout(_)) = &sent {
                 self.wait_until_reachable(timeout).await;
             }
@@ -405,7 +411,7 @@ pub(crate) mod tests {
         Peers::new(config)
     }
 
-    /// openraft reads the snapshot from the disk before each attempt.
+    /// Retries must be rare, because openraft reloads the snapshot from disk before each attempt.
     #[cfg(target_os = "linux")]
     #[tokio::test]
     async fn the_next_attempt_to_send_a_snapshot_waits_for_the_node() {

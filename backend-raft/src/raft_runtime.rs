@@ -1,7 +1,8 @@
 //! openraft's runtime: tokio, with a clock that counts suspended time.
 //!
-//! openraft measures leader leases and election timeouts with `AsyncRuntime::Instant`. Tokio's clock stops while the
-//! machine is suspended, so a Raft leader that slept for an hour would wake up and take its old lease for valid.
+//! openraft measures leader leases and election timeouts with `AsyncRuntime::Instant`. Tokio's clock stops
+//! while the machine is suspended, so a Raft leader that slept for an hour would wake up and consider its old
+//! lease valid.
 
 use std::cell::Cell;
 use std::ops::{Add, AddAssign, Sub, SubAssign};
@@ -12,12 +13,12 @@ use election_core::clock::Instant as CoreInstant;
 use openraft_rt::{AsyncRuntime, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 
-/// A moment on `CLOCK_BOOTTIME`.
+/// An instant on `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BootInstant(CoreInstant);
 
 impl BootInstant {
-    /// The time from now until this moment; zero if it has passed.
+    /// Returns the time from now until this instant, or zero if the instant has passed.
     fn remaining(self) -> Duration {
         self.0.saturating_duration_since(CoreInstant::now())
     }
@@ -77,8 +78,8 @@ impl SubAssign<Duration> for BootInstant {
 
 /// Tokio, with [`BootInstant`] as its clock.
 ///
-/// Timers still run on tokio's clock: after a suspend they fire late, by at most what was left of them, and
-/// every decision then taken compares boot time.
+/// Timers still run on tokio's clock, so after a suspend they fire late by at most their remaining duration.
+/// That is safe, because the code that a timer wakes makes its decisions by comparing `BootInstant`s.
 #[derive(Debug)]
 pub(crate) struct BootRuntime(TokioRuntime);
 
@@ -111,8 +112,9 @@ impl AsyncRuntime for BootRuntime {
     /// A sleep of under two microseconds completes immediately. openraft sleeps for one microsecond between two
     /// notifications that the log was flushed, and tokio would round that up to a millisecond.
     ///
-    /// A second sleep until the same moment is a real one. openraft asks again if it was woken early, and would
-    /// spin until the clock moves: under a simulated clock, for ever.
+    /// Only the first sleep for a given deadline is skipped. openraft sleeps again if it was woken early, so
+    /// skipping every sleep would make openraft spin until the clock advances. A simulated clock never
+    /// advances while a task spins.
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
         thread_local! {
             static SKIPPED: Cell<Option<BootInstant>> = const { Cell::new(None) };
@@ -120,7 +122,7 @@ impl AsyncRuntime for BootRuntime {
         let remaining = deadline.remaining();
         let is_short = remaining < Duration::from_micros(2);
         if remaining.is_zero() || is_short && SKIPPED.replace(Some(deadline)) != Some(deadline) {
-            // Far in the past, because tokio's timer compares deadlines with a cached time.
+            // Use a deadline far in the past, because tokio's timer compares deadlines with a cached time.
             let now = tokio::time::Instant::now();
             return tokio::time::sleep_until(now.checked_sub(Duration::from_secs(3600)).unwrap_or(now));
         }

@@ -1,9 +1,9 @@
-//! A member's data directory: its identity, vote, log and newest snapshot.
+//! A member's data directory: its identity (which member it belongs to), vote, log and newest snapshot.
 //!
 //! ```text
 //! <data>/log           identity, vote and log: see [`wal`]
 //! <data>/snapshot      the newest snapshot, replaced by rename
-//! <data>/acknowledged  the commit marker: the number of the last acknowledged WAL commit, to detect a lost one
+//! <data>/acknowledged  the commit marker: the number of the last acknowledged WAL commit, to detect lost commits
 //! <data>/lock          held while the directory is in use
 //! ```
 
@@ -38,7 +38,7 @@ pub(crate) struct Store {
     /// Vote and log.
     pub(crate) log: LogStore,
     pub(crate) snapshot: Arc<SnapshotFile>,
-    /// Whether this member has never voted nor logged anything.
+    /// Whether this member has never voted and never stored a log entry.
     pub(crate) pristine: bool,
 }
 
@@ -52,8 +52,9 @@ impl Store {
         Self::on(directory, cluster, node)
     }
 
-    /// Reopens a directory that had `reached` WAL commits when this process last used it. Fails if the directory is
-    /// empty (its volume is not mounted) or holds an older copy.
+    /// Reopens a data directory. `reached` is the number of commits that its write-ahead log had when this
+    /// process last used it. Fails if the directory is empty (its volume is not mounted) or holds an older
+    /// copy.
     pub(crate) fn reopen(path: &Path, cluster: &str, node: u64, reached: u64) -> Result<Self, StoreError> {
         let log = path.join(wal::LOG);
         if !log.try_exists().map_err(|error| StoreError::io(&log, error))? {
@@ -66,19 +67,20 @@ impl Store {
         }
     }
 
-    /// [`open`](Self::open) on a directory that is already locked.
+    /// Like [`open`](Self::open), for a directory that is already locked.
     pub(crate) fn on(directory: Arc<dyn Directory>, cluster: &str, node: u64) -> Result<Self, StoreError> {
         let wal = Wal::open(directory.clone(), cluster, node)?;
         let failure = Arc::default();
         let snapshot = SnapshotFile::open(directory.clone(), Arc::clone(&failure))?;
         let contents = wal.contents();
-        // A snapshot is on disk before the entries that it replaces are purged.
+        // A snapshot is always written before the entries that it covers are purged, so it cannot be older
+        // than the last purged entry.
         if snapshot.newest() < contents.purged {
             let path = directory.path().join(snapshot::SNAPSHOT);
             return Err(StoreError::Damaged { path, why: "it is missing, or older than the log".into() });
         }
-        // In an earlier run, another member showed that this directory is an older copy, or has another history. That
-        // member may be down now.
+        // An earlier run learned from another member that this directory is an outdated copy, or that its log
+        // has diverged. Rely on that record, because the other member may be down now.
         match contents.lost {
             Some(0) => return Err(StoreError::Diverged { path: directory.path().into() }),
             Some(commits) => return Err(StoreError::Lost { path: directory.path().into(), commits }),

@@ -1,5 +1,6 @@
-//! [`Record`]: a candidate's entry in the election's cell. It joins the queue, takes a token when it is first, and is
-//! removed at the end.
+//! [`Record`]: a candidate's entry in the queue, which is stored under the election's key (its *cell*). The
+//! entry is added when the candidate joins, gets a fencing token when it is first, and is removed when the
+//! candidacy ends.
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -21,12 +22,13 @@ use crate::observe;
 pub struct Record {
     name: ElectionName,
     election: Arc<Watch>,
-    /// As it joins.
+    /// The entry that is added to the queue when the candidate joins.
     entry: Entry,
     mailbox: Mailbox,
-    /// Whether a join may have been sent.
+    /// Whether a write that adds this record to the queue may have been sent.
     has_joined: AtomicBool,
-    /// Whether a removal has found the record. It may have taken effect, whatever its answer was.
+    /// Whether any attempt at removal has seen the record in the queue. That attempt may have taken effect
+    /// even if it failed, so a later attempt must not report the missing record as an error.
     was_found: AtomicBool,
 }
 
@@ -55,7 +57,8 @@ impl Record {
         cell.place(&self.entry.session, self.entry.serial)
     }
 
-    /// Gives the record a token, if it may lead. It does so once this cell has been swapped in.
+    /// Assigns a token to the record in `cell` if the record may lead. The candidate only leads once the
+    /// modified cell has been written successfully.
     fn take_token(&self, cell: &mut ElectionCell) -> Option<FencingToken> {
         let session = &self.election.session;
         if self.place(cell) != Some(0) || !session.generation.is_open() {
@@ -161,13 +164,14 @@ impl CandidateRecord for Record {
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
         self.was_found.fetch_or(self.place(&self.election.cell()).is_some(), Ordering::SeqCst);
         let was_found = self.was_found.load(Ordering::SeqCst);
-        // From now on, every write of this session leaves the record out, so one write can remove many.
+        // From now on, any write of the cell by this session also removes this record. So a single write can
+        // remove the records of many candidacies.
         self.election.candidacies.lock().remove(&self.entry.serial);
         let remove = |cell: &mut ElectionCell| {
             if let Some(place) = self.place(cell) {
                 cell.queue.remove(place);
             }
-            // Also if it is not there: a join that is still on its way then fails.
+            // Write even if the record is absent. The new version makes a join that is still in flight fail.
             Ok(Edit::Write(()))
         };
         if self.has_joined.load(Ordering::SeqCst) {
@@ -194,5 +198,8 @@ impl CandidateRecord for Record {
 }
 
 fn gone() -> Error {
-    error(ErrorKind::NotLeader, "the record is gone: stop the work; campaign again to lead")
+    error(
+        ErrorKind::NotLeader,
+        "the candidate is no longer in the election's queue: stop the work, and campaign again to lead",
+    )
 }

@@ -1,5 +1,6 @@
-//! What is stored. A cell's first line is JSON. In an election's cell, the candidates' values and the checkpoint follow
-//! as they are, so that a large one costs no parsing on the thread that renews.
+//! The format of *cells*, the store's key-value entries. A cell's first line is JSON. In an election's cell,
+//! the candidates' values and the checkpoint follow as raw bytes, so that large values need no parsing on the
+//! thread that renews sessions.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,10 +16,11 @@ use crate::error::error;
 /// The size of the largest value that is written to a store: 4 MiB.
 pub const MAX_CELL_BYTES: usize = 4 << 20;
 
-/// What a record takes at most, besides its value.
+/// The maximum size of a candidate's record, excluding its value.
 const RECORD_BYTES: usize = 1024;
 
-/// What the records may take. The rest is for the checkpoint and the other fields.
+/// The maximum total size of an election's records. The rest of the cell is for the checkpoint and other
+/// fields.
 const QUEUE_BYTES: usize = MAX_CELL_BYTES - 8192;
 
 const FORMAT: u32 = 1;
@@ -27,7 +29,8 @@ pub(crate) const META: &str = "meta";
 pub(crate) const SESSION: &str = "session.";
 pub(crate) const ELECTION: &str = "election.";
 
-/// `RANDOM-TTL`, with the TTL in milliseconds. So a listing has all that is needed to time a session.
+/// A session's id: `RANDOM-TTL`, with the TTL in milliseconds. Because the key includes the TTL, a listing is
+/// enough to work out when a session expires.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SessionId(String);
 
@@ -59,7 +62,7 @@ impl SessionId {
     }
 }
 
-/// Rounds up, because these are times to wait.
+/// Converts to milliseconds. Rounds up, so that a wait is never shortened.
 pub(crate) fn millis(duration: Duration) -> u32 {
     u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
 }
@@ -73,16 +76,19 @@ pub(crate) struct SessionCell {
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct MetaCell {
     pub(crate) generation: Option<String>,
-    /// That of the first candidate.
+    /// The `max_ttl` of the first candidate that used the store. All other candidates must match it.
     pub(crate) max_ttl_ms: Option<u32>,
-    /// How long processes have waited in the generation. It is open once that reaches `max_ttl`.
+    /// How long processes have waited since the store was first used or last lost data. Leaders can be elected
+    /// once this reaches `max_ttl`.
     pub(crate) waited_ms: u32,
-    /// When that was reached, in microseconds since 1970.
+    /// When `waited_ms` reached its current value, in microseconds since 1970.
     pub(crate) waited_until: u64,
     pub(crate) timers: StoredTimers,
 }
 
-/// For each session: a version of its cell, and the milliseconds until it expires with that version.
+/// Maps each session to its expiry timer. The string is the version of the session's cell when the timer
+/// started. The number is the milliseconds left until the session expires, unless a renewal changes that
+/// version.
 pub(crate) type StoredTimers = BTreeMap<SessionId, (String, u32)>;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -97,14 +103,16 @@ pub(crate) struct ElectionCell {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Entry {
     pub(crate) session: SessionId,
-    /// Identifies it within the session.
+    /// Identifies the record within its session.
     pub(crate) serial: u64,
     pub(crate) id: String,
     pub(crate) attributes: String,
-    /// Only the first record can have one, and only its owner writes it.
+    /// The fencing token. Only the first record in the queue can have one, and only that record's owner
+    /// writes it.
     pub(crate) token: Option<u64>,
     pub(crate) value: Blob,
-    /// The latest request to yield, with a number that tells it from an equal one.
+    /// The latest request for this candidate to step down or requeue. The random number distinguishes the
+    /// request from an identical earlier request.
     pub(crate) request: Option<(u64, String)>,
 }
 
@@ -116,7 +124,7 @@ pub(crate) struct Saved {
     pub(crate) value: Blob,
 }
 
-/// Bytes that follow the first line, which has only their length.
+/// Raw bytes that are stored after the cell's JSON line. The JSON contains only their length.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Blob {
@@ -138,7 +146,9 @@ impl Serialize for Blob {
 }
 
 impl ElectionCell {
-    /// Reads a cell, or starts an empty one. Records of another generation are left out: their sessions have ended.
+    /// Decodes a cell, or returns an empty cell if `value` is `None`. If the cell was written in another
+    /// `generation` (before the store may have lost data), drops its records, because their sessions have
+    /// ended.
     pub(crate) fn decode(key: &str, value: Option<Vec<u8>>, generation: &Option<String>) -> Result<Self> {
         let mut cell = Self::default();
         if let Some(value) = value.map(Bytes::from) {
@@ -147,7 +157,7 @@ impl ElectionCell {
             let values = cell.queue.iter_mut().map(|entry| &mut entry.value);
             for blob in values.chain(cell.checkpoint.as_mut().map(|saved| &mut saved.value)) {
                 if blob.length > rest.len() {
-                    return Err(unreadable(key, "it is cut short"));
+                    return Err(unreadable(key, "the value is truncated"));
                 }
                 blob.bytes = rest.split_to(blob.length);
             }
@@ -174,8 +184,8 @@ impl ElectionCell {
             return Ok(());
         }
         let why = format!(
-            "the election's {} candidates would take {bytes} bytes, and the limit is {QUEUE_BYTES}: give them smaller \
-             values, or run fewer",
+            "the election's {} candidates would take {bytes} bytes, and the limit is {QUEUE_BYTES}: use smaller candidate \
+             values, or fewer candidates",
             self.queue.len()
         );
         Err(error(ErrorKind::Refused, why))
@@ -199,7 +209,7 @@ impl ElectionCell {
 }
 
 impl Entry {
-    /// The address for requests to yield.
+    /// Returns the key that identifies this candidacy as the receiver of requests to step down or requeue.
     pub(crate) fn key(&self) -> String {
         format!("{}-{}", self.session.0, self.serial)
     }
@@ -214,7 +224,8 @@ pub(crate) fn encode(cell: &impl Serialize) -> Vec<u8> {
     #[derive(Serialize)]
     struct Line<T> {
         format: u32,
-        /// Makes every value unique, because a version may be its hash.
+        /// Makes every written value unique. Some stores use a hash of the value as its version, and a version
+        /// must never repeat.
         nonce: u64,
         #[serde(flatten)]
         cell: T,
@@ -237,7 +248,7 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T> 
         format => Err(error(
             ErrorKind::Unexpected,
             format!(
-                "the cell {key:?} has format {format}, and this build knows {FORMAT}: upgrade this process"
+                "the store's key {key:?} has format {format}, but this version reads format {FORMAT}: upgrade this process"
             ),
         )),
     }
@@ -249,9 +260,9 @@ fn first_line(value: &[u8]) -> &[u8] {
 
 fn unreadable(key: &str, why: &str) -> Error {
     let why = format!(
-        "the cell {key:?} cannot be read ({why}): if another program writes there, move the elections; otherwise stop \
-         the processes that use the cell, and delete it"
+        "the store's key {key:?} cannot be read ({why}): if another program writes to it, move the elections elsewhere; \
+         otherwise stop the processes that use the key, and delete the key"
     );
-    // Retryable, because it may be a gateway's page.
+    // The error is retryable, because the value may be an error page from a gateway.
     error(ErrorKind::Unavailable, why)
 }

@@ -14,20 +14,21 @@ use crate::store::{Cell, Store, Version};
 
 const CLIENTS: usize = 4;
 const RACES: usize = 50;
-/// More than the usual page of a listing.
+/// The number of keys for the listing test, which exceeds the usual page size of a listing.
 const MANY: usize = 1100;
 
-/// Tests the store of `config` against the contract of [`Store`], races included. Call it from a test, on the kind of
-/// server that you will use. `config` is a [`Config`](crate::Config), or that of Redis or S3.
+/// Tests the store of `config` against the contract of [`Store`], including concurrent writes. Call this from
+/// a test, against the kind of server that you will use in production. `config` is a
+/// [`Config`](crate::Config), or the `Config` of the Redis or S3 backend.
 ///
-/// It opens the store four times and sends some 4,000 requests. It touches only keys that begin with `check.`, and deletes
-/// them. It cannot find out whether a restart or a failover loses writes.
+/// The check opens the store four times and sends about 4,000 requests. It touches only keys that begin with
+/// `check.`, and deletes them afterwards. It cannot detect whether a restart or a failover loses writes.
 ///
 /// # Errors
 /// [`ErrorKind::InvalidConfig`], naming the rule that is broken; or the error of a request.
 ///
 /// # Cancel safety
-/// Dropping the future leaves its cells behind. Elections ignore them.
+/// Dropping the future leaves the check's keys in the store. Elections ignore those keys.
 pub async fn check(config: impl Settings) -> Result<()> {
     let config = config.into_config().await?;
     let limit = config.session.timeout;
@@ -64,7 +65,7 @@ impl Test {
         let mut versions = Vec::new();
         for _ in 0..5 {
             let cell = self.write(&key, versions.last(), unique()).await?;
-            require(!versions.contains(&cell.version), "each write must give a new version")?;
+            require(!versions.contains(&cell.version), "each write must produce a new version")?;
             require(
                 self.swap(1, &key, None, unique()).await?.is_none(),
                 "`swap` from None must fail if the cell exists",
@@ -105,7 +106,8 @@ impl Test {
         Ok(())
     }
 
-    /// Lets all clients swap from the same version at once, twice each.
+    /// Sends concurrent swaps from the same version, two from each client, and checks that exactly one
+    /// succeeds.
     async fn race(&self, key: &str, expected: Option<&Version>) -> Result<Version> {
         let swap = async |client| {
             let value = unique();
@@ -115,17 +117,18 @@ impl Test {
         let mut winners = Vec::new();
         for outcome in join_all((0..2 * CLIENTS).map(swap)).await {
             match outcome {
-                // Such as a deadlock that the store has resolved.
+                // A swap may fail transiently, for example when the store resolves a deadlock by aborting it.
                 Err(error) if error.is_retryable() => {}
                 outcome => winners.extend(outcome?),
             }
         }
         require(
             winners.len() <= 1,
-            "of concurrent swaps from one version only one may succeed: compare and write in one step",
+            "among concurrent swaps from the same version, only one may succeed: compare and write in one atomic step",
         )?;
-        let winner =
-            winners.pop().ok_or_else(|| broken("of concurrent swaps from one version one must succeed"))?;
+        let winner = winners
+            .pop()
+            .ok_or_else(|| broken("one of several concurrent swaps from the same version must succeed"))?;
         self.all_see(key, &winner).await?;
         Ok(winner.version)
     }
@@ -141,7 +144,7 @@ impl Test {
         )
     }
 
-    /// Also deletes a cell that was never written.
+    /// Deletes all keys of the test and checks that they are gone. One of the keys was never written.
     async fn deletions(&self) -> Result<()> {
         let keys = self.keys.lock().clone();
         for key in &keys {
@@ -170,7 +173,7 @@ impl Test {
     async fn all_see(&self, key: &str, cell: &Cell) -> Result<()> {
         let read = try_join_all((0..CLIENTS).map(|client| self.get(client, key))).await?;
         let rule = format!(
-            "`get` must give every client the value and the version of the last `swap`, here of {} bytes",
+            "on every client, `get` must return the version and value of the last `swap` (tested with a value of {} bytes)",
             cell.value.len()
         );
         require(read.iter().all(|read| read.as_ref() == Some(cell)), &rule)

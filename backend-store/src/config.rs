@@ -26,16 +26,20 @@ pub struct Config {
     ///
     /// One request may take half the timeout, and at most a quarter of the TTL.
     pub session: SessionOptions,
-    /// The time between two [listings](Store::list): 1 ms to a third of the TTL, and a tenth of it by default. A takeover
-    /// takes about a TTL and one poll. Without [hints](Store::changes), a handover takes up to one poll.
+    /// The interval between [listings](Store::list) of the store: from 1 ms to a third of the TTL, and a
+    /// tenth of the TTL by default. A failover takes about one TTL plus one poll. Without
+    /// [hints](Store::changes), a handover takes up to one poll.
     pub poll: Option<Duration>,
-    /// Only for a store with [generations](Store::generation): the longest TTL that any process may have, 15 s by default.
-    /// No candidate is elected for this long after the store may have lost data, and on its first use.
+    /// The longest TTL that any process may have, 15 s by default. No candidate is elected for this long
+    /// after the store may have lost data, and on the store's first use. This applies only to a store that
+    /// can lose data, and so implements [`Store::generation`].
     ///
-    /// **All candidates must have the same.** A campaign with another value than the stored one is refused.
+    /// **All candidates must use the same value.** A campaign is refused if its value differs from the stored
+    /// value.
     pub max_ttl: Duration,
-    /// Only for a store with generations: whether to open it three more times per `max_ttl`, to notice that its address now
-    /// leads to another server. `true` by default.
+    /// Whether to open an extra connection three times per `max_ttl`, to detect that the store's address now
+    /// leads to another server. `true` by default. This applies only to a store that implements
+    /// [`Store::generation`].
     pub check_address: bool,
     pub(crate) open: Arc<Open>,
 }
@@ -44,8 +48,9 @@ impl Config {
     /// Creates the default settings for the store that `open` returns.
     ///
     /// `open` is called when the coordinator connects, after each failed request, and to [check the
-    /// address](Self::check_address). It runs on the library's own runtime, and must not block. It should make a new
-    /// client: one that the application shares costs the leadership when its pool is busy or its runtime is blocked.
+    /// address](Self::check_address). It runs on the library's own runtime, and must not block. It should
+    /// create a new client. If the client is shared with the application, a busy connection pool or a blocked
+    /// application runtime can cost the leadership.
     #[must_use]
     pub fn new<S: Store, F>(open: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
@@ -68,7 +73,8 @@ impl Config {
         self.poll.unwrap_or(self.session.ttl / 10)
     }
 
-    /// Leaves an operation, and a renewal, the time for a second attempt.
+    /// Returns the timeout of one request. It is short enough that an operation or a renewal has time for a
+    /// second attempt.
     pub(crate) fn request_timeout(&self) -> Duration {
         self.timing().attempt_timeout.min(self.session.timeout / 2)
     }
@@ -91,32 +97,33 @@ pub(crate) fn validate(session: &SessionOptions, poll: Option<Duration>) -> Resu
     poll.map_or(Ok(()), |poll| check_range("poll", poll, Duration::from_millis(1), session.ttl / 3))
 }
 
-/// Checks the setting of a store with generations.
+/// Checks `max_ttl`, which applies only to a store that can lose data.
 pub(crate) fn validate_max_ttl(ttl: Duration, max_ttl: Duration) -> Result<()> {
     check_range("max_ttl", max_ttl, Timing::MIN_TTL, Timing::MAX_TTL)?;
     if ttl > max_ttl {
         return Err(Error::invalid_config(format!(
-            "ttl is {ttl:?}, and max_ttl is {max_ttl:?}: lower ttl, or raise max_ttl in all candidates, which is also the \
-             time without a leader after a restart of the store"
+            "ttl is {ttl:?}, which exceeds max_ttl of {max_ttl:?}: lower `ttl`, or raise `max_ttl` in all candidates. \
+             After the store restarts, no leader is elected until `max_ttl` has passed"
         )));
     }
     Ok(())
 }
 
-/// The settings of one kind of store. It is not exported.
+/// The settings of one kind of store. This trait is not exported from the crate.
 pub trait Settings: Send + 'static {
-    /// The name in errors and logs.
+    /// The name of the backend in errors and logs.
     const BACKEND: &'static str;
 
-    /// Checks the settings and their files. It must not wait for the store.
+    /// Validates the settings and their files, and converts them to a `Config`. Must not wait for the store.
     fn into_config(self) -> impl Future<Output = Result<Config>> + Send;
 
-    /// As `Backend::runtime`: only a simulation needs another.
+    /// Returns the runtime for the store's requests, as `Backend::runtime` does. Only simulations override
+    /// this.
     fn runtime() -> Result<Handle> {
         try_runtime()
     }
 
-    /// The clock of that runtime.
+    /// Returns the clock that matches the runtime.
     fn clock() -> Arc<dyn Clock> {
         Arc::new(BootClock)
     }

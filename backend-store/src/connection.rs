@@ -1,4 +1,4 @@
-//! [`Connection`]: the open store, which is replaced after each failure.
+//! [`Connection`]: keeps the store open, and reopens it after each failure.
 
 use std::collections::HashSet;
 use std::panic::AssertUnwindSafe;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Answered, ErrorExt, Mutex, Retry};
+use election_core::backend::{ErrorExt, Mutex, ProbeResult, Retry};
 use election_core::clock::rounded;
 use election_core::{Error, ErrorKind, Result};
 use futures::future::{BoxFuture, FutureExt, Shared};
@@ -23,7 +23,8 @@ type Attempt = Shared<BoxFuture<'static, Result<Arc<Link>>>>;
 
 pub(crate) struct Connection {
     pub(crate) config: Config,
-    /// The latest attempt to open the store. The next starts only after it, so generations are seen in their order.
+    /// The latest attempt to open the store. Attempts never overlap, so this process sees the store's
+    /// generations (the periods between losses of data) in order.
     attempt: Mutex<Option<Attempt>>,
     generations: Arc<Mutex<Generations>>,
     /// Set when the first session is open.
@@ -47,7 +48,8 @@ impl Connection {
         let limit = match attempt.as_ref().map(|last| (last, last.peek())) {
             Some((running, None)) => return running.clone(),
             Some((open, Some(Ok(link)))) if !link.failed.initialized() => return open.clone(),
-            // A renewal may be waiting. If this is too short, the next attempt has longer.
+            // The store was open but has failed. Use the short timeout, because a renewal may be waiting. If
+            // this attempt times out, the next attempt gets the full timeout.
             Some((_, Some(Ok(_)))) => self.config.request_timeout(),
             Some((_, Some(Err(_)))) | None => self.config.session.timeout,
         };
@@ -55,7 +57,7 @@ impl Connection {
         let has_worked = self.has_worked.clone();
         let open = async move {
             let store = within(limit, async { (config.open)().await }).await;
-            let mut store = store.map_err(|error| retry_if_passing(error, &has_worked))?;
+            let mut store = store.map_err(|error| retryable_if_worked(error, &has_worked))?;
             let generation = store.generation();
             generations.lock().saw(&generation)?;
             let changes = store.changes().fuse().boxed().into();
@@ -69,27 +71,32 @@ impl Connection {
             }))
         };
         let open = open.boxed().shared();
-        // It outlives a request that is dropped.
+        // Spawn the attempt, so that it continues even if the request that started it is dropped.
         tokio::spawn(open.clone());
         attempt.insert(open).clone()
     }
 
-    /// Opens the store once more, and compares its generation with `own`, which was `opened` at that time. The result is
-    /// not recorded in [`Generations`]: a stale DNS answer must not count as the return of an earlier generation.
-    pub(crate) async fn probe(&self, own: &str, opened: Option<&u64>) -> Result<Answered> {
+    /// Opens an extra connection to the store, and compares the generation that it reports with `own`, the
+    /// generation of the session. They differ if the server or its data was replaced. `opened` is the time at
+    /// which `own` began to allow elections, or `None` if it has not yet.
+    ///
+    /// The result is not recorded in [`Generations`]. A stale DNS answer can lead to an old server, and
+    /// recording that server's generation would make every later connection fail.
+    pub(crate) async fn probe(&self, own: &str, opened: Option<&u64>) -> Result<ProbeResult> {
         let store = within(self.config.session.timeout, async { (self.config.open)().await }).await?;
         let generation = store.generation();
-        let Some(name) = generation.clone().filter(|name| name != own) else { return Ok(Answered::Same) };
-        // A process that started after a move has never seen the old server, and recognises it by its earlier opening.
+        let Some(name) = generation.clone().filter(|name| name != own) else { return Ok(ProbeResult::Same) };
+        // A process that started after a migration has never seen the old server. To recognise an old server,
+        // read when the probed server began to allow elections: an old server began before ours did.
         let meta = within(self.config.request_timeout(), store.get(META)).await?;
         let meta: MetaCell = meta.map(|cell| decode(META, &cell.value)).transpose()?.unwrap_or_default();
         let is_open =
             meta.generation == generation && meta.max_ttl_ms.is_some_and(|wait| meta.waited_ms >= wait);
         let is_earlier = is_open && opened.is_none_or(|opened| meta.waited_until < *opened);
         Ok(if is_earlier || self.generations.lock().all.contains(&generation) {
-            Answered::Earlier(name)
+            ProbeResult::Earlier(name)
         } else {
-            Answered::New(name)
+            ProbeResult::New(name)
         })
     }
 
@@ -100,12 +107,12 @@ impl Connection {
         }
     }
 
-    /// Repeats an operation until the timeout.
+    /// Returns a policy that retries an operation until the configured timeout.
     pub(crate) fn retry(&self) -> Retry {
         Retry::within(self.config.session.timeout)
     }
 
-    /// Deletes a cell, in whichever generation.
+    /// Deletes a cell, even if the store may have lost data since the cell was written.
     pub(crate) async fn delete(&self, key: &str) -> Result<()> {
         let attempt = || async {
             let link = self.link().await?;
@@ -126,15 +133,16 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Awaits a request to this store.
+    /// Awaits a request to this store with a timeout. On an error, marks the link as failed so that it is
+    /// replaced.
     pub(crate) async fn send<T>(&self, request: BoxFuture<'_, Result<T, StoreError>>) -> Result<T> {
         within(self.limit, request).await.map_err(|error| {
             let _ = self.failed.set(());
-            retry_if_passing(error, &self.has_worked)
+            retryable_if_worked(error, &self.has_worked)
         })
     }
 
-    /// Returns the next hint, or `None` once this link has failed.
+    /// Returns the next change notification, or `None` once this link has failed.
     pub(crate) async fn next_change(&self) -> Option<Change> {
         let change = tokio::select! {
             biased;
@@ -148,8 +156,9 @@ impl Link {
     }
 }
 
-/// Settings that have worked are not at fault: the store is in a passing state, as in a failover.
-fn retry_if_passing(cause: Error, has_worked: &AtomicBool) -> Error {
+/// Makes a configuration error retryable if the same settings have worked before. The cause is then a
+/// transient state of the store, such as a failover.
+fn retryable_if_worked(cause: Error, has_worked: &AtomicBool) -> Error {
     match cause.kind() {
         ErrorKind::InvalidConfig if has_worked.load(Ordering::SeqCst) => {
             error(ErrorKind::Unavailable, cause.reason())
@@ -158,7 +167,7 @@ fn retry_if_passing(cause: Error, has_worked: &AtomicBool) -> Error {
     }
 }
 
-/// Awaits an adapter's future.
+/// Awaits a call to the store's adapter with a timeout, and converts a panic into an error.
 pub(crate) async fn within<T>(
     limit: Duration,
     call: impl Future<Output = Result<T, StoreError>>,
@@ -169,14 +178,15 @@ pub(crate) async fn within<T>(
         Err(_) => Err(error(
             ErrorKind::Timeout,
             format!(
-                "no answer within {:?}: check that the store is reachable; if it is only slow, raise timeout and ttl",
+                "no answer within {:?}: check that the store is reachable; if it is only slow, raise `timeout` and `ttl`",
                 rounded(limit)
             ),
         )),
     }
 }
 
-/// The generations that this process has seen.
+/// The store's generations that this process has seen. A new generation begins whenever the store may have
+/// lost data.
 #[derive(Default)]
 struct Generations {
     all: HashSet<Option<String>>,
@@ -185,14 +195,15 @@ struct Generations {
 }
 
 impl Generations {
-    /// Fails for good once an earlier generation is back, because both may confirm swaps.
+    /// Records the generation that a new connection reports. If the store returns to an earlier generation,
+    /// this call and all later calls fail, because an old and a new server may then both be accepting writes.
     fn saw(&mut self, generation: &Option<String>) -> Result<()> {
         self.has_returned |= !self.all.insert(generation.clone()) && self.latest != *generation;
         self.latest.clone_from(generation);
         if self.has_returned {
             return Err(error(
                 ErrorKind::InvalidConfig,
-                "the store has gone back to data that it had replaced, so there may be two leaders: make sure that its \
+                "the store has switched back to an earlier server or data set, so there may be two leaders: make sure that its \
                  address leads to only one primary, and restart this process",
             ));
         }

@@ -1,4 +1,4 @@
-//! [`Coordinator`]: core's coordinator on a store.
+//! [`Driver`]: implements the backend traits of `election_core` on top of a store.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -32,7 +32,7 @@ impl BackendConfig for Config {
     type Backend = Driver<Self>;
 }
 
-/// The backend on every store. `C` is the `Config` of one kind of store.
+/// The backend implementation that all stores share. `C` is the `Config` type of one kind of store.
 pub struct Driver<C> {
     process: Arc<Process>,
     settings: PhantomData<fn(C)>,
@@ -45,7 +45,8 @@ impl<C> fmt::Debug for Driver<C> {
 }
 
 impl<C: Settings> Driver<C> {
-    /// Returns the session for an observer, which must learn of an outage within the timeout.
+    /// Returns the current session for an observer. Fails if no session opens within the timeout, so that the
+    /// observer learns of the outage in time.
     async fn observing(&self, sessions: &Sessions<Self>) -> Result<Arc<Watcher>> {
         let session = timeout(self.options().timeout, sessions.current(Operation::Observe)).await;
         session.map_err(|_| Error::new(ErrorKind::Unavailable, Operation::Observe))?
@@ -61,7 +62,7 @@ impl<C: Settings> SessionService for Driver<C> {
         let (session, created) = Session::create(self.process.clone()).await?;
         let session = Watcher::new(session);
         if let Err(error) = prepare(&session, created).await {
-            // If this fails too, another process deletes it after its TTL.
+            // If the deletion fails too, another process deletes the session's cell after its TTL.
             let _ = session.process.connection.delete(&session.id.key()).await;
             return Err(error);
         }
@@ -79,11 +80,15 @@ impl<C: Settings> SessionService for Driver<C> {
         poller::run(session).await;
     }
 
-    /// Deletes the session's cell. Its records then count for nothing, and their next reader removes them.
+    /// Deletes the session's cell. This invalidates the session's records in all election queues. The next
+    /// process that reads such a record removes it.
     async fn close(&self, session: Arc<Watcher>) -> Result<()> {
         self.process.connection.delete(&session.id.key()).await?;
         if let Err(error) = meta::save(&session).await {
-            log_failure("cannot store the timers for the next process", &error);
+            log_failure(
+                "cannot save how long other sessions have gone without a renewal, so replacing a dead leader may take longer",
+                &error,
+            );
         }
         Ok(())
     }
@@ -101,22 +106,25 @@ impl<C: Settings> SessionService for Driver<C> {
     }
 }
 
-/// Checks the store with a new session, and reads the state that the session starts from.
+/// Uses a new session to check that the store behaves correctly, and reads the session's initial state.
 async fn prepare(session: &Watcher, created: Version) -> Result<()> {
     let version = if session.is_first { session.probe(created).await? } else { created };
     let listing = session.retry().run(|| poller::poll(session)).await?;
     if listing.get(&session.id.key()) != Some(&version) {
-        // A session that has ended meanwhile says nothing about the store.
+        // Renew the session before blaming the store. If the session has ended in the meantime, its cell is
+        // rightly missing, and the renewal returns that error instead.
         session.retry().run(|| session.write()).await?;
-        let why = "the store's listing lacks a cell that was just written, or has another version of it: use a \
-                   store whose listings are consistent, without a cache in front of it";
-        // Settings that have worked are not at fault.
+        let why = "the store's listing omits a key that was just written, or shows another version of it: use a \
+                   store with consistent listings, and without a cache in front of it";
+        // If an earlier session has worked with these settings, treat the problem as transient.
         return Err(error(
             if session.is_first { ErrorKind::InvalidConfig } else { ErrorKind::Unavailable },
             why,
         ));
     }
-    // The wait for the opening counts from this read, so a swap of the session must have been confirmed.
+    // After a loss of data, elections wait for `max_ttl`, so that earlier leaders have stopped. This read
+    // starts that wait. It must follow a confirmed write of this session, because only such a write shows
+    // that the old server no longer confirms renewals.
     session.retry().run(|| meta::read(session)).await?;
     if !session.generation.is_open() {
         tracing::warn!(

@@ -1,4 +1,4 @@
-//! [`Election`]: a [`Watcher`]'s copy of an election's cell, and the one way to change that cell.
+//! [`Election`]: a [`Watcher`]'s cached copy of an election's cell. All changes to the cell go through it.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Deref;
@@ -17,12 +17,13 @@ use crate::error::{error, log_failure};
 use crate::session::{IN_FLIGHT, Session};
 use crate::store::{Change, Version};
 
-/// A session together with the elections that it watches. This is the type that core knows as the session.
+/// A session together with the elections that it watches. This is the session type that `election_core` sees.
 pub struct Watcher {
     session: Session,
-    /// The elections that the session uses at present, by their keys.
+    /// The elections that the session currently uses, by cell key.
     watches: Mutex<HashMap<String, Weak<Watch>>>,
-    /// What listings have found in the elections, so that the next one reads only those that have changed.
+    /// A cache of each election's leader and checkpoint status, so that listing them reads only changed
+    /// elections.
     pub(crate) summaries: Mutex<HashMap<String, (Version, Summary)>>,
 }
 
@@ -51,7 +52,7 @@ impl Watcher {
         self.elections().iter().for_each(|election| election.review());
     }
 
-    /// Returns whether the session of a record has ended. Call it only after that record was read.
+    /// Returns whether the session that owns a record has ended. Call this only after reading the record.
     pub(crate) async fn has_ended(&self, other: &SessionId) -> Result<bool> {
         let known = if *other == self.id { Some(false) } else { self.timers.lock().has_ended(other) };
         match known {
@@ -92,7 +93,8 @@ impl AsRef<Arc<SessionState>> for Watcher {
     }
 }
 
-/// An election, which a task keeps up to date while this exists.
+/// A handle to an election. A background task keeps the election's copy up to date until the handle is
+/// dropped.
 pub(crate) struct Watch {
     election: Arc<Election>,
     task: AbortHandle,
@@ -142,17 +144,18 @@ impl Drop for Watch {
 pub(crate) struct Election {
     pub(crate) session: Arc<Watcher>,
     pub(crate) key: String,
-    /// Held through each request for the cell, so that the copy never goes back in time.
+    /// Serialises the requests for the cell, so that an older response never overwrites a newer copy.
     turn: tokio::sync::Mutex<()>,
-    /// The cell and its version. It is empty until the first read.
+    /// The cached cell and its version. The cell is empty until the first read.
     pub(crate) copy: watch::Sender<(Arc<ElectionCell>, Option<Version>)>,
-    /// Gets the reason whenever the copy could not be kept up to date.
+    /// Tells observers the error message whenever the cached cell could not be refreshed.
     pub(crate) outages: watch::Sender<String>,
-    /// Since when the cell could not be read, or a record of this session not be removed.
+    /// When attempts to read the cell, or to remove one of this session's records, began to fail.
     failing_since: Mutex<Option<clock::Instant>>,
-    /// The versions that polls and hints have shown, and the copy did not have.
+    /// Versions of the cell that polls and change notifications have reported, and that differ from the
+    /// copy's.
     announced: Mutex<Vec<Option<Version>>>,
-    /// Wakes the task.
+    /// Wakes the background task, [`Election::maintain`].
     due: Notify,
     /// The session's candidacies by their serial numbers, from their join until their removal begins.
     pub(crate) candidacies: Mutex<HashMap<u64, Candidacy>>,
@@ -161,22 +164,22 @@ pub(crate) struct Election {
 
 pub(crate) struct Candidacy {
     pub(crate) mailbox: Mailbox,
-    /// The number of the last request to yield.
+    /// The random id of the last request (to step down or requeue) that was delivered to `mailbox`.
     pub(crate) delivered: Option<u64>,
     pub(crate) leadership: Option<LeadershipHandle>,
 }
 
-/// A series of this process's writes without a gap.
+/// A series of back-to-back writes by this process, with no gap in which another process could write.
 struct Burst {
     began: Instant,
     last: Instant,
     round_trip: Duration,
 }
 
-/// What a change has decided, with its outcome.
+/// Tells [`Election::update`] whether to write the cell, and carries the result to return.
 pub(crate) enum Edit<T> {
     Write(T),
-    /// Write only if records were removed.
+    /// The change left the cell as it was. Write only if dead records were removed.
     Leave(T),
 }
 
@@ -203,11 +206,12 @@ impl Election {
         Ok(self.cell())
     }
 
-    /// Applies `change` to the copy, without the records that are known to be dead, and swaps the result in.
+    /// Removes known dead records from a copy of the cell, applies `change`, and writes the result with a
+    /// swap.
     ///
-    /// After a conflict it reads the cell and applies `change` again. The conflict may have been with a repetition of the
-    /// same request, so `change` must be idempotent. Only the answer to a swap confirms an [`Edit::Write`]: one that is
-    /// found applied is written again.
+    /// After a conflict, reads the cell and applies `change` again. The conflict may have been caused by a
+    /// duplicate of our own request, so `change` must be idempotent. Only a successful swap confirms an
+    /// [`Edit::Write`]: even if the read shows that the change has been applied, the cell is written again.
     pub(crate) async fn update<T>(
         &self,
         mut change: impl FnMut(&mut ElectionCell) -> Result<Edit<T>>,
@@ -230,11 +234,10 @@ impl Election {
                 return Ok(outcome);
             }
             if Instant::now() >= gives_up {
-                let why =
-                    "other processes keep changing the election: if hundreds start at once, raise timeout";
+                let why = "the write keeps conflicting with other processes' writes: if hundreds start together, raise `timeout`";
                 return Err(error(ErrorKind::Unavailable, why));
             }
-            // The first conflict may only mean that the copy was old.
+            // Retry the first conflict without a delay, because it may only mean that the copy was stale.
             if let Some(backoff) = &mut backoff {
                 drop(turn);
                 sleep(backoff.next_delay()).await;
@@ -247,12 +250,13 @@ impl Election {
         }
     }
 
-    /// Leaves a gap after a burst of writes. Another process needs a read and a swap without a write in between.
+    /// Pauses after a burst of writes. Otherwise other processes would starve: each needs to complete a read
+    /// and a swap with no write in between.
     pub(crate) async fn let_others_write(&self) {
         let Burst { began, last, round_trip } = *self.burst.lock();
         let gap = self.gap(round_trip);
         if last > began + gap * 4 {
-            // Now and then a long one, for a process that is much further from the store.
+            // Occasionally pause for longer, for a process that has a much higher latency to the store.
             let is_long = random().is_multiple_of(16);
             sleep_until(last + if is_long { self.session.config().session.timeout / 4 } else { gap }).await;
             self.burst.lock().began = Instant::now();
@@ -271,7 +275,8 @@ impl Election {
         *burst = Burst { began, last: Instant::now(), round_trip: sent.elapsed() };
     }
 
-    /// Takes the version that a listing or a hint shows. It may be older than the copy.
+    /// Schedules a read if a listing or a change notification shows a version that differs from the copy's.
+    /// That version may be older than the copy.
     pub(crate) fn announce(&self, version: Option<&Version>) {
         if self.copy.borrow().1.as_ref() != version {
             self.announced.lock().push(version.cloned());
@@ -289,7 +294,8 @@ impl Election {
         self.announce(version.as_ref());
     }
 
-    /// Wakes the task if a record is dead, or may be.
+    /// Wakes the background task if any record belongs to a session that has ended, or whose state is
+    /// unknown.
     pub(crate) fn review(&self) {
         if self.cell().queue.iter().any(|entry| self.is_dead(entry) != Some(false)) {
             self.due.notify_one();
@@ -301,19 +307,21 @@ impl Election {
         self.outages.send_replace(error.reason());
     }
 
-    /// Notes the failure of a request that will be repeated for as long as it takes.
+    /// Logs and records the failure of a request that will be retried indefinitely.
     pub(crate) fn failed(&self, error: &Error) {
         log_failure("cannot read or change an election, retrying", error);
         self.failing_since.lock().get_or_insert(self.session.now());
     }
 
-    /// Returns since when the session has been unable to attend to its records in this election.
+    /// Returns when requests for this election began to fail, if they are failing and the session has a
+    /// record in it.
     pub(crate) fn stuck_since(&self) -> Option<clock::Instant> {
         let since = (*self.failing_since.lock())?;
         self.cell().queue.iter().any(|entry| entry.session == self.session.id).then_some(since)
     }
 
-    /// Passes on requests to yield, and deposes a leader whose record is no longer first.
+    /// Delivers new requests to step down or requeue to this session's candidacies. Also ends the leadership
+    /// of a candidacy whose record is no longer first in the queue.
     pub(crate) fn inform_candidacies(&self) {
         let cell = self.cell();
         let mut deposed = Vec::new();
@@ -336,7 +344,7 @@ impl Election {
                 self.failed(&error);
                 self.report_outage(&error);
                 sleep(self.session.config().poll_interval()).await;
-                // No cell has this version, so it is read again.
+                // Announce a version that no cell can have, to force another read.
                 self.announce(Some(&Version::new("")));
             }
         }
@@ -365,17 +373,19 @@ impl Election {
         self.update(|_| Ok(Edit::Leave(()))).await
     }
 
-    /// Returns `None` if its session has to be looked up.
+    /// Returns whether the record should be removed, or `None` if its session has to be looked up first.
     fn is_dead(&self, entry: &Entry) -> Option<bool> {
         if entry.session != self.session.id {
             return self.session.timers.lock().has_ended(&entry.session);
         }
-        // One that is being removed, or that a restore has brought back. After the session's end, its records must stay
-        // for the margin.
+        // A record of this session is dead if it has no candidacy: either the record is being withdrawn, or a
+        // restore from a backup has brought it back. But if this session has ended, do not remove its records
+        // here. They must stay for the safety margin, so that a leader's last action finishes before a
+        // successor leads.
         Some(!self.candidacies.lock().contains_key(&entry.serial) && self.session.state.valid().is_ok())
     }
 
-    /// Only with the `turn`.
+    /// Reads the cell from the store into the copy. The caller must hold the `turn` lock.
     async fn fetch(&self) -> Result<()> {
         let announced = self.announced.lock().len();
         let (value, version) =
@@ -385,16 +395,17 @@ impl Election {
         Ok(())
     }
 
-    /// Only with the `turn`.
+    /// Replaces the copy, and informs the session's candidacies. The caller must hold the `turn` lock.
     fn publish(&self, cell: ElectionCell, version: Option<Version>) {
         if cell.last_token < self.cell().last_token {
             tracing::error!(
                 cell = self.key,
-                "an election was deleted or restored, so its checkpoint may be lost and two may have led: make sure \
-                 that nothing, such as a lifecycle rule, removes cells"
+                "an election was deleted or restored from a backup, so its checkpoint may be lost and there may have been \
+                 two leaders: make sure that nothing, such as a lifecycle rule, deletes the election's keys"
             );
         }
-        // A read is not enough while a record of ours waits for its removal.
+        // Clear the failure state, unless one of our records still awaits removal: a successful read alone
+        // does not show that the removal can succeed.
         if !cell
             .queue
             .iter()

@@ -1,11 +1,14 @@
-//! The cell `meta`: the candidates' `max_ttl`, and the waits for the generation's opening and for sessions to expire.
+//! The cell `meta`, which stores the candidates' `max_ttl` and the progress of two kinds of waits. One is the
+//! wait for a session to expire. The other begins when the store is new or may have lost data, which starts a
+//! new *generation*. After `max_ttl` the generation *opens*, which means that leaders can be elected.
 //!
-//! No clock is shared, so each wait is measured by the process that waits. The next process starts from what that has
-//! stored. So processes that each live for less than a TTL still get past a dead leader, and open a generation.
+//! Processes share no clock, so each process measures its waits itself and stores its progress here. The next
+//! process resumes from the stored progress. So even processes that each live for less than a TTL eventually
+//! replace a dead leader, and open a generation.
 
 use std::time::Duration;
 
-use election_core::backend::{outlast, time_left};
+use election_core::backend::{pad_for_drift, time_left};
 use election_core::clock::unix_micros;
 use election_core::{ErrorKind, Result};
 use futures::FutureExt;
@@ -16,18 +19,21 @@ use crate::error::{error, log_failure};
 use crate::session::{Session, Wait};
 use crate::store::Version;
 
-/// Stores the waits that are under way, if there are any, and opens the generation if that is due.
+/// Stores how long this process has waited for other sessions to expire, and for `max_ttl` to pass after a
+/// loss of data. Allows elections if `max_ttl` has passed.
 pub(crate) async fn save(session: &Session) -> Result<()> {
     if session.generation.is_open() && session.timers.lock().store(session.now()).is_empty() {
         return Ok(());
     }
     let (meta, version) = read(session).await?;
-    // After a conflict, another process has stored much the same.
+    // Ignore a conflict: another process has then stored nearly the same progress.
     write(session, meta, version).await.map(drop)
 }
 
-/// Refuses a candidate whose `max_ttl` differs from the first one's. A process that only observes may have any: it must
-/// not lock the candidates out by being first after a restart.
+/// Refuses a candidate whose `max_ttl` differs from the stored value, which the first candidate sets.
+///
+/// Observers neither check nor set the value. Otherwise an observer that connects first to an empty store
+/// could store a different `max_ttl`, and all candidates would be refused.
 pub(crate) async fn check_max_ttl(session: &Session) -> Result<()> {
     let max_ttl = session.config().max_ttl;
     let attempt = || async {
@@ -36,23 +42,28 @@ pub(crate) async fn check_max_ttl(session: &Session) -> Result<()> {
             Some(stored) if stored == millis(max_ttl) => Ok(()),
             Some(stored) => {
                 let why = format!(
-                    "max_ttl is {max_ttl:?}, but the store is in use with {:?}: give the same. To change it, stop all \
-                     processes, and delete the cell {META:?} (on Redis: `HDEL election {META}`, with your root for \
-                     `election`)",
+                    "max_ttl is {max_ttl:?}, but the store is in use with {:?}: all candidates must set the same value. To change it, \
+                     stop all processes and delete the store's key {META:?} (on Redis: `HDEL election {META}`, replacing \
+                     `election` with your `root`)",
                     Duration::from_millis(stored.into())
                 );
                 Err(error(ErrorKind::InvalidConfig, why))
             }
             None => write(session, meta, version).await?.then_some(()).ok_or_else(|| {
-                error(ErrorKind::Unavailable, "other processes keep changing the cell \"meta\"")
+                error(
+                    ErrorKind::Unavailable,
+                    "cannot store `max_ttl`: other processes keep changing the key \"meta\"",
+                )
             }),
         }
     };
     session.generation.agreed.get_or_try_init(|| session.run(attempt)).await.copied()
 }
 
-/// Opens the generation in time. Until every session has shown itself alive or has ended, it also stores the timers, less
-/// and less often, in case this process is in a crash loop.
+/// Allows elections once the wait of `max_ttl` after a loss of data is over.
+///
+/// Also saves the expiry timers of other sessions at growing intervals, so that the next process can resume
+/// them if this process crashes. Saving stops once each of those sessions has been seen alive or has ended.
 pub(crate) async fn maintain(session: &Session) {
     let poll = session.config().poll_interval();
     let began = session.now();
@@ -64,12 +75,16 @@ pub(crate) async fn maintain(session: &Session) {
         };
         sleep(pause).await;
         if let Err(error) = save(session).await {
-            log_failure("cannot write the cell \"meta\", retrying", &error);
+            log_failure(
+                "cannot save how long this process has waited for `max_ttl` or for sessions to expire, retrying",
+                &error,
+            );
         }
     }
 }
 
-/// Waits for the opening, however long `max_ttl` is. A process that runs once would otherwise fail on a new store.
+/// Waits until the store allows elections, which takes `max_ttl` if the store is new or may have lost data.
+/// The wait may exceed the operation timeout, because a one-shot process would otherwise fail on a new store.
 pub(crate) async fn until_open(session: &Session) -> Result<()> {
     let generation = &session.generation;
     let opened =
@@ -77,25 +92,28 @@ pub(crate) async fn until_open(session: &Session) -> Result<()> {
     session.state.campaign(opened.map(|_| check_open(session))).await
 }
 
-/// Until the opening, a leader of the previous generation may be valid, although its record is lost.
+/// Fails if `max_ttl` has not yet passed since the store was new or may have lost data. Until then, an
+/// earlier leader may still be leading, although the store has lost its record.
 pub(crate) fn check_open(session: &Session) -> Result<()> {
     if session.generation.is_open() {
         return Ok(());
     }
     let max_ttl = session.generation.wait.lock().map_or(session.config().max_ttl, |wait| wait.max_ttl);
-    let why =
-        format!("the store may have lost data: the leader is unknown for max_ttl, which is {max_ttl:?}");
+    let why = format!(
+        "the store may have lost data: the leader is unknown until `max_ttl` ({max_ttl:?}) has passed"
+    );
     Err(error(ErrorKind::Unavailable, why))
 }
 
-/// Takes over what other processes have stored, and returns the cell as it applies to this generation.
+/// Reads the cell `meta`, and resumes the waits that other processes have stored there. If the cell dates
+/// from before the store's last loss of data, every field of the result except `max_ttl` is reset.
 pub(crate) async fn read(session: &Session) -> Result<(MetaCell, Option<Version>)> {
     let (generation, config) = (&session.generation, session.config());
     let (mut meta, version) = match session.get(META).await? {
         Some(cell) => (decode(META, &cell.value)?, Some(cell.version)),
         None => (MetaCell::default(), None),
     };
-    // An old snapshot brings back the cell of an earlier generation.
+    // After a restore from a snapshot, the cell may belong to an earlier generation: keep only `max_ttl`.
     if meta.generation != generation.name {
         meta = MetaCell {
             generation: generation.name.clone(),
@@ -106,14 +124,14 @@ pub(crate) async fn read(session: &Session) -> Result<(MetaCell, Option<Version>
     if meta.max_ttl_ms == Some(millis(config.max_ttl)) {
         let _ = generation.agreed.set(());
     }
-    // The candidates' value counts, also for an observer that has another.
+    // The stored `max_ttl` takes precedence, even for an observer that is configured with another value.
     let max_ttl = meta.max_ttl_ms.map_or(config.max_ttl, |stored| Duration::from_millis(stored.into()));
     let left = max_ttl.saturating_sub(Duration::from_millis(meta.waited_ms.into()));
     if left.is_zero() {
         let _ = generation.opened.set(meta.waited_until);
     }
     let received = session.now();
-    let ends = received + outlast(left, config.session.drift);
+    let ends = received + pad_for_drift(left, config.session.drift);
     let mut wait = generation.wait.lock();
     let running = wait.filter(|wait| millis(wait.max_ttl) == millis(max_ttl));
     *wait = Some(Wait { max_ttl, ends: running.map_or(ends, |wait| wait.ends.min(ends)) });
@@ -122,7 +140,7 @@ pub(crate) async fn read(session: &Session) -> Result<(MetaCell, Option<Version>
     Ok((meta, version))
 }
 
-/// Adds this process's waits to the cell. Returns `false` after a conflict.
+/// Writes the progress of this process's waits to the cell `meta`. Returns `false` on a conflict.
 async fn write(session: &Session, mut meta: MetaCell, expected: Option<Version>) -> Result<bool> {
     let (generation, config, now) = (&session.generation, session.config(), session.now());
     let wait = generation.wait.lock().expect("the cell was read");

@@ -1,4 +1,5 @@
-//! [`Objects`]: a cell is an object, and a swap is a conditional `PUT`.
+//! [`Objects`]: a [`Store`] that keeps each key in an object, and implements compare-and-swap with a
+//! conditional `PUT`.
 
 use std::error::Error as StdError;
 use std::iter::successors;
@@ -10,7 +11,8 @@ use object_store::{Error, ObjectStore, ObjectStoreExt, PutMode, UpdateVersion};
 
 use crate::{Cell, Store, StoreError, Version};
 
-/// The [`Store`] on an `ObjectStore` of object_store 0.14 that has conditional writes. Its local file system has none.
+/// A [`Store`] on top of an `ObjectStore` from object_store 0.14. The object store must support conditional
+/// writes, which object_store's local file system does not.
 ///
 /// ```
 /// use election_core::Coordinator;
@@ -28,22 +30,23 @@ use crate::{Cell, Store, StoreError, Version};
 /// # Ok(()) }
 /// ```
 ///
-/// An idle process sends 13 requests in each TTL. If they cost money, raise the TTL from its default of 10 s.
+/// An idle process sends 13 requests per TTL. If you pay per request, raise the TTL from its default of 10 s.
 #[derive(Debug)]
 pub struct Objects {
     store: Box<dyn ObjectStore>,
-    folder: Path,
+    dir: Path,
 }
 
 impl Objects {
-    /// Keeps the cells in `PREFIX/election/`, so that a poll lists none of the application's objects.
+    /// Creates a store that keeps its cells under `PREFIX/election/`, so that polls do not list the
+    /// application's objects.
     #[must_use]
     pub fn new(store: impl ObjectStore, prefix: impl Into<Path>) -> Self {
-        Self { store: Box::new(store), folder: prefix.into().join("election") }
+        Self { store: Box::new(store), dir: prefix.into().join("election") }
     }
 
     fn path(&self, key: &str) -> Path {
-        self.folder.clone().join(key)
+        self.dir.clone().join(key)
     }
 }
 
@@ -70,7 +73,8 @@ impl Store for Objects {
         });
         match self.store.put_opts(&self.path(key), value.into(), mode.into()).await {
             Ok(put) => version(put.e_tag, put.version).map(Some),
-            // Also S3's 409, which only says that another write is under way. The cell is read again in any case.
+            // This includes S3's 409, which only means that another write is in progress. Treating it as a
+            // conflict is safe, because the caller reads the cell again.
             Err(Error::AlreadyExists { .. } | Error::Precondition { .. }) => Ok(None),
             Err(cause) if is_absent(&cause) => Ok(None),
             Err(cause) => Err(explain(cause)),
@@ -78,10 +82,10 @@ impl Store for Objects {
     }
 
     async fn list(&self) -> Result<Vec<(String, Version)>, StoreError> {
-        let mut objects = self.store.list(Some(&self.folder));
+        let mut objects = self.store.list(Some(&self.dir));
         let mut cells = Vec::new();
         while let Some(object) = objects.try_next().await.map_err(explain)? {
-            // Another prefix may lie below ours.
+            // Skip objects in subdirectories: another application's prefix may be nested inside ours.
             if let Some(key) = object.location.filename().filter(|key| self.path(key) == object.location) {
                 cells.push((key.into(), version(object.e_tag, None)?));
             }
@@ -97,14 +101,16 @@ impl Store for Objects {
     }
 }
 
-/// Some listings have an ETag without its quotes, and a proxy that compresses marks it as weak.
+/// Builds a version from a normalised ETag. Some listings omit the ETag's quotes, and a compressing proxy
+/// marks the ETag as weak.
 fn version(e_tag: Option<String>, number: Option<String>) -> Result<Version, StoreError> {
-    let e_tag = e_tag.ok_or("the answer has no ETag: check that it comes from the object store")?;
+    let e_tag = e_tag.ok_or("the response has no ETag: check that the endpoint is the object store")?;
     let e_tag = e_tag.trim_start_matches("W/");
     Ok(Version::new(e_tag.trim_matches('"')).with_detail(format!("{e_tag}\n{}", number.unwrap_or_default())))
 }
 
-/// A gateway's 404, or one for the bucket, must not count: it would end the session of a leader that is alive.
+/// Returns whether the error means that the object does not exist. A 404 from a gateway, or for a missing
+/// bucket, must not count: it would end the session of a live leader.
 fn is_absent(cause: &Error) -> bool {
     let Error::NotFound { source, .. } = cause else { return false };
     let text = source.to_string();
@@ -117,8 +123,10 @@ const TRANSIENT: [&str; 8] =
 
 fn explain(cause: Error) -> StoreError {
     let text = cause.to_string();
-    // object_store hides the address of STS, and no other.
-    let role = if text.contains("REDACTED") { "STS does not give the role AWS_ROLE_ARN: " } else { "" };
+    // The only URL that object_store redacts in errors is that of AWS STS. So "REDACTED" means that the
+    // request to assume the IAM role has failed.
+    let role =
+        if text.contains("REDACTED") { "cannot assume the role AWS_ROLE_ARN through STS: " } else { "" };
     let is_rejected = [400, 405, 501].iter().any(|status| text.contains(&format!("status code: {status}")));
     let rejected = |why: &str| {
         StoreError::invalid(format!(
@@ -126,7 +134,8 @@ fn explain(cause: Error) -> StoreError {
         ))
     };
     let Some(code) = element(&text, "Code") else {
-        // Without the request's duration, so that the log recognises a repetition, and without a gateway's page.
+        // Leave out the request's duration, so that repeated errors are identical and the log can rate-limit
+        // them. Also leave out the body, which may be a gateway's error page.
         let root = successors(Some::<&dyn StdError>(&cause), |&cause| cause.source())
             .last()
             .map(ToString::to_string);
@@ -142,36 +151,39 @@ fn explain(cause: Error) -> StoreError {
             Error::NotImplemented { .. } | Error::NotSupported { .. } => {
                 StoreError::invalid(format!("{why}: use a store that has conditional writes"))
             }
-            _ if why.contains("invalid peer certificate") => {
-                StoreError::invalid(format!("{why}: check the endpoint, or give its authority as ca=FILE"))
-            }
+            _ if why.contains("invalid peer certificate") => StoreError::invalid(format!(
+                "{why}: check the endpoint, or set `ca=FILE` to its CA certificate"
+            )),
             _ if why.contains("configured region") => StoreError::invalid(format!("{why}: set AWS_REGION")),
             _ if why.contains("/latest/api/token") => format!(
                 "no credentials: outside AWS, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY ({why})"
             )
             .into(),
-            // Other methods may be requests to the service that issues credentials.
+            // Treat a rejection as non-retryable only for a `PUT`. A request with another method may have
+            // gone to the service that issues credentials, rather than to the store.
             _ if is_rejected && why.starts_with("PUT ") => rejected(&why),
             _ => why.into(),
         };
     };
-    // The rest of the answer may repeat the request, with its session token.
+    // Quote only the code and the message. The rest of the response may echo the request's session token.
     let why =
         format!("{role}{code}: {}", element(&text, "Message").unwrap_or_default().trim_end_matches('.'));
     match code {
         _ if !role.is_empty() => why.into(),
-        "NoSuchKey" => StoreError::invalid(format!("{why}: give the endpoint without the bucket")),
+        "NoSuchKey" => StoreError::invalid(format!("{why}: specify the endpoint without the bucket")),
         "NoSuchBucket" | "InvalidBucketName" | "ContainerNotFound" => {
-            StoreError::invalid(format!("{why}: check its name, or create it"))
+            StoreError::invalid(format!("{why}: check the bucket's name, or create it"))
         }
         "AuthorizationHeaderMalformed" => {
             StoreError::invalid(format!("{why}: check AWS_REGION and the access key"))
         }
         "NotImplemented" => StoreError::invalid(format!("{why}: use a store that has conditional writes")),
         "AccessDenied" | "AuthorizationPermissionMismatch" => StoreError::denied(format!(
-            "{why}: allow to get, put and delete objects under the prefix, and to list the bucket"
+            "{why}: grant permission to get, put and delete objects under the prefix, and to list the bucket"
         )),
-        "ExpiredToken" => StoreError::denied(format!("{why}: use a role, or a key that does not expire")),
+        "ExpiredToken" => {
+            StoreError::denied(format!("{why}: use an IAM role, or an access key that does not expire"))
+        }
         "InvalidAccessKeyId"
         | "SignatureDoesNotMatch"
         | "InvalidToken"
@@ -182,7 +194,8 @@ fn explain(cause: Error) -> StoreError {
     }
 }
 
-/// Returns an element of the store's XML answer, which object_store offers only in the text of its error.
+/// Extracts an element from the store's XML response, which object_store exposes only in the text of its
+/// error.
 fn element<'a>(text: &'a str, name: &str) -> Option<&'a str> {
     text.split_once(&format!("<{name}>"))?.1.split('<').next()
 }

@@ -1,4 +1,5 @@
-//! What a process does in an election without being a candidate: it observes, lists, and sends requests to yield.
+//! The operations that need no candidacy: observing and listing elections, and asking a candidate to step
+//! down or requeue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +17,8 @@ use crate::poller::poll;
 use crate::session::{IN_FLIGHT, Session};
 use crate::store::Version;
 
-/// Reads an election of an open generation.
+/// Reads the election's cell, without the records of ended sessions. If the store is new or may have lost
+/// data, first waits until it allows elections.
 async fn read(election: &Watch) -> Result<Arc<ElectionCell>> {
     until_open(&election.session).await?;
     election.session.run(|| election.read_live()).await
@@ -26,7 +28,8 @@ pub(crate) async fn list(session: &Arc<Watcher>, name: &ElectionName) -> Result<
     Ok(read(&Watch::of(session, name)).await?.candidates())
 }
 
-/// Waits until the first record is of a session that has been seen alive, or there is none.
+/// Returns `true` once the session of the first record has been seen alive, or `false` once the queue is
+/// empty.
 pub(crate) async fn confirm_leader(session: &Arc<Watcher>, name: &ElectionName) -> Result<bool> {
     let election = Watch::of(session, name);
     let mut copies = election.copy.subscribe();
@@ -36,7 +39,8 @@ pub(crate) async fn confirm_leader(session: &Arc<Watcher>, name: &ElectionName) 
         let cell = copies.borrow_and_update().0.clone();
         let Some(owner) = cell.queue.first().map(|first| &first.session) else { return Ok(false) };
         let was_seen_alive = session.timers.lock().was_seen_alive(owner);
-        // In a listing, the swap that ends a session looks like a renewal.
+        // Read the session's cell too: in a listing, the write that marks a session as ended looks like a
+        // renewal.
         if *owner == session.id || was_seen_alive && !session.run(|| session.look_up(owner)).await? {
             return Ok(true);
         }
@@ -52,7 +56,9 @@ pub(crate) async fn confirm_leader(session: &Arc<Watcher>, name: &ElectionName) 
 
 /// Follows an election for as long as the session lasts.
 pub(crate) async fn follow(session: &Arc<Watcher>, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
-    // Observers may still show a leader of the previous generation, and are told at once that it is unknown.
+    // If the store has lost data, existing observers may still show a leader from before the loss. Fail
+    // immediately rather than wait until elections are allowed again, so that the observers learn that the
+    // leader is unknown.
     if !session.is_first {
         check_open(session)?;
     }
@@ -61,7 +67,7 @@ pub(crate) async fn follow(session: &Arc<Watcher>, name: &ElectionName, feed: &m
     loop {
         let ticket = feed.begin_read();
         match read(&election).await {
-            // Not an outage, unless the next session cannot be opened.
+            // A lost session does not count as an outage, unless the next session cannot be opened.
             Err(error) if error.kind() == ErrorKind::SessionLost => return Ok(()),
             read => feed.publish_read(ticket, read?.leader())?,
         }
@@ -82,7 +88,7 @@ pub(crate) async fn watch_queue(session: &Arc<Watcher>, name: &ElectionName, cha
     let election = Watch::of(session, name);
     let (mut copies, mut outages) = (election.copy.subscribe(), election.outages.subscribe());
     loop {
-        // The coordinator's list reads the cell into the copy.
+        // The coordinator responds by listing the queue, which refreshes the cached cell.
         changed.notify_one();
         let known = election.cell().candidates();
         tokio::select! {
@@ -130,7 +136,7 @@ pub(crate) async fn remove_checkpoint(session: &Arc<Watcher>, name: &ElectionNam
     let election = Watch::of(session, name);
     let last_save = |cell: &ElectionCell| cell.checkpoint.as_ref().map(|saved| (saved.token, saved.sequence));
     let first_read = last_save(&*read(&election).await?);
-    // The last candidates of a retired election may have crashed.
+    // The last candidates of an unused election may have crashed, so wait for dead sessions to expire.
     confirm_leader(session, name).await?;
     let remove = |cell: &mut ElectionCell| {
         let is_removed = first_read.is_some() && cell.checkpoint.is_none();
@@ -178,7 +184,8 @@ async fn summary(session: &Watcher, key: String, listed: Version) -> Result<Summ
     }
     let Some(found) = session.run(|| session.get(&key)).await? else { return Ok(Summary::default()) };
     let cell = ElectionCell::decode(&key, Some(found.value), &session.generation.name);
-    let cell = cell.inspect_err(|error| log_failure("an election is not listed", error)).unwrap_or_default();
+    let cell =
+        cell.inspect_err(|error| log_failure("skipping an unreadable election", error)).unwrap_or_default();
     session.process.saw_token(cell.last_token);
     let leader = cell.queue.first().and_then(|first| Some((first.session.clone(), first.leader()?)));
     let summary = Summary { leader, has_checkpoint: cell.checkpoint.is_some() };

@@ -1,11 +1,12 @@
-//! What runs beside a session's renewals: the poll, the hints, and the ending of sessions that have expired.
+//! A session's background work besides renewals: polling, handling change notifications, and ending expired
+//! sessions.
 //!
 //! One listing shows which elections have changed, and which sessions have been renewed. So an idle process reads no
 //! cell, however many elections and other processes there are.
 
 use std::collections::HashMap;
 
-use election_core::backend::{about, until_address_moves};
+use election_core::backend::{align_nearest, until_address_moves};
 use election_core::{Backoff, ErrorKind, Loss, Result};
 use futures::{StreamExt, stream};
 use tokio::time::{sleep, timeout};
@@ -28,7 +29,7 @@ pub(crate) async fn run(session: &Watcher) {
     );
 }
 
-/// Ends the session when a new connection reaches another generation.
+/// Ends the session when a new connection shows that the store's server or data has been replaced.
 async fn check_address(session: &Session) {
     let (connection, config) = (&session.process.connection, session.config());
     if let Some(own) = session.generation.name.as_ref().filter(|_| config.check_address) {
@@ -44,13 +45,13 @@ async fn keep_polling(session: &Watcher) {
     let mut backoff = Backoff::new(interval / 16, interval);
     let mut has_failed = false;
     loop {
-        sleep(if has_failed { backoff.next_delay() } else { about(interval) }).await;
+        sleep(if has_failed { backoff.next_delay() } else { align_nearest(interval) }).await;
         let polled = poll(session).await;
         match &polled {
             Ok(_) => backoff.reset(),
-            // One failure is no outage.
+            // Report an outage only after two consecutive failures.
             Err(error) if has_failed => {
-                log_failure("a poll failed, retrying", error);
+                log_failure("polling the store failed, retrying", error);
                 session.elections().iter().for_each(|election| election.report_outage(error));
             }
             Err(_) => {}
@@ -59,7 +60,7 @@ async fn keep_polling(session: &Watcher) {
     }
 }
 
-/// Lists the store, passes on what has changed, and returns the listing.
+/// Lists the store, updates the session timers and the watched elections, and returns the listing.
 pub(crate) async fn poll(session: &Watcher) -> Result<HashMap<String, Version>> {
     let listing: HashMap<_, _> = session.list().await?.into_iter().collect();
     let received = session.now();
@@ -86,14 +87,15 @@ async fn listen(session: &Watcher) {
     let interval = session.config().poll_interval();
     let mut backoff = Backoff::new(interval / 16, interval);
     loop {
-        // The renewals report its error.
+        // Ignore a connection error here, because the renewals report it.
         if let Ok(link) = session.link().await {
             while let Some(change) = link.next_change().await {
                 backoff.reset();
                 if let Some(election) = session.election(&change.key) {
                     election.hint(change);
                 } else if let (Some(deleted), None) = (SessionId::of_key(&change.key), change.version) {
-                    // Only a hint: the elections that have a record of it look it up.
+                    // Do not trust the notification alone. Mark the session as unknown, so that the elections
+                    // in which it has a record look it up in the store.
                     session.timers.lock().forget(&deleted);
                     session.review_elections();
                     if deleted == session.id {
@@ -126,7 +128,8 @@ async fn end_expired(session: &Watcher) {
     }
 }
 
-/// Ends a session whose cell has had the version `timed` for its TTL, unless it has been renewed after all.
+/// Ends a session whose cell has kept the version `timed` for a full TTL, unless it turns out to have been
+/// renewed.
 async fn end(session: &Watcher, other: &SessionId, timed: &Version) -> Result<()> {
     let Some((cell, version)) = session.read_session(other).await? else {
         session.saw_end(other);
@@ -136,10 +139,14 @@ async fn end(session: &Watcher, other: &SessionId, timed: &Version) -> Result<()
         session.timers.lock().saw(other.clone(), version, session.now());
         return Ok(());
     }
-    // A deletion has no condition. This swap makes sure that no renewal has come in between.
+    // A delete cannot be conditional, so it could remove a session that was just renewed. Therefore first
+    // mark the session as ended with a swap, which fails if the session has been renewed in the meantime.
     let ended = encode(&SessionCell { ended: true, ..cell });
     if !cell.ended && session.swap(&other.key(), Some(&version), ended).await?.is_none() {
-        return Err(error(ErrorKind::Unavailable, "its cell keeps changing"));
+        return Err(error(
+            ErrorKind::Unavailable,
+            "another process keeps writing the key of the session that seemed to have expired",
+        ));
     }
     tracing::debug!(session = other.as_str(), "another process's session has expired");
     session.saw_end(other);

@@ -1,14 +1,18 @@
 //! Leader election on Redis 6.2 or later, or on Valkey: one primary, without Sentinel or Cluster.
 //!
-//! All cells are fields of one hash, so a flush or an eviction takes all or none. Redis loses confirmed writes then, and
-//! in a restart or a failover. Each request finds that out from the server's `run_id` and `master_replid`, and from a
-//! random name in the hash. All leaderships then end, and no candidate is elected for [`max_ttl`](Config::max_ttl). The
-//! first use of a server looks the same, and waits as long.
+//! All cells are fields of one hash, so a flush or an eviction removes either all cells or none. Redis can
+//! lose confirmed writes in a flush, an eviction, a restart or a failover. Each request detects such a loss
+//! by checking the server's `run_id` and `master_replid`, and a random name stored in the hash. All
+//! leaderships then end, and no candidate is elected for [`max_ttl`](Config::max_ttl). A server that is used
+//! for the first time looks like a server that has lost its data, so the same wait applies.
 //!
-//! These are **not detected**, and can give two leaders: an old primary that still runs after a failover (see
-//! [`fenced_failover`](Config::fenced_failover)); `RESTORE` or `SWAPDB` of the hash; a proxy in front of two primaries.
+//! The following cases are **not detected**, and can result in two leaders:
 //!
-//! The smallest ACL, for the root `election`. A database other than 0 also needs `+select`.
+//! - An old primary keeps running after a failover: see [`fenced_failover`](Config::fenced_failover).
+//! - The hash is replaced with `RESTORE` or `SWAPDB`.
+//! - A proxy routes requests to two primaries.
+//!
+//! This is the minimal ACL for the default root, `election`. A database other than 0 also needs `+select`.
 //!
 //! ```text
 //! ACL SETUSER app on >PASSWORD ~election resetchannels &election:* +eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe
@@ -21,7 +25,7 @@ use std::sync::{Arc, LazyLock};
 use std::{io, net::SocketAddr, time::Duration};
 
 use async_trait::async_trait;
-use election_core::backend::{BackendConfig, Credentials, log_due, random, url::Address};
+use election_core::backend::{BackendConfig, Credentials, random, should_log, url::Address};
 use futures::future::{ready, select_ok};
 use futures::stream::{self, BoxStream, StreamExt};
 use redis::aio::MultiplexedConnection;
@@ -50,9 +54,9 @@ static HASH: LazyLock<String> = LazyLock::new(|| Sha1::from(SCRIPT).digest().to_
 
 const COMMANDS: &str = "+eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe";
 
-const REPLICAS: &str = "the server has replicas, and if one is promoted while this primary still runs, there are two \
-                        leaders. If your failover stops the old primary first, or there is none, add \
-                        fenced_failover=yes to the URL. Sentinel does not stop it: use a server without replicas then";
+const REPLICAS: &str = "the server has replicas, and promoting one while this primary still runs would allow two leaders. \
+                        If your failover stops the old primary first, or you never fail over, add fenced_failover=yes to \
+                        the URL. Sentinel does not stop the old primary: with Sentinel, use a separate server without replicas";
 
 /// Lowercase fragments of the error replies that a retry can resolve, separated by commas. The reply's code is not
 /// enough: Redis 6 and compatible servers report many of these conditions as `ERR`.
@@ -63,7 +67,7 @@ struct Server {
     config: Config,
     address: Address,
     credentials: Credentials<(RedisConnectionInfo, Option<TlsConnector>)>,
-    /// Replicas that appear after that get only a warning.
+    /// Whether a connection has ever passed all checks. Replicas that appear afterwards cause only a warning.
     was_accepted: AtomicBool,
 }
 
@@ -75,7 +79,7 @@ impl Server {
         let (login, tls) = &*self.credentials.load().await.map_err(StoreError)?;
         let (push, pushes) = mpsc::channel(1024);
         let options = AsyncConnectionConfig::new().set_response_timeout(None).set_push_sender(move |info| {
-            // A hint may be lost.
+            // Drop the notification if the channel is full. The next poll finds the change.
             let _ = push.try_send(info);
             Ok::<(), ()>(())
         });
@@ -94,7 +98,9 @@ impl Server {
             _task: task,
         };
         (redis.generation, redis.secret) = redis.call("open", &[(unique() + &unique()).as_bytes()]).await?;
-        // Channels belong to no database, and the hash may have been copied to another.
+        // The name of the Pub/Sub channel is derived from `generation`, so add the database number to keep
+        // the name unique. All databases share the same channels, and a copy of the hash in another database
+        // would otherwise have the same `generation`.
         redis.generation += &format!(".{}", redis.server.config.db);
         if !redis.server.was_accepted.load(Ordering::SeqCst)
             && !redis.server.config.fenced_failover
@@ -120,19 +126,21 @@ impl Server {
         let Some(tls) = tls else { return Ok(Box::new(socket)) };
         let name = ServerName::try_from(address.host.clone()).map_err(StoreError::invalid)?;
         let handshake = timeout(self.config.session.timeout * 3 / 4, tls.connect(name, socket)).await;
-        match handshake
-            .map_err(|_| format!("{address} does not answer in TLS: if it has none, give redis://"))?
-        {
+        match handshake.map_err(|_| {
+            format!(
+                "{address} does not answer the TLS handshake: if the server does not use TLS, use redis://"
+            )
+        })? {
             Ok(socket) => Ok(Box::new(socket)),
             Err(cause) if cause.kind() == io::ErrorKind::InvalidData => Err(StoreError::invalid(format!(
-                "TLS with {address} has failed ({cause}): check that the certificate names this host, and that \
-                     ca=FILE has its authority"
+                "the TLS handshake with {address} failed ({cause}): check that the certificate names this host, and that \
+                     `ca=FILE` contains its CA"
             ))),
             Err(cause) => Err(unreachable(cause).into()),
         }
     }
 
-    /// Refuses what is not supported, and selects the database.
+    /// Rejects servers in Sentinel or Cluster mode, and selects the database.
     async fn accept(&self, connection: &mut MultiplexedConnection) -> Result<(), StoreError> {
         let info: InfoDict =
             cmd("INFO").query_async(connection).await.map_err(|cause| self.explain_command(cause))?;
@@ -140,7 +148,7 @@ impl Server {
         if let Some(mode) = mode.filter(|mode| mode != "standalone") {
             return Err(StoreError::invalid(format!(
                 "the server runs in {mode} mode, which is not supported, because its failover can leave two primaries: \
-                 give the address of a standalone server"
+                 use the address of a standalone server"
             )));
         }
         if self.config.db != 0 {
@@ -173,34 +181,38 @@ impl Server {
         if cause.kind() == ErrorKind::RESP3NotSupported
             || has(&["nknown command", "nknown Redis command", "NOPROTO", "NOIDENTITY"])
         {
-            // Not quoted: the server repeats the arguments of an unknown command, and those of HELLO have the password.
+            // Do not quote the reply. The server echoes the arguments of an unknown command, and the
+            // arguments of HELLO include the password.
             StoreError::invalid(
                 "the server lacks HELLO 3, EVAL, or INFO with run_id and master_replid: use Redis 6.2 or later, or \
                  Valkey, without a proxy and with these commands enabled",
             )
         } else if has(&["WRONGPASS", "NOAUTH"]) {
             StoreError::denied(
-                "the login is wrong or missing: give redis://USER:PASSWORD@HOST or redis://:PASSWORD@HOST",
+                "the login is wrong or missing: use redis://USER:PASSWORD@HOST or redis://:PASSWORD@HOST",
             )
         } else if has(&["NOPERM", "ACL failure", "user executing the script"]) {
             let select = if *db == 0 { "" } else { " +select" };
             StoreError::denied(format!(
-                "the user lacks a right: grant `~{root} &{root}:* {COMMANDS}{select}`, without `&…` if it has all \
-                 channels ({text})"
+                "the user lacks a permission: grant `~{root} &{root}:* {COMMANDS}{select}`, omitting `&…` if the user \
+                 already has access to all channels ({text})"
             ))
         } else if has(&["READONLY"]) {
-            StoreError::invalid("the server is a replica: give the address of the primary")
+            StoreError::invalid("the server is a replica: use the address of the primary")
         } else if has(&["WRONGTYPE"]) {
             StoreError::invalid(format!(
-                "root is {root:?}, and that key is not a hash: give another with root=NAME"
+                "root is {root:?}, but that key is not a hash: choose another key with `root=NAME`"
             ))
         } else if has(&["DB index"]) {
             StoreError::invalid(format!(
-                "the database is {db}, which the server does not have: give a lower number"
+                "the database is {db}, but the server has no database with that number: use a lower number"
             ))
         } else if cause.is_io_error() && !self.was_accepted.load(Ordering::SeqCst) {
-            let remedy =
-                if tls.is_some() { "a client certificate, give cert and key" } else { "TLS, give rediss://" };
+            let remedy = if tls.is_some() {
+                "a client certificate, set `cert` and `key`"
+            } else {
+                "TLS, use rediss://"
+            };
             format!("{}: {cause}: if the server needs {remedy}", self.address).into()
         } else {
             format!("{}: {cause}", self.address).into()
@@ -208,7 +220,8 @@ impl Server {
     }
 }
 
-/// One connection, in one generation.
+/// A connection to Redis. Its requests fail once the server may have lost data, and a new connection is then
+/// needed.
 struct Redis {
     server: Arc<Server>,
     connection: MultiplexedConnection,
@@ -216,7 +229,7 @@ struct Redis {
     secret: String,
     pushes: Option<mpsc::Receiver<PushInfo>>,
     must_subscribe: AtomicBool,
-    /// Dropping it closes the socket, even if answers are outstanding.
+    /// The task that drives the connection. Dropping it closes the socket, even if replies are outstanding.
     _task: JoinSet<()>,
 }
 
@@ -228,10 +241,10 @@ impl Redis {
         {
             match cause.code() {
                 None => return Err(self.server.explain(cause)),
-                // Redis 8 refuses it while the memory is full. The next poll tries again.
+                // Redis 8 rejects `SUBSCRIBE` while its memory is full. The next poll tries again.
                 Some("OOM" | "BUSY") => self.must_subscribe.store(true, Ordering::SeqCst),
-                Some(_) if log_due("redis: subscribe") => {
-                    tracing::warn!(%cause, "a handover waits for a poll: grant `&{root}:* +publish +subscribe`");
+                Some(_) if should_log("redis: subscribe") => {
+                    tracing::warn!(%cause, "cannot subscribe to changes, so leader handovers are slower: grant `&{root}:* +publish +subscribe`");
                 }
                 Some(_) => {}
             }
@@ -275,7 +288,7 @@ impl Store for Redis {
     async fn list(&self) -> Result<Vec<(String, Version)>, StoreError> {
         self.subscribe().await?;
         let (fields, has_replicas): (String, bool) = self.call("list", &[]).await?;
-        if has_replicas && !self.server.config.fenced_failover && log_due(REPLICAS) {
+        if has_replicas && !self.server.config.fenced_failover && should_log(REPLICAS) {
             tracing::warn!("{REPLICAS}");
         }
         let cells = fields.lines().filter_map(|cell| cell.split_once(' '));
@@ -304,7 +317,8 @@ impl Store for Redis {
     }
 }
 
-/// Parses `SIGNATURE KEY [VERSION [REPLACED VALUE]]`. Returns `None` if the signature is wrong.
+/// Parses a change notification from Pub/Sub: `SIGNATURE KEY [VERSION [REPLACED_VERSION VALUE]]`. Returns
+/// `None` if the signature is wrong.
 fn parse_hint(message: &[u8], secret: &str) -> Option<Change> {
     let (signature, message) = message.split_at_checked(41)?;
     let expected = Sha1::from(format!("{secret}{}", Sha1::from(message).digest())).digest();
@@ -318,7 +332,8 @@ fn parse_hint(message: &[u8], secret: &str) -> Option<Change> {
     })
 }
 
-/// Starts on each address a little after the one before, which may drop all packets (RFC 8305).
+/// Connects to whichever address answers first. The attempts start 100 ms apart, so that an address that
+/// drops all packets does not block the others (Happy Eyeballs, RFC 8305).
 pub(crate) async fn connect_any(addresses: Vec<SocketAddr>) -> io::Result<TcpStream> {
     let attempt = |(address, place): (SocketAddr, u64)| async move {
         sleep(Duration::from_millis(100 * place)).await;

@@ -1,8 +1,9 @@
-//! Leader election in a bucket of S3, or of a compatible store that has conditional writes. It was tested on MinIO, and on
-//! no cloud.
+//! Leader election in a bucket on S3, or on a compatible store that supports conditional writes. This backend
+//! has been tested on MinIO, but not on any cloud provider.
 //!
-//! The store sends no hints, so a handover takes up to one [poll](Config::poll). An idle process sends 3 `PUT`s and 10
-//! `LIST`s in each TTL, however many elections it has. Each further 1,000 objects make a poll one request longer.
+//! S3 sends no change notifications, so a handover takes up to one [poll](Config::poll). An idle process
+//! sends 3 `PUT`s and 10 `LIST`s per TTL, however many elections it has. Every additional 1,000 objects add
+//! one request to each poll.
 
 mod client;
 mod config;
@@ -51,7 +52,8 @@ impl Settings for Config {
 struct Bucket {
     builder: AmazonS3Builder,
     prefix: Path,
-    /// That of the first client. It keeps a role's token, so a new client does not depend on the service that issues it.
+    /// The first client's credential provider, which later clients reuse. It caches a role's token, so that
+    /// reconnecting does not depend on the service that issues tokens.
     provider: OnceLock<AwsCredentialProvider>,
 }
 

@@ -1,10 +1,11 @@
-//! [`Session`]: the session's cell and its renewals, and the requests that are sent in its [`Generation`].
+//! [`Session`]: the session's cell and its renewals, and its requests to the store. A session ends when the
+//! store may have lost data, which starts a new [`Generation`].
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Mutex, RequestLimiter, Retry, SessionState, log_due};
+use election_core::backend::{Mutex, RequestLimiter, Retry, SessionState, should_log};
 use election_core::clock::{Clock, Instant, unix_micros};
 use election_core::{ErrorKind, Loss, Operation, Result};
 use futures::future::join_all;
@@ -18,10 +19,11 @@ use crate::error::error;
 use crate::store::{Cell, Version};
 use crate::timers::Timers;
 
-/// How many requests of one kind are in flight. A renewal may wait behind them in the store's client.
+/// The maximum number of concurrent requests of one kind. The limit is low because a renewal may have to wait
+/// behind these requests in the store's client.
 pub(crate) const IN_FLIGHT: usize = 16;
 
-/// What the sessions of one coordinator share.
+/// The state that all sessions of one coordinator share.
 pub(crate) struct Process {
     pub(crate) connection: Connection,
     pub(crate) limiter: RequestLimiter,
@@ -43,15 +45,17 @@ impl Process {
         self.highest_token.fetch_max(token, Ordering::SeqCst);
     }
 
-    /// Returns a token above all that this process has seen. The clock makes it rise after the store has forgotten.
+    /// Returns a token above all tokens that this process has seen. Tokens follow the wall clock, so that
+    /// they keep increasing after the store has lost data.
     pub(crate) fn next_token(&self) -> u64 {
         let now = unix_micros();
         let token = now.max(self.highest_token.load(Ordering::SeqCst).saturating_add(1));
         let ahead_s = (token - now) / 1_000_000;
-        if ahead_s >= 10 && log_due("tokens ahead of the clock") {
+        if ahead_s >= 10 && should_log("tokens ahead of the clock") {
             tracing::warn!(
                 ahead_s,
-                "tokens are ahead of this host's clock, and may fall if the store loses data: check all hosts' clocks"
+                "fencing tokens are timestamps, and the latest is ahead of this host's clock, so tokens may decrease if the \
+                 store loses data: check all hosts' clocks"
             );
         }
         token
@@ -71,7 +75,7 @@ pub struct Session {
     pub(crate) timers_changed: Notify,
     /// When the last listing arrived.
     pub(crate) polled: Mutex<Instant>,
-    /// The version and the counter of the last confirmed write of its cell.
+    /// The version and the renewal counter of the last confirmed write to the session's cell.
     confirmed: Mutex<(Option<Version>, u64)>,
 }
 
@@ -96,26 +100,29 @@ impl Session {
             confirmed: Mutex::default(),
             process,
         };
-        // Not until the deadline, whose error would hide the store's.
+        // Stop retrying well before the session's deadline. Otherwise the caller would get an error about the
+        // expired session instead of the store's error.
         let options = &session.config().session;
         let created = Retry::within(options.timeout.min(options.ttl / 2)).run(|| session.write()).await?;
         Ok((session, created))
     }
 
-    /// Refuses a store that ignores conditions, or will not delete. Returns the new version of the session's cell.
+    /// Tests the store, and fails if it ignores the conditions of writes or does not allow deletes. Returns
+    /// the new version of the session's cell.
     pub(crate) async fn probe(&self, stale: Version) -> Result<Version> {
         self.race().await?;
         self.race().await?;
         let version = self.retry().run(|| self.write()).await?;
         let key = self.id.key();
-        for (expected, what) in [(Some(&stale), "an earlier version"), (None, "no cell")] {
+        for (expected, what) in [(Some(&stale), "an outdated version"), (None, "no such key")] {
             let swap = || self.swap(&key, expected, encode(&SessionCell { renewals: 0, ended: true }));
             if self.retry().run(swap).await?.is_some() {
-                // After a pause of this process, another may have deleted the cell.
+                // If this process was paused past its deadline, another process may have deleted the cell.
+                // The swap was then allowed to succeed, so do not blame the store.
                 self.state.valid().map_err(|loss| loss.during(Operation::Connect))?;
                 let why = format!(
-                    "the store has overwritten a cell although the write expected {what}, so every candidate could \
-                     lead: use a store, or a version of it, that has conditional writes"
+                    "the store has overwritten a key although the write's condition ({what}) was false, so several candidates could \
+                     lead: use a store, or a version of the store, that supports conditional writes"
                 );
                 return Err(error(ErrorKind::InvalidConfig, why));
             }
@@ -124,41 +131,47 @@ impl Session {
         Ok(version)
     }
 
-    /// Sends several swaps from one version at once. Some stores compare and write in two steps (seaweedfs#8800).
+    /// Sends concurrent swaps from the same version, and fails if more than one succeeds. Some stores compare
+    /// and write in two separate steps (seaweedfs#8800).
     async fn race(&self) -> Result<()> {
         let (expected, renewals) = self.confirmed.lock().clone();
         let (key, cell) = (self.id.key(), SessionCell { renewals, ended: false });
         let answers = join_all((0..4).map(|_| self.swap(&key, expected.as_ref(), encode(&cell)))).await;
         let mut winners: Vec<_> = answers.into_iter().flatten().flatten().collect();
         if winners.len() > 1 && self.state.valid().is_ok() {
-            let why = "the store has accepted two writes from one version, so two candidates could lead: use a store, \
-                       or a version of it, whose conditional writes are atomic";
+            let why = "the store has accepted two writes from one version of a key, although only one may succeed, so two \
+                       candidates could lead: use a store, or a release of the store, whose conditional writes are atomic";
             return Err(error(ErrorKind::InvalidConfig, why));
         }
         self.confirmed.lock().0 = winners.pop().or(expected);
         Ok(())
     }
 
-    /// Renews the session, unless its polls have failed or an election has been stuck for too long.
+    /// Renews the session. Refuses to renew if polling the store, or the requests for one of the session's
+    /// elections, have been failing for longer than the TTL plus the timeout.
     pub(crate) async fn renew(&self, stuck_since: Option<Instant>) -> Result<()> {
         let options = &self.config().session;
-        // A process that can only renew neither takes its turn nor leaves, and would block its queues.
+        // Let the session expire if renewals succeed but other requests keep failing. Such a process can
+        // neither become the leader nor leave a queue, so it would block the candidates behind it.
         let polled = *self.polled.lock();
         if self.now() > stuck_since.unwrap_or(polled).min(polled) + options.ttl + options.timeout {
-            let why = "the session is not renewed while its other requests fail: the log says why they do";
+            let why = "letting the session expire, because this process's other requests to the store keep failing: see the log";
             return Err(error(ErrorKind::Unavailable, why));
         }
         self.write().await.map(drop)
     }
 
-    /// Writes the session's cell, and moves the deadline.
+    /// Writes the session's cell, and extends the session's deadline.
     pub(crate) async fn write(&self) -> Result<Version> {
         let key = self.id.key();
         let (mut expected, renewals) = self.confirmed.lock().clone();
         let is_starting = !self.process.connection.has_worked.load(Ordering::SeqCst);
-        // Conflicts at startup after which the cell was unchanged. A lost race would have changed it.
+        // Counts the writes at startup for which the store reported a conflict although the cell was
+        // unchanged. In a real conflict another write would have changed the cell, so repeated rejections
+        // indicate a faulty store.
         let mut rejections = 0;
-        // A conflict may be with an earlier attempt of ours. That proves nothing, since it is unknown when it was sent.
+        // A conflict may be caused by an earlier attempt of ours that did succeed. That write cannot extend
+        // the deadline, because we do not know when it was sent, so write again.
         for _ in 0..3 {
             if rejections > 0 {
                 // S3 also reports a conflict while an earlier write is in progress, so let that write finish.
@@ -194,7 +207,7 @@ impl Session {
         }
         Err(error(
             ErrorKind::Unavailable,
-            "the store reports conflicts on a cell that only this process writes: remove any cache or proxy",
+            "the store reports conflicts on a key that only this process writes: remove any cache or proxy in front of the store",
         ))
     }
 
@@ -203,7 +216,8 @@ impl Session {
         self.get(&key).await?.map(|cell| Ok((decode(&key, &cell.value)?, cell.version))).transpose()
     }
 
-    /// Returns the store, or ends the session if that is in another generation.
+    /// Returns the connection to the store. If the store may have lost data since the session began, ends the
+    /// session and fails.
     pub(crate) async fn link(&self) -> Result<Arc<Link>> {
         let link = self.process.connection.link().await;
         let link = link.inspect_err(|error| {
@@ -234,9 +248,12 @@ impl Session {
     ) -> Result<Option<Version>> {
         let link = self.link().await?;
         match link.send(link.store.swap(key, expected, value)).await? {
-            // Then the last confirmation was false too, and so is the deadline.
+            // The store confirmed the write but returned the old version, which a real write never does.
+            // Something, such as a proxy, is faking confirmations, so the session's deadline cannot be trusted.
             Some(version) if Some(&version) == expected => {
-                tracing::error!("a write has not changed the version: check that the store itself answers");
+                tracing::error!(
+                    "a write was confirmed, but the key's version did not change: check that no proxy answers in place of the store"
+                );
                 self.state.end(Loss::Unproven);
                 Err(Loss::Unproven.during(Operation::Renew))
             }
@@ -249,7 +266,8 @@ impl Session {
         link.send(link.store.list()).await
     }
 
-    /// Runs an operation that the coordinator neither limits nor repeats, for as long as the session lasts.
+    /// Runs an operation with a permit from the limiter and with retries, and fails if the session ends. Use
+    /// this for operations that the coordinator does not limit and retry itself.
     pub(crate) async fn run<T, F: Future<Output = Result<T>>>(
         &self,
         attempt: impl FnMut() -> F,
@@ -274,12 +292,14 @@ impl Session {
     }
 }
 
-/// The generation of a session. No candidate is elected until it is open: by then every earlier leader has stopped.
+/// The store's generation, as a session sees it. A new generation begins whenever the store may have lost
+/// data. No candidate is elected until the generation is *open*, which takes `max_ttl`. By then, every leader
+/// from an earlier generation has stopped.
 pub(crate) struct Generation {
     pub(crate) name: Option<String>,
-    /// The wait for the opening, from the first read of the cell `meta`.
+    /// The wait of `max_ttl` before elections are allowed. `None` until the cell `meta` has been read.
     pub(crate) wait: Mutex<Option<Wait>>,
-    /// When it was opened, in microseconds since 1970.
+    /// When this generation began to allow elections, in microseconds since 1970.
     pub(crate) opened: SetOnce<u64>,
     /// Set once the cell `meta` is known to have this process's `max_ttl`.
     pub(crate) agreed: OnceCell<()>,

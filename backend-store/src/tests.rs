@@ -1,4 +1,4 @@
-//! The driver on a store in memory, in paused time.
+//! Tests of the backend on an in-memory store, with paused time.
 
 mod adapters;
 mod chaos;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use election_core::backend::{outlast, time_left};
+use election_core::backend::{pad_for_drift, time_left};
 use election_core::clock::Instant;
 
 use crate::cells::{SessionId, StoredTimers, millis};
@@ -12,7 +12,7 @@ use crate::store::Version;
 pub(crate) struct Timers {
     drift: f64,
     running: HashMap<SessionId, Timer>,
-    /// The sessions that are known to have ended, each with the time at which that may be forgotten.
+    /// The sessions that are known to have ended. The value is the time after which the entry may be removed.
     ended: HashMap<SessionId, Instant>,
     has_listed: bool,
 }
@@ -20,7 +20,7 @@ pub(crate) struct Timers {
 struct Timer {
     version: Version,
     expires: Instant,
-    /// Whether it was opened or renewed after the first listing. Otherwise it may have been dead for long.
+    /// Whether the session was opened or renewed after our first listing. If not, it may have died long ago.
     was_seen_alive: bool,
 }
 
@@ -29,16 +29,18 @@ impl Timers {
         Self { drift, running: HashMap::new(), ended: HashMap::new(), has_listed: false }
     }
 
-    /// Notes a version of a session's cell. `received` is when the answer arrived: it may show a renewal that was sent
-    /// after the request.
+    /// Records the version of a session's cell, and restarts the session's timer if the version is new. The
+    /// timer starts at `received`, the time of the response, because the response may reflect a renewal that
+    /// was sent after our request.
     pub(crate) fn saw(&mut self, session: SessionId, version: Version, received: Instant) {
         if self.running.get(&session).is_none_or(|timer| timer.version != version) {
-            let expires = received + outlast(session.ttl(), self.drift);
+            let expires = received + pad_for_drift(session.ttl(), self.drift);
             self.running.insert(session, Timer { version, expires, was_seen_alive: self.has_listed });
         }
     }
 
-    /// Notes a listing. A session that it lacks is unknown, and not ended: it may have been opened since.
+    /// Records a listing. A session that is missing from the listing counts as unknown rather than ended,
+    /// because it may have been opened since.
     pub(crate) fn listed(&mut self, sessions: HashMap<SessionId, Version>, received: Instant) {
         self.running.retain(|session, _| sessions.contains_key(session));
         self.ended.retain(|_, until| received < *until);
@@ -57,7 +59,7 @@ impl Timers {
         self.running.remove(session);
     }
 
-    /// Returns `None` if the session is unknown.
+    /// Returns whether the session has ended, or `None` if the session is unknown.
     pub(crate) fn has_ended(&self, session: &SessionId) -> Option<bool> {
         if self.ended.contains_key(session) { Some(true) } else { self.running.get(session).map(|_| false) }
     }
@@ -66,7 +68,8 @@ impl Timers {
         self.running.get(session).is_some_and(|timer| timer.was_seen_alive)
     }
 
-    /// Returns whether a session may have been dead since before this process began to time it.
+    /// Returns whether any session has not been seen alive yet, and so may have died before our first
+    /// listing.
     pub(crate) fn any_in_doubt(&self) -> bool {
         self.running.values().any(|timer| !timer.was_seen_alive)
     }
@@ -75,13 +78,15 @@ impl Timers {
         self.running.values().map(|timer| timer.expires).min()
     }
 
-    /// Returns the sessions that have expired, if their cells still have these versions.
+    /// Returns the sessions whose timers have run out, with the cell version for which each timer ran. A
+    /// session has expired only if its cell still has that version.
     pub(crate) fn expired(&self, now: Instant) -> Vec<(SessionId, Version)> {
         let expired = self.running.iter().filter(|(_, timer)| now >= timer.expires);
         expired.map(|(session, timer)| (session.clone(), timer.version.clone())).collect()
     }
 
-    /// Returns what is left of the timers whose sessions may be dead, for another process to continue.
+    /// Returns the remaining time of each session that may be dead, so that another process can resume the
+    /// timers.
     pub(crate) fn store(&self, now: Instant) -> StoredTimers {
         let suspect = |(session, timer): (&SessionId, &Timer)| {
             let is_overdue = timer.expires < now + session.ttl() / 2;
@@ -91,14 +96,15 @@ impl Timers {
         self.running.iter().filter_map(suspect).collect()
     }
 
-    /// Continues the timers of another process, where they are for the same version and end sooner.
+    /// Resumes the timers that another process has stored. A stored timer replaces our own timer only if both
+    /// are for the same version of the session's cell, and the stored timer expires sooner.
     pub(crate) fn resume(&mut self, stored: &StoredTimers, received: Instant) {
         for (session, (version, left_ms)) in stored {
             if let Some(timer) =
                 self.running.get_mut(session).filter(|timer| timer.version.as_str() == version)
             {
                 let left = Duration::from_millis((*left_ms).into());
-                timer.expires = timer.expires.min(received + outlast(left, self.drift));
+                timer.expires = timer.expires.min(received + pad_for_drift(left, self.drift));
             }
         }
     }

@@ -1,10 +1,11 @@
-//! TLS for the stores that have a URL.
+//! TLS configuration for the Redis and S3 backends.
 
 use election_core::backend::{ErrorExt, Secrets, crypto_provider};
 use election_core::{Error, Result};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
-/// Returns the configuration of a client. Without a `ca` it trusts the system's authorities, as hosted stores need.
+/// Returns a TLS client configuration. Without a `ca`, the client trusts the system's CAs, as hosted stores
+/// require.
 pub(crate) fn client(secrets: &Secrets) -> Result<ClientConfig> {
     crypto_provider()?;
     if let Some(ca) = &secrets.ca {
@@ -13,7 +14,7 @@ pub(crate) fn client(secrets: &Secrets) -> Result<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     if roots.is_empty() {
-        let why = "this system has no certificate authorities: install ca-certificates, or give ca=FILE";
+        let why = "this system has no certificate authorities: install `ca-certificates`, or set `ca=FILE`";
         return Err(Error::invalid_config(why));
     }
     secrets.tls_client_with(roots)

@@ -9,10 +9,11 @@ use tokio::sync::Mutex;
 use crate::config::Config;
 use crate::connect::SessionFactory;
 
-/// The backend of a [`Coordinator`](election_core::Coordinator).
+/// The ZooKeeper backend of a [`Coordinator`](election_core::Coordinator).
 pub struct Zk {
     pub(crate) config: Arc<Config>,
-    /// Locked while a session is being opened, and then by `watch` for as long as that session lasts.
+    /// Opens sessions. Locked while a session is being opened, and then by `watch` for as long as that
+    /// session lasts.
     pub(crate) factory: Mutex<SessionFactory>,
     /// Set once the first attempt to open a session has finished.
     pub(crate) attempted: AtomicBool,

@@ -33,19 +33,19 @@ const WATCH_DELAY: Duration = Duration::from_millis(5);
 
 /// A candidate's record, from the create request to the delete.
 pub struct Record {
-    /// Weak, because a strong reference would keep the session open on the servers after it has ended for us. While it
-    /// is the coordinator's current session, the coordinator keeps it alive.
+    /// Weak, because a strong reference would keep the session open on the servers after this process has
+    /// given it up. The coordinator keeps its current session alive.
     pub(crate) session: Weak<Session>,
     pub(crate) config: Arc<Config>,
     /// The path of the election's znode.
     election: String,
-    /// The path without its sequence.
+    /// The record's path without the sequence number.
     prefix: Arc<str>,
     value: Bytes,
     node: Mutex<Node>,
-    /// When all attempts to join must be over. Set by the first.
+    /// The deadline for all attempts to join, set by the first attempt.
     join_by: OnceLock<Instant>,
-    /// The watch on the znode, from the end of the wait until the leadership begins.
+    /// Holds the watch on our znode from the end of `wait` until `elected` takes it.
     watch: Mutex<Option<Watch>>,
     checkpoint: Mutex<Seen>,
     session_id: i64,
@@ -92,7 +92,7 @@ impl Record {
         })
     }
 
-    /// The znode, if it is known to have been created.
+    /// Returns the record's znode, if it is known to have been created.
     pub(crate) fn own(&self) -> Option<OwnNode> {
         match &*self.node.lock() {
             Node::Created(own) => Some(own.clone()),
@@ -100,7 +100,8 @@ impl Record {
         }
     }
 
-    /// Like [`own`](Self::own), but first asks the servers if a create has had no response.
+    /// Returns the record's znode like [`own`](Self::own), but first asks the servers if a create got no
+    /// response.
     async fn find(&self, session: &Session) -> Result<Option<OwnNode>, zk::Error> {
         if matches!(*self.node.lock(), Node::Unknown) {
             let found = OwnNode::find(session, &self.election, &self.prefix).await?;
@@ -110,7 +111,7 @@ impl Record {
     }
 
     async fn create(&self, session: &Session) -> Result<OwnNode, zk::Error> {
-        // It stays so if the attempt times out.
+        // The state remains `Unknown` if this future is dropped because the attempt times out.
         *self.node.lock() = Node::Unknown;
         let created = OwnNode::create(session, &self.election, &self.prefix, &self.value).await;
         *self.node.lock() = match &created {
@@ -134,7 +135,8 @@ impl Record {
         Ok((own, children))
     }
 
-    /// The session, for a load or a save. Requests on one that has ended would keep it open, and its records with it.
+    /// Returns the session for a checkpoint load or save. Fails if the session has ended, because further
+    /// requests would keep it open on the servers, together with its records.
     async fn leading_session(&self) -> Result<Arc<Session>> {
         let session = self.session.upgrade().filter(|session| session.state.valid().is_ok());
         let session = session.ok_or_else(|| Error::new(ErrorKind::NotLeader, Operation::Checkpoint))?;
@@ -158,7 +160,7 @@ impl Record {
 }
 
 impl CandidateRecord for Record {
-    /// Our znode, and the children of the election's.
+    /// Our znode, and the children of the election's znode.
     type Position = (OwnNode, Vec<String>);
 
     async fn join(&self) -> ControlFlow<Result<Joined<Self::Position>>, Error> {
@@ -226,7 +228,8 @@ impl CandidateRecord for Record {
         &self.registration.mailbox
     }
 
-    /// No version check is needed: no other record ever has this path, and a session's requests are applied in order.
+    /// Sets the value without a version check: no other record ever has this path, and a session's requests
+    /// are applied in order.
     async fn set_value(&self, value: Bytes) -> Result<()> {
         let written = match (self.session.upgrade(), self.own()) {
             (Some(session), Some(own)) => session.client.set_data(&own.path, &value, None).await,
@@ -251,15 +254,16 @@ impl CandidateRecord for Record {
         if is_transient(&error) {
             return ControlFlow::Continue(ClientError(Operation::Resign, error).into());
         }
-        // The election's znode may have been recreated with an ACL that denies us, and then our record is already
-        // gone. Listing the session's own ephemerals needs no permission (ZooKeeper 3.6 and later).
+        // The election's znode may have been recreated with an ACL that denies us access, in which case our
+        // record is already gone. Check by listing the session's own ephemeral znodes, which needs no
+        // permission (ZooKeeper 3.6 and later).
         let records = session.client.list_ephemerals(&self.prefix).await;
         if records.is_ok_and(|records| records.is_empty()) {
             return ControlFlow::Break(Ok(()));
         }
-        // Only ending the session removes the record now. Otherwise it would block the election for as long as the
-        // session is renewed.
-        tracing::error!(%error, "cannot delete a record: ending the session and its leaderships");
+        // The only remaining way to remove the record is to end the session. Otherwise the record would block
+        // the election for as long as the session is renewed.
+        tracing::error!(%error, "cannot delete a candidate's record: ending the session and its leaderships to remove it");
         session.state.end(Loss::SessionExpired);
         ControlFlow::Break(Err(ClientError(Operation::Resign, error).into()))
     }
@@ -274,7 +278,7 @@ impl CandidateRecord for Record {
     }
 }
 
-/// Whether this error guarantees that the create had no effect.
+/// Returns whether this error guarantees that the create had no effect.
 fn had_no_effect(error: &zk::Error) -> bool {
     match kind(error) {
         ErrorKind::SessionLost | ErrorKind::PermissionDenied | ErrorKind::InvalidConfig => true,
@@ -290,7 +294,7 @@ fn had_no_effect(error: &zk::Error) -> bool {
 pub struct OwnNode {
     pub(crate) path: Arc<str>,
     token: FencingToken,
-    /// It was the only child when it was created, so it has been first ever since.
+    /// Whether the znode was the only child when it was created. If so, it has been first ever since.
     alone: bool,
 }
 
@@ -320,16 +324,18 @@ impl OwnNode {
             return Err(zk::Error::UnexpectedError(format!("unexpected response to the create of {prefix}")));
         };
         let alone = stat.num_children == 1;
-        // All operations of a transaction share one zxid. (The response has the record's own stat only from 3.8.2
-        // on.)
+        // All operations of a transaction share one zxid. So take the record's token from the stat of the
+        // election's znode: the response includes the record's own stat only since ZooKeeper 3.8.2.
         Ok(Self::new(path, stat.mzxid, alone))
     }
 
     /// Looks for the record after a create that has had no response.
     ///
-    /// The result is definite. The client keeps requests in one queue, whether or not their futures were dropped, and
-    /// never resends one, so the create is sent before the `sync` or not at all. If it was sent on an earlier connection,
-    /// the ensemble's leader has either processed it before the `sync`, or rejects it now because the session has moved.
+    /// This sends a `sync`, and then lists the children. The result is definitive, because the create cannot
+    /// take effect later. The client keeps requests in one queue, even if their futures were dropped, and
+    /// never resends a request. So the create is sent before the `sync` or not at all. If the create was sent
+    /// on an earlier connection, the ensemble's leader has either processed it before the `sync`, or rejects
+    /// it now because the session has moved.
     async fn find(session: &Session, election: &str, prefix: &str) -> Result<Option<Self>, zk::Error> {
         let (synced, listed) =
             join(session.client.sync(election), session.client.list_children(election)).await;
@@ -350,10 +356,11 @@ impl OwnNode {
     }
 }
 
-/// Waits until our record is first. Returns the watch on it, if one was set.
+/// Waits until our record is first. Returns the watch on our record, if one was set.
 ///
-/// Either of two things proves that our record exists and is first: a list of children in which it is first; or the
-/// deletion of the only record ahead, if there was no reconnect meanwhile and the watch on our record has not fired.
+/// Our record is first if a list of the children shows it first. It is also first once the only record ahead
+/// is deleted, provided that our record still exists. We know that it exists if its watch has not fired and
+/// the client has not reconnected meanwhile.
 async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Result<Option<Watch>> {
     let mut watch = None;
     let parent = own.path.strip_suffix(own.name()).unwrap_or_default();
@@ -387,7 +394,7 @@ async fn wait(session: &Session, own: &OwnNode, mut children: Vec<String>) -> Re
     }
 }
 
-/// Whether a znode is ephemeral. Also true if it no longer exists.
+/// Returns whether a znode is ephemeral. Also returns `true` if the znode no longer exists.
 async fn is_ephemeral(session: &Session, path: &str) -> Result<bool> {
     let read = || async {
         Ok(session.client.check_stat(path).await.map_err(|error| ClientError(Operation::Campaign, error))?)
@@ -395,8 +402,9 @@ async fn is_ephemeral(session: &Session, path: &str) -> Result<bool> {
     Ok(request_retry().run(read).await?.is_none_or(|stat| stat.ephemeral_owner != 0))
 }
 
-/// Waits until the record `ahead` is deleted, and fails if ours is deleted first. If the watch budget is exhausted,
-/// it instead drops the watch on our record and sleeps for one renewal interval; the caller must then read the queue.
+/// Waits until the record `ahead` is deleted, and fails if our record is deleted first. If the session has
+/// reached its watch limit, drops the watch on our record and sleeps for one renewal interval instead. The
+/// caller must then read the queue again.
 async fn wait_for_deletion(
     session: &Session,
     own: &OwnNode,
@@ -464,7 +472,7 @@ async fn wait_for_deletion(
     }
 }
 
-/// Whether the watch on our own record is set and has not fired.
+/// Returns whether the watch on our own record is set and has not fired.
 fn has_not_fired(watch: &mut Option<Watch>) -> bool {
     watch.take_if(|own| (&mut own.changed).now_or_never().is_some());
     watch.is_some()
@@ -476,7 +484,7 @@ fn session_ended() -> Error {
 
 fn record_lost() -> Error {
     Error::new(ErrorKind::SessionLost, Operation::Campaign)
-        .with_message("the record of this candidacy was deleted while it waited: campaign again")
+        .with_message("the candidate's record was deleted while it was waiting in the queue: campaign again")
 }
 
 fn sequence_exhausted(election: &str) -> Error {
@@ -486,14 +494,16 @@ fn sequence_exhausted(election: &str) -> Error {
     ))
 }
 
-/// Deposes a leader when its record is deleted. Ends with the record or the session, and keeps neither alive.
+/// Ends a leadership when its record is deleted. Returns when the record or the session is gone. This task
+/// holds only a weak reference to the session, so it does not keep the session open.
 async fn watch_leader(
     leadership: LeadershipHandle,
     session: Weak<Session>,
     own: OwnNode,
     mut watch: Option<Watch>,
 ) {
-    // The larger futures are boxed, or this task would keep their size for as long as the leadership lasts.
+    // Box the larger futures. Otherwise they would be stored inside this task, and occupy memory for as long
+    // as the leadership lasts.
     if watch.is_none() {
         Box::pin(sleep(WATCH_DELAY)).await;
     } else if session.upgrade().is_some_and(|session| session.watch_budget.exceeds_leader_limit()) {
@@ -511,7 +521,7 @@ async fn watch_leader(
             },
         };
         match set.changed.await.event_type {
-            // If we deleted it by resigning, this has no effect.
+            // If we deleted the record ourselves by resigning, `depose` has no effect.
             zk::EventType::NodeDeleted => return depose(&leadership),
             // The session task handles the end of the session.
             zk::EventType::Session => return,
@@ -557,7 +567,8 @@ mod tests {
 
     use super::*;
 
-    /// Deletes are limited, because a renewal queues behind all requests sent before it.
+    /// Concurrent deletes are limited, because a renewal queues behind all requests that were sent
+    /// before it.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_resignation_waits_for_a_request_permit() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {

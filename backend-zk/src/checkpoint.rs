@@ -1,7 +1,7 @@
 //! An election's checkpoint: the persistent znode `<root>/.checkpoints/<election>`.
 //!
-//! Its data is the line `<format> <token>`, and then the value. A znode without data counts as never saved, so an
-//! administrator can create it beforehand, with an ACL of its own.
+//! The znode's data is the line `<format> <token>`, followed by the value. A znode without data counts as
+//! never saved, so an administrator can create it beforehand with a custom ACL.
 
 use std::sync::OnceLock;
 
@@ -16,7 +16,8 @@ use crate::znode_name::CHECKPOINTS;
 
 const FORMAT: &str = "1";
 
-/// What a record has last seen of its election's checkpoint.
+/// The state of the checkpoint's znode when a leader last loaded or saved it. `Nothing` means that the state
+/// is unknown.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) enum Seen {
     #[default]
@@ -25,7 +26,7 @@ pub(crate) enum Seen {
     Version(i32),
 }
 
-/// The checkpoint of one election, as one session reaches it.
+/// Accesses the checkpoint of one election through one session.
 pub(crate) struct CheckpointNode<'a> {
     session: &'a Session,
     root: &'a str,
@@ -37,7 +38,7 @@ impl<'a> CheckpointNode<'a> {
         Self { session, root, path: format!("{root}/{CHECKPOINTS}/{election}") }
     }
 
-    /// Reads it linearizably.
+    /// Reads the checkpoint linearizably.
     pub(crate) async fn load(&self) -> Result<(Checkpoint, Seen)> {
         self.session.catch_up(Operation::Checkpoint).await?;
         match self.session.client.get_data(&self.path).await {
@@ -47,10 +48,12 @@ impl<'a> CheckpointNode<'a> {
         }
     }
 
-    /// Writes it, in a transaction that checks that the leader's `record` exists, and that the version is the one `seen`.
+    /// Writes the checkpoint in a transaction that checks that the leader's `record` exists, and that the
+    /// checkpoint still has the version in `seen`.
     ///
-    /// A record that has led leads for as long as it exists. Each save raises the version, so no request that was sent
-    /// before it takes effect after it. The sequence number of a save is therefore not needed.
+    /// Once a record has been first in the queue, it stays first for as long as it exists. Each save
+    /// increments the znode's version, so a delayed earlier save cannot overwrite a later one. The sequence
+    /// number of a save is therefore not needed.
     pub(crate) async fn save(
         &self,
         record: &str,
@@ -61,7 +64,8 @@ impl<'a> CheckpointNode<'a> {
         use zk::CheckWriteError::{CheckFailed, OperationFailed};
         let data = [format!("{FORMAT} {token}\n").as_bytes(), value].concat();
         loop {
-            // Forgotten until the response has come.
+            // Reset `seen` until the response arrives, because the version is unknown if the response is
+            // lost.
             let last = std::mem::take(&mut *seen.lock());
             let version = match last {
                 Seen::Nothing => self.stat().await?.map(|stat| stat.version),
@@ -79,7 +83,8 @@ impl<'a> CheckpointNode<'a> {
                 Err(OperationFailed { source: zk::Error::NoNode, .. }) if version.is_none() => {
                     self.create_parent().await.map_err(|error| self.failed(error))?;
                 }
-                // A save that had no response has taken effect, or an administrator has changed the znode.
+                // Either an earlier save took effect without a response, or an administrator has changed the
+                // znode. Read the version again and retry.
                 Err(OperationFailed {
                     source: zk::Error::BadVersion | zk::Error::NodeExists | zk::Error::NoNode,
                     ..
@@ -89,12 +94,16 @@ impl<'a> CheckpointNode<'a> {
         }
     }
 
-    /// Deletes it, unless the election with the znode `election` has candidates, or one has saved since the removal began.
+    /// Deletes the checkpoint. Returns `false` instead if the election, whose znode is `election`, has
+    /// candidates, or if a leader has saved since the removal began.
     ///
-    /// All attempts of one removal share `first_seen`, the zxid of the save that it is meant to delete.
+    /// All attempts of one removal share `first_seen`, the zxid of the save that the removal is meant to
+    /// delete.
     ///
-    /// A transaction can compare only versions, which start again with a new znode. So a late one could match a newer
-    /// save if both znodes were deleted meanwhile. The library never deletes the election's.
+    /// A transaction can compare only znode versions, which restart when a znode is recreated. So a delayed
+    /// transaction could delete a newer save if both the checkpoint's and the election's znode were deleted
+    /// in the meantime. Only an administrator can cause this, because the library never deletes an election's
+    /// znode.
     pub(crate) async fn remove(&self, election: &str, first_seen: &OnceLock<Option<i64>>) -> Result<bool> {
         let client = &self.session.client;
         self.session.catch_up(Operation::Checkpoint).await?;
@@ -135,12 +144,14 @@ impl<'a> CheckpointNode<'a> {
         }
     }
 
-    /// The znode's metadata at our server, which may lag. `None` if it is absent.
+    /// Reads the znode's metadata from the connected server, which may lag. Returns `None` if the znode is
+    /// absent.
     async fn stat(&self) -> Result<Option<zk::Stat>> {
         self.session.client.check_stat(&self.path).await.map_err(|error| self.failed(error))
     }
 
-    /// Replaces `version`, or creates the znode. Returns the new version.
+    /// Overwrites the znode if it has `version`, or creates it if `version` is `None`. Returns the new
+    /// version.
     async fn write(
         &self,
         record: &str,
@@ -159,15 +170,17 @@ impl<'a> CheckpointNode<'a> {
         })
     }
 
-    /// Creates `<root>/.checkpoints` with the ACL of the root. Our own would lock out the other users of a shared root.
-    /// So under an open root, any client can delete a checkpoint, also one that it can neither read nor write.
+    /// Creates `<root>/.checkpoints` with the ACL of the root, because our own ACL would lock out the other
+    /// users of a shared root. As a consequence, if the root is open to all, any client can delete a
+    /// checkpoint, even one that it can neither read nor write.
     async fn create_parent(&self) -> Result<(), zk::Error> {
         let client = &self.session.client;
         let of_root = match client.get_acl(self.root).await {
             Err(zk::Error::NoAuth) => Vec::new(),
             read => read?.0,
         };
-        // Without the permission `admin`, servers show an `x` in place of each digest.
+        // If we lack the `admin` permission, servers mask each digest in the ACL as `x`, so we cannot copy
+        // the ACL.
         let is_masked = |acl: &zk::Acl| acl.scheme() == "digest" && acl.id().ends_with(":x");
         let is_known = !of_root.is_empty() && !of_root.iter().any(is_masked);
         let acls = if is_known { zk::Acls::new(&of_root) } else { self.session.acls() };
@@ -199,8 +212,8 @@ fn failed(root: &str, path: &str, error: zk::Error) -> Error {
         return error;
     }
     error.with_message(format!(
-        "these credentials are denied access to {path}, and nothing was changed: create {root}/{CHECKPOINTS} if it is \
-         missing, and let them create, read, write and delete there and in its children"
+        "access to {path} is denied, and nothing was changed: create {root}/{CHECKPOINTS} if it is missing, and let these \
+         credentials create, read, write and delete in that znode and its children"
     ))
 }
 
@@ -212,7 +225,7 @@ fn decode(path: &str, data: &[u8]) -> Result<Checkpoint> {
         let end = data.iter().position(|byte| *byte == b'\n')?;
         let mut fields = str::from_utf8(&data[..end]).ok()?.split(' ');
         fields.next().filter(|format| *format == FORMAT)?;
-        // A later version may add fields.
+        // Ignore any further fields, which a later version of the library may add.
         let token = FencingToken::new(fields.next()?.parse().ok()?);
         Some(Checkpoint::new(data[end + 1..].to_vec(), token))
     };
@@ -256,7 +269,7 @@ mod tests {
             leadership.save_checkpoint(value).await?;
         }
         let node = CheckpointNode::new(&session, "/election", "e");
-        // The requests of the first two saves.
+        // Replay the requests of the first two saves.
         for version in [None, Some(0)] {
             node.write(&own.path, version, b"1 1\nlate")
                 .await

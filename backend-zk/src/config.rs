@@ -1,4 +1,4 @@
-//! [`Config`] and its URL.
+//! [`Config`]: the settings of the ZooKeeper backend, and their URL syntax.
 
 use std::fmt;
 use std::str::FromStr;
@@ -21,10 +21,11 @@ use crate::error::{BACKEND, invalid};
 pub(crate) const SYNTAX: Syntax =
     Syntax::new(BACKEND, &["zk"]).with_tls_scheme("zks").with_default_port(2181).with_login();
 
-/// The settings of a [`Coordinator`](election_core::Coordinator). Parse them from a URL, deserialise them from a URL or a
-/// map of its parameters, or set the fields of `Config::default()`.
+/// The settings of a [`Coordinator`](election_core::Coordinator) on ZooKeeper. Parse them from a URL,
+/// deserialise them from a URL or a map of its parameters, or set the fields of `Config::default()`.
 ///
-/// `zk://user:password@h1:2181,h2:2181?ttl=6s`, or with TLS `zks://h1:2281,h2:2281?ca=ca.pem`
+/// The URL has the form `zk://user:password@h1:2181,h2:2181?ttl=6s`, or `zks://h1:2281,h2:2281?ca=ca.pem`
+/// with TLS.
 ///
 /// | URL | field | default |
 /// | --- | --- | --- |
@@ -36,61 +37,72 @@ pub(crate) const SYNTAX: Syntax =
 ///
 /// For SASL or a chroot, open the clients yourself: see [`with_clients`](Self::with_clients).
 ///
-/// # Connecting
-/// Only its own client can close a ZooKeeper session, so a [`Revoker`](election_core::backend::Revoker) deletes the
-/// session's records instead. Finding them takes one read for each election and each candidate under the root.
+/// # Revoking sessions
+/// A ZooKeeper session can be closed only by its own client, so a
+/// [`Revoker`](election_core::backend::Revoker) deletes the session's records instead. Finding the records
+/// takes one read for each election and each candidate under the root.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
-    /// The servers, as `host:port`, all of one ensemble.
+    /// The servers, as `host:port`. They must all belong to one ensemble.
     pub servers: Vec<String>,
-    /// The user for the `digest` scheme, without a colon. With it, only this identity can access the znodes that we
-    /// create; without it, any client can. A process that may not read an election's records sees
-    /// [`Vacant`](election_core::LeaderEvent::Vacant) or an error even while there is a leader, so give all processes
-    /// of an election the same user and password.
-    pub user: Option<String>,
-    /// Its password. It is read for each new session, and a session keeps it across reconnects.
+    /// The user name for the `digest` authentication scheme. It must not contain a colon.
     ///
-    /// **To ZooKeeper, a different password is a different identity**, which is denied access to the znodes of the old
-    /// one. So before you change it, add the new identity to the ACLs of the root, of `<root>/.sessions`, of the
-    /// elections, and of `<root>/.checkpoints` and its children. Then restart all processes together: a campaign behind
-    /// a record of the other identity fails with
+    /// If a user is set, only that identity can access the znodes that the library creates. Otherwise any
+    /// client can. A process without permission to read an election's records sees
+    /// [`Vacant`](election_core::LeaderEvent::Vacant) or an error even while there is a leader, so use the
+    /// same user and password in all processes of an election.
+    pub user: Option<String>,
+    /// The password of [`user`](Self::user). It is read for each new session, and a session keeps its
+    /// password across reconnects.
+    ///
+    /// **ZooKeeper treats a different password as a different identity**, which is denied access to the old
+    /// identity's znodes. So before you change the password, add the new identity to the ACLs of the root, of
+    /// `<root>/.sessions`, of the elections, and of `<root>/.checkpoints` and its children. Then restart all
+    /// processes together, because a campaign that queues behind a record of the other identity fails with
     /// [`PermissionDenied`](election_core::ErrorKind::PermissionDenied).
     pub password: Option<Credential>,
-    /// If set, TLS is required, and the servers' certificates and names are verified. It needs the feature `tls-aws-lc-rs`
-    /// of this crate, which is `zk-tls-aws-lc-rs` in `election`. List each server by its own name.
+    /// If set, TLS is required, and the servers' certificates and names are verified. TLS requires this
+    /// crate's `tls-aws-lc-rs` feature, which is called `zk-tls-aws-lc-rs` in `election`. List each server by
+    /// its own host name.
     ///
     /// The certificates are read for each new session, when a connection breaks, and three times per TTL. The client
-    /// reconnects at once, so just after a rotation its first attempt may still use the previous ones.
+    /// reconnects at once, so just after a rotation its first attempt may still use the old certificates.
     ///
-    /// ZooKeeper's client takes only the default provider of rustls, and the library never installs one. So depend on
-    /// rustls 0.23, and begin `main` with `rustls::crypto::aws_lc_rs::default_provider().install_default()`, or the same
-    /// for another provider.
+    /// The ZooKeeper client uses only rustls's process-wide default crypto provider, and this library never
+    /// installs one. So depend on rustls 0.23, and call
+    /// `rustls::crypto::aws_lc_rs::default_provider().install_default()`, or the equivalent for another
+    /// provider, at the start of `main`.
     pub tls: Option<TlsOptions>,
-    /// The TTL of the session, and the other settings that all backends have.
+    /// The TTL of the session, and the other settings that are common to all backends.
     ///
-    /// The TTL is ZooKeeper's session timeout. Servers grant between 2 and 20 ticks (a tick is 2 s by default), and all
-    /// timing is derived from the granted value. With a drift above 0.1, a single server that hangs at the wrong moment
-    /// can end a leadership, because too little of the session timeout is left to fail over.
+    /// The TTL is ZooKeeper's session timeout. Servers grant between 2 and 20 ticks (a tick is 2 s by
+    /// default), and all timing is derived from the granted value. If the `drift` setting is above 0.1, a
+    /// single server that hangs at the wrong moment can end a leadership, because too little of the session
+    /// timeout is left to reconnect to another server.
     ///
-    /// If a renewal takes more than a sixteenth of the TTL when a session is opened, that session asks for two or four
-    /// times the TTL, with a warning. A TTL below the default is never raised, nor is that of the application's clients.
+    /// If a renewal takes more than a sixteenth of the TTL when a session is opened, the library logs a
+    /// warning and requests two or four times the TTL for that session. The library never raises a TTL that
+    /// you have set below the default, or the TTL of clients that the application provides.
     pub session: SessionOptions,
-    /// The parent znode of all elections. It is created if absent, and so is `<root>/.sessions`. The first save of a
-    /// checkpoint creates `<root>/.checkpoints`, with the ACL of the root.
+    /// The parent znode of all elections. The root and `<root>/.sessions` are created if absent. The first
+    /// save of a checkpoint creates `<root>/.checkpoints`, with the ACL of the root.
     ///
-    /// Processes with different [users](Self::user) can share a root that already exists and lets them
-    /// create znodes. Any client can then create and delete znodes in `<root>/.sessions`. Deleting one is harmless,
-    /// because the next renewal recreates it, but replacing one with another user's znode ends that session's
-    /// leaderships. Any client can also send requests to yield there. Share a root only with processes that you trust.
+    /// Processes with different [users](Self::user) can share a root that already exists and lets them create
+    /// znodes. Any client can then create and delete znodes in `<root>/.sessions`. Deleting a session's
+    /// heartbeat znode there is harmless, because the next renewal recreates it, but replacing it with
+    /// another user's znode ends that session's leaderships. Any client can also ask candidates to step down
+    /// or requeue, because these requests go through `<root>/.sessions`. Share a root only with processes
+    /// that you trust.
     pub root: String,
     pub(crate) clients: Option<Clients>,
 }
 
-/// The application's own clients.
+/// ZooKeeper clients that the application provides.
 #[derive(Clone)]
 pub(crate) enum Clients {
-    /// Connecting takes the client out, so that no clone of the settings keeps its session open.
+    /// A single client. Connecting takes it out of the `Option`, so that no clone of the `Config` keeps its
+    /// session open.
     One(Arc<Mutex<Option<zk::Client>>>),
     Callback(Arc<dyn Fn(String) -> BoxFuture<'static, Result<zk::Client, zk::Error>> + Send + Sync>),
 }
@@ -130,20 +142,23 @@ impl<'de> Deserialize<'de> for Config {
 }
 
 impl Config {
-    /// The number of renewals by which the proof lags: a committed renewal shows only that the *previous* renewal reset
-    /// the session's timeout at the ensemble's leader.
+    /// How many renewals the session's deadline lags behind: the deadline counts from the renewal before the
+    /// latest. A committed renewal shows only that the *previous* renewal reset the session's timeout at the
+    /// ensemble's leader.
     pub(crate) const PROOF_LAG: u32 = 1;
 
     pub(crate) const DEFAULT_TTL: Duration = Duration::from_secs(6);
 
-    /// The largest drift bound that leaves renewals far enough apart to be proofs: see [`timing`](Self::timing).
+    /// The largest drift bound that leaves renewals far enough apart to prove that the session is alive: see
+    /// [`timing`](Self::timing).
     const MAX_DRIFT: f64 = 0.25;
 
     fn read(url: &mut Url<'_>) -> Result<Self> {
         let chroot = url.path().trim_end_matches('/');
         if !chroot.is_empty() {
-            let why =
-                format!("a chroot is not supported in the URL: give ?root=/{chroot}/election for /{chroot}");
+            let why = format!(
+                "the URL cannot have a chroot: use `?root=/{chroot}/election` instead of `/{chroot}`"
+            );
             return Err(Error::invalid_config(why));
         }
         let mut config = Self {
@@ -159,30 +174,36 @@ impl Config {
         Ok(config)
     }
 
-    /// Uses one client that the application has connected. The servers are then not used, and [`user`](Self::user) only
-    /// selects the ACL. Prefer [`with_clients`](Self::with_clients), because with a single client:
+    /// Uses your existing, connected client. [`servers`](Self::servers) is then ignored, and
+    /// [`user`](Self::user) only selects the ACL. Prefer [`with_clients`](Self::with_clients), because a
+    /// single client has drawbacks:
     ///
-    /// - Once its session has ended, campaigns fail with [`Closed`](election_core::ErrorKind::Closed).
-    /// - It is unknown when its session was last renewed, so it can lead only after two renewals, which take a third of
-    ///   the session timeout.
-    /// - It runs on the runtime that connected it, so blocking all threads of that runtime stops the renewals.
-    /// - We cannot see its servers: make sure that they are one ensemble.
+    /// - Once the client's session has ended, campaigns fail with
+    ///   [`Closed`](election_core::ErrorKind::Closed).
+    /// - The library does not know when the session was last renewed, so a candidate can lead only after two
+    ///   renewals, which take a third of the session timeout.
+    /// - The client runs on the runtime that connected it, so blocking all threads of that runtime stops the
+    ///   renewals.
+    /// - The library cannot see the client's servers, so you must ensure that they belong to one ensemble.
     ///
-    /// Pass the only clone of the client: our records last until the last clone is dropped. The first coordinator takes
-    /// the client out of these settings and all their clones.
+    /// Pass the only clone of the client, because the session's records remain until the last clone is
+    /// dropped. The first coordinator that connects takes the client out of this `Config` and all its clones.
     #[must_use]
     pub fn with_client(self, client: zk::Client) -> Self {
         Self { clients: Some(Clients::One(Arc::new(Mutex::new(Some(client))))), ..self }
     }
 
-    /// Gets a client from `connect` for each session, for SASL or a chroot. [`user`](Self::user) then only selects the ACL.
+    /// Calls `connect` to create the client for each session. Use this for SASL or a chroot.
+    /// [`user`](Self::user) then only selects the ACL.
     ///
-    /// The callback receives the servers to connect to, with commas between them: all of [`servers`](Self::servers), or
-    /// a single one for the check that they are one ensemble. List each server by its own name.
+    /// The callback receives a comma-separated list of servers to connect to: either all of
+    /// [`servers`](Self::servers), or a single server when the library checks that they belong to one
+    /// ensemble. List each server by its own host name.
     ///
-    /// Each call must open a new connection with a **new** session, because its deadline counts from the time of the call.
-    /// Request the TTL as the session timeout, and a quarter of it as the connection timeout. Keep no clone of the
-    /// client: until the last clone is dropped, our records stay and block other candidates.
+    /// Each call must open a new connection with a **new** session, because the session's deadline counts
+    /// from the time of the call. Request the TTL as the session timeout, and a quarter of the TTL as the
+    /// connection timeout. Do not keep a clone of the client: until the last clone is dropped, the session's
+    /// records remain and block other candidates.
     ///
     /// ```
     /// use election_zk::{Config, zookeeper_client::Client};
@@ -203,10 +224,11 @@ impl Config {
         Self { clients: Some(Clients::Callback(Arc::new(move |servers| connect(servers).boxed()))), ..self }
     }
 
-    /// Checks that the settings are in range and consistent with each other. Parsing and connecting do so too.
+    /// Checks that the settings are in range and consistent with each other. Parsing a URL and connecting
+    /// also run this check.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
+    /// Returns [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         self.servers.iter().try_for_each(|server| SYNTAX.address(server).map(drop))?;
         validate_root(&self.root)?;
@@ -214,17 +236,17 @@ impl Config {
         self.timing(self.session.ttl).validate(Self::PROOF_LAG)?;
         let why = match (&self.user, &self.password, &self.tls) {
             (Some(user), ..) if user.is_empty() || user.contains(':') => {
-                "user must not be empty nor contain ':'"
+                "`user` must not be empty or contain `:`"
             }
             (Some(_), None, _) => {
-                "user has no password: give user:password@ before the hosts, or password_file=FILE"
+                "the user has no password: put `user:password@` before the hosts, or set `password_file=FILE`"
             }
-            (None, Some(_), _) => "the password has no user: give user@ before the hosts",
+            (None, Some(_), _) => "the password has no user: put `user@` before the hosts",
             (.., Some(_)) if self.clients.is_some() => {
-                "tls does not apply to the application's clients: leave it out, and set up TLS in them"
+                "`tls` does not apply to clients that the application provides: remove it, and configure TLS in those clients"
             }
             (.., Some(_)) if !cfg!(feature = "tls-aws-lc-rs") => {
-                "zks:// needs the feature \"zk-tls-aws-lc-rs\" of the crate `election`, which is disabled: rebuild \
+                "`zks://` requires the `zk-tls-aws-lc-rs` feature of the `election` crate, which is disabled: rebuild \
                  this program with that feature"
             }
             _ => return self.tls.iter().try_for_each(TlsOptions::validate),
@@ -232,38 +254,42 @@ impl Config {
         Err(invalid(why))
     }
 
-    /// The session timing for the timeout that the servers granted.
+    /// Returns the session timing for the timeout that the servers granted.
     ///
-    /// Renewals are a third of the session timeout apart, and an attempt may take a seventh. The proof is one renewal
-    /// behind, so a deadline must cover two intervals, one failed attempt and one that succeeds: 2/3 + 2/7 = 0.952 of
-    /// the timeout, of which 0.98 is left after the default drift and margin. A third also exceeds the half tick in
-    /// which the ensemble's leader collects session touches from its followers, because a timeout is at least two
-    /// ticks. A drift above 0.25 would need a shorter interval, so `validate` rejects it.
+    /// Renewals are a third of the session timeout apart, and an attempt may take a seventh. A renewal proves
+    /// only that the previous renewal arrived (see `proof.md`), so a deadline must cover two intervals, one
+    /// failed attempt and one successful attempt. That is 2/3 + 2/7 = 0.952 of the timeout, and 0.98 is
+    /// available after the default drift and margin.
+    ///
+    /// Between two renewals, the ensemble's leader must also ask its followers which sessions were active. It
+    /// asks every half tick, and a timeout is at least two ticks, so a third of the timeout is long enough. A
+    /// drift above 0.25 would need a shorter interval, so `validate` rejects such a drift.
     pub(crate) fn timing(&self, granted: Duration) -> Timing {
         let mut timing = Timing::for_ttl(granted);
         timing.renew_every = granted / 3;
         timing.attempt_timeout = granted / 7;
         if self.session.drift > Self::MAX_DRIFT {
-            // Set first, so that the intervals are not scaled to it.
+            // This drift must fail validation. Set it before calling `adjust`, which would otherwise shorten
+            // the intervals to fit the drift, and so make the timing look valid.
             timing.drift = self.session.drift;
         }
         self.session.adjust(timing)
     }
 
-    /// The path of an election's znode.
+    /// Returns the path of an election's znode.
     pub(crate) fn path(&self, election: &ElectionName) -> String {
         format!("{}/{election}", self.root)
     }
 
-    /// The servers, for error messages.
+    /// Describes the servers for error messages.
     pub(crate) fn server_list(&self) -> String {
         if self.servers.is_empty() { "the provided client".to_owned() } else { self.servers.join(", ") }
     }
 
-    /// The error for a request that timed out.
+    /// Creates the error for a request that timed out.
     pub(crate) fn unanswered(&self, operation: Operation) -> Error {
         Error::new(ErrorKind::Unavailable, operation).with_message(format!(
-            "no server of {} answered within {:?}: check that ZooKeeper runs and has a quorum, then retry",
+            "no server ({}) answered within {:?}: check that ZooKeeper is running and has a quorum, then retry",
             self.server_list(),
             rounded(self.session.timeout)
         ))
@@ -282,7 +308,7 @@ fn validate_root(root: &str) -> Result<()> {
         return Ok(());
     }
     Err(invalid(format!(
-        "root is {root:?}: give an absolute path without a trailing slash, outside /zookeeper"
+        "`root` is {root:?}: it must be an absolute path outside `/zookeeper`, without a trailing slash"
     )))
 }
 

@@ -4,7 +4,7 @@ use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Credentials, ErrorExt, TimingExt, log_due};
+use election_core::backend::{Credentials, ErrorExt, TimingExt, should_log};
 use election_core::clock::{BootClock, Clock, rounded};
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use futures::future::join_all;
@@ -18,8 +18,9 @@ use crate::ensemble_check::EnsembleCheck;
 use crate::error::{ClientError, invalid, is_transient};
 use crate::session::{Committed, Session};
 
-/// How many renewals must fit into a session timeout. The first deadline has to cover the opening, two renewals and two
-/// gaps of 0.3 timeouts (see `proof.md`), and to leave a leader time to stop.
+/// How many renewal round trips must fit into a session timeout. A session's first deadline has to cover
+/// opening the session, two renewals, and a pause of 0.3 timeouts before each renewal (see `proof.md`), and
+/// still leave a leader time to stop.
 const RENEWALS_PER_TTL: u32 = 16;
 
 /// The largest factor by which the timeouts are raised on a slow network.
@@ -29,16 +30,18 @@ const MAX_FACTOR: u32 = 4;
 pub(crate) struct SessionFactory {
     pub(crate) config: Arc<Config>,
     credentials: Credentials<Connector>,
-    /// The application's single client, until its session is adopted.
+    /// The client from [`Config::with_client`], until its session is adopted.
     pub(crate) provided: Option<zk::Client>,
-    /// Multiplies the configured session timeout and connect timeout: 1, unless the network is too slow for them.
+    /// The multiplier for the configured session timeout and connect timeout. It is 1 unless the network is
+    /// too slow for those timeouts.
     factor: u32,
-    /// The session timeout to request: the [wanted](Self::wanted_ttl) one, or the last that the servers granted instead.
+    /// The session timeout to request: [`wanted_ttl`](Self::wanted_ttl), or the timeout that the servers last
+    /// granted instead.
     ttl: Duration,
     ensemble: EnsembleCheck,
 }
 
-/// A connected client. Its session was requested and created during `opening`.
+/// A connected client. `opening` records when its session was requested and when the response arrived.
 struct Connected {
     client: zk::Client,
     opening: Committed,
@@ -49,7 +52,7 @@ impl SessionFactory {
         config.validate()?;
         let mut provided = None;
         if let Some(Clients::One(client)) = &config.clients {
-            let why = "the provided client is already in use: give each coordinator its own";
+            let why = "the provided client is already in use: create a separate client for each coordinator";
             let client = client.lock().take();
             provided = Some(client.ok_or_else(|| invalid(why))?);
             config.servers.clear();
@@ -69,12 +72,13 @@ impl SessionFactory {
         })
     }
 
-    /// Reads the credentials.
+    /// Loads the current credentials, and returns a connector that uses them.
     pub(crate) async fn connector(&self) -> Result<Arc<Connector>> {
         let limit = self.config.session.timeout;
         timeout(limit, self.credentials.load()).await.map_err(|_| {
-            Error::new(ErrorKind::Unavailable, Operation::Connect)
-                .with_message(format!("the credentials were not read within {limit:?}: check their source"))
+            Error::new(ErrorKind::Unavailable, Operation::Connect).with_message(format!(
+                "could not load the credentials within {limit:?}: check their file or callback"
+            ))
         })?
     }
 
@@ -83,7 +87,8 @@ impl SessionFactory {
         match self.config.clients {
             Some(Clients::One(_)) => return self.adopt().await,
             None if self.config.session.ttl >= Config::DEFAULT_TTL => {}
-            // The application chooses the timeout of its clients, and a short one was chosen for a fast takeover.
+            // Do not raise the timeout. Either the application's clients set their own, or the user chose a
+            // short TTL for fast failover.
             _ => return self.try_open().await,
         }
         let session = match self.try_open().await {
@@ -99,8 +104,8 @@ impl SessionFactory {
         let factor = factor.unwrap_or(MAX_FACTOR);
         if factor > 1 {
             tracing::warn!(
-                "a renewal takes {:?}, which is too long for a ttl of {ttl:?}, so this session asks for {:?}, and a \
-                 takeover takes as long: if the network is always that slow, raise ttl",
+                "a renewal takes {:?}, which is too slow for a `ttl` of {ttl:?}: this session requests a TTL of {:?} instead, \
+                 which slows down failover. If the network is always this slow, raise `ttl`",
                 rounded(took),
                 ttl * factor
             );
@@ -122,17 +127,19 @@ impl SessionFactory {
         self.config.session.ttl * self.factor
     }
 
-    /// Fails if no server is reached within the connect timeout. If connecting was slow, the session is then proven by
-    /// renewals, which may take up to one session timeout.
+    /// Opens a session with the current timeouts. Fails if no server is reached within the connect timeout.
+    /// If connecting was slow, two renewals must then prove that the session is alive, which may take up to
+    /// one session timeout.
     async fn try_open(&mut self) -> Result<Session> {
         let config = self.config.clone();
         let limit = config.session.timeout * self.factor;
         let deadline = Instant::now() + limit;
         let mut connector = self.connector().await?;
         let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
-        // The client waits a quarter of the session timeout for a silent server. If that leaves no time to try another
-        // within the connect timeout, start a new client early: each picks a random server. A healthy server may be
-        // slow too, so the four attempts get 1, 2, 4 and 8 fifteenths of the connect timeout.
+        // The client waits a quarter of the session timeout for an unresponsive server. If that leaves no
+        // time to try another server within the connect timeout, start a new client early: each client picks
+        // a random server. A healthy server may be slow too, so the four attempts get 1, 2, 4 and 8
+        // fifteenths of the connect timeout.
         let retried = config.servers.len() > 1 && config.session.ttl > config.session.timeout * 3;
         let mut attempt = limit / if retried { 15 } else { 1 };
         // One server may be configured differently and reject us. Each attempt picks a random server, so conclude
@@ -161,7 +168,7 @@ impl SessionFactory {
             if !error.is_retryable() {
                 refusals -= 1;
                 if refusals == 0 {
-                    return Err(self.final_unless_one_is_away(&connector, error).await);
+                    return Err(self.fatal_unless_server_down(&connector, error).await);
                 }
                 if Instant::now() < deadline {
                     continue;
@@ -172,15 +179,17 @@ impl SessionFactory {
                 return Err(connect_timeout_error(&connector, limit, Some(error)).await);
             }
             sleep(delay).await;
-            // The client does not say why it has failed, and the cause may be a certificate that has been replaced since.
+            // Reload the certificates. The client does not say why it failed, and the cause may be a
+            // certificate that has since been rotated.
             if config.tls.is_some() {
                 connector = self.connector().await?;
             }
         }
     }
 
-    /// The client skips a server that is away, so all attempts may have reached the only one that refuses.
-    async fn final_unless_one_is_away(&self, connector: &Connector, refusal: Error) -> Error {
+    /// Returns `refusal` if all servers are reachable, and a retryable error otherwise. The client skips an
+    /// unreachable server, so all attempts may have reached the only server that rejects us.
+    async fn fatal_unless_server_down(&self, connector: &Connector, refusal: Error) -> Error {
         let servers = &self.config.servers;
         if servers.len() == 1 {
             return refusal;
@@ -195,14 +204,15 @@ impl SessionFactory {
         });
         match join_all(away).await.into_iter().flatten().next() {
             Some(away) => Error::new(ErrorKind::Unavailable, Operation::Connect).with_message(format!(
-                "{away} does not answer, and another server refuses: {}",
+                "the server {away} does not answer, and another server rejects the connection: {}",
                 refusal.reason()
             )),
             None => refusal,
         }
     }
 
-    /// Proves the session of the application's single client.
+    /// Adopts the session of the client from [`Config::with_client`], and renews it twice to establish its
+    /// deadline.
     async fn adopt(&mut self) -> Result<Session> {
         let config = &self.config;
         let client = self.provided.clone().filter(|client| !client.state().is_terminated());
@@ -217,8 +227,8 @@ impl SessionFactory {
         check_timeout(session, config)
     }
 
-    /// Keeps the certificates of the session's client current, and repeats the ensemble check. Returns only if a server
-    /// belongs to another ensemble.
+    /// Keeps the certificates of the session's client current, and keeps checking that all servers belong to
+    /// one ensemble. Returns only if a server belongs to another ensemble.
     pub(crate) async fn watch(&mut self, session: &Session) -> Error {
         // The client has no hook that runs before it reconnects, so reload ahead of time, and on each disconnect.
         let reload = async {
@@ -226,9 +236,9 @@ impl SessionFactory {
             while self.config.tls.is_some() {
                 let _ = timeout(session.timing.renew_every, states.changed()).await;
                 if let Err(error) = self.credentials.load().await
-                    && log_due(&error.reason())
+                    && should_log(&error.reason())
                 {
-                    tracing::warn!(%error, "cannot read the certificates: the previous ones stay in use");
+                    tracing::warn!(%error, "cannot reload the TLS certificates: continuing with the previous ones");
                 }
             }
             pending().await
@@ -251,10 +261,10 @@ impl SessionFactory {
             sent = BootClock.now();
             client = connector.connect(&config.servers, self.ttl).await?;
         }
-        if client.session_timeout() != self.wanted_ttl() && log_due("another session timeout") {
+        if client.session_timeout() != self.wanted_ttl() && should_log("another session timeout") {
             tracing::warn!(
                 asked = ?self.wanted_ttl(), granted = ?client.session_timeout(),
-                "using the session timeout that the servers granted: they allow 2 to 20 ticks"
+                "using the session timeout that ZooKeeper granted instead of the requested TTL: by default, servers allow 2 to 20 times their `tickTime`"
             );
         }
         Ok(Connected { client, opening: Committed { sent, answered: BootClock.now() } })
@@ -265,15 +275,17 @@ impl SessionFactory {
         let config = &self.config;
         let ttl = client.session_timeout();
         if opening.took() > ttl / 5 {
-            // Connecting was slow, perhaps because of silent servers. The first deadline would count from the start of
-            // connecting, and only the second renewal extends it (the proof is one renewal behind), which would be too
-            // late. So treat the session as one of unknown age, and prove it by two renewals now.
+            // Connecting was slow, perhaps because of unresponsive servers. The first deadline would count
+            // from the start of connecting, and could pass before it is extended. Extending it takes two
+            // renewals, because a renewal shows only that the previous one reset the session's timeout. So
+            // treat the session's age as unknown, and make those two renewals now.
             let proven = timeout(ttl, Session::adopt(client, config)).await;
             return proven.unwrap_or(Err(zk::Error::ConnectionLoss)).map_err(failed);
         }
         let session = Session::fresh(client, opening, config);
-        // Check now that we may write the heartbeat znode, or one session after another would be lost without a clear
-        // error. Waiting for this write costs nothing, because the first renewal is not due any earlier.
+        // Check now that we may write the heartbeat znode. Otherwise a missing permission would end one
+        // session after another without a clear error. Waiting for this write costs nothing, because the
+        // first renewal is not due any earlier.
         match timeout(session.renewal_gap(), session.write_heartbeat()).await {
             Ok(Err(zk::Error::NoAuth)) => Err(root_denied(&session, config).await),
             Ok(Err(error)) => Err(failed(error)),
@@ -282,8 +294,8 @@ impl SessionFactory {
     }
 }
 
-/// Returns how long a renewal of a new session takes. One slow response may be a stall, so it is the fastest of up to
-/// three, and the first that takes at most `enough` ends the measurement.
+/// Measures how long a renewal of a new session takes. One slow response may be a brief stall, so the result
+/// is the fastest of up to three samples. Sampling stops as soon as one takes at most `enough`.
 async fn renewal_time(session: &Session, enough: Duration) -> Result<Duration> {
     let mut fastest = session.last_renewal().took();
     for _ in 0..2 {
@@ -301,15 +313,16 @@ async fn root_denied(session: &Session, config: &Config) -> Error {
     let refused = Error::from(ClientError(Operation::Connect, zk::Error::NoAuth));
     match session.client.check_stat(&config.root).await {
         Ok(None) => refused.with_message(format!(
-            "the root {} does not exist, and these credentials may not create it: create it and let them create znodes in it, \
-             or give another root",
+            "the root znode {} does not exist, and these credentials may not create it: create the znode with an ACL that \
+             lets them create children, or set another `root`",
             config.root
         )),
         _ => refused,
     }
 }
 
-/// Rejects a session whose granted timeout is too short for the settings: it could never be proven.
+/// Rejects a session if the servers granted a timeout that is too short for the other timing settings. Such a
+/// session would reach its deadline before a renewal could extend it.
 fn check_timeout(session: Session, config: &Config) -> Result<Session> {
     let granted = session.client.session_timeout();
     if granted != config.session.ttl
@@ -317,7 +330,7 @@ fn check_timeout(session: Session, config: &Config) -> Result<Session> {
     {
         let asked = config.session.ttl;
         return Err(invalid(format!(
-            "the servers granted a timeout of {granted:?} instead of {asked:?}: {error}"
+            "the servers granted a session timeout of {granted:?} instead of {asked:?}: {error}"
         )));
     }
     Ok(session)

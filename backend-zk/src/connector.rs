@@ -21,7 +21,8 @@ pub(crate) struct Connector {
 }
 
 impl Connector {
-    /// Returns the source of connectors. Loading it also gives the current certificates to all earlier clients.
+    /// Returns the credentials loader, which builds connectors. Each load also updates the certificates of
+    /// all existing clients.
     pub(crate) fn credentials(config: &Arc<Config>) -> Credentials<Self> {
         let shared = config.clone();
         #[cfg(feature = "tls-aws-lc-rs")]
@@ -35,7 +36,8 @@ impl Connector {
     }
 
     fn new(config: Arc<Config>, secrets: &Secrets) -> Self {
-        // Otherwise the client retries for a whole session timeout before it reports that no server responds.
+        // Fail eagerly. Otherwise the client retries for a whole session timeout before it reports that no
+        // server responds.
         let mut template = zk::Client::connector().with_fail_eagerly();
         if let (Some(user), Some(password)) = (&config.user, &secrets.password) {
             template = template.with_auth("digest", &[user.as_bytes(), b":", password.bytes()].concat());
@@ -55,12 +57,14 @@ impl Connector {
         }
         let scheme = if self.config.tls.is_some() { "tcp+tls" } else { "tcp" };
         let servers: Vec<_> = servers.iter().map(|server| format!("{scheme}://{server}")).collect();
-        // Give up on a silent server after a quarter of the session timeout, not the default two fifths. That leaves
-        // time to renew through another server before the deadline, although the proof is one renewal behind.
+        // Give up on an unresponsive server after a quarter of the session timeout, instead of the default
+        // two fifths. That leaves time to renew through another server before the deadline, even though the
+        // deadline counts from the renewal before the last one (see `proof.md`).
         let connector = self.template.clone().with_session_timeout(ttl).with_connection_timeout(ttl / 4);
         let servers = servers.join(",");
-        // The client warns about every failed handshake: several times a second while the ensemble has no quorum. The caller
-        // logs a diagnosis once a minute instead, so the client's lines are left to those who enable debug logging.
+        // Suppress the client's logs unless debug logging is enabled. The client warns about every failed
+        // handshake, several times a second while the ensemble has no quorum. Our caller logs a diagnosis
+        // once a minute instead.
         if (LevelFilter::WARN..=LevelFilter::INFO).contains(&LevelFilter::current()) {
             return connector.connect(&servers).with_subscriber(Dispatch::none()).await;
         }

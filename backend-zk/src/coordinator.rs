@@ -1,4 +1,4 @@
-//! [`Coordinator`]: core's coordinator on this backend.
+//! Implements the [`Backend`] and [`SessionService`] traits for ZooKeeper.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,7 +30,7 @@ impl BackendConfig for Config {
 }
 
 impl Zk {
-    /// Repeats `attempt` on the current session, until the timeout.
+    /// Retries `attempt` on the current session until it succeeds, fails permanently or times out.
     async fn request<T, F: Future<Output = Result<T>>>(
         &self,
         sessions: &Sessions<Self>,
@@ -104,7 +104,7 @@ impl Backend for Zk {
         let path = self.config.path(election);
         tokio::select! {
             biased;
-            // Our reference to the session would delay closing it.
+            // Return as soon as the session ends, because our reference would delay closing it.
             _ = session.state.ended() => Ok(()),
             ended = listing::watch_queue(&self.config, &session, &path, changed) => ended,
         }
@@ -174,8 +174,8 @@ impl SessionService for Zk {
         let is_permanent = |error: &Error| error.kind() == ErrorKind::InvalidConfig || requires_tls(error);
         self.outage_is_permanent.store(opened.as_ref().is_err_and(is_permanent), Ordering::SeqCst);
         match opened {
-            // The first attempt did not reject our settings, so the servers must have changed since. They may change
-            // back, so make the error retryable.
+            // Our settings were not rejected when we first connected, so the servers' configuration must have
+            // changed since then. It may change back, so make the error retryable.
             Err(error) if again && is_permanent(&error) => {
                 Err(Error::new(ErrorKind::Unavailable, Operation::Connect).with_message(error.reason()))
             }
@@ -206,7 +206,8 @@ impl SessionService for Zk {
         Ok(found)
     }
 
-    /// Each znode has its own ACL, so only a refusal of a new session counts.
+    /// Counts only the rejection of a new session as temporary. Any other denial may be permanent: each znode
+    /// has its own ACL, so having connected does not show that we ever had access to that znode.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
         error.kind() == ErrorKind::PermissionDenied && error.operation() == Operation::Connect
     }

@@ -1,4 +1,4 @@
-//! Finds out why servers open no session, which the client library does not report.
+//! Diagnoses why no session can be opened, because the client library does not report the reason.
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -19,7 +19,7 @@ const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(1);
 /// A server at its connection limit closes a new connection within this time, before any request.
 const IMMEDIATE_CLOSE: Duration = Duration::from_millis(100);
 
-/// Why one server opens no session.
+/// The reason why no session can be opened on one server.
 #[derive(Debug)]
 enum Finding {
     Slow,
@@ -31,10 +31,10 @@ enum Finding {
 impl fmt::Display for Finding {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Slow => f.write_str("answers, but opened no session in time"),
+            Self::Slow => f.write_str("answers, but opened no session before the timeout"),
             Self::TlsPort => f.write_str(
-                "does not answer in plain text: if this is its TLS port, it needs zks://, certificates that have not \
-                 expired, and a quorum",
+                "does not answer in plain text: if this is its TLS port, use `zks://`, and check that the servers have a \
+                 quorum and certificates that have not expired",
             ),
             Self::HandshakeFailed(why) => write!(f, "fails the TLS handshake ({why})"),
             Self::Other(text) => f.write_str(text),
@@ -42,7 +42,8 @@ impl fmt::Display for Finding {
     }
 }
 
-/// The source of a connect timeout. It displays only the refusal, because the error's message lists the findings.
+/// The source error of a connect timeout. It displays only `refusal`, because the outer error's message
+/// already lists the findings for each server.
 #[derive(Debug)]
 struct Diagnosis {
     is_slow: bool,
@@ -63,25 +64,26 @@ impl std::error::Error for Diagnosis {
     }
 }
 
-/// Whether a server works, and may only need more time.
+/// Returns whether the diagnosis found a server that works, and may only need more time.
 pub(crate) fn is_slow(error: &Error) -> bool {
     error.downcast_ref::<Diagnosis>().is_some_and(|diagnosis| diagnosis.is_slow)
 }
 
-/// Whether a server appears to reject our clients because of TLS, and so may do so until a setting is changed. The
-/// client library does not report why it got no session.
+/// Returns whether the diagnosis suggests that a server rejects our clients because of TLS, which may persist
+/// until a setting is changed. This is an inference, because the client library does not report why it got no
+/// session.
 pub(crate) fn requires_tls(error: &Error) -> bool {
     error.downcast_ref::<Diagnosis>().is_some_and(|diagnosis| diagnosis.requires_tls)
 }
 
-/// The error for a connect timeout of `limit`, with a diagnosis of each server.
+/// Creates the error for a connect timeout of `limit`, with a diagnosis of each server.
 pub(crate) async fn connect_timeout_error(
     connector: &Connector,
     limit: Duration,
     error: Option<Error>,
 ) -> Error {
     let config = &connector.config;
-    // Longer than the client waits by default, or a slow server could not be told from a silent one.
+    // Wait longer than the client does by default, to distinguish a slow server from an unresponsive one.
     let patience = DIAGNOSIS_TIMEOUT.max(config.session.timeout * 3 / 4);
     let found = join_all(config.servers.iter().map(async |server| {
         let found = timeout(patience, diagnose(connector, server)).await;
@@ -97,12 +99,12 @@ pub(crate) async fn connect_timeout_error(
         refusal: error.filter(|error| !all_refuse && !error.is_retryable()),
     };
     let (kind, summary) = if all_refuse {
-        (ErrorKind::PermissionDenied, "TLS fails with every server, so check ca, cert and key".to_owned())
+        (ErrorKind::PermissionDenied, "TLS fails with every server (check `ca`, `cert` and `key`)".to_owned())
     } else {
         let servers = config.server_list();
         (
             ErrorKind::Unavailable,
-            format!("no server of {servers} opened a session within {:?}", rounded(limit)),
+            format!("no server ({servers}) opened a session within {:?}", rounded(limit)),
         )
     };
     let message = format!("{summary}: {}", lines.join("; "));
@@ -121,7 +123,7 @@ async fn diagnose(connector: &Connector, server: &str) -> Finding {
             Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(error),
             Err(_) => {
                 return Finding::Other(
-                    "closes the connection before the TLS handshake: is this its secureClientPort?".into(),
+                    "closes the connection before the TLS handshake: is this its `secureClientPort`?".into(),
                 );
             }
         },
@@ -132,11 +134,12 @@ async fn diagnose(connector: &Connector, server: &str) -> Finding {
         Ok(Some(answer)) => answer.as_slice(),
         Ok(None) => {
             return Finding::Other(
-                "closes every connection at once: has this host reached its maxClientCnxns (60 by default)?"
+                    "closes every connection at once: has this host reached the server's `maxClientCnxns` (60 by default)?"
                     .into(),
             );
         }
-        // How rustls reports an invalid certificate, and the server's alert about ours.
+        // rustls reports both an invalid server certificate and the server's alert about our certificate as
+        // `InvalidData`.
         Err(error) if error.kind() == io::ErrorKind::InvalidData => {
             return Finding::HandshakeFailed(error.to_string());
         }
@@ -161,8 +164,9 @@ async fn diagnose(connector: &Connector, server: &str) -> Finding {
 /// The first byte of a TLS alert, which a TLS port may send in response to plain text.
 const TLS_ALERT: u8 = 0x15;
 
-/// Whether the server answers an empty TLS `ClientHello` with an alert. Closing without an answer is no sign of TLS: a
-/// proxy whose server is down does that too, and taking it for TLS would end observations with an error.
+/// Returns whether the server answers an empty TLS `ClientHello` with an alert. Closing without an answer
+/// does not indicate TLS, because a proxy does the same when its server is down. Mistaking that for TLS would
+/// end the observers' streams with an error.
 async fn speaks_tls(server: &str) -> bool {
     let first_byte = async {
         let mut stream = TcpStream::connect(server).await?;
@@ -172,7 +176,8 @@ async fn speaks_tls(server: &str) -> bool {
     first_byte.await.is_ok_and(|byte| byte == TLS_ALERT)
 }
 
-/// Sends the `srvr` command and returns the response. `None` if the server closes the connection before that.
+/// Sends the `srvr` command and returns the response. Returns `None` if the server closes the connection
+/// before the command is sent.
 async fn status(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Option<Vec<u8>>> {
     let mut answer = vec![0; 1024];
     match timeout(IMMEDIATE_CLOSE, stream.read(&mut answer)).await {

@@ -10,9 +10,12 @@ use zookeeper_client as zk;
 use crate::session::Session;
 use crate::watch_budget::PathLock;
 
-/// Several can exist for one election: the client shares the server's watch among them. Each holds `path_lock` from a
-/// request that sets or removes it until the response (`WatchBudget::path_lock` says why). Just dropping the client's
-/// watcher would not wait.
+/// A persistent recursive watch on an election's znode. Several instances can exist for one election, and the
+/// client shares one server-side watch among them.
+///
+/// Each instance holds `path_lock` from sending a request that sets or removes the watch until the response
+/// arrives (`WatchBudget::path_lock` explains why). Simply dropping the client's watcher would not wait for
+/// that response.
 pub(crate) struct ElectionWatch {
     /// The request that sets the watch. It is never cancelled.
     setting: Option<BoxFuture<'static, Result<zk::PersistentWatcher, zk::Error>>>,
@@ -21,7 +24,7 @@ pub(crate) struct ElectionWatch {
 }
 
 impl ElectionWatch {
-    /// Waits until the watch can be [set](Self::set), and sends nothing.
+    /// Waits for the path lock, so that the watch can be [set](Self::set). Sends no request.
     pub(crate) async fn new(session: &Session, election: &str) -> Self {
         let path_lock = session.watch_budget.path_lock(election);
         let locked = path_lock.clone().lock_owned().await;
@@ -59,8 +62,8 @@ impl Drop for ElectionWatch {
     }
 }
 
-/// The child of the election's znode that an event is about. Deeper znodes are ignored: the watch is recursive, and
-/// this znode may be the root of other elections.
+/// Returns the child of the election's znode that an event refers to. Deeper znodes are ignored: the watch is
+/// recursive, and the election's znode may also be the root of other elections.
 pub(crate) fn child<'a>(election: &str, event: &'a zk::WatchedEvent) -> Option<&'a str> {
     event.path.strip_prefix(election)?.strip_prefix('/').filter(|child| !child.contains('/'))
 }

@@ -24,19 +24,22 @@ use crate::session::Session;
 /// Tracks which servers have confirmed that they know the current session.
 #[derive(Default)]
 pub(crate) struct EnsembleCheck {
-    /// What opened the session: another password could not read its heartbeat znode. `None` for a provided client, whose
-    /// servers are unknown.
+    /// The connector that opened the session. Probes reuse this connector, because a client with a newer
+    /// password could not read the session's heartbeat znode. `None` for a client that the application
+    /// provided, whose servers are unknown.
     connector: Option<Arc<Connector>>,
     /// The servers that have not responded yet.
     unverified: Vec<String>,
     /// A server that knows the session.
     member: Option<String>,
-    /// The message about the last foreign server found. New sessions fail with it until all servers know one session.
+    /// The error message about the last server that was found to belong to another ensemble. New sessions
+    /// fail with this message until all servers know the same session.
     conflict: Option<String>,
 }
 
 impl EnsembleCheck {
-    /// Checks a new session against the servers that respond quickly. After a conflict, all servers must confirm it.
+    /// Checks that the servers that respond quickly know a new session. If an earlier check found a server of
+    /// another ensemble, all servers must confirm the session.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if a server does not know the session.
@@ -44,7 +47,7 @@ impl EnsembleCheck {
         self.connector = Some(connector.clone());
         self.member = None;
         self.unverified.clone_from(&connector.config.servers);
-        // Keep it short, so that the first renewal is not delayed.
+        // Use a short timeout, so that the first renewal is not delayed.
         self.probe(&connector, session, session.timing.renew_every / 4).await?;
         if self.unverified.is_empty() {
             self.conflict = None;
@@ -100,8 +103,9 @@ impl EnsembleCheck {
         Ok(())
     }
 
-    /// Resolves a name, which may stand for several servers. With TLS, which the application's clients may use,
-    /// the name is kept, because a certificate may not cover the addresses.
+    /// Resolves a host name, which may stand for several servers. With TLS the name is returned unresolved,
+    /// because a certificate may not cover the IP addresses. The same applies if the application provides the
+    /// clients, because they may use TLS.
     async fn addresses(config: &Config, server: &str, patience: Duration) -> BTreeSet<String> {
         if config.tls.is_some() || config.clients.is_some() {
             return BTreeSet::from([server.to_owned()]);
@@ -110,7 +114,7 @@ impl EnsembleCheck {
         found.into_iter().flatten().flatten().map(|address| address.to_string()).collect()
     }
 
-    /// Whether this server knows the session.
+    /// Returns whether the server at `address` knows the session.
     async fn knows_session(
         connector: &Connector,
         address: &str,
@@ -120,12 +124,12 @@ impl EnsembleCheck {
         for _ in 0..2 {
             let written = session.write_heartbeat().await?;
             let client = connector.connect(&[address.to_owned()], session.timing.ttl).await?;
-            // `sync` first, or a lagging server could miss the write: with local sessions enabled, opening a session is
-            // no quorum write, so it does not make the server catch up.
+            // `sync` first, or a lagging server could miss the write. With local sessions enabled, opening a
+            // session is not a quorum write, so it does not make the server catch up.
             let (synced, found) =
                 join(client.sync(session.heartbeat()), client.check_stat(session.heartbeat())).await;
             synced?;
-            // A copy of the data would have an older version of the znode.
+            // A server that was started from a copy of the data would have an older version of the znode.
             if found?.is_some_and(|found| found.mzxid >= written) {
                 return Ok(true);
             }
@@ -135,10 +139,10 @@ impl EnsembleCheck {
     }
 
     fn not_one_ensemble(&self, config: &Config, foreign: &str) -> String {
-        let member = self.member.as_deref().unwrap_or("the server that opened it");
+        let member = self.member.as_deref().unwrap_or("the server that opened the session");
         format!(
-            "the servers {} are not one ensemble: {member} knows our session, and {foreign} does not. Each ensemble would \
-             elect its own leader: give the servers of one ensemble",
+            "the servers {} are not one ensemble: {member} knows this process's session, and {foreign} does not. Each \
+             ensemble would elect its own leader: list only the servers of one ensemble",
             config.server_list()
         )
     }

@@ -24,21 +24,21 @@ impl From<ClientError> for Error {
                 "the chroot of the provided client does not exist: create it",
             ),
             zk::Error::NoAuth if operation == Operation::Resign => base.with_message(
-                "the ACL of the election's znode does not let these credentials delete their own records in it: candidates must \
-                 be allowed to create, read, write and delete",
+                "the ACL of the election's znode does not let these credentials delete their own records: grant candidates the \
+                 create, read, write and delete permissions",
             ),
             zk::Error::NoAuth => base.with_message(
-                "the root belongs to other credentials: give user:password of its owner in the URL, or another root",
+                "access to the root znode is denied for these credentials: put its owner's `user:password@` in the URL, or set another `root`",
             ),
             zk::Error::AuthFailed => base.with_message(
-                "the servers refused the credentials. From 3.9.6 on they refuse SASL with DIGEST-MD5 unless their configuration \
-                 says fips-mode=false",
+                "the servers rejected the credentials. ZooKeeper 3.9.6 and later reject SASL with DIGEST-MD5 unless they are \
+                 configured with `fips-mode=false`",
             ),
             zk::Error::QuotaExceeded => {
-                base.with_message("the quota of the root is used up: raise it, or wait until other candidates have left")
+                base.with_message("the root znode's quota is exceeded: raise the quota, or wait until other candidates have left")
             }
             zk::Error::Unimplemented => base.with_message("the server is too old: this request needs ZooKeeper 3.6 or later"),
-            zk::Error::NotReadOnly => base.with_message("this server has no quorum"),
+            zk::Error::NotReadOnly => base.with_message("the server is read-only because it has no quorum"),
             _ => base,
         };
         base.with_source(error)
@@ -78,7 +78,7 @@ pub(crate) fn kind(error: &zk::Error) -> ErrorKind {
     }
 }
 
-/// Whether to retry the request on the same session once the client has reconnected.
+/// Returns whether to retry the request on the same session once the client has reconnected.
 pub(crate) fn is_transient(error: &zk::Error) -> bool {
     matches!(kind(error), ErrorKind::Unavailable | ErrorKind::Timeout) && *error != zk::Error::QuotaExceeded
 }

@@ -12,13 +12,13 @@ use crate::backend::Zk;
 use crate::error::{BACKEND, ClientError, is_transient};
 use crate::session::Session;
 
-const UNKNOWN: &str = "no answer: the write may or may not have been committed";
+const UNKNOWN: &str = "the server did not answer: the write may or may not have been committed";
 
 /// Makes writes that ZooKeeper rejects once a leadership's record is gone.
 ///
 /// The result of `check()` can be out of date by the time a write arrives. These writes are transactions that begin
-/// with a check of the leader's record, so the servers reject them once it is gone, however late they arrive. Use
-/// them for data in ZooKeeper itself.
+/// with a check of the leader's record, so the servers reject them once the record is gone, however late they
+/// arrive. Use the fence for data that is stored in ZooKeeper itself.
 ///
 /// ```no_run
 /// # async fn demo(leadership: &election_core::Leadership) -> election_core::Result<()> {
@@ -28,8 +28,8 @@ const UNKNOWN: &str = "no answer: the write may or may not have been committed";
 /// # }
 /// ```
 ///
-/// Only the servers decide. A write still succeeds after [`check`](LeadershipHandle::check) has begun to fail, until the
-/// record is deleted or its session has ended.
+/// The outcome depends on the record, not on [`check`](LeadershipHandle::check): a write still succeeds after
+/// `check` has begun to fail, until the record is deleted or its session has ended.
 #[derive(Debug, Clone)]
 pub struct RecordFence {
     session: Weak<Session>,
@@ -39,11 +39,12 @@ pub struct RecordFence {
 }
 
 impl RecordFence {
-    /// Creates the fence of a leadership. It sends no request.
+    /// Creates a fence for a leadership, without sending a request.
     ///
     /// # Errors
-    /// [`NotLeader`](ErrorKind::NotLeader) if the leadership has ended; a request to stop does not count.
-    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if it was not won on ZooKeeper.
+    /// Returns [`NotLeader`](ErrorKind::NotLeader) if the leadership has ended. A leadership whose work has
+    /// only been asked to stop has not ended. Returns [`InvalidConfig`](ErrorKind::InvalidConfig) if the
+    /// leadership was won on another backend.
     pub fn new(leadership: &LeadershipHandle) -> Result<Self> {
         let record = leader_record::<Zk>(leadership)?;
         Ok(Self {
@@ -54,12 +55,14 @@ impl RecordFence {
         })
     }
 
-    /// Atomically commits the operations that `add` adds, if the record still exists.
+    /// Calls `add` to build a transaction, and commits the transaction atomically if the leader's record
+    /// still exists.
     ///
     /// # Errors
-    /// [`NotLeader`](ErrorKind::NotLeader) if the record is gone or its session has ended: nothing was written.
-    /// [`Timeout`](ErrorKind::Timeout) or [`Unavailable`](ErrorKind::Unavailable): the outcome is unknown. Any other kind: an
-    /// operation was rejected, and nothing was written.
+    /// - [`NotLeader`](ErrorKind::NotLeader): the record is gone or its session has ended. Nothing was
+    ///   written.
+    /// - [`Timeout`](ErrorKind::Timeout) or [`Unavailable`](ErrorKind::Unavailable): the outcome is unknown.
+    /// - Any other kind: an operation was rejected, and nothing was written.
     ///
     /// # Cancel safety
     /// If the future is dropped, the write may still be committed.
@@ -70,7 +73,8 @@ impl RecordFence {
         let error =
             |kind| Error::new(kind, Operation::Fence).with_backend(BACKEND).with_election(&self.election);
         let failed = |error| Error::from(ClientError(Operation::Fence, error)).with_election(&self.election);
-        // Writes on an ended session would keep it open, and its records with it.
+        // Do not write on a session that has ended. Writes would keep it open on the servers, together with
+        // its records.
         let session = self.session.upgrade().filter(|session| session.state.valid().is_ok());
         let session = session.ok_or_else(|| error(ErrorKind::NotLeader))?;
         let mut writer = session.client.new_check_writer(&self.path, None).map_err(failed)?;
@@ -79,7 +83,8 @@ impl RecordFence {
             Ok(Ok(results)) => Ok(results),
             Ok(Err(zk::CheckWriteError::CheckFailed { .. })) => Err(error(ErrorKind::NotLeader)),
             Ok(Err(zk::CheckWriteError::OperationFailed { index, source })) => {
-                let why = format!("operation {index} was refused, and nothing was written");
+                let why =
+                    format!("operation {index} of the transaction was refused, and nothing was written");
                 Err(failed(source).with_message(why))
             }
             Ok(Err(zk::CheckWriteError::RequestFailed { source })) => {
@@ -91,7 +96,7 @@ impl RecordFence {
         }
     }
 
-    /// The path of the record.
+    /// Returns the path of the leader's record.
     #[must_use]
     pub fn path(&self) -> &str {
         &self.path

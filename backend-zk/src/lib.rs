@@ -1,13 +1,13 @@
 //! Leader election on ZooKeeper: the backend of `election` for `zk://` and `zks://`.
 //!
-//! | our word | ZooKeeper's word |
+//! | Term in this library | Implementation in ZooKeeper |
 //! | --- | --- |
-//! | coordinator | a client with one session; when that ends, a new client opens the next |
+//! | coordinator | a client with one session; when the session ends, a new client opens the next session |
 //! | session | a session; committed writes to its heartbeat znode, `<root>/.sessions/<session id>`, prove that it is alive |
 //! | election | the znode `<root>/<election>` |
-//! | candidacy, record | an ephemeral sequential child, `_c_<guid>-<id>,y[,<attributes>]-latch-<sequence>`, with the candidate's value; `y` says that it can be asked to yield |
+//! | candidacy, record | an ephemeral sequential child, `_c_<guid>-<id>,y[,<attributes>]-latch-<sequence>`, with the candidate's value; `y` means that the candidate accepts requests to step down or requeue |
 //! | queue | the children in sequence order; each candidate watches its predecessor |
-//! | leadership | the first child, for as long as those writes prove that its session is alive |
+//! | leadership | the first child, for as long as the heartbeat writes prove that its session is alive |
 //! | fencing token | the child's `czxid` (the sequence restarts when the election's znode is recreated) |
 //! | resign | delete the child |
 //! | observe | one persistent recursive watch on the election's znode, for all observers of the process |
@@ -17,12 +17,14 @@
 //! | request to step down or requeue | a transaction that creates and deletes a znode below `<root>/.sessions/<session id>.requests`, which that session watches |
 //! | the leaders of many elections | the children of the root, and two reads for each 128 elections |
 //!
-//! The layout is that of Apache Curator's `LeaderLatch`, so its latches and our candidates can share an election.
-//! Curator shows our value as the participant's id. Its latches have no priority, and cannot be asked to yield.
+//! The layout matches Apache Curator's `LeaderLatch`, so Curator's latches can share an election with this
+//! library's candidates. Curator shows a candidate's value as the participant's id. Curator's latches have no
+//! priority, and cannot be asked to step down or requeue.
 //!
-//! Give each recipe its own znode. If another recipe, such as kazoo's `Lock` or `Election`, uses an election's znode,
-//! our candidates wait behind its records and log a warning. Those clients do not wait for ours unless configured to;
-//! for kazoo's `Lock`, set `extra_lock_patterns=["latch-"]`.
+//! Use a separate znode for each ZooKeeper recipe. If another recipe, such as kazoo's `Lock` or `Election`,
+//! uses an election's znode, this library's candidates wait behind that recipe's records and log a warning.
+//! The other recipe's clients do not wait for this library's records unless configured to. For kazoo's
+//! `Lock`, set `extra_lock_patterns=["latch-"]`.
 //!
 //! ```no_run
 //! # async fn demo() -> election_core::Result<()> {
@@ -43,16 +45,17 @@
 //! # }
 //! ```
 //!
-//! # One ensemble
+//! # Ensemble check
 //!
 //! All servers of a URL must belong to one ensemble, or each ensemble elects its own leader. ZooKeeper's responses do
-//! not identify the ensemble. So after a session is opened and after each reconnect, we ask each server of the URL,
-//! over a short extra session, whether it knows our session. A server that does not respond is asked again later. If
-//! one does not know the session, connecting fails; a running coordinator closes its session, and leads again only
-//! after all servers have been confirmed as one ensemble. Servers behind one address, such as a load balancer, cannot
-//! be told apart. With TLS, neither can servers behind one name.
+//! not identify the ensemble. So after opening a session and after each reconnect, the backend asks each
+//! server of the URL, over a short extra session, whether it knows the coordinator's session. A server that
+//! does not respond is asked again later. If a server does not know the session, connecting fails. A
+//! coordinator that is already running closes its session, and leads again only after all servers have been
+//! confirmed as one ensemble. The check cannot distinguish servers behind one address, such as a load
+//! balancer. With TLS, it also cannot distinguish servers behind one host name.
 //!
-//! # How many elections
+//! # Limits on the number of elections
 //!
 //! When a session ends, the servers delete all its records in one transaction that lists their paths. A transaction
 //! larger than `jute.maxbuffer` can take the ensemble down permanently (ZOOKEEPER-4306). So the record paths of one
@@ -60,26 +63,27 @@
 //! campaigns fail with [`InvalidConfig`](election_core::ErrorKind::InvalidConfig): use another coordinator for the
 //! remaining elections. If `jute.maxbuffer` is below its default of 1 MiB, the safe limit is lower.
 //!
-//! A session can hold the watches of about 500 waiting candidates. Any others poll their queue three times per
-//! session timeout, so they take over up to a third of the timeout later.
+//! A session can hold the watches of about 500 waiting candidates. Any further candidates poll their queue
+//! three times per session timeout, so they take over up to a third of the timeout later.
 //!
-//! # What proves that a candidate has won
+//! # How a candidate knows that it has won
 //!
-//! A candidate has won if its record exists and no record is ahead of it, both at the same zxid. Any of these shows
-//! that:
+//! A candidate has won if its record exists and no record precedes it, both at the same zxid. Each of the
+//! following is sufficient proof:
 //!
-//! - **The create response.** One transaction creates the record and writes to the election's znode, so the response
-//!   has that znode's stat right after the create. If it has one child, that is our record, and an uncontested
-//!   campaign takes one request. Nothing is cached between campaigns, so nothing can be stale. The cost: each
-//!   campaign erases the data of the election's znode, and its ACL must allow write as well as create, read and
-//!   delete.
-//! - **The list of children**, if there are others.
-//! - **The deletion of the only record ahead.** No record can be inserted between two others. So if the list showed
-//!   one record ahead, its deletion makes us the leader, provided that our record still exists. Events on one
-//!   connection arrive in the order of the changes: if our record had been deleted first, its watch would already
-//!   have fired. After a reconnect they can arrive in any order, so the list is read again. One case remains: an
-//!   administrator's transaction deletes the predecessor and then our record. That leadership ends with the next
-//!   event, as it does whenever a leader's record is deleted.
+//! - **The create response.** One transaction creates the record and writes to the election's znode, so the
+//!   response has that znode's stat right after the create. If the znode has one child, that child is our
+//!   record, so an uncontested campaign takes one request. Nothing is cached between campaigns, so nothing
+//!   can be stale. The drawback is that each campaign erases the data of the election's znode, whose ACL must
+//!   allow write as well as create, read and delete.
+//! - **The list of children**, if the election's znode has other children.
+//! - **The deletion of the only record ahead.** No record can be inserted between two others. So if the list
+//!   showed one record ahead, its deletion makes us the leader, provided that our record still exists. Events
+//!   on one connection arrive in the order of the changes: if our record had been deleted first, its watch
+//!   would already have fired. After a reconnect, events can arrive in any order, so the list is read again.
+//!   One case remains: an administrator's transaction deletes the predecessor and then our record. The
+//!   candidate is then elected, but its leadership ends with the next event, as it does whenever a leader's
+//!   record is deleted.
 //!
 #![doc = include_str!("proof.md")]
 

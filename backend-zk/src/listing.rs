@@ -1,4 +1,4 @@
-//! Reads of more than one leader: an election's queue, a watch of it, and the leaders of many elections.
+//! Lists and watches an election's queue, and lists the leaders of many elections.
 
 use std::collections::BTreeMap;
 
@@ -17,11 +17,13 @@ use crate::error::ClientError;
 use crate::session::{Session, request_retry};
 use crate::{mailbox, znode_name};
 
-/// How many znodes one request reads. With the longest names it has about 60 KiB, and servers drop the connection at a
-/// request above `jute.maxbuffer`, by default 1 MiB. Neither they nor this client limit the response.
+/// How many znodes one request reads. With the longest names, the request is about 60 KiB. Servers drop the
+/// connection if a request exceeds `jute.maxbuffer`, 1 MiB by default. Neither the servers nor this client
+/// limit the size of the response.
 const BATCH: usize = 128;
 
-/// Lists the queue, then reads each record. Fails with a retryable error if all of them were deleted in between.
+/// Lists the queue, then reads each record. Fails with a retryable error if all records were deleted in
+/// between.
 pub(crate) async fn queue(session: &Session, path: &str) -> Result<Vec<CandidateStatus>> {
     session.catch_up(Operation::Observe).await?;
     let queue = znode_name::queue(session.candidates(path).await?);
@@ -32,7 +34,7 @@ pub(crate) async fn queue(session: &Session, path: &str) -> Result<Vec<Candidate
     while let Some(read) = reads.next().await {
         match read {
             Ok(Some(mut candidate)) => {
-                // The first record that still exists is the leader's.
+                // Only the leader has a token, and the leader is the first record that still exists.
                 candidate.token.take_if(|_| !candidates.is_empty());
                 candidates.push(candidate);
             }
@@ -56,7 +58,8 @@ async fn read(session: &Session, path: &str, name: String) -> Result<Option<Cand
     Ok(status(&name, value, &stat))
 }
 
-/// A record, with the token that it has if it leads. `None` if the znode is not a candidate.
+/// Converts a record to a status, including the token that it would have as leader. Returns `None` if the
+/// znode is not a candidate.
 fn status(name: &str, value: Vec<u8>, stat: &zk::Stat) -> Option<CandidateStatus> {
     // A persistent sequential znode is not a candidate.
     if znode_name::is_foreign(name) && stat.ephemeral_owner == 0 {
@@ -79,7 +82,8 @@ pub(crate) async fn watch_queue(
 ) -> Result<()> {
     let _budget = session.watch_budget.for_observers(path)?;
     let established = async {
-        // A request that the client has queued would keep the session open.
+        // Wait for a connection first. The client would otherwise queue the request, which would keep the
+        // session open.
         let mut states = session.client.state_watcher();
         while states.state() != zk::SessionState::SyncConnected {
             states.changed().await;
@@ -108,8 +112,9 @@ pub(crate) async fn watch_queue(
     }
 }
 
-/// Reads the leaders of the elections whose names begin with `prefix`: two requests, and two more for each [`BATCH`].
-/// Elections that these credentials may not read are left out, because users can share a root.
+/// Reads the leaders of the elections whose names begin with `prefix`. This takes two requests, and two more
+/// for each [`BATCH`] of elections. Elections that these credentials may not read are omitted, because
+/// several users can share a root.
 pub(crate) async fn leaders(
     session: &Session,
     root: &str,
@@ -134,7 +139,8 @@ pub(crate) async fn leaders(
             };
             let first = match first {
                 Some(first) => Some(first),
-                // It has just been deleted, or is not a candidate. Another record may lead.
+                // The first child has just been deleted, or is not a candidate. Another record may lead, so
+                // read the whole queue.
                 None => {
                     let path = format!("{root}/{election}");
                     match request_retry().run(|| queue(session, &path)).await {
@@ -151,7 +157,7 @@ pub(crate) async fn leaders(
     Ok(leaders)
 }
 
-/// The name of the first record of each election that has one.
+/// Returns the name of the first record of each election that has any records.
 async fn first_records<'a>(
     session: &Session,
     root: &str,

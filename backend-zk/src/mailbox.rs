@@ -1,9 +1,11 @@
-//! Requests to yield, which travel as watch events and are never stored.
+//! Delivers requests to yield, which ask a leader to step down or a waiting candidate to requeue. Requests
+//! travel as watch events and are never stored.
 //!
 //! Each session has a persistent recursive watch on its mailbox, `<root>/.sessions/<session id>.requests`. A request is
 //! one transaction that creates the mailbox and its child `<guid of the record>,<request>`, and deletes both. The
-//! receiver finds the request in the path of the event. So requests do not displace each other, receiving takes neither
-//! a read nor a permission, and nothing is left to clean up. A request to a disconnected session is lost.
+//! receiver finds the request in the path of the watch event. So requests do not overwrite each other, the
+//! receiver needs neither a read nor a permission, and nothing is left to clean up. A request to a
+//! disconnected session is lost.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -16,12 +18,12 @@ use crate::error::{ClientError, is_transient};
 use crate::own_records::OwnRecords;
 use crate::znode_name::{self, Guid};
 
-/// The key of a candidacy, which tells a sender its session and its record.
+/// Returns the key that addresses a candidacy. A sender extracts the session and the record's guid from it.
 pub(crate) fn key(session: i64, guid: Guid) -> String {
     format!("{session:016x}:{guid}")
 }
 
-/// The path of a session's mailbox.
+/// Returns the path of a session's mailbox.
 fn path(root: &str, session: i64) -> String {
     format!("{root}/{}/{session:016x}.requests", znode_name::SESSIONS)
 }
@@ -42,11 +44,12 @@ pub(crate) async fn send(client: &zk::Client, root: &str, to: &str, request: &st
         write.commit().await.map_err(zk::Error::from)
     };
     match sent.await {
-        // An administrator has deleted the parent. The next renewal creates it again, and the sender repeats.
+        // `NoNode` means that an administrator has deleted `<root>/.sessions`. The next renewal recreates
+        // that znode, and the sender repeats its request.
         Ok(_) | Err(zk::Error::NoNode) => Ok(()),
         Err(error @ zk::Error::NoAuth) => {
             Err(Error::from(ClientError(Operation::Transfer, error)).with_message(format!(
-                "these credentials may not send a request to yield: let them create and delete znodes in {root}/{}",
+                "cannot ask a candidate to step down or requeue: these credentials need permission to create and delete znodes in {root}/{}",
                 znode_name::SESSIONS
             )))
         }
@@ -57,8 +60,8 @@ pub(crate) async fn send(client: &zk::Client, root: &str, to: &str, request: &st
 /// Delivers the requests that arrive for the records of the client's session.
 pub(crate) async fn receive(client: &zk::Client, root: &str, records: &OwnRecords) -> Infallible {
     let mailbox = path(root, client.session_id().0);
-    // Kept until the next watch is set. Dropping the only watcher sends a removal, which must not overlap with that: see
-    // `WatchBudget::path_lock`.
+    // Keep the old watcher until the next watch is set. Dropping the only watcher sends a request to remove
+    // the watch, which must not overlap with the request to set it: see `WatchBudget::path_lock`.
     let mut current = None;
     let mut backoff = election_core::Backoff::default();
     loop {
@@ -70,7 +73,10 @@ pub(crate) async fn receive(client: &zk::Client, root: &str, records: &OwnRecord
             }
             Err(error) => {
                 if !client.state().is_terminated() {
-                    tracing::warn!(%error, mailbox, "cannot watch the mailbox: this session receives no requests to yield");
+                    tracing::warn!(
+                        %error, mailbox,
+                        "cannot watch for requests to step down or requeue: this session's candidates will not receive them"
+                    );
                 }
                 return pending().await;
             }
@@ -79,7 +85,8 @@ pub(crate) async fn receive(client: &zk::Client, root: &str, records: &OwnRecord
         loop {
             let event = watcher.changed().await;
             match event.event_type {
-                // The client does not restore a persistent watch. It queues the next request until it has reconnected.
+                // The client does not restore a persistent watch after a reconnect, so set the watch again.
+                // The client queues that request until it has reconnected.
                 zk::EventType::Session => break,
                 zk::EventType::NodeCreated => {
                     if let Some((guid, request)) = event.path.strip_prefix(&mailbox).and_then(decode) {
@@ -97,12 +104,12 @@ fn parse_key(key: &str) -> Option<(i64, Guid)> {
     Some((u64::from_str_radix(session, 16).ok()?.cast_signed(), Guid::parse(guid)?))
 }
 
-/// The name of the znode that carries a request.
+/// Encodes a request as the name of a znode.
 fn encode(guid: Guid, request: &str) -> String {
     format!("{guid},{}", request.replace('%', "%25").replace('/', "%2F"))
 }
 
-/// Reads a path relative to the mailbox.
+/// Decodes a request from a path relative to the mailbox.
 fn decode(path: &str) -> Option<(Guid, String)> {
     let (guid, request) = path.strip_prefix('/')?.split_once(',')?;
     Some((Guid::parse(guid)?, request.replace("%2F", "/").replace("%25", "%")))
@@ -127,7 +134,7 @@ mod tests {
         format!("{:?}", record.mailbox).contains(&format!("{request:?}"))
     }
 
-    /// The receiver has a chroot, and other credentials than the sender.
+    /// The receiver uses a chroot, and different credentials from the sender.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_burst_of_requests_to_one_session_arrives_and_leaves_nothing() -> anyhow::Result<()> {
         if !need::has(Tool::ZooKeeper) {
@@ -183,7 +190,7 @@ mod tests {
     #[test]
     fn a_key_names_the_session_and_the_record() {
         let guid = Guid::random();
-        // A session's id begins with its server's, and is negative from server 128 on.
+        // A session id begins with the id of its server, so it is negative for server ids of 128 and above.
         for session in [1, i64::MAX, i64::MIN, -1] {
             assert_eq!(parse_key(&key(session, guid)), Some((session, guid)));
         }

@@ -39,7 +39,7 @@ pub(crate) async fn follow(
         found = sessions.current(Operation::Observe) => found,
         // A new observer gets `Disconnected` at once instead of waiting.
         () = feed.read_requested() => {
-            return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message("no session is open"));
+            return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message("not connected to ZooKeeper: no session is open"));
         }
     };
     let is_permanent = backend.outage_is_permanent.load(Ordering::SeqCst);
@@ -47,7 +47,7 @@ pub(crate) async fn follow(
     let mut watcher = ElectionWatcher { config: &backend.config, session: &session, election, newest: None };
     tokio::select! {
         biased;
-        // Our reference to the session would delay closing it.
+        // Return as soon as the session ends, because our reference would delay closing it.
         loss = session.state.ended() => Err(loss.during(Operation::Observe)),
         failed = watcher.follow(feed) => failed.map(|never| match never {}),
     }
@@ -95,7 +95,7 @@ struct Queue {
 }
 
 impl ElectionWatcher<'_> {
-    /// Follows the election across reconnects, which the watch permit and `newest` must outlast.
+    /// Follows the election across reconnects. The watch permit and `newest` are kept for the whole session.
     async fn follow(&mut self, feed: &mut LeaderFeed) -> Result<Infallible> {
         let Self { session, .. } = *self;
         let mut states = session.client.state_watcher();
@@ -182,7 +182,7 @@ impl ElectionWatcher<'_> {
         }
     }
 
-    /// Publishes the leader, after reading its record if it has changed.
+    /// Publishes the leader. Reads the leader's record first if it has changed.
     async fn publish(
         &mut self,
         queue: &mut Queue,
@@ -208,18 +208,18 @@ impl ElectionWatcher<'_> {
             }
             let name = name.to_owned();
             match self.session.client.get_data(&format!("{}/{name}", self.election)).await {
-                // A persistent sequential znode is not a candidate: see `record`.
+                // A persistent sequential znode is not a candidate: see `znode_name::is_foreign`.
                 Ok((_, stat)) if znode_name::is_foreign(&name) && stat.ephemeral_owner == 0 => {
                     queue.children.remove(&name);
                 }
                 Ok((value, stat)) => {
                     let token = FencingToken::new(stat.czxid.unsigned_abs());
-                    // A token below one already seen means that the servers have resurrected a deleted record, which no
-                    // candidate holds: see `own_records`.
+                    // A token lower than one already seen means that the servers have resurrected a deleted
+                    // record, which belongs to no candidate: see `own_records`.
                     if self.newest > Some(token) {
                         tracing::warn!(
                             record = name,
-                            "ignoring a deleted record that the servers have restored"
+                            "ignoring a candidate's znode that reappeared after its deletion, a known ZooKeeper bug"
                         );
                         queue.children.remove(&name);
                         continue;
@@ -228,7 +228,7 @@ impl ElectionWatcher<'_> {
                     let id = znode_name::candidate_id(&name).to_owned();
                     queue.leader = Some((name, Leader::new(id, value, token)));
                 }
-                // It has just been deleted, and the event will follow.
+                // The record has just been deleted, and the watch event will follow.
                 Err(zk::Error::NoNode) => {
                     queue.children.remove(&name);
                 }
@@ -241,7 +241,8 @@ impl ElectionWatcher<'_> {
 impl Queue {
     fn apply(&mut self, election: &str, event: &zk::WatchedEvent) -> Result<(), Stop> {
         match (event.event_type, election_watch::child(election, event)) {
-            // No event follows a terminal state, and after any other state change everything is read again.
+            // The connection state has changed. No event follows a terminal state, and after any other change
+            // the caller reads everything again.
             (zk::EventType::Session, _) => return Err(Stop::Disconnected),
             (zk::EventType::NodeCreated, Some(child)) => {
                 self.children.insert(child.to_owned());

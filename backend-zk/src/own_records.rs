@@ -1,9 +1,10 @@
-//! Tracks which records of a session belong to a live candidacy, finds their mailboxes, and limits their total size.
+//! Tracks which records of a session belong to a live candidacy, routes requests to step down or requeue to
+//! them, and limits their total size.
 //!
-//! A record without a candidacy would block its election for the lifetime of the session. We never leave one, but
-//! ZooKeeper 3.8.0 has been seen to lose a confirmed deletion: after a change of the ensemble's leader the record was
-//! back, with its old `czxid` (ZOOKEEPER-4712 and related bugs). So the session deletes such records after each
-//! reconnect.
+//! A record without a candidacy would block its election for the lifetime of the session. We never leave such
+//! a record behind, but ZooKeeper 3.8.0 has been seen to lose a confirmed deletion: after a change of the
+//! ensemble's leader, the record was back with its old `czxid` (ZOOKEEPER-4712 and related bugs). So the
+//! session deletes such records after each reconnect.
 //!
 //! The size limit ensures that the session can be closed. Since ZooKeeper 3.6, closing a session is one transaction
 //! that lists the paths of all its records. If that transaction is too large for the servers to read, they crash, and
@@ -23,10 +24,11 @@ use crate::znode_name::{self, Guid};
 /// 1,048,575. Servers read up to twice that, which leaves room for records that are still being deleted.
 const MAX_PATH_BYTES: usize = 1_000_000;
 
-/// What a record adds to the close-session transaction besides its prefix: the ten-digit sequence and a length field.
+/// The bytes that a record adds to the close-session transaction besides its prefix: the ten-digit sequence
+/// number and a length field.
 const RECORD_OVERHEAD: usize = 10 + 4;
 
-/// The records, identified by their guids, which are known before the create.
+/// The records of one session, identified by their guids, which are chosen before the records are created.
 #[derive(Default)]
 pub(crate) struct OwnRecords {
     records: Mutex<HashMap<Guid, Entry>>,
@@ -63,18 +65,18 @@ impl OwnRecords {
         let used = self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let mailbox = Mailbox::default();
         self.records.lock().insert(guid, Entry { prefix, mailbox: mailbox.clone() });
-        // If the limit is exceeded, dropping this undoes the registration.
+        // If the limit is exceeded, `registration` is dropped, which undoes the registration.
         let registration = Registration { records: self.clone(), guid, mailbox };
         if used <= MAX_PATH_BYTES { Ok(registration) } else { Err(limit_exceeded()) }
     }
 
-    /// The election of a randomly chosen record.
+    /// Returns the election path of a randomly chosen record.
     pub(crate) fn random_election(&self) -> Option<String> {
         let prefix = self.records.lock().values().choose(&mut rand::rng())?.prefix.clone();
         prefix.rsplit_once('/').map(|(election, _)| election.to_owned())
     }
 
-    /// Delivers a request to yield, unless its record is gone.
+    /// Delivers a request to step down or requeue, unless the receiver's record is gone.
     pub(crate) fn deliver(&self, to: Guid, request: String) {
         if let Some(entry) = self.records.lock().get(&to) {
             entry.mailbox.deliver(request);
@@ -85,7 +87,7 @@ impl OwnRecords {
         self.chroot + prefix.len() + RECORD_OVERHEAD
     }
 
-    /// Whether this path is a candidate record that is not registered.
+    /// Returns whether this path is a candidate record that is not registered.
     pub(crate) fn is_stale(&self, path: &str) -> bool {
         let name = znode_name::without_sequence(path).and_then(|prefix| prefix.rsplit('/').next());
         name.and_then(Guid::of).is_some_and(|guid| !self.records.lock().contains_key(&guid))
@@ -102,8 +104,8 @@ impl Drop for Registration {
 
 fn limit_exceeded() -> Error {
     Error::new(ErrorKind::InvalidConfig, Operation::Campaign).with_message(format!(
-        "this coordinator's record paths exceed {MAX_PATH_BYTES} bytes, so closing its session could crash the \
-         servers: use another coordinator for some of the elections, or shorter names"
+        "the znode paths of this coordinator's candidates exceed {MAX_PATH_BYTES} bytes, so closing its session could crash the \
+         servers: move some elections to another coordinator, or use shorter names"
     ))
 }
 

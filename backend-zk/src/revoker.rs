@@ -1,7 +1,7 @@
 //! Deletes the records of a dead process's session.
 //!
-//! Closing the session itself would need its password, which the client library does not reveal. Without records it
-//! blocks no election, and expires with its timeout.
+//! Closing the session itself would need the session's password, which the client library does not reveal.
+//! Once its records are deleted, the session blocks no election, and it expires with its timeout.
 
 use election_core::backend::{Mutex, Revoke, malformed_handle};
 use election_core::{Operation, Result};
@@ -22,7 +22,7 @@ const CONCURRENT_ELECTIONS: usize = 64;
 
 pub(crate) struct Revoker {
     factory: SessionFactory,
-    /// The client of the last request, if that has succeeded.
+    /// The client of the last request, kept for reuse if that request succeeded.
     client: Mutex<Option<zk::Client>>,
 }
 
@@ -54,14 +54,14 @@ impl Revoker {
         }
     }
 
-    /// Returns a client whose server has all records that were created before.
+    /// Returns a client whose server has caught up with all records that were created before this call.
     async fn synced_client(&self, connector: &Connector) -> Result<zk::Client, zk::Error> {
         let config = &connector.config;
         let last =
             self.client.lock().take().filter(|client| client.state() == zk::SessionState::SyncConnected);
         match last.or_else(|| self.factory.provided.clone()) {
             Some(client) => client.sync(&config.root).await.map(|()| client.clone()),
-            // Opening a session is a committed write.
+            // A new session needs no `sync`, because opening it is a committed write.
             None => connector.connect(&config.servers, config.session.ttl).await,
         }
     }
@@ -79,7 +79,7 @@ impl Revoke for Revoker {
     }
 }
 
-/// Returns the session's id and nonce.
+/// Parses a session handle into the session's id and nonce.
 pub(crate) fn parse(handle: &str) -> Result<(i64, &str)> {
     handle
         .split_once(' ')
@@ -87,7 +87,8 @@ pub(crate) fn parse(handle: &str) -> Result<(i64, &str)> {
         .ok_or_else(malformed_handle)
 }
 
-/// The read fails with other credentials than the session's, with which [`delete_records`] would delete nothing.
+/// Returns whether the session's heartbeat znode exists and contains `nonce`. The read fails if our
+/// credentials differ from the session's, in which case [`delete_records`] could not delete anything.
 pub(crate) async fn has_session(
     client: zk::Client,
     root: &str,
@@ -121,7 +122,8 @@ async fn delete_in(client: &zk::Client, election: String, session: i64) -> Resul
     try_join_all(deletions).await.map(drop)
 }
 
-/// A record's name is never used again, so its owner cannot change between the two requests.
+/// Deletes a record if it belongs to `session`. A record's name is never reused, so its owner cannot change
+/// between the read and the delete.
 async fn delete_if_owned(client: &zk::Client, path: String, session: i64) -> Result<(), zk::Error> {
     if or_nothing(client.check_stat(&path).await)?.is_some_and(|stat| stat.ephemeral_owner == session) {
         match client.delete(&path, None).await {
@@ -132,7 +134,7 @@ async fn delete_if_owned(client: &zk::Client, path: String, session: i64) -> Res
     Ok(())
 }
 
-/// Ignores a znode that has gone, or that belongs to other credentials than the session's.
+/// Returns an empty result for a znode that no longer exists, or that these credentials may not access.
 fn or_nothing<T: Default>(response: Result<T, zk::Error>) -> Result<T, zk::Error> {
     match response {
         Err(zk::Error::NoNode | zk::Error::NoAuth) => Ok(T::default()),

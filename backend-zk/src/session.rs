@@ -1,4 +1,5 @@
-//! One ZooKeeper session: its client, its deadline, and the write that proves a renewal. `connect.rs` opens it.
+//! One ZooKeeper session: its client, its deadline, and the heartbeat write that renews it. `connect.rs`
+//! opens it.
 //!
 #![doc = include_str!("proof.md")]
 
@@ -19,7 +20,7 @@ use crate::own_records::OwnRecords;
 use crate::watch_budget::WatchBudget;
 use crate::{mailbox, znode_name};
 
-/// Renews the session, and proves the renewal before this one.
+/// Renews the session, and extends its deadline based on the previous renewal: see `proof.md`.
 pub(crate) async fn renew(session: &Session) -> Result<()> {
     let last = session.last_renewal();
     // Give the ensemble's leader time to learn of the previous renewal from our server: see `proof.md`.
@@ -34,13 +35,13 @@ pub(crate) async fn renew(session: &Session) -> Result<()> {
         Error::from(ClientError(Operation::Renew, error))
     })?;
     session.set_last_renewal(committed);
-    // The proof is one renewal behind: this write shows that the previous renewal has reset the session's timeout
-    // at the ensemble's leader. So the deadline counts from when that one was sent.
+    // This write shows only that the previous renewal has reset the session's timeout at the ensemble's
+    // leader. So the deadline counts from when the previous renewal was sent.
     session.state.prove(last.sent).map(drop).map_err(|loss| loss.during(Operation::Renew))
 }
 
-/// Looks after the session's records, and delivers their requests to yield. Ends the session when the servers do, or
-/// when `foreign` finds one of another ensemble.
+/// Runs the periodic checks of the session's records, and delivers requests to step down or requeue. Ends the
+/// session when the servers end it, or when `foreign` reports a server that belongs to another ensemble.
 pub(crate) async fn watch(session: &Arc<Session>, foreign: impl Future<Output = Error>) {
     let mut states = session.client.state_watcher();
     let requests = mailbox::receive(&session.client, &session.root, &session.own_records);
@@ -50,7 +51,10 @@ pub(crate) async fn watch(session: &Arc<Session>, foreign: impl Future<Output = 
     loop {
         tokio::select! {
             error = &mut foreign => {
-                tracing::error!(session = %session.client.session_id(), %error, "closing the ZooKeeper session");
+                tracing::error!(
+                    session = %session.client.session_id(), %error,
+                    "closing the ZooKeeper session: the listed servers do not all belong to one ensemble"
+                );
                 return session.state.end(Loss::SessionExpired);
             }
             never = &mut requests => match never {},
@@ -65,10 +69,12 @@ pub(crate) async fn watch(session: &Arc<Session>, foreign: impl Future<Output = 
     }
 }
 
-/// Dropping the last reference drops the client, which closes the session and thereby deletes its records.
+/// Closes the session, and waits for confirmation. Dropping the last reference drops the client, which closes
+/// the session and thereby deletes its records.
 pub(crate) async fn close(session: Arc<Session>) -> Result<()> {
     let mut states = session.client.state_watcher();
-    // After this long without contact, the client reports `Expired` on its own, which confirms nothing.
+    // After this long without contact, the client reports `Expired` by itself. That does not confirm that the
+    // servers have ended the session.
     let given_up = session.last_renewal().answered + session.timing.ttl * 7 / 5;
     let clock = session.state.clock().clone();
     drop(session);
@@ -81,7 +87,7 @@ pub(crate) async fn close(session: Arc<Session>) -> Result<()> {
         return Ok(());
     }
     Err(Error::new(ErrorKind::Unavailable, Operation::Close).with_message(
-        "no server has confirmed the end of the session: its records expire one timeout after the servers are back",
+        "no server has confirmed that the session is closed: its candidates' znodes expire one session timeout after the servers recover",
     ))
 }
 
@@ -95,26 +101,28 @@ pub struct Session {
     /// The heartbeat znode, `<root>/.sessions/<session id>`: an ephemeral znode that renewals write to. It cannot
     /// collide with an election, because the names of users' elections never begin with a dot.
     heartbeat: String,
-    /// A random number that is stored in the heartbeat znode, and is part of the session's handle. The session id alone could
-    /// name a live session: another ensemble can have the same id, and an application can resume a session in a new process.
+    /// A random number that is stored in the heartbeat znode, and is part of the handle that revokes the
+    /// session. The session id alone could match a live session by mistake: another ensemble can use the same
+    /// id, and an application can resume a session in a new process.
     pub(crate) nonce: String,
     root: String,
     acls: zk::Acls<'static>,
     pub(crate) watch_budget: WatchBudget,
     pub(crate) own_records: Arc<OwnRecords>,
-    /// Whether only we use the client. If so, any unregistered record of this session is stale.
+    /// Whether only this library uses the client. If so, a record of this session that is not in
+    /// `own_records` belongs to no candidate, and can be deleted.
     exclusive: bool,
     /// Limits the requests of joining and waiting candidates. A session's requests are served in order, so a renewal
-    /// queues behind all earlier ones; the four limiters bound that queue.
+    /// queues behind all earlier requests. The four limiters bound that queue.
     pub(crate) joining: Arc<RequestLimiter>,
     /// Limits deletes, separately, so that they do not queue behind thousands of joins.
     pub(crate) leaving: Arc<RequestLimiter>,
-    /// Limits the loads and saves of leaders.
+    /// Limits the checkpoint loads and saves of leaders.
     pub(crate) checkpointing: Arc<RequestLimiter>,
-    /// Limits the reads of observers, and requests to yield.
+    /// Limits the reads of observers, and requests to step down or requeue.
     pub(crate) observing: RequestLimiter,
-    /// Whether a renewal is in progress. Other requests then wait: a renewal is two or more requests in sequence, and
-    /// each would otherwise queue behind a new backlog.
+    /// Whether a renewal is in progress. Other requests then wait, because a renewal consists of two or more
+    /// sequential requests, each of which would otherwise queue behind a new backlog.
     renewing: watch::Sender<bool>,
 }
 
@@ -145,8 +153,8 @@ impl Drop for Renewing<'_> {
 pub(crate) struct Connection(zk::StateWatcher);
 
 impl Connection {
-    /// Whether the connection has been up ever since. The client reports a disconnect before it delivers anything
-    /// later.
+    /// Returns whether the connection has stayed up since this value was created. The client reports a
+    /// disconnect before it delivers any later event or response.
     pub(crate) fn is_unbroken(&mut self) -> bool {
         self.0.changed().now_or_never().is_none()
     }
@@ -155,9 +163,9 @@ impl Connection {
 /// The timestamps of a committed renewal.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Committed {
-    /// Taken before its first request was passed to the client.
+    /// The time just before the renewal's first request was passed to the client.
     pub(crate) sent: Instant,
-    /// Taken after the response arrived, so the servers saw the renewal no later than this.
+    /// The time just after the response arrived. The servers saw the renewal no later than this.
     pub(crate) answered: Instant,
 }
 
@@ -170,8 +178,8 @@ impl Committed {
 impl Session {
     /// Wraps a client whose session was created during `opening`.
     ///
-    /// Creating a session is itself a committed write, at which the ensemble's leader starts the timeout. So a new
-    /// session is proven from the instant before it was requested.
+    /// Creating a session is itself a committed write, at which the ensemble's leader starts the timeout. So
+    /// the deadline of a new session counts from the instant before the session was requested.
     pub(crate) fn fresh(client: zk::Client, opening: Committed, config: &Config) -> Self {
         let timing = config.timing(client.session_timeout());
         let heartbeat = znode_name::heartbeat(&config.root, client.session_id().0);
@@ -196,7 +204,8 @@ impl Session {
         }
     }
 
-    /// Wraps a client whose session is of unknown age. Two renewals prove it, which takes a third of its timeout.
+    /// Wraps a client whose session is of unknown age. Two renewals establish the session's deadline, which
+    /// takes a third of its timeout.
     pub(crate) async fn adopt(client: zk::Client, config: &Config) -> Result<Self, zk::Error> {
         let now = BootClock.now();
         let mut session = Self::fresh(client, Committed { sent: now, answered: now }, config);
@@ -211,7 +220,7 @@ impl Session {
         Connection(self.client.state_watcher())
     }
 
-    /// The path of the heartbeat znode: see [`write_heartbeat`](Self::write_heartbeat).
+    /// Returns the path of the heartbeat znode: see [`write_heartbeat`](Self::write_heartbeat).
     pub(crate) fn heartbeat(&self) -> &str {
         &self.heartbeat
     }
@@ -229,9 +238,9 @@ impl Session {
         *self.last_renewal.lock() = committed;
     }
 
-    /// The minimum time from one renewal's response to the start of the next. In between, the ensemble's leader must
-    /// collect from its followers which sessions were active ("touched"). It does so every half tick, and a session
-    /// timeout is at least two ticks, so 0.3 of the timeout is enough.
+    /// Returns the minimum time from one renewal's response to the start of the next renewal. In between, the
+    /// ensemble's leader must learn from its followers which sessions were active ("touched"). The leader
+    /// asks every half tick, and a session timeout is at least two ticks, so 0.3 of the timeout is enough.
     pub(crate) fn renewal_gap(&self) -> Duration {
         self.timing.ttl.mul_f64(0.3)
     }
@@ -246,7 +255,8 @@ impl Session {
         }
     }
 
-    /// Waits until no renewal is in progress. Call it while holding a permit, before the first request.
+    /// Waits until no renewal is in progress. Call this while holding a request permit, before the first
+    /// request.
     pub(crate) async fn yield_to_renewal(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.renewing.subscribe().wait_for(|renewing| !renewing).await;
@@ -257,10 +267,12 @@ impl Session {
         let clock = self.state.clock();
         let _renewing = Renewing::begin(&self.renewing);
         let sent = clock.now();
-        // The ensemble's leader sends its `sync` response to our server through the same queue as its pings, which our
-        // server answers with the session touches. So once the response arrives, the previous renewal's touch has been
-        // sent, ahead of the write below. A slow response may come from a leader that has just resumed from a pause and
-        // not pinged yet, so sync again: by the second response it has.
+        // The ensemble's leader sends its `sync` response to our server through the same queue as its pings,
+        // and our server answers each ping with the sessions that were active ("touched"). So once the `sync`
+        // response arrives, our server has reported the previous renewal, ahead of the write below.
+        //
+        // A slow response may come from an ensemble leader that has just resumed from a pause and has not
+        // pinged yet. In that case sync again: the leader will have pinged before the second response.
         self.client.sync(&self.heartbeat).await?;
         if clock.now().saturating_duration_since(sent) > self.timing.ttl / 16 {
             self.client.sync(&self.heartbeat).await?;
@@ -269,7 +281,8 @@ impl Session {
         Ok(Committed { sent, answered: clock.now() })
     }
 
-    /// Deposes the unwatched leaders whose records are gone: see [`WatchBudget`].
+    /// Polls the records of the leaders that have no watch, and ends each leadership whose record is gone:
+    /// see [`WatchBudget`].
     pub(crate) async fn check_unwatched_records(self: Arc<Self>) {
         let checked = tokio::select! {
             _ = self.state.ended() => return,
@@ -278,11 +291,15 @@ impl Session {
         if let Err(error) = checked {
             // Deadlines and the queue stay correct without this check. Servers before 3.6 cannot list a session's
             // ephemerals.
-            tracing::warn!(%error, "cannot check the unwatched records");
+            tracing::warn!(
+                %error,
+                "cannot check that the znodes of this process's leaders still exist: a leader may not notice that its znode was deleted"
+            );
         }
     }
 
-    /// Checks one of our elections, chosen at random, for candidates of other recipes, which do not wait for ours.
+    /// Checks one of our elections, chosen at random, for candidates of other ZooKeeper recipes, and logs a
+    /// warning. Such candidates do not wait for ours.
     pub(crate) async fn warn_foreign_records(self: Arc<Self>) {
         let Some(election) = self.own_records.random_election() else { return };
         let listed = tokio::select! {
@@ -303,9 +320,12 @@ impl Session {
             _ = self.state.ended() => return,
             listed = self.client.list_ephemerals(&self.root) => listed,
         };
-        // Servers before 3.6 cannot list them.
+        // Servers before 3.6 cannot list a session's ephemeral znodes, so ignore errors.
         for path in listed.unwrap_or_default().iter().filter(|path| self.own_records.is_stale(path)) {
-            tracing::warn!(path, "deleting a record of this session that belongs to no candidacy");
+            tracing::warn!(
+                path,
+                "deleting a leftover znode of this session: its candidate has left, and it would block the election"
+            );
             // If this fails, it is retried after the next reconnect.
             let _ = self.client.delete(path, None).await;
         }
@@ -319,7 +339,7 @@ impl Session {
     /// No version check is needed: the znode is ephemeral and named after the session, so only this session writes to
     /// it, and repeating a write is harmless.
     pub(crate) async fn write_heartbeat(&self) -> Result<i64, zk::Error> {
-        // Retry in case an administrator creates or deletes it between two requests.
+        // Retry in case an administrator creates or deletes the znode between two requests.
         for _ in 0..4 {
             match self.client.set_data(&self.heartbeat, self.nonce.as_bytes(), None).await {
                 Err(zk::Error::NoNode) => {}
@@ -332,16 +352,20 @@ impl Session {
                 done => return done.map(|(stat, _)| stat.mzxid),
             }
         }
-        Err(zk::Error::UnexpectedError(format!("{} keeps being created and deleted", self.heartbeat)))
+        Err(zk::Error::UnexpectedError(format!(
+            "another client keeps creating and deleting the heartbeat znode {}",
+            self.heartbeat
+        )))
     }
 
-    /// Makes the reads that follow linearizable. A `sync` would not: a deposed ensemble leader answers it too.
+    /// Makes the following reads linearizable, by committing a write. A `sync` is not enough, because a
+    /// deposed ensemble leader answers it too.
     pub(crate) async fn catch_up(&self, operation: Operation) -> Result<()> {
         self.write_heartbeat().await.map(drop).map_err(|error| ClientError(operation, error).into())
     }
 
-    /// Creates an election's znode and its parents. It is persistent and not a container: that costs a few bytes per
-    /// election name ever used, and keeps the sequence counter from restarting.
+    /// Creates an election's znode and its parents. The znode is persistent instead of a container. That
+    /// costs a few bytes per election name ever used, but keeps the sequence counter from restarting.
     pub(crate) async fn create_election(&self, path: &str) -> Result<(), zk::Error> {
         self.client.mkdir(path, &zk::CreateMode::Persistent.with_acls(self.acls)).await
     }
@@ -360,8 +384,9 @@ impl Session {
         listed
     }
 
-    /// Creates `<root>/.sessions`. In an existing root it is open to all, because processes with other credentials
-    /// may need heartbeat znodes too. If we also create the root, both get our own ACL.
+    /// Creates `<root>/.sessions`. Under an existing root, its ACL is open to all, because processes with
+    /// other credentials may need heartbeat znodes too. If we also create the root, both znodes get our own
+    /// ACL.
     async fn create_sessions_znode(&self) -> Result<(), zk::Error> {
         let (parent, _) = self.heartbeat.rsplit_once('/').unwrap_or_default();
         let open_to_all = zk::CreateMode::Persistent.with_acls(zk::Acls::anyone_all());
@@ -377,7 +402,8 @@ impl Session {
     }
 }
 
-/// With credentials, only their user can access the znodes that we create. Without, any client can.
+/// Returns the ACL for the znodes that we create. With credentials, only that user has access. Without, any
+/// client does.
 fn acls(config: &Config) -> zk::Acls<'static> {
     match config.user {
         Some(_) => zk::Acls::creator_all(),
@@ -385,8 +411,8 @@ fn acls(config: &Config) -> zk::Acls<'static> {
     }
 }
 
-/// Repeats a request without a time limit. The client queues requests while it is disconnected, so the pauses matter only
-/// for servers that reject them at once.
+/// Returns a retry policy without a time limit. The client queues requests while it is disconnected, so the
+/// backoff matters only if a server rejects requests immediately.
 pub(crate) fn request_retry() -> Retry {
     Retry::forever().with_backoff(Duration::from_millis(1), Duration::from_millis(200))
 }
@@ -431,7 +457,7 @@ mod tests {
         assert!(paths[0].1.ends_with(&left[0]), "{left:?}");
         assert!(
             session.client.check_stat(&session.heartbeat).await?.is_some(),
-            "the heartbeat znode is not stale"
+            "the heartbeat znode was wrongly removed as stale"
         );
         Ok(())
     }
@@ -463,7 +489,7 @@ mod tests {
             Ok((records.len() < 2).then_some(records))
         });
         let left = left.await?;
-        let held = left.first().context("the record that is held is gone, too")?;
+        let held = left.first().context("the leader's record was wrongly removed too")?;
         anyhow::ensure!(held.key.contains("-held,"), "{held:?}");
         leadership.check()?;
         Ok(())

@@ -4,8 +4,9 @@
 //! the frames share one request id, so the second response matches no request, and the client keeps reconnecting
 //! until the session expires (zookeeper-client 0.11.2, `send_and_clear_watches`).
 //!
-//! Beyond the budget, leaders' records are polled once per renewal interval, with one request for all of them, and
-//! waiting candidates poll their queue at the same rate. Observers need a watch, so they get an error.
+//! Once the watch budget is used up, further leaders and waiting candidates poll once per renewal interval
+//! instead. One request checks the records of all such leaders. Observers cannot work without a watch, so
+//! further observers get an error.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -20,10 +21,12 @@ use zookeeper_client as zk;
 /// A leader gets a watch while all watched paths total at most this many bytes: about 300 watches.
 const LEADER_LIMIT: usize = 32 * 1024;
 
-/// The same limit for waiting candidates: enough for about 500. It is higher, because a watch speeds up their takeover.
+/// The equivalent limit for waiting candidates, enough for about 500 of them. It is higher than the leaders'
+/// limit, because a watch speeds up failover.
 const WAITER_LIMIT: usize = 80 * 1024;
 
-/// The same limit for observed elections. The rest of the frame has room for the one watch on the session's mailbox.
+/// The equivalent limit for observed elections. It leaves room in the 128 KiB frame for the watch on the
+/// session's mailbox.
 const OBSERVER_LIMIT: usize = 120 * 1024;
 
 #[derive(Default)]
@@ -32,7 +35,8 @@ pub(crate) struct WatchBudget {
     unwatched: Mutex<HashMap<Arc<str>, LeadershipHandle>>,
     /// One lock per observed election: see [`path_lock`](Self::path_lock).
     path_locks: Mutex<HashMap<String, Weak<PathLock>>>,
-    /// The length of the client's chroot, which it prepends to every path when it restores its watches.
+    /// The length of the client's chroot, which the client prepends to every path when it restores its
+    /// watches.
     chroot: usize,
 }
 
@@ -68,17 +72,17 @@ impl WatchBudget {
         Self { chroot, ..Self::default() }
     }
 
-    /// A permit for the watch of a waiting candidate, if one is left.
+    /// Returns a permit for a waiting candidate's watch, or `None` if the budget is exhausted.
     pub(crate) fn for_waiter(&self, path: &str) -> Option<WatchPermit> {
         self.permit_below(path, WAITER_LIMIT)
     }
 
-    /// A permit for the watch of a leader, if one is left.
+    /// Returns a permit for a leader's watch, or `None` if the budget is exhausted.
     pub(crate) fn for_leader(&self, path: &str) -> Option<WatchPermit> {
         self.permit_below(path, LEADER_LIMIT)
     }
 
-    /// A permit for the watch on an observed election.
+    /// Returns a permit for the watch on an observed election.
     ///
     /// # Errors
     ///
@@ -86,15 +90,15 @@ impl WatchBudget {
     pub(crate) fn for_observers(&self, path: &str) -> Result<WatchPermit> {
         self.permit_below(path, OBSERVER_LIMIT).ok_or_else(|| {
             Error::new(ErrorKind::InvalidConfig, Operation::Observe).with_message(format!(
-                "this coordinator's watched paths exceed {OBSERVER_LIMIT} bytes, which could not be restored after a \
-                 reconnect: use another coordinator for some of the elections, or shorter names"
+                "this coordinator's watched paths exceed {OBSERVER_LIMIT} bytes, so its watches could not be restored after a \
+                 reconnect: move some elections to another coordinator, or use shorter names"
             ))
         })
     }
 
-    /// The lock that keeps requests to set and to remove a watch on this election's znode apart. If they overlap, they
-    /// cause a use-after-free in the client (zookeeper-client 0.11.2: `Depot::push_session` keeps the key of a
-    /// request that it replaces; valgrind shows it).
+    /// Returns the lock that serialises requests to set and to remove a watch on this election's znode.
+    /// Overlapping requests cause a use-after-free in the client (zookeeper-client 0.11.2:
+    /// `Depot::push_session` keeps the key of a request that it replaces, as Valgrind shows).
     pub(crate) fn path_lock(&self, path: &str) -> Arc<PathLock> {
         let mut path_locks = self.path_locks.lock();
         path_locks.retain(|_, path_lock| path_lock.strong_count() > 0);
@@ -106,7 +110,7 @@ impl WatchBudget {
         })
     }
 
-    /// Whether leaders should release their watches.
+    /// Returns whether leaders should release their watches and poll instead.
     pub(crate) fn exceeds_leader_limit(&self) -> bool {
         self.used.load(Ordering::Relaxed) > LEADER_LIMIT
     }
@@ -125,7 +129,8 @@ impl WatchBudget {
 
     /// Deposes the unwatched leaders whose records are gone.
     pub(crate) async fn check_unwatched(&self, client: &zk::Client, root: &str) -> Result<(), zk::Error> {
-        // Collect the paths first: a record that is created after the request is not in its response.
+        // Collect the paths before sending the request. A record that is created later would be missing from
+        // the response, and would look deleted.
         let expected: Vec<Arc<str>> = {
             let mut unwatched = self.unwatched.lock();
             // Prune ended leaderships even if the request below fails, as it does on servers before 3.6.

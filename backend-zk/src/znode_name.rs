@@ -1,27 +1,28 @@
 //! The name of a candidate's znode, in the layout of Apache Curator's `LeaderLatch`.
 //!
-//! The name is `_c_<guid>-<id and fields>-latch-<sequence>`; Curator's own latches omit the id. Curator orders the
-//! children by what follows the last `latch-` (`StandardLockInternalsDriver.standardFixForSorting`), and so do we, so
-//! both can share an election.
+//! The name is `_c_<guid>-<id and fields>-latch-<sequence>`; Curator's own latches omit the id. Curator
+//! orders the children by what follows the last `latch-`
+//! (`StandardLockInternalsDriver.standardFixForSorting`). We use the same order, so Curator's latches and our
+//! candidates can share an election.
 //!
 //! Other recipes (kazoo's `Lock` and `Election`, Curator's mutex) use other names, but draw from the same sequence
 //! counter. We count every ephemeral sequential child as part of the queue, so that we do not lead while a client of
 //! such a recipe holds its lock.
 //!
-//! The id is followed by the field `,y`, which says that the owner receives requests to yield, and by the candidate's
-//! attributes. Unknown fields are ignored: see [`record_id`].
+//! The id is followed by the field `,y`, which says that the owner accepts requests to step down or requeue,
+//! and by the candidate's attributes. Unknown fields are ignored: see [`record_id`].
 
 use std::cmp::Ordering;
 use std::fmt;
 
-use election_core::backend::{check_record_format, log_due, record_id};
+use election_core::backend::{check_record_format, record_id, should_log};
 use election_core::{CandidateId, Result};
 use rand::RngExt;
 
 /// The child of the root that holds the heartbeat znodes.
 pub(crate) const SESSIONS: &str = ".sessions";
 
-/// The path of a session's heartbeat znode.
+/// Returns the path of a session's heartbeat znode.
 pub(crate) fn heartbeat(root: &str, session: i64) -> String {
     format!("{root}/{SESSIONS}/{session:016x}")
 }
@@ -34,7 +35,7 @@ const LATCH: &str = "latch-";
 const YIELDS: &str = "y";
 const GUID_LEN: usize = 36;
 
-/// The 122 random bits that identify a record, also after a lost create response.
+/// The 122 random bits that identify a record, so that it can be found even if the create response is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Guid([u8; 16]);
 
@@ -47,7 +48,7 @@ impl Guid {
         Self(bytes)
     }
 
-    /// The guid in the name of a record.
+    /// Extracts the guid from the name of a record.
     pub(crate) fn of(name: &str) -> Option<Self> {
         Self::parse(name.strip_prefix(PROTECTED)?.get(..GUID_LEN)?)
     }
@@ -67,20 +68,21 @@ impl fmt::Display for Guid {
     }
 }
 
-/// A record's name without the sequence, which the server appends.
+/// Builds a record's name without the sequence number, which the server appends.
 pub(crate) fn prefix(guid: Guid, id: &CandidateId, attributes: &str) -> String {
     let separator = if attributes.is_empty() { "" } else { "," };
     format!("{PROTECTED}{guid}-{id},{YIELDS}{separator}{attributes}-{LATCH}")
 }
 
-/// The guid and the attributes of a record whose owner receives requests to yield.
+/// Returns the guid and the attributes of a record, or `None` if its owner does not accept requests to step
+/// down or requeue.
 pub(crate) fn receiver(name: &str) -> Option<(Guid, &str)> {
     let mut fields = id_and_fields(name)?.splitn(3, ',').skip(1);
     fields.next().filter(|field| *field == YIELDS)?;
     Some((Guid::of(name)?, fields.next().unwrap_or_default()))
 }
 
-/// Strips the sequence from the path of a record in our layout. `None` for any other path.
+/// Strips the sequence number from the path of a record in our layout. Returns `None` for any other path.
 pub(crate) fn without_sequence(path: &str) -> Option<&str> {
     let name = path.rsplit_once('/').map_or(path, |(_, name)| name);
     Sequence::of(name).filter(|_| name.starts_with(PROTECTED))?;
@@ -88,9 +90,9 @@ pub(crate) fn without_sequence(path: &str) -> Option<&str> {
     Some(&path[..path.len() - sequence])
 }
 
-/// Whether a new record has no valid position because the election's sequence counter has overflowed, after 2³¹
-/// joins. Since 3.6 the counter sticks at `i32::MAX` and every new child gets that number, except that concurrent
-/// creates may get a negative one.
+/// Returns whether a new record has no valid position because the election's sequence counter has overflowed,
+/// after 2³¹ joins. Since ZooKeeper 3.6 the counter stays at `i32::MAX` and every new child gets that number,
+/// except that concurrent creates may get a negative number.
 pub(crate) fn has_overflowed(own: &str) -> bool {
     Sequence::of(own).is_some_and(|Sequence(number)| number == i64::from(i32::MAX) || number < 0)
 }
@@ -100,7 +102,7 @@ pub(crate) fn has_overflowed(own: &str) -> bool {
 pub(crate) struct Sequence(i64);
 
 impl Sequence {
-    /// Parses the sequence in a child's name. `None` if it has none.
+    /// Parses the sequence number in a child's name. Returns `None` if the name has none.
     pub(crate) fn of(name: &str) -> Option<Self> {
         if let Some((_, digits)) = name.rsplit_once(LATCH) {
             return digits.parse().ok().map(Self);
@@ -111,8 +113,8 @@ impl Sequence {
     }
 }
 
-/// Whether a child is neither ours nor a Curator latch. Such a child is a candidate only if it is sequential and
-/// ephemeral.
+/// Returns whether a child is neither one of our records nor a Curator latch. Such a child is a candidate
+/// only if it is sequential and ephemeral.
 pub(crate) fn is_foreign(name: &str) -> bool {
     !name.contains(LATCH)
 }
@@ -120,9 +122,9 @@ pub(crate) fn is_foreign(name: &str) -> bool {
 /// Logs the children of an election's znode that are neither ours nor Curator's.
 pub(crate) fn warn_foreign_children(election: &str, children: &[String]) {
     let foreign = || children.iter().filter(|child| is_foreign(child));
-    // Prefer to report one that may be a candidate.
+    // Prefer to report a child with a sequence number, because it may be another recipe's candidate.
     let Some(first) = foreign().min_by_key(|child| Sequence::of(child).is_none()) else { return };
-    if !log_due(&format!("{election}/{first}")) {
+    if !should_log(&format!("{election}/{first}")) {
         return;
     }
     let others = foreign().count() - 1;
@@ -131,24 +133,25 @@ pub(crate) fn warn_foreign_children(election: &str, children: &[String]) {
             election,
             record = first,
             others,
-            "another recipe uses the znode of this election. We wait while such a record is ahead of ours, but the other \
-             clients do not wait for us, and there may be two leaders: give them another znode (or let kazoo's Lock \
-             wait for ours: extra_lock_patterns=[\"latch-\"])"
+            "another ZooKeeper recipe uses this election's znode. Our candidates wait behind its records, but its clients do \
+             not wait for ours, so there may be two leaders: move those clients to another znode (or, for kazoo's `Lock`, \
+             set `extra_lock_patterns=[\"latch-\"]`)"
         );
     } else {
         tracing::warn!(
             election,
             znode = first,
             others,
-            "the znode of this election has children that are not candidates, such as data or the root of \
-             other elections. They are ignored, but slow down each campaign: keep them elsewhere"
+            "this election's znode has children that are not candidates, such as data or the root of other \
+             elections. They are ignored, but slow down each campaign: move them to another znode"
         );
     }
 }
 
 impl Ord for Sequence {
-    /// Compares by wrapping difference, so that a record with an overflowed number sorts last until it is withdrawn:
-    /// see [`has_overflowed`]. (Curator compares strings, which would put it before the leader.)
+    /// Compares with wrapping arithmetic, so that a record whose sequence number has overflowed to a negative
+    /// value still sorts last: see [`has_overflowed`]. (Curator compares strings, which would put it before
+    /// the leader.)
     fn cmp(&self, other: &Self) -> Ordering {
         match (i32::try_from(self.0), i32::try_from(other.0)) {
             (Ok(a), Ok(b)) => a.wrapping_sub(b).cmp(&0),
@@ -166,9 +169,9 @@ impl PartialOrd for Sequence {
 /// A candidate's position among the children of its election.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Position<'a> {
-    /// Its record is not among them.
+    /// The candidate's record is not among the children.
     Absent,
-    /// Its record is first.
+    /// The candidate's record is first.
     First,
     /// Other records are ahead.
     Behind {
@@ -179,7 +182,7 @@ pub(crate) enum Position<'a> {
     },
 }
 
-/// The position of the record named `own`.
+/// Returns the position of the record named `own`.
 pub(crate) fn position<'a>(children: &'a [String], own: &str) -> Position<'a> {
     let Some(sequence) = Sequence::of(own) else { return Position::Absent };
     let mut present = false;
@@ -205,13 +208,13 @@ pub(crate) fn position<'a>(children: &'a [String], own: &str) -> Position<'a> {
     }
 }
 
-/// The first candidate among the children of an election: its leader.
+/// Returns the first candidate among the children of an election, which is the leader.
 pub(crate) fn first<'a>(children: impl IntoIterator<Item = &'a String>) -> Option<&'a str> {
     let candidates = children.into_iter().filter_map(|name| Some((Sequence::of(name)?, name.as_str())));
     candidates.min_by(|(a, _), (b, _)| a.cmp(b)).map(|(_, name)| name)
 }
 
-/// The candidates among the children of an election, in queue order.
+/// Returns the candidates among the children of an election, in queue order.
 pub(crate) fn queue(mut children: Vec<String>) -> Vec<String> {
     // Negative numbers sort last: see `has_overflowed`.
     let place = |name: &String| Sequence::of(name).map(|Sequence(number)| (number < 0, number));
@@ -220,15 +223,15 @@ pub(crate) fn queue(mut children: Vec<String>) -> Vec<String> {
     children
 }
 
-/// The candidate id in a record's name. For another client's record, the whole name.
+/// Returns the candidate id in a record's name. For another client's record, returns the whole name.
 pub(crate) fn candidate_id(name: &str) -> &str {
     id_and_fields(name).map_or(name, record_id)
 }
 
-/// Checks that this version can read the record's format.
+/// Checks that this version of the library can read the record's format.
 ///
 /// # Errors
-/// As [`check_record_format`].
+/// Returns the errors of [`check_record_format`].
 pub(crate) fn check_format(name: &str) -> Result<()> {
     id_and_fields(name).map_or(Ok(()), check_record_format)
 }

@@ -1,4 +1,4 @@
-//! The baselines ("raw limits" in the report): the same servers, disk and loopback without an election library.
+//! Baselines: the time that the same servers, disk and loopback interface need without an election library.
 
 mod disk;
 #[cfg(all(feature = "etcd", feature = "matrix"))]
@@ -25,30 +25,34 @@ use async_trait::async_trait;
 use crate::clock;
 pub use disk::RawDisk;
 
-/// A typical checkpoint.
+/// A typical checkpoint value, which the checkpoint benchmark and its baseline both write.
 pub const CURSOR: &str = "invoice=0000004711";
 
-/// The request that creates a record.
+/// Selects the request with which a baseline creates a candidate's record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Create {
-    /// Only creates it: the minimum cost of a campaign.
+    /// Only creates the record. This is the minimum cost of a campaign.
     Plain,
-    /// Also asks whether other records exist, with the same request as the backend. A campaign needs to know that.
+    /// Also reads whether other candidates have records, which a campaign needs to know. This is the same
+    /// request that the backend sends.
     Asking,
 }
 
-/// The baseline of one environment.
+/// The baseline of one backend: the requests of an election, sent directly with the service's own client.
 #[async_trait]
 pub trait Raw: Send {
-    /// The time for `iters` rounds, in each of which `candidates` records are concurrently created and deleted.
+    /// Returns the time for `iters` rounds. Each round concurrently creates and deletes `candidates` records.
     async fn rounds(&mut self, create: Create, candidates: usize, iters: u64) -> Result<Duration>;
 
-    /// The time for `iters` writes of [`CURSOR`], each conditional on the version that the last one left.
+    /// Returns the time for `iters` writes of [`CURSOR`], each conditional on the result of the previous
+    /// write.
     async fn conditional_writes(&mut self, iters: u64) -> Result<Duration>;
 
-    /// The total time, over `iters` runs, from sending a delete until its event reaches another client: the minimum for
-    /// a handover or a notification. Each run follows a pause of `rest`, because idle servers and clients wake more
-    /// slowly.
+    /// Returns the total time, over `iters` runs, from sending a delete until another client receives its
+    /// event. This is the lower bound for a handover or a notification.
+    ///
+    /// Each run follows a pause of `rest`, as in the benchmark that it is compared with, because idle servers
+    /// and clients respond more slowly.
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration>;
 }
 
@@ -74,7 +78,7 @@ impl Loopback {
         Ok(Self(stream))
     }
 
-    /// How long `iters` round trips take.
+    /// Returns the time for `iters` round trips.
     ///
     /// # Errors
     /// When the connection breaks.

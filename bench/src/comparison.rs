@@ -28,10 +28,9 @@ pub enum Scenario {
 
 impl Scenario {
     /// Returns the backends to measure, without starting them. `driver` is the path of the `driver` binary.
-    #[must_use]
     pub fn backends(self, driver: &'static str) -> Vec<Subject> {
         let subject = |source| Subject { source, driver, running: OnceCell::new() };
-        // `cargo test` must not reach the user's cluster, even if the variable is exported.
+        // Only `cargo bench` may use `BENCH_URL`. `cargo test` must never reach the user's cluster.
         if let Ok(url) = env::var("BENCH_URL")
             && env::args().any(|arg| arg == "--bench")
         {
@@ -60,7 +59,7 @@ enum Source {
 }
 
 /// One backend in a comparison. Its servers start on first use, so a benchmark that criterion's filter
-/// excludes costs nothing. They stop when the subject is dropped.
+/// excludes costs nothing. The servers stop when the subject is dropped.
 pub struct Subject {
     source: Source,
     driver: &'static str,
@@ -68,8 +67,7 @@ pub struct Subject {
 }
 
 impl Subject {
-    /// Returns the name of criterion's function, such as `etcd` or `raft-embedded`.
-    #[must_use]
+    /// Returns this backend's name in criterion's benchmark ids, such as `etcd` or `raft-embedded`.
     pub fn name(&self) -> String {
         match self.source {
             Source::Local(setting) if setting.is_embedded() => format!("{}-embedded", setting.backend),
@@ -78,7 +76,7 @@ impl Subject {
         }
     }
 
-    /// Returns the running servers.
+    /// Returns the servers, and starts them on the first call.
     pub fn servers(&self) -> &Environment {
         self.running.get_or_init(|| {
             let environment = match &self.source {

@@ -1,6 +1,8 @@
 //! Other implementations that are measured in the same run: hashicorp/raft with BoltDB, and the election recipe of
-//! etcd's Go client. Their programs are in `bench/competitors`, and are built with the same Go libraries as the
-//! faults, if those are unpacked.
+//! etcd's Go client.
+//!
+//! Their sources are in `bench/competitors`. They are built with the Go libraries that `cargo xtask faults`
+//! also uses, and are skipped if those libraries have not been unpacked.
 
 use std::{
     path::{Path, PathBuf},
@@ -22,7 +24,7 @@ use crate::{
 struct GoProgram {
     name: &'static str,
     source: &'static str,
-    /// The Debian package of its library.
+    /// The Debian package of the Go library that the program uses.
     package: &'static str,
 }
 
@@ -43,7 +45,7 @@ pub(crate) const DEBIAN_PACKAGES: [&str; 4] =
     ["golang-1.24-go", "golang-github-hashicorp-raft-boltdb-dev", RAFT.package, ETCD.package];
 
 impl GoProgram {
-    /// Whether it can be built on this machine. If not, prints what to install.
+    /// Returns whether the program can be built on this machine. If not, prints what to install.
     fn is_available(&self) -> bool {
         let here = peers::package_version(self.package).is_ok();
         if !here {
@@ -52,8 +54,8 @@ impl GoProgram {
         here
     }
 
-    fn build(&self, folder: &Path) -> Result<PathBuf> {
-        let program = folder.join("peer");
+    fn build(&self, dir: &Path) -> Result<PathBuf> {
+        let program = dir.join("peer");
         peers::go_build(Path::new(self.source), &program)?;
         Ok(program)
     }
@@ -63,39 +65,35 @@ impl GoProgram {
 #[derive(Debug)]
 pub struct GoEtcd {
     program: PathBuf,
-    _folder: WorkDir,
+    _dir: WorkDir,
 }
 
 impl GoEtcd {
-    /// Whether it can be built on this machine. If not, prints what to install.
-    #[must_use]
+    /// Returns whether the Go program can be built on this machine. If not, prints what to install.
     pub fn is_available() -> bool {
         ETCD.is_available()
     }
 
-    /// Its name in the results.
-    #[must_use]
+    /// Returns this competitor's name in the results.
     pub fn subject(setting: Setting) -> String {
         format!("go-etcd-{}", setting.servers)
     }
 
-    /// Builds it.
+    /// Builds the Go program in a temporary directory.
     ///
     /// # Errors
     /// If the build fails; the message has the compiler's output.
     pub fn build() -> Result<Self> {
-        let folder = WorkDir::new("competitor-")?;
-        Ok(Self { program: ETCD.build(folder.path())?, _folder: folder })
+        let dir = WorkDir::new("competitor-")?;
+        Ok(Self { program: ETCD.build(dir.path())?, _dir: dir })
     }
 
-    /// The program.
-    #[must_use]
+    /// Returns the path of the built binary.
     pub fn program(&self) -> &Path {
         &self.program
     }
 
-    /// The arguments that make it a candidate of `election` on these servers.
-    #[must_use]
+    /// Returns the arguments that make the binary a candidate in `election` on the servers of `environment`.
     pub fn candidate(environment: &Environment, election: &str) -> Vec<String> {
         vec![environment.endpoints().join(","), election.to_owned(), environment.ttl().as_secs().to_string()]
     }
@@ -107,23 +105,21 @@ pub struct HashicorpRaft {
     // Fields drop in order: the processes must end before their directory is removed.
     members: Vec<Driver>,
     _ports: Vec<Port>,
-    _folder: WorkDir,
+    _dir: WorkDir,
 }
 
 impl HashicorpRaft {
-    /// Whether it can be built on this machine. If not, prints what to install.
-    #[must_use]
+    /// Returns whether the Go program can be built on this machine. If not, prints what to install.
     pub fn is_available() -> bool {
         RAFT.is_available()
     }
 
-    /// Its name in the results, when it is measured beside `setting`.
-    #[must_use]
+    /// Returns this competitor's name in the results, when it is compared with `setting`.
     pub fn subject(setting: Setting) -> String {
         format!("hashicorp-{setting}")
     }
 
-    /// Builds the program, starts the members and waits until the first leads.
+    /// Builds the program, starts the members and waits until the first member leads.
     ///
     /// # Errors
     /// If the build or the start fails; the message has the output of the compiler or the member.
@@ -133,8 +129,11 @@ impl HashicorpRaft {
         Ok(group)
     }
 
-    /// Starts a group with the default timeouts, pauses its leader, and returns the time until another member is elected.
-    /// That member has not committed anything yet. `number` counts the calls, to spread the pauses over the members' timers.
+    /// Starts a group with the default timeouts, pauses its leader, and returns the time until another member
+    /// is elected. The time does not include the new leader's first commit.
+    ///
+    /// Pass a different `number` on each call. It varies the delay before the pause, so that the pauses fall
+    /// at different phases of the members' timers.
     ///
     /// # Errors
     /// If the group does not start, or its leader changes before the pause.
@@ -158,27 +157,27 @@ impl HashicorpRaft {
 
     fn spawn(setting: Setting, mode: &str) -> Result<Self> {
         let members = setting.servers;
-        let folder = WorkDir::new("competitor-")?;
-        let program = RAFT.build(folder.path())?;
+        let dir = WorkDir::new("competitor-")?;
+        let program = RAFT.build(dir.path())?;
         let ports: Vec<Port> = (0..members).map(|_| Port::lease()).collect::<Result<_>>()?;
         let addresses = ports.iter().map(|port| port.address().to_string());
         let addresses: Vec<String> = addresses.collect();
         let start = |i: usize| {
-            let data = folder.path().join(i.to_string()).display().to_string();
+            let data = dir.path().join(i.to_string()).display().to_string();
             Driver::start(&program, &[vec![mode.to_owned(), i.to_string(), data], addresses.clone()].concat())
         };
         let members: Vec<Driver> = (0..members).map(start).collect::<Result<_>>()?;
-        Ok(Self { members, _ports: ports, _folder: folder })
+        Ok(Self { members, _ports: ports, _dir: dir })
     }
 
-    /// The time for each candidate to acquire and release its own election `iters` times.
+    /// Returns the time until each candidate has acquired and released its own election `iters` times.
     ///
     /// # Errors
     /// When the leader fails.
     pub async fn rounds(&mut self, candidates: usize, iters: u64) -> Result<Duration> {
         self.members[0].send(&format!("rounds {candidates} {iters}"))?;
         let result = self.members[0].event("result").await?;
-        result["elapsed_ns"].as_u64().map(Duration::from_nanos).context("a result without its time")
+        result["elapsed_ns"].as_u64().map(Duration::from_nanos).context("the result has no `elapsed_ns`")
     }
 }
 

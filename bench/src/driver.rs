@@ -5,13 +5,14 @@
 //!        [--warmup S] [--id ID] [--observers N] [--elections N] [--data-dir D]
 //! ```
 //!
-//! Events are JSON objects, one per line on the standard output (`event`); commands are lines on the
-//! standard input (`input`); every time is `CLOCK_MONOTONIC` in nanoseconds. An `error` event, or the end of
-//! the output, means failure.
+//! The driver writes events to standard output, one JSON object per line (see `driver/event.rs`). It reads
+//! commands from standard input, one per line (see `driver/input.rs`). Every timestamp is `CLOCK_MONOTONIC`
+//! in nanoseconds. An `error` event, or the end of the output, means failure.
 //!
-//! The verb `shards` is one member of the group NAME, which has `--elections` shards. It joins at once, with the library's
-//! default settings. After `ready`, it emits `leader` and `lost` with the field `shard`. It also emits `lost` when it gives
-//! a shard up, before the next owner can start. At `quit` or the end of the input, it hands over its shards and exits.
+//! The verb `shards` runs one member of the shard group NAME, which has `--elections` shards. The member
+//! joins immediately, with the library's default settings. After `ready`, it emits `leader` and `lost` events
+//! with a `shard` field. It also emits `lost` when it releases a shard voluntarily, before the next owner can
+//! start. On `quit` or at the end of the input, the member hands over its shards and exits.
 //! <!-- tested by `shards_are_lost_before_they_are_taken_after_a_join_and_at_quit` -->
 
 mod args;
@@ -60,7 +61,7 @@ async fn dispatch(args: &Args, output: &Output) -> Result<()> {
         Verb::Herd => herd::run(&coordinator, args, input, output).await,
         Verb::Idle => idle::run(&coordinator, args, input, output).await,
         Verb::Shards => shards::run(coordinator.clone(), args, input, output).await,
-        Verb::Candidate => unreachable!("handled above: it accepts commands before it is connected"),
+        Verb::Candidate => unreachable!("handled above: a candidate accepts commands while connecting"),
     };
     close(&coordinator).await;
     done

@@ -8,13 +8,14 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use serde_json::Value;
 use testkit::process::LineProcess;
 
-/// Longer than any failover or start, so a timeout indicates a defect.
+/// The timeout for an event or an exit. No failover or start takes this long, so a timeout indicates a bug.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Tells a `driver` to die with its parent. The end of its input is not enough: a paused driver does not see it.
+/// The environment variable that tells a `driver` to die with its parent. Closing the driver's input is not
+/// enough, because a paused driver does not notice that.
 const BOUND: &str = "DRIVER_BOUND";
 
-/// Called by `driver`: if the parent set `DRIVER_BOUND`, asks the kernel for SIGKILL when the parent exits.
+/// Asks the kernel to kill this process when its parent exits, if the parent set `DRIVER_BOUND`.
 pub fn bind_to_parent() {
     if env::var_os(BOUND).is_some() {
         // On failure the only harm is that a paused driver could be left behind.
@@ -30,7 +31,7 @@ impl Driver {
     /// Starts the program with these arguments.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// If the program cannot be started.
     pub fn start(program: &Path, args: &[String]) -> Result<Self> {
         let mut command = Command::new(program);
         command.args(args);
@@ -40,37 +41,37 @@ impl Driver {
     /// Starts a command that executes a driver, e.g. in a network namespace.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// The same as for [`start`](Self::start).
     pub fn run(mut command: Command) -> Result<Self> {
         command.env(BOUND, "1");
         LineProcess::start_directly(command).map(Self)
     }
 
-    /// Sends it a command.
+    /// Sends one command line to the driver.
     ///
     /// # Errors
-    /// When it has ended.
+    /// If the driver has exited.
     pub fn send(&mut self, command: &str) -> Result<()> {
         self.0.write(command)
     }
 
-    /// The next event of this kind, skipping others.
+    /// Returns the next event of the given kind, and skips all other events.
     ///
     /// # Errors
-    /// If it reports an error, exits, or emits no such event within a minute.
+    /// If the driver reports an error, exits, or emits no such event within a minute.
     pub async fn event(&mut self, kind: &str) -> Result<Value> {
         let matching = |line: &str| {
             let event: Value = serde_json::from_str(line).with_context(|| line.to_owned())?;
             match event["ev"].as_str() {
                 Some(found) if found == kind => Ok(Some(event)),
-                Some("error") => bail!("the driver reports {line}"),
+                Some("error") => bail!("the driver reported an error: {line}"),
                 _ => Ok(None),
             }
         };
-        self.0.find(TIMEOUT, matching).await.with_context(|| format!("while waiting for {kind:?}"))
+        self.0.find(TIMEOUT, matching).await.with_context(|| format!("while waiting for a `{kind}` event"))
     }
 
-    /// Consumes its output so far, and returns whether that had a `lost` event.
+    /// Consumes the driver's pending output, and returns whether it contained a `lost` event.
     pub(crate) fn has_lost(&mut self) -> Result<bool> {
         let mut lost = false;
         while let Some(line) = self.0.try_read()? {
@@ -79,27 +80,27 @@ impl Driver {
         Ok(lost)
     }
 
-    /// Waits until it is elected, and returns when that was, on the clock of [`crate::clock`].
+    /// Waits until the driver's candidate is elected, and returns the time of its win on [`crate::clock`].
     ///
     /// # Errors
-    /// As [`event`](Self::event).
+    /// The same as for [`event`](Self::event).
     pub async fn leads(&mut self) -> Result<u64> {
-        self.event("leader").await?["t"].as_u64().context("a leader event without its time")
+        self.event("leader").await?["t"].as_u64().context("the `leader` event has no timestamp `t`")
     }
 
-    /// Sends `quit` and waits for it to exit.
+    /// Sends `quit` and waits for the driver to exit.
     ///
     /// # Errors
-    /// When it fails.
+    /// If the driver fails, or does not exit within a minute.
     pub async fn quit(mut self) -> Result<()> {
         self.send("quit")?;
         self.0.ended(TIMEOUT).await
     }
 
-    /// Closes its input and waits for it to exit.
+    /// Closes the driver's standard input and waits for the driver to exit.
     ///
     /// # Errors
-    /// When it fails.
+    /// If the driver fails, or does not exit within a minute.
     pub async fn end(mut self) -> Result<()> {
         self.0.end_input();
         self.0.ended(TIMEOUT).await

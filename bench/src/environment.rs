@@ -1,4 +1,5 @@
-//! [`Environment`]: the running servers of a bench, with coordinators, counters and the baseline for them.
+//! [`Environment`]: the running servers of a benchmark, and access to their coordinators, counters and
+//! baseline.
 
 #[cfg(feature = "kubernetes")]
 mod api_servers;
@@ -48,18 +49,18 @@ pub use setting::{Setting, is_available, settings};
 /// The number of concurrent campaigns: enough to share commits, not enough to overload a server.
 pub const CONCURRENCY: usize = 256;
 
-/// The running servers of one [`Setting`], ended when dropped.
+/// The running servers of one [`Setting`]. Dropping the environment stops the servers that it started.
 pub struct Environment {
     setting: Setting,
     driver: PathBuf,
-    /// The address of the servers' leader or primary. All clients, including the baseline's, connect to it: a follower
-    /// forwards writes, so a random choice of server would add noise.
+    /// The address of the consensus leader or primary. All clients connect to this server, including the
+    /// baseline's. A follower has to forward writes, so a random choice of server would add noise.
     leader: String,
     endpoints: Vec<String>,
     warmed_up: OnceCell<()>,
-    /// The accumulated cost of reading the counters.
+    /// The requests and CPU time that reading the counters has itself caused so far.
     readings: Mutex<Counters>,
-    /// The calls of [`shift_poll_phase`](Self::shift_poll_phase).
+    /// The number of delays that [`shift_poll_phase`](Self::shift_poll_phase) has inserted so far.
     shifts: AtomicU32,
     // Fields drop in order: the coordinator before the servers.
     local: OnceCell<Coordinator>,
@@ -73,7 +74,7 @@ enum Running {
     Etcd(Etcd),
     Zk(Zk),
     Postgres(Postgres),
-    /// Also a Paxos group.
+    /// A Raft or Paxos group.
     Raft(Group),
     #[cfg(feature = "kubernetes")]
     Kubernetes(Box<api_servers::ApiServers>),
@@ -84,13 +85,14 @@ enum Running {
 }
 
 impl Environment {
-    /// Starts the servers and waits until they serve.
+    /// Starts the servers and waits until they are ready.
     ///
     /// # Errors
-    /// When they cannot be started.
+    /// If the servers cannot be started.
     pub async fn start(setting: Setting, driver: &Path) -> Result<Self> {
         let (mut latency, tuning) = (Latency::new(setting.delayed), setting.server_tuning());
-        // The index of the servers' leader, the addresses for clients, and the servers.
+        // Each arm returns the index of the consensus leader or primary, the client addresses, and the
+        // servers.
         let (leader, endpoints, servers) = match setting.backend {
             Backend::Memory => (0, Vec::new(), Running::Memory(memory::Service::default())),
             Backend::Etcd => {
@@ -98,7 +100,8 @@ impl Environment {
                 (etcd.leader().await?, latency.advertise(etcd.endpoints()).await?, Running::Etcd(etcd))
             }
             Backend::Zk => {
-                // The current release comes from Debian's archive. Elsewhere, use the distribution's release.
+                // The current ZooKeeper release is unpacked from Debian's archive. If it is missing, use the
+                // distribution's older release.
                 let options =
                     if need::current_zookeeper().is_some() { tuning.zk() } else { tuning.zk().oldest() };
                 let zk = Zk::start(latency.zk(options, setting.servers).await?).await?;
@@ -144,7 +147,7 @@ impl Environment {
     /// Connects to a cluster that the user runs. [Close](Self::close) the environment afterwards.
     ///
     /// # Errors
-    /// If the URL is invalid or unsuitable, or no election can be won through it.
+    /// If the URL is invalid or unsuitable, or a test campaign on the cluster fails.
     pub async fn external(url: &str, driver: &Path) -> Result<Self> {
         let cluster = External::connect(url).await.context("cannot measure the cluster at the given URL")?;
         let fixed_ttl = Some(cluster.lock.timing().ttl);
@@ -176,7 +179,7 @@ impl Environment {
     }
 
     /// Prepares the servers for a sample. The first call warms up ZooKeeper's JIT compiler. If this process
-    /// embeds a member that is no longer the Raft leader, the leadership is moved back to it.
+    /// embeds a Raft member, that member is made the Raft leader again if necessary.
     ///
     /// # Errors
     /// If the servers do not respond.
@@ -196,26 +199,23 @@ impl Environment {
         }
     }
 
-    /// The setting that the servers run with.
-    #[must_use]
+    /// Returns the setting that the servers run with.
     pub fn setting(&self) -> Setting {
         self.setting
     }
 
-    /// The `driver` program.
-    #[must_use]
+    /// Returns the path of the `driver` binary.
     pub fn driver(&self) -> &Path {
         &self.driver
     }
 
-    /// The session's TTL: see [`Setting::ttl`].
-    #[must_use]
+    /// Returns the session TTL. See [`Setting::ttl`].
     pub fn ttl(&self) -> Duration {
         self.setting.ttl()
     }
 
-    /// If candidates [poll](Setting::polls), waits for another part of the poll interval each time. Otherwise every sample
-    /// would start at the same phase.
+    /// Sleeps for a different fraction of the poll interval on each call, if the backend
+    /// [polls](Setting::polls). Otherwise every sample would start at the same phase of that interval.
     pub async fn shift_poll_phase(&self) {
         if self.setting.polls() {
             let phase = (f64::from(self.shifts.fetch_add(1, Ordering::Relaxed)) * GOLDEN).fract();
@@ -223,10 +223,11 @@ impl Environment {
         }
     }
 
-    /// The coordinator of this process: a member if the setting is embedded, otherwise a client.
+    /// Returns this process's shared coordinator, which is a group member if the setting is embedded, and
+    /// otherwise a client. The first call connects, and starts the group if it is embedded.
     ///
     /// # Errors
-    /// When it cannot connect.
+    /// If connecting fails.
     pub async fn local(&self) -> Result<Coordinator> {
         let connect = || async {
             match &self.servers {
@@ -238,7 +239,7 @@ impl Environment {
         self.local.get_or_try_init(connect).await.cloned()
     }
 
-    /// Waits until the servers have elected their own leader, and returns its index, from 0.
+    /// Waits until the servers have elected their own leader, and returns its zero-based index.
     ///
     /// # Errors
     /// If no leader is elected, or the backend is not a local etcd, ZooKeeper, Raft or Paxos.
@@ -247,7 +248,7 @@ impl Environment {
             Running::Etcd(etcd) => etcd.leader().await,
             Running::Zk(zk) => zk.leader().await,
             Running::Raft(group) => group.leader().await,
-            _ => bail!("{} has no consensus leader", self.setting),
+            _ => bail!("cannot look up the consensus leader of {}", self.setting),
         }
     }
 
@@ -265,17 +266,17 @@ impl Environment {
                 let output = outage.await;
                 return group.start_member(&self.driver, i).await.and(output);
             }
-            _ => bail!("cannot kill a server of {}", self.setting),
+            _ => bail!("the benchmark does not support killing a server of {}", self.setting),
         };
         servers.kill(i)?;
         let output = outage.await;
         servers.restart(i).await.and(output)
     }
 
-    /// One more coordinator, with a connection and a session of its own, as another process would have.
+    /// Connects a new coordinator with its own connection and session, as another process would.
     ///
     /// # Errors
-    /// When it cannot connect.
+    /// If connecting fails.
     pub async fn remote(&self) -> Result<Coordinator> {
         match &self.servers {
             Running::Memory(service) => Ok(service.connect()),
@@ -283,14 +284,15 @@ impl Environment {
         }
     }
 
-    /// The URL of a [remote](Self::remote) coordinator. It has a query.
+    /// Returns the URL of a [remote](Self::remote) coordinator. For local servers, it always has a query
+    /// string.
     ///
     /// # Errors
-    /// On memory, which has none.
+    /// For the in-memory backend, which has no URL.
     pub fn url(&self) -> Result<String> {
         let (server, ttl) = (&self.leader, self.ttl().as_millis());
         let url = match &self.servers {
-            Running::Memory(_) => bail!("memory has no URL"),
+            Running::Memory(_) => bail!("the in-memory backend has no URL"),
             Running::External(cluster) => cluster.url.clone(),
             Running::Etcd(_) => format!("etcd://{server}?ttl={ttl}ms"),
             Running::Zk(_) => format!("zk://{server}?ttl={ttl}ms"),
@@ -306,8 +308,7 @@ impl Environment {
         Ok(url)
     }
 
-    /// The URL of member `i` of an embedded group; `None` on other backends.
-    #[must_use]
+    /// Returns the URL of member `i` of a Raft or Paxos group, or `None` on other backends.
     pub fn member_url(&self, i: usize) -> Option<String> {
         match &self.servers {
             Running::Raft(group) => Some(group.member_url(i)),
@@ -315,7 +316,7 @@ impl Environment {
         }
     }
 
-    /// The namespace on the API servers, for a competitor.
+    /// Returns the credentials and the Kubernetes namespace that a competitor should use.
     #[cfg(all(feature = "kubernetes", feature = "matrix"))]
     pub(crate) fn kubernetes(&self) -> Result<&testkit::kubernetes::Access> {
         match &self.servers {
@@ -324,7 +325,8 @@ impl Environment {
         }
     }
 
-    /// What a [`RustPeer`](testkit::peers::RustPeer) connects to: a URL, or the path of a kubeconfig.
+    /// Returns the address that a [`RustPeer`](testkit::peers::RustPeer) connects to: a URL or a kubeconfig's
+    /// path.
     #[cfg(feature = "matrix")]
     pub(crate) fn peer_address(&self) -> Result<String> {
         match &self.servers {
@@ -337,10 +339,10 @@ impl Environment {
         }
     }
 
-    /// The baseline on the same servers.
+    /// Connects the baseline to the same servers.
     ///
     /// # Errors
-    /// When it cannot connect; always on memory and S3, which have none.
+    /// If connecting fails, or the backend has no baseline (memory and S3).
     pub async fn raw(&self) -> Result<Box<dyn Raw>> {
         match &self.servers {
             #[cfg(all(feature = "etcd", feature = "matrix"))]
@@ -358,11 +360,11 @@ impl Environment {
             #[cfg(feature = "redis")]
             Running::Redis(_) => Ok(Box::new(crate::baseline::redis::RawRedis::connect(&self.leader).await?)),
             Running::Raft(group) => Ok(Box::new(group.raw()?)),
-            _ => bail!("{} has no baseline", self.setting),
+            _ => bail!("no baseline (raw client) measurement exists for {}", self.setting),
         }
     }
 
-    /// The servers' counters so far, minus the cost of reading them.
+    /// Returns the servers' current counters, minus the cost of all earlier calls to this method.
     ///
     /// # Errors
     /// If a server does not respond.
@@ -408,7 +410,7 @@ impl Environment {
         Ok(now)
     }
 
-    /// The servers' version and settings.
+    /// Returns the servers' version and settings.
     ///
     /// # Errors
     /// If a server does not report its version.
@@ -455,7 +457,7 @@ impl Environment {
             }
             #[cfg(feature = "s3")]
             Running::S3(minio) => {
-                // Its startup banner has the version.
+                // MinIO logs its version in the startup banner.
                 let log = std::fs::read_to_string(minio.folder().join("log"))?;
                 let version = version(&log, "Version: ", ' ').unwrap_or("of an unknown version");
                 (format!("MinIO {version}"), "one drive, no TLS".into())
@@ -476,8 +478,7 @@ impl Environment {
         })
     }
 
-    /// The servers' client addresses, or the addresses of an embedded group's members.
-    #[must_use]
+    /// Returns the servers' client addresses, or the addresses of an embedded group's members.
     pub fn endpoints(&self) -> Vec<String> {
         self.endpoints.clone()
     }
@@ -512,28 +513,27 @@ impl Environment {
     /// Partitions member `i` of an embedded group from the others, until the returned fault is ended.
     ///
     /// # Errors
-    /// When there is no such group, or its members are not [apart](Setting::apart).
+    /// If there is no embedded group, or its members are not [in separate network
+    /// namespaces](Setting::in_namespaces).
     pub fn isolate(&self, i: usize) -> Result<NetworkFault> {
         match &self.servers {
             Running::Raft(group) => group.isolate(i),
-            _ => bail!("{} has no members to cut off", self.setting),
+            _ => bail!("cannot partition a member: {} is not an embedded group", self.setting),
         }
     }
 
-    /// The arguments that make a `driver` the `i`-th candidate of `election` on these servers.
-    #[must_use]
+    /// Returns the arguments that make a `driver` the `i`-th candidate of `election` on these servers.
     pub fn candidate(&self, i: usize, election: &str) -> Vec<String> {
         self.driver_args("candidate", i, election, &self.endpoints())
     }
 
-    /// The arguments of a `driver` that reaches the servers at `endpoints`, which may be proxies. A member of an
-    /// embedded group ignores `endpoints`.
-    #[must_use]
+    /// Returns the arguments for a `driver` that reaches the servers at `endpoints`, which may be proxies. A
+    /// member of an embedded group ignores `endpoints`.
     pub fn driver_args(&self, verb: &str, i: usize, election: &str, endpoints: &[String]) -> Vec<String> {
         let (ttl, id) = (self.ttl().as_millis().to_string(), i.to_string());
         let args = [self.setting.backend.name(), verb, "--election", election, "--id", &id];
         let mut args: Vec<String> = args.map(str::to_owned).into();
-        // Without a URL, a `driver` gives a member a tuned profile.
+        // Without `--url`, the driver would choose a tuned timing profile. Pass the URL to keep the defaults.
         if self.setting.tuning.is_none()
             && let Some(url) = self.member_url(i)
         {
@@ -562,13 +562,13 @@ pub struct Servers {
     pub software: String,
     /// The number of servers.
     pub count: usize,
-    /// Their settings that bear on the figures.
+    /// The server settings that affect the results.
     pub flags: String,
     /// The sessions' TTL.
     pub ttl_ms: u64,
 }
 
-/// The text between `before` and `after`.
+/// Returns the part of `text` between `before` and `after`.
 fn version<'a>(text: &'a str, before: &str, after: char) -> Option<&'a str> {
     let (_, rest) = text.split_once(before)?;
     rest.split_once(after).map(|(version, _)| version)

@@ -1,4 +1,4 @@
-//! [`Candidates`]: candidate processes whose leader is made to fail, to time the failover.
+//! [`Candidates`]: runs candidate processes, injects a fault into the leader, and times the failover.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,47 +8,52 @@ use testkit::{net::NetworkFault, proxy::Proxy};
 
 use crate::{PREFIX, clock, driver_process::Driver, environment::Environment};
 
-/// How long a candidate gets to enter the queue: far more than a round trip.
+/// How long to wait for a candidate to join the queue. This is far longer than a round trip.
 const SETTLE: Duration = Duration::from_millis(300);
 
-/// The fractional part of the golden ratio. Its multiples modulo 1 spread evenly over 0..1, however few are taken.
+/// The fractional part of the golden ratio. Its multiples modulo 1 are spread evenly over 0..1, even if only
+/// a few are used, so they serve to spread faults over a timer's period.
 pub const GOLDEN: f64 = 0.618_033_988_75;
 
 /// The maximum number of attempts at one failover.
 const ATTEMPTS: u32 = 10;
 
-/// What happens to the leader's process.
+/// The fault that is injected into the leader's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Fault {
-    /// SIGKILL: the kernel closes its connections. In an embedded group, the process is a follower.
+    /// SIGKILL, so the kernel closes the process's connections. In an embedded group, the process is a Raft
+    /// follower.
     #[display("crash")]
     Crash,
-    /// SIGKILL, and the process is started again at once. Only this case has lock files, so the others do not benefit from
-    /// all candidates sharing one host.
+    /// SIGKILL, followed by an immediate restart. The new process finds its predecessor's lock file and ends
+    /// the dead session. All other faults disable lock files, because candidates on separate machines could
+    /// not use them to detect a crash.
     #[display("crash and restart")]
     Restart,
-    /// SIGKILL, together with the servers' own leader. In an embedded group, they are the same process.
+    /// SIGKILL of both the leader and the servers' consensus leader. In an embedded group, they are the same
+    /// process.
     #[display("crash with the consensus leader")]
     CrashWithConsensusLeader,
-    /// SIGSTOP: its connections stay open but silent, as when its machine dies.
+    /// SIGSTOP, so the process's connections stay open but silent, as if its machine had died.
     #[display("pause")]
     Pause,
-    /// Its links drop every byte in both directions, through a proxy. A member of an embedded group is cut off by
-    /// firewall rules instead; the milliseconds needed to install them are included in the time.
+    /// A proxy drops all of the process's traffic in both directions. A member of an embedded group is
+    /// partitioned by firewall rules instead, and the measured time includes the milliseconds needed to
+    /// install the rules.
     #[display("cut link")]
     Cut,
-    /// It resigns, closes its session and ends.
+    /// The leader resigns, closes its session and exits.
     #[display("clean exit")]
     Exit,
 }
 
 impl Fault {
-    /// All of them.
+    /// All faults.
     pub const ALL: [Self; 6] =
         [Self::Crash, Self::Restart, Self::CrashWithConsensusLeader, Self::Exit, Self::Pause, Self::Cut];
 }
 
-/// The candidate processes: the leader first, then those that wait.
+/// The candidate processes of one election, with the leader first.
 pub struct Candidates {
     fault: Fault,
     candidates: VecDeque<Candidate>,
@@ -56,13 +61,13 @@ pub struct Candidates {
     faults: u32,
 }
 
-/// One process.
+/// One candidate process.
 struct Candidate {
     id: usize,
     driver: Driver,
     /// Proxies to the servers; empty unless the fault is `Cut`.
     links: Vec<Proxy>,
-    /// The partition around its host, once it is cut off.
+    /// The firewall partition that isolates an embedded member, once `Fault::Cut` has been injected.
     partition: Option<NetworkFault>,
 }
 
@@ -85,12 +90,12 @@ impl Candidate {
 
     async fn resign(&mut self) -> Result<()> {
         self.driver.send("resign")?;
-        // An error means that it had already lost the leadership, which is just as good.
+        // An error means that the candidate had already lost the leadership, which serves the same purpose.
         self.driver.event("resigned").await.ok();
         Ok(())
     }
 
-    /// Injects the fault. Returns the process if it must still be ended after the failover.
+    /// Injects the fault. Returns the candidate if the caller must still call `end` on it after the failover.
     async fn fail(mut self, environment: &Environment, fault: Fault) -> Result<Option<Self>> {
         match fault {
             Fault::Crash | Fault::Restart | Fault::CrashWithConsensusLeader => drop(self.driver.kill()?),
@@ -98,7 +103,8 @@ impl Candidate {
             Fault::Cut if self.links.is_empty() => self.partition = Some(environment.isolate(self.id)?),
             Fault::Cut => self.links.iter().for_each(Proxy::sever),
             Fault::Exit => {
-                // As a worker does. A session that is closed under its leader waits for the margin.
+                // Resign first, as a worker does. Closing a session that still leads would wait for the
+                // safety margin.
                 self.resign().await?;
                 self.driver.quit().await?;
                 return Ok(None);
@@ -107,8 +113,8 @@ impl Candidate {
         Ok(Some(self))
     }
 
-    /// Kills the process and heals its partition. After a failover, fails if the partition dropped no packet, because
-    /// it then cannot have been the cause.
+    /// Kills the process and heals its partition. If `was_failover` is set and the partition dropped no
+    /// packet, returns an error, because the partition cannot have caused the failover.
     fn end(self, was_failover: bool) -> Result<()> {
         self.driver.kill()?;
         if let Some(partition) = self.partition {
@@ -135,18 +141,19 @@ impl Candidates {
             tokio::time::sleep(SETTLE).await;
         }
         let mut all = Self { fault, candidates, faults: 0 };
-        // On a busy machine the first to campaign may have lost its session by now.
+        // Any candidate may win, because on a busy machine the first candidate may have lost its session by
+        // now.
         all.next_leads().await?;
         Ok(all)
     }
 
-    /// One failover: from the fault to the moment another process leads.
+    /// Runs one failover, and returns the time from the fault until another process leads.
     ///
     /// On an overloaded machine the leader may lose its session before the fault. Such an attempt is repeated and not
     /// counted.
     ///
     /// # Errors
-    /// If no candidate takes over, or no leader lasts until the fault.
+    /// If no candidate takes over, or the leader loses its leadership before the fault in every attempt.
     pub async fn failover(&mut self, environment: &Environment) -> Result<Duration> {
         for _ in 0..ATTEMPTS {
             if let Some(time) = self.attempt(environment).await? {
@@ -154,7 +161,9 @@ impl Candidates {
             }
             eprintln!("{}: the leadership was lost before the fault; retrying", self.fault);
         }
-        bail!("TIMING: no leader lasted until it failed, {ATTEMPTS} times: the machine is too busy")
+        bail!(
+            "TIMING: the leadership was lost before the fault in all {ATTEMPTS} attempts: the machine is too busy"
+        )
     }
 
     /// Makes the processes close their sessions and exit.
@@ -165,12 +174,12 @@ impl Candidates {
         try_join_all(self.candidates.into_iter().map(|candidate| candidate.driver.quit())).await.map(drop)
     }
 
-    /// In an embedded group, makes leaders resign until the election's leader is also the Raft leader, or for
-    /// `Crash` and `Restart` until it is not.
+    /// In an embedded group, makes leaders resign until the right member leads the election. That is a Raft
+    /// follower for `Crash` and `Restart`, and the Raft leader for all other faults.
     async fn position_leader(&mut self, environment: &Environment) -> Result<()> {
         while environment.setting().is_embedded() {
             let raft_leader = environment.consensus_leader().await?;
-            let mut leader = self.candidates.pop_front().context("no process")?;
+            let mut leader = self.candidates.pop_front().context("no candidate process is running")?;
             if (leader.id == raft_leader) != matches!(self.fault, Fault::Crash | Fault::Restart) {
                 self.candidates.push_front(leader);
                 break;
@@ -184,7 +193,7 @@ impl Candidates {
     }
 
     /// Waits for the next leader, moves it to the front and returns the time of its win. Any candidate can be next,
-    /// because one that lost its session has rejoined at the end of the queue.
+    /// because a candidate that loses its session rejoins at the end of the queue.
     async fn next_leads(&mut self) -> Result<u64> {
         let followers = self.candidates.iter_mut().map(|candidate| Box::pin(candidate.driver.leads()));
         let (led, next, _) = select_all(followers).await;
@@ -192,24 +201,26 @@ impl Candidates {
         led
     }
 
-    /// `None` if the leader had lost its leadership before the fault.
+    /// Attempts one failover and returns its duration, or `None` if the leadership was lost before the fault.
     async fn attempt(&mut self, environment: &Environment) -> Result<Option<Duration>> {
         self.position_leader(environment).await?;
-        // The previous failover happened on the servers' periodic expiry scan. With a fixed delay, every fault would
-        // hit the same phase of that period.
+        // The previous failover was triggered by the servers' periodic expiry scan. With a fixed delay, every
+        // fault would hit the same phase of the scan's period, so vary the delay.
         self.faults += 1;
         let phase = (f64::from(self.faults) * GOLDEN).fract();
-        // With a TTL of 4 s, ZooKeeper's scan (every 2 s) and the renewals (three per TTL) realign once per TTL.
-        // With a long TTL, one renewal interval covers the scan.
+        // Spread the delay over one full cycle of the timers. With a TTL of 4 s, ZooKeeper's scan (every 2 s)
+        // and the renewals (three per TTL) realign once per TTL, so the cycle is the TTL. With a longer TTL,
+        // one renewal interval is enough, because the scan's period fits into it.
         let ttl = environment.ttl();
         let period = if ttl > Duration::from_secs(4) { ttl / 3 } else { ttl };
-        // A new candidate looks for dead processes during its first second. Only the restarted process may find this one.
+        // A new candidate scans the lock files for dead processes during its first second. For `Restart`,
+        // wait that second out, so that only the restarted process can detect the killed leader.
         let restarts = self.fault == Fault::Restart;
         tokio::time::sleep(SETTLE + Duration::from_secs(restarts.into()) + period.mul_f64(phase)).await;
         let kills_server =
             self.fault == Fault::CrashWithConsensusLeader && !environment.setting().is_embedded();
         let server = if kills_server { Some(environment.consensus_leader().await?) } else { None };
-        let mut leader = self.candidates.pop_front().context("no process")?;
+        let mut leader = self.candidates.pop_front().context("no candidate process is running")?;
         let lost = leader.driver.has_lost()?;
         let (id, failed) = (leader.id, clock::now_ns());
         let remains = leader.fail(environment, self.fault).await?;

@@ -34,7 +34,7 @@ pub struct Footprint {
 }
 
 impl Footprint {
-    /// The current footprint. Must be called on a tokio runtime.
+    /// Returns the current footprint. Must be called on a tokio runtime.
     ///
     /// # Errors
     /// If `/proc` cannot be read.
@@ -43,7 +43,7 @@ impl Footprint {
         let field = |name: &str| {
             let line = status.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'));
             let value = line.and_then(|line| line.split_whitespace().next()?.parse::<i64>().ok());
-            value.with_context(|| format!("/proc/self/status has no {name}"))
+            value.with_context(|| format!("/proc/self/status has no `{name}` field"))
         };
         Ok(Self {
             heap: i64::try_from(HEAP.current_usage())?,
@@ -66,20 +66,20 @@ const STABLE_POLLS: u32 = 5;
 /// The heap change tolerated between two polls, for a renewal in flight.
 const HEAP_TOLERANCE: i64 = 16 * 1024;
 
-/// Warm-up rounds, run at twice the load. A connection keeps buffers for its peak of concurrent requests, so a later,
-/// higher peak would look like a leak.
+/// The number of warm-up rounds, which run at twice the load. A connection keeps buffers for its peak number
+/// of concurrent requests, so a higher peak after the warm-up would look like a leak.
 const WARM_UP: usize = 2;
 
-/// How much is done in a round.
+/// The workload of one round.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
-    /// Elections that are held.
+    /// The number of elections that are won and held.
     pub elections: usize,
-    /// Waiting candidates, one in each of the first elections.
+    /// The number of waiting candidates. Each waits in a different election.
     pub waiters: usize,
-    /// Observers of the first election.
+    /// The number of observers, all of which observe the first election.
     pub observers: usize,
-    /// Concurrent campaigns and resignations.
+    /// The maximum number of concurrent campaigns or resignations.
     pub concurrency: usize,
 }
 
@@ -94,7 +94,7 @@ impl Load {
 impl fmt::Display for Load {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { elections, waiters, observers, .. } = self;
-        write!(f, "{elections} elections, {waiters} waiters, {observers} observers a round")
+        write!(f, "{elections} elections, {waiters} waiters, {observers} observers per round")
     }
 }
 
@@ -103,21 +103,22 @@ impl fmt::Display for Load {
 pub struct Round {
     /// The round's load.
     pub load: Load,
-    /// At the start.
+    /// The idle footprint at the start of the round.
     pub rest: Footprint,
-    /// With every election held.
+    /// The footprint after all elections have been won.
     pub held: Footprint,
-    /// With waiting candidates added.
+    /// The footprint after the waiting candidates have been added.
     pub waiting: Footprint,
-    /// With observers added.
+    /// The footprint after the observers have been added.
     pub observing: Footprint,
-    /// Idle again, with one extra session that holds one election.
+    /// The footprint after all of that load has been released, with one extra session that holds one
+    /// election.
     pub session: Footprint,
-    /// At the end.
+    /// The idle footprint at the end of the round.
     pub after: Footprint,
 }
 
-/// Two coordinators that live for the whole run.
+/// The two coordinators of a run: one for the leaders, and one for the waiting candidates and the observers.
 pub struct Sessions {
     local: Coordinator,
     remote: Coordinator,
@@ -127,7 +128,7 @@ impl Sessions {
     /// Connects, and warms up for rounds of this load.
     ///
     /// # Errors
-    /// When that fails.
+    /// If connecting or a warm-up round fails.
     pub async fn new(environment: &Environment, load: Load) -> Result<Self> {
         let sessions = Self { local: environment.local().await?, remote: environment.remote().await? };
         for _ in 0..WARM_UP {
@@ -156,7 +157,8 @@ impl Sessions {
         let base = at_rest().await?;
         let session = session(environment).await?;
         let session = Footprint {
-            // Subtract what this round has added to the idle heap, so that the difference from `rest` is the session's.
+            // Subtract the idle heap's growth during this round, so that `session - rest` is the cost of the
+            // session alone.
             heap: session.heap - base.heap + rest.heap,
             ..session
         };
@@ -164,7 +166,7 @@ impl Sessions {
         Ok(Round { load, rest, held, waiting, observing, session, after })
     }
 
-    /// Queues a candidate of the second coordinator in each of these elections.
+    /// Starts one waiting candidate on the remote coordinator in each of the given elections.
     fn queue(&self, elections: Range<usize>) -> Result<JoinSet<Result<()>>> {
         let mut waiters = JoinSet::new();
         for i in elections {
@@ -197,7 +199,9 @@ impl Sessions {
             });
             first
         });
-        try_join_all(first.collect::<Vec<_>>()).await.context("an observer ended")?;
+        try_join_all(first.collect::<Vec<_>>())
+            .await
+            .context("an observer ended before it saw the leader")?;
         Ok(tasks)
     }
 }
@@ -227,7 +231,7 @@ async fn release(leaderships: Vec<Leadership>, concurrency: usize) -> Result<()>
     Ok(all.buffer_unordered(concurrency).try_collect().await?)
 }
 
-/// The footprint with one extra session that holds one election.
+/// Returns the footprint while one extra session holds one election.
 async fn session(environment: &Environment) -> Result<Footprint> {
     let coordinator = environment.remote().await?;
     let leadership = coordinator.elector("soak-session")?.campaign(Candidate::new("visitor")?).await?;
@@ -248,7 +252,7 @@ async fn at_rest() -> Result<Footprint> {
             && (now.heap - last.heap).abs() < HEAP_TOLERANCE;
         same = if still { same + 1 } else { 0 };
         last = now;
-        // Fewer polls could catch a pause between two steps of background work.
+        // Require several stable polls, because a single one could fall between two steps of background work.
         if same >= STABLE_POLLS {
             return Ok(now);
         }

@@ -1,7 +1,7 @@
 //! Counts the log fsyncs of the Raft member embedded in this process.
 //!
-//! It installs a `metrics` recorder that handles only the fsync histogram. All other metrics are no-ops, and cost the
-//! same as without a recorder.
+//! This module installs a `metrics` recorder that handles only the fsync histogram. All other metrics are
+//! no-ops, and cost the same as without a recorder.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,11 +15,11 @@ static FLUSHES: AtomicU64 = AtomicU64::new(0);
 
 /// Installs the recorder. Call this before starting the member.
 pub fn install() {
-    // Fails harmlessly if it is already installed.
+    // An error only means that the recorder is already installed.
     let _ = set_global_recorder(Flushes);
 }
 
-/// The number of fsyncs so far.
+/// Returns the number of fsyncs so far.
 pub(crate) fn total() -> u64 {
     FLUSHES.load(Ordering::Relaxed)
 }

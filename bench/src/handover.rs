@@ -11,7 +11,7 @@ use crate::{PREFIX, clock, environment::Environment};
 /// A leader and a waiting candidate.
 pub struct Pair {
     electors: [Arc<dyn Elector>; 2],
-    /// `None` only after a failure.
+    /// The current leadership. It is `None` only after a handover has failed.
     leader: Option<Leadership>,
     /// The waiting campaigns. Each returns its leadership and the time of its win.
     followers: JoinSet<election::Result<(Leadership, u64)>>,
@@ -19,12 +19,12 @@ pub struct Pair {
     queued: u64,
 }
 
-/// One handover, on the clock of [`crate::clock`].
+/// The timestamps of one handover, read from [`crate::clock`].
 #[derive(Clone, Copy, Debug)]
 pub struct Handover {
-    /// When resign was called.
+    /// When the old leader called `resign`.
     pub resigned: u64,
-    /// When the other's campaign returned.
+    /// When the new leader's `campaign` returned.
     pub led: u64,
     /// The token of the new leadership.
     pub token: FencingToken,
@@ -32,7 +32,6 @@ pub struct Handover {
 
 impl Handover {
     /// Returns the time without a leader.
-    #[must_use]
     pub fn latency(&self) -> Duration {
         Duration::from_nanos(self.led.saturating_sub(self.resigned))
     }
@@ -61,7 +60,7 @@ impl Pair {
         Ok(self.hand_over(queued_for).await?.latency())
     }
 
-    /// Makes the second elector lead and the first wait.
+    /// Elects a leader through the second elector, and starts a waiting candidate on the first.
     ///
     /// # Errors
     /// When a campaign fails.
@@ -72,7 +71,8 @@ impl Pair {
         Ok(pair)
     }
 
-    /// Waits until the follower has queued for `queued_for`, then hands over. The old leader queues again.
+    /// Waits until the follower has been campaigning for `queued_for`, then hands over. The old leader
+    /// rejoins the queue.
     ///
     /// # Errors
     /// When a campaign or the resignation fails.
@@ -83,13 +83,13 @@ impl Pair {
         Ok(handover)
     }
 
-    /// Hands over at once. Call [`queue_again`](Self::queue_again) before the next time.
+    /// Hands over immediately. Call [`queue_again`](Self::queue_again) before the next handover.
     ///
     /// # Errors
     /// When the campaign or the resignation fails.
     pub async fn resign(&mut self) -> Result<Handover> {
-        let leader = self.leader.take().context("an earlier handover failed")?;
-        // Spawned like the campaigns, so that all three are scheduled alike.
+        let leader = self.leader.take().context("no leader to resign: an earlier handover failed")?;
+        // Resign in a spawned task, so that the resignation is scheduled in the same way as the campaigns.
         let resigning = tokio::spawn(async move {
             let resigned = clock::now_ns();
             leader.resign().await.map(|()| resigned)

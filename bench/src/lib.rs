@@ -29,13 +29,14 @@ pub mod throughput;
 /// The reserved prefix of everything that the benchmarks create in a user's cluster.
 const PREFIX: &str = "election-bench";
 
-/// ZooKeeper's TLS client brings a second provider for rustls, so the process has to choose a default.
+/// Installs ring as the default rustls provider. ZooKeeper's TLS client enables a second provider, so rustls
+/// cannot choose by itself.
 fn install_tls_provider() {
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 
-/// Whether criterion measures, as opposed to running each benchmark once as a test. Only `cargo bench` passes
-/// `--bench`.
+/// Returns whether criterion is measuring, as opposed to running each benchmark once as a test. Only
+/// `cargo bench` passes `--bench`.
 fn is_measuring() -> bool {
     std::env::args().any(|arg| arg == "--bench") && std::env::args().all(|arg| arg != "--test")
 }

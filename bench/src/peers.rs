@@ -1,4 +1,5 @@
-//! The failovers of other libraries, on the servers that this library is measured on, and with its TTL.
+//! Measures the failover of other libraries ("peers"), on the same servers and with the same TTL as this
+//! library.
 
 use std::{process::Command, rc::Rc, time::Duration};
 
@@ -25,17 +26,20 @@ pub(crate) const RUST_PEERS: [RustPeer; 4] =
 /// How long a connected candidate gets to make its first request.
 const SETTLE: Duration = Duration::from_millis(100);
 
-/// When a failover ends. It must be the same for both sides of a comparison.
+/// The instant at which a failover's timer stops. Both sides of a comparison must use the same instant.
 #[derive(Clone, Copy, Debug)]
 pub enum Until {
-    /// At the time that the new leader reports, as in [`crate::failover`].
-    Led,
-    /// When this process has read that report, as in [`crate::supervised`].
-    Heard,
+    /// The timestamp that the new leader reports, as in [`crate::failover`].
+    Elected,
+    /// The time at which the benchmark process reads the new leader's report, as in [`crate::supervised`].
+    Reported,
 }
 
-/// Compares the next figure, which must be slow, with the time from `fault` until each library on its backend has
-/// another leader. A cut link is not compared, nor is a TTL with a fraction of a second, which a Lease cannot have.
+/// Compares the next figure (measurement) with the other libraries on the same backend, by timing their
+/// failover after `fault`. That figure must have `is_slow` set.
+///
+/// Does nothing for `Cut` and `CrashWithConsensusLeader`, or if the TTL is not a whole number of seconds,
+/// which a Kubernetes Lease requires.
 pub fn compare(suite: &mut Suite, environment: &Rc<LazyEnvironment>, fault: Fault, until: Until) {
     let setting = environment.setting();
     let signal = match fault {
@@ -95,14 +99,15 @@ impl Peer {
         }
     }
 
-    /// The time from a candidate's start to the fault. `phase`, from 0 to 1, spreads the faults over its polls and the
-    /// leader's renewals.
+    /// Returns the delay from the waiting candidate's start to the fault. `phase`, from 0 to 1, spreads the
+    /// faults over the candidate's poll interval and the leader's renewal interval.
     fn delay(self, ttl: Duration, phase: f64) -> Duration {
         match self {
             // With the jitter, the mean time between polls is 1.6 retry periods.
             #[cfg(feature = "kubernetes")]
             Self::ClientGo => ClientGo::retry_period(ttl).mul_f64(1.6 * phase),
-            // It polls when the Lease would expire. Its first interval is up to a third of the TTL longer than the others.
+            // kube-lease-manager polls when the Lease is due to expire. Its first poll interval is up to a
+            // third of the TTL longer than the later intervals.
             Self::Rust(RustPeer::KubeLeaseManager) => (ttl / 3).mul_f64(1.0 + 2.0 * phase),
             Self::Rust(RustPeer::KubeLeaderElection | RustPeer::SetNx) => (ttl / 3).mul_f64(phase),
             Self::Rust(RustPeer::AdvisoryLock) => Duration::ZERO,
@@ -110,7 +115,8 @@ impl Peer {
     }
 }
 
-/// A leader, which a new candidate takes over from each time.
+/// An election of another library. For each failover, a new candidate starts and takes over from the current
+/// leader.
 struct Rivals {
     peer: Peer,
     election: String,
@@ -145,7 +151,7 @@ impl Rivals {
         let line = next.read(READY_WITHIN).await?;
         ensure!(
             line == "waits" || line.starts_with("sees "),
-            "a candidate that should wait printed {line:?}"
+            "the other library's new candidate should be waiting, but printed {line:?}"
         );
         self.failovers += 1;
         let phase = (f64::from(self.failovers) * GOLDEN).fract();
@@ -168,18 +174,19 @@ impl Rivals {
         let took =
             led.checked_sub(failed).context("TIMING: the other library's leader changed before the fault")?;
         if signal == Signal::INT {
-            // After a failed release, the time would be that of an expiry.
+            // Check that the old leader exited cleanly. If its release failed, this sample measured an expiry
+            // instead.
             leader.ended(READY_WITHIN).await?;
         }
         self.leader = Some(next);
         Ok(match until {
-            Until::Led => Duration::from_nanos(took),
-            Until::Heard => heard,
+            Until::Elected => Duration::from_nanos(took),
+            Until::Reported => heard,
         })
     }
 }
 
-/// Waits until it leads, and returns the time that it reports.
+/// Waits until `candidate` leads, and returns the timestamp that it prints.
 async fn leads(candidate: &mut LineProcess) -> Result<u64> {
     candidate.find(READY_WITHIN, |line| Ok(line.parse().ok())).await
 }

@@ -15,29 +15,29 @@ use crate::{
 /// The interval between progress lines.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// How many rounds may fail.
+/// The number of rounds that may fail with a transient error before the whole run fails.
 const MAX_FAILED_ROUNDS: usize = 10;
 
 /// Runs elections for a long time and checks that the process leaks nothing.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask soak", bin_name = "cargo xtask soak")]
 pub struct Args {
-    /// The backend; its servers are started and ended.
+    /// The backend. Its servers are started and stopped automatically.
     #[arg(long)]
     backend: Backend,
-    /// How long, in minutes; fractions are allowed.
+    /// The length of the run in minutes. Fractions are allowed.
     #[arg(long, default_value_t = 30.0)]
     minutes: f64,
-    /// How many servers (Raft: members, the first of them in this process).
+    /// The number of servers, 1 or 3. With Raft and Paxos, the first member is embedded in this process.
     #[arg(long, default_value_t = 1)]
     servers: usize,
-    /// How many elections are held at a time.
+    /// The number of elections that are held at the same time.
     #[arg(long, default_value_t = 1000)]
     elections: usize,
-    /// How many candidates wait at a time, at most as many as there are elections.
+    /// The number of waiting candidates, which must not exceed `--elections`.
     #[arg(long, default_value_t = 200)]
     waiters: usize,
-    /// How many observers there are at a time.
+    /// The number of concurrent observers.
     #[arg(long, default_value_t = 200)]
     observers: usize,
 }
@@ -46,13 +46,13 @@ impl Args {
     /// Validates the arguments and returns the setting to run on.
     fn setting(&self) -> Result<Setting> {
         let Self { backend, minutes, servers, elections, waiters, .. } = self;
-        ensure!(is_available(*backend), "{backend} is not installed, or not built in");
-        ensure!((0.0..=10_000.0).contains(minutes), "--minutes is {minutes}: give 0 to 10000");
-        ensure!([1, 3].contains(servers), "--servers is {servers}: give 1 or 3");
-        ensure!(*elections > 0, "--elections is 0: give at least 1");
+        ensure!(is_available(*backend), "cannot use {backend}: its server is missing or its feature is off");
+        ensure!((0.0..=10_000.0).contains(minutes), "`--minutes` must be 0 to 10000, but is {minutes}");
+        ensure!([1, 3].contains(servers), "`--servers` must be 1 or 3, but is {servers}");
+        ensure!(*elections > 0, "`--elections` must be at least 1");
         ensure!(
             waiters <= elections,
-            "--waiters is {waiters}: give at most --elections, which is {elections}"
+            "`--waiters` must be at most `--elections` ({elections}), but is {waiters}"
         );
         Ok(Setting::new(*backend, *servers))
     }
@@ -74,7 +74,7 @@ pub async fn run(args: &Args, driver: &Path) -> Result<()> {
     while rounds.is_too_short() || clock::since(start) < duration {
         match sessions.round(&environment, load).await {
             Ok(round) => rounds.add(round),
-            // A busy machine occasionally loses a session. That is no leak, so discard the round.
+            // A busy machine occasionally loses a session. That is not a leak, so discard the round.
             Err(error) if lost < MAX_FAILED_ROUNDS && is_transient(&error) => {
                 lost += 1;
                 println!("round discarded: {error:#}");
@@ -107,7 +107,7 @@ mod tests {
             ("--minutes=-1", "0 to 10000"),
             ("--servers 2", "1 or 3"),
             ("--elections 0 --waiters 0", "at least 1"),
-            ("--elections 10 --waiters 11", "at most --elections"),
+            ("--elections 10 --waiters 11", "at most `--elections`"),
         ] {
             let line = format!("soak --backend memory {line}");
             let refusal = Args::parse_from(line.split(' ')).setting().unwrap_err().to_string();

@@ -1,5 +1,8 @@
-//! [`Suite`]: runs the large matrix with criterion. Samples of a figure alternate with those of its baseline
-//! and competitor, because the speed of a shared machine changes from second to second.
+//! [`Suite`]: runs the large benchmark matrix with criterion.
+//!
+//! A *figure* is one measurement: one operation on one backend, with one set of parameters. Its samples
+//! alternate with those of its baseline and competitors, because the speed of a shared machine changes from
+//! second to second.
 
 mod idle;
 mod record;
@@ -41,22 +44,21 @@ pub struct LazyEnvironment {
 }
 
 impl LazyEnvironment {
-    /// The running servers.
+    /// Returns the servers, and starts them on the first call.
     ///
     /// # Errors
-    /// When they cannot be started.
+    /// If the servers cannot be started.
     pub async fn get(&self) -> Result<&Environment> {
         self.running.get_or_try_init(|| Environment::start(self.setting, &self.driver)).await
     }
 
-    /// The setting that the servers will run with.
-    #[must_use]
+    /// Returns the setting that the servers run with, without starting them.
     pub fn setting(&self) -> Setting {
         self.setting
     }
 
-    /// The servers' counters. `None` if they are not running or do not respond, which is no reason to discard a
-    /// measurement.
+    /// Returns the servers' counters, or `None` if the servers are not running or do not respond. Missing
+    /// counters do not invalidate a measurement.
     async fn counters(&self) -> Option<Counters> {
         self.running.get()?.counters().await.ok()
     }
@@ -65,18 +67,18 @@ impl LazyEnvironment {
 /// Runs a number of iterations and returns their total time.
 type TakeSample = dyn Fn(u64) -> LocalBoxFuture<'static, Result<Duration>>;
 
-/// What a figure is compared with: the baseline or a competitor.
+/// A baseline or a competitor that a figure is compared with.
 struct Comparison {
-    /// `None` for the baseline.
+    /// The competitor's name, or `None` for the baseline.
     name: Option<String>,
     sample: Box<TakeSample>,
 }
 
-/// The benches of one target.
+/// Runs the benchmarks of one cargo bench target, and stores their results.
 pub struct Suite {
     name: &'static str,
     criterion: Criterion,
-    /// Where criterion writes.
+    /// Criterion's output directory.
     home: PathBuf,
     runtime: Runtime,
     driver: PathBuf,
@@ -85,11 +87,11 @@ pub struct Suite {
     /// The most recently created environment, on which the following figures are measured.
     environment: Weak<LazyEnvironment>,
     held: Rc<Cell<Option<Held>>>,
-    /// What the next figure is compared with.
+    /// The baseline and the competitors that the next figure is compared with.
     others: Vec<Comparison>,
     /// The figures that failed.
     failed: Vec<String>,
-    /// Whether a figure that has a result is skipped (`BENCH_RESUME=1`).
+    /// Whether figures that already have a result are skipped (`BENCH_RESUME=1`).
     resumes: bool,
 }
 
@@ -97,7 +99,6 @@ impl Suite {
     /// Reads criterion's command line. `driver` is the path of the `driver` binary, which only cargo knows.
     ///
     /// Results go to `CRITERION_HOME`, or else to `target/criterion-matrix`.
-    #[must_use]
     pub fn from_args(driver: &str) -> Self {
         let target = Path::new(driver).ancestors().nth(2).unwrap_or("target".as_ref());
         let home = env::var_os("CRITERION_HOME").map_or(target.join("criterion-matrix"), PathBuf::from);
@@ -119,7 +120,7 @@ impl Suite {
     /// If a figure failed.
     pub fn finish(self) -> Result<()> {
         self.criterion.final_summary();
-        ensure!(self.failed.is_empty(), "not measured: {}", self.failed.join(", "));
+        ensure!(self.failed.is_empty(), "these benchmarks failed: {}", self.failed.join(", "));
         Ok(())
     }
 
@@ -140,11 +141,11 @@ impl Suite {
         }
     }
 
-    /// The numbers of servers to measure on: `BENCH_SERVERS`, else 1 and 3; in a smoke run 1.
+    /// Returns the cluster sizes to measure: `BENCH_SERVERS`, which defaults to `1,3`. A smoke run uses only
+    /// 1.
     ///
     /// # Panics
-    /// When `BENCH_SERVERS` holds no numbers.
-    #[must_use]
+    /// If `BENCH_SERVERS` is not a comma-separated list of positive numbers.
     pub fn servers(&self) -> Vec<usize> {
         match env::var("BENCH_SERVERS") {
             _ if self.is_smoke => vec![1],
@@ -152,26 +153,25 @@ impl Suite {
             Ok(wanted) => {
                 let counts = wanted.split(',').map(|count| count.trim().parse().ok().filter(|n| *n > 0));
                 let counts: Option<Vec<usize>> = counts.collect();
-                counts.unwrap_or_else(|| panic!("BENCH_SERVERS is {wanted:?}: give numbers, as in 1,3"))
+                counts.unwrap_or_else(|| panic!("invalid `BENCH_SERVERS` {wanted:?}: use a list like `1,3`"))
             }
         }
     }
 
-    /// All of these cases; in a smoke run the first.
-    #[must_use]
+    /// Returns all of `cases`, or only the first case in a smoke run.
     pub fn cases<'a, T>(&self, cases: &'a [T]) -> &'a [T] {
         if self.is_smoke { &cases[..1] } else { cases }
     }
 
-    /// Whether this is a smoke run (`cargo test`), in which each benchmark runs its first case once.
-    #[must_use]
+    /// Returns whether this is a smoke run (`cargo test`), in which each benchmark runs its first case once.
     pub fn is_smoke(&self) -> bool {
         self.is_smoke
     }
 
-    /// Sets the servers for the following figures. With `long_ttl`, the sessions of a smoke run outlast the stalls of a busy
-    /// machine: see [`Setting::with_long_ttl`]. A run that measures always has the setting's TTL.
-    #[must_use]
+    /// Sets the servers for the following figures.
+    ///
+    /// If `long_ttl` is set, a smoke run uses [`Setting::with_long_ttl`], so that its sessions survive the
+    /// stalls of a busy machine. A real measurement always uses the TTL of `setting`.
     pub fn environment(&mut self, setting: Setting, long_ttl: bool) -> Rc<LazyEnvironment> {
         let (driver, running) = (self.driver.clone(), OnceCell::new());
         let setting =
@@ -181,8 +181,8 @@ impl Suite {
         environment
     }
 
-    /// A slot for a bench's setup to store the idle cost of held elections, which is attached to the current figure.
-    #[must_use]
+    /// Returns a cell in which a benchmark's setup can store what it costs to keep leading elections while
+    /// idle. That cost is saved with the current measurement.
     pub fn held(&self) -> Rc<Cell<Option<Held>>> {
         self.held.clone()
     }
@@ -236,10 +236,11 @@ impl Suite {
         self.sample(figure, setup, async |state, iters, _| routine(state, iters).await);
     }
 
-    /// Like [`measure`](Self::measure) for sequential operations: `one` times each, which also gives percentiles.
+    /// Like [`measure`](Self::measure), but `one` runs and times a single operation, so that the result also
+    /// has a 99th percentile.
     ///
     /// # Panics
-    /// As [`measure`](Self::measure).
+    /// If the result cannot be written.
     pub fn measure_each<S>(
         &mut self,
         figure: &Figure,
@@ -254,8 +255,8 @@ impl Suite {
         });
     }
 
-    /// Runs `measure`, if the filter selects `setting`, and stores its figures. Criterion is not
-    /// involved, because it would take the figures one after another.
+    /// Runs `measure` and stores its figures, if the command line's filter selects `setting`. This bypasses
+    /// criterion, which would measure the figures one after another instead of concurrently.
     ///
     /// # Panics
     /// When a result cannot be written.
@@ -355,7 +356,7 @@ impl Suite {
             return;
         }
         if failed {
-            // Remove the result of an earlier run, which could be mistaken for this one.
+            // Remove the result of an earlier run, which could be mistaken for a result of this run.
             return or_panic(&what, record::remove(&self.home, name, figure));
         }
         samples.keep_last(figure.samples);
@@ -374,7 +375,7 @@ impl Suite {
     }
 }
 
-/// Whether the command line selects a figure that criterion does not run. The filter must be the first argument.
+/// Applies criterion's filter to a figure that bypasses criterion. The filter must be the first argument.
 fn filter_selects(name: &str) -> bool {
     let filter = env::args().nth(1).filter(|first| !first.starts_with('-')).unwrap_or_default();
     !env::args().any(|flag| flag == "--list") && Regex::new(&filter).is_ok_and(|filter| filter.is_match(name))
@@ -385,7 +386,7 @@ async fn set_up<S>(setup: &impl AsyncFn() -> Result<S>) -> Result<S> {
     match setup().await {
         Ok(state) => Ok(state),
         Err(error) => {
-            eprintln!("retrying after: {error:#}");
+            eprintln!("benchmark setup failed, retrying once: {error:#}");
             setup().await
         }
     }
@@ -402,8 +403,8 @@ mod tests {
 
     #[test]
     fn a_failed_figure_is_reported_and_removed_and_the_others_still_run() {
-        let folder = testkit::WorkDir::new("suite-").unwrap();
-        let home = folder.path().to_owned();
+        let dir = testkit::WorkDir::new("suite-").unwrap();
+        let home = dir.path().to_owned();
         let criterion = Criterion::default().without_plots().output_directory(&home);
         let mut suite = Suite { name: "test", ..Suite::new(criterion, home.clone(), "") };
         let measure = |suite: &mut Suite, case: &str, fails: bool| {

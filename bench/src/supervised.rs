@@ -1,4 +1,5 @@
-//! [`Supervised`]: two candidates under `elect`, whose leader is killed, to time a failover that does not wait for the TTL.
+//! [`Supervised`]: times the failover after a crash of a leader that `elect` supervises. `elect` ends the
+//! dead leader's session, so this failover does not wait for the TTL.
 
 use std::{path::PathBuf, process::Command, time::Duration};
 
@@ -14,22 +15,24 @@ const ELECTION: &str = "supervised";
 /// How long the waiting candidate gets to set its watch, after its record has appeared.
 const SETTLE: Duration = Duration::from_millis(100);
 
-/// Prints its process id, and becomes the program in its arguments.
+/// A command prefix that prints its process id and then executes the remaining arguments in the same process.
 const TELL_PID: [&str; 4] = ["sh", "-c", r#"echo $$; exec "$@""#, "sh"];
 
-/// What ends the session of the process that is killed.
+/// The `elect` subcommand that ends the killed process's session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, derive_more::Display)]
 pub enum Supervisor {
-    /// `elect run`, whose COMMAND is killed. The time ends when the next COMMAND, a shell, has printed a line.
+    /// `elect run`, whose COMMAND is killed. The timer stops when the next leader's COMMAND has printed a
+    /// line.
     #[display("crash under elect run")]
     Run,
-    /// `elect revoke FILE -- SERVICE`, around a `driver`. The time ends when the next `driver` has
-    /// printed that it leads.
+    /// `elect revoke FILE -- SERVICE`, with a `driver` as the service. The timer stops when the next `driver`
+    /// has printed that it leads.
     #[display("crash under elect revoke")]
     Revoke,
 }
 
-/// The leader. On embedded Raft the candidates are clients, so the Raft leader survives.
+/// An election with a supervised leader. On Raft the candidates are clients, so the kill does not hit the
+/// Raft leader.
 pub struct Supervised {
     leader: Option<Candidate>,
     supervisor: Supervisor,
@@ -41,14 +44,14 @@ struct Candidate {
     elect: LineProcess,
     /// The supervised process, once it runs.
     pid: Option<Pid>,
-    _folder: WorkDir,
+    _dir: WorkDir,
 }
 
 impl Supervised {
-    /// Starts the first leader. `elect` is the path of that program.
+    /// Starts the first leader. `elect` is the path of the `elect` binary.
     ///
     /// # Errors
-    /// When it cannot be started, or does not lead.
+    /// If the candidate cannot be started, or does not win.
     pub async fn start(environment: &Environment, supervisor: Supervisor, elect: &str) -> Result<Self> {
         let mut this =
             Self { leader: None, supervisor, elect: elect.into(), local: environment.local().await? };
@@ -58,19 +61,20 @@ impl Supervised {
         Ok(this)
     }
 
-    /// One failover: from SIGKILL until this process hears that the next candidate leads.
+    /// Runs one failover, and returns the time from SIGKILL until this process reads that the next candidate
+    /// leads.
     ///
     /// # Errors
-    /// If no candidate takes over, or one does before the kill.
+    /// If no candidate takes over, or the leader has exited before the kill.
     pub async fn failover(&mut self, environment: &Environment) -> Result<Duration> {
         let mut next = self.candidate(environment).await?;
         wait_for_queue(&self.local, ELECTION, 2).await?;
         tokio::time::sleep(SETTLE).await;
         environment.shift_poll_phase().await;
         let leader = self.leader.take().context("no leader")?;
-        ensure!(leader.elect.exit_status()?.is_none(), "not exercised: it had lost before the kill");
+        ensure!(leader.elect.exit_status()?.is_none(), "not exercised: the leader exited before the kill");
         let killed = clock::now_ns();
-        kill_process(leader.pid.context("a leader without a process")?, Signal::KILL)?;
+        kill_process(leader.pid.context("the leader's process id is unknown")?, Signal::KILL)?;
         next.leads().await?;
         let took = clock::since(killed);
         until("the supervisor to end", READY_WITHIN, || async { leader.elect.exit_status() }).await?;
@@ -79,20 +83,20 @@ impl Supervised {
     }
 
     async fn candidate(&self, environment: &Environment) -> Result<Candidate> {
-        let (url, folder) = (environment.url()?, WorkDir::new("supervised-")?);
+        let (url, dir) = (environment.url()?, WorkDir::new("supervised-")?);
         let mut command = Command::new(&self.elect);
         if self.supervisor == Supervisor::Run {
             command.args(["run", "--url", &url, ELECTION, "--"]).args(TELL_PID).args(["sleep", "1d"]);
-            return Ok(Candidate { elect: LineProcess::start(&command)?, pid: None, _folder: folder });
+            return Ok(Candidate { elect: LineProcess::start(&command)?, pid: None, _dir: dir });
         }
-        let file = folder.path().join("session").display().to_string();
+        let file = dir.path().join("session").display().to_string();
         let backend = environment.setting().backend;
         command.args(["revoke", &file, "--"]).args(TELL_PID).arg(environment.driver());
         command.args([backend.name(), "candidate", "--election", ELECTION, "--url", &url]);
         let mut elect = LineProcess::start(&command)?;
         let pid = read_pid(&mut elect).await?;
         elect.write("campaign supervised")?;
-        Ok(Candidate { elect, pid: Some(pid), _folder: folder })
+        Ok(Candidate { elect, pid: Some(pid), _dir: dir })
     }
 }
 
@@ -107,5 +111,5 @@ impl Candidate {
 }
 
 async fn read_pid(elect: &mut LineProcess) -> Result<Pid> {
-    Pid::from_raw(elect.read(READY_WITHIN).await?.parse()?).context("process 0")
+    Pid::from_raw(elect.read(READY_WITHIN).await?.parse()?).context("the child printed an invalid PID")
 }

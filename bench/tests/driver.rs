@@ -256,6 +256,6 @@ async fn an_invalid_command_line_yields_an_error_event() -> Result<()> {
     let args = "raft cycle --endpoints 127.0.0.1:1 --election e --data-dir d".split(' ').map(str::to_owned);
     let mut worker = Driver::start(driver, &args.collect::<Vec<_>>())?;
     let refusal = worker.event("error").await?;
-    assert!(refusal["err"].as_str().is_some_and(|text| text.contains("candidate only")), "{refusal}");
+    assert!(refusal["err"].as_str().is_some_and(|text| text.contains("`candidate` only")), "{refusal}");
     Ok(())
 }

@@ -40,8 +40,8 @@ async fn every_fault_ends_in_a_failover() {
 #[tokio::test]
 async fn a_member_that_is_cut_off_is_taken_over() {
     let setting = Setting::new(Backend::Raft, 3);
-    if let Some(apart) = setting.apart().filter(|_| is_available(Backend::Raft)) {
-        ends_in_a_failover(&start(apart).await, Fault::Cut).await;
+    if let Some(isolated) = setting.in_namespaces().filter(|_| is_available(Backend::Raft)) {
+        ends_in_a_failover(&start(isolated).await, Fault::Cut).await;
     }
 }
 

@@ -1,10 +1,11 @@
-# Three pods, of which one runs the worker. They elect it through a Lease, so they need no other service. The image:
+# Three pods, one of which runs the worker. They elect a leader through a Lease, so they need no other service.
+# Build the image from:
 #
 #   FROM python:3-slim
 #   COPY elect /usr/bin/
 #   COPY worker.py /usr/local/bin/
 #
-# A pod that waits is ready too, so rollouts proceed. `kubectl get lease billing` tells which one leads.
+# Waiting pods are also ready, so rollouts proceed. `kubectl get lease billing` shows which pod leads.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -21,7 +22,7 @@ spec:
       containers:
         - name: worker
           image: billing:1
-          # As process 1, elect passes SIGTERM on and reaps orphans. Its id is the host name, which is the pod's name.
+          # As PID 1, elect forwards SIGTERM and reaps orphans. Its id is the host name, which is the pod's name.
           command: [elect, run, billing, --, python3, /usr/local/bin/worker.py]
           env:
             - {name: ELECT_URL, value: "kubernetes://"}

@@ -12,13 +12,16 @@ stopping = False
 
 
 def stop(signum, frame):
-    """SIGTERM: a shutdown or a transfer, or the leadership is about to be lost. In the last case SIGKILL follows after --grace."""
+    """Handles SIGTERM, which means a shutdown, a transfer, or that the leadership is about to be lost.
+
+    In the last case, SIGKILL follows after --grace.
+    """
     global stopping
     stopping = True
 
 
 def leading():
-    """The same as `elect check`, without starting a process. It is right even if this process was just paused."""
+    """Does what `elect check` does, without starting a process. Correct even if this process was just paused."""
     try:
         with open(os.environ["ELECT_DEADLINE_FILE"]) as deadline:
             return time.clock_gettime_ns(time.CLOCK_BOOTTIME) < int(deadline.read())
@@ -27,7 +30,7 @@ def leading():
 
 
 def charge_next_invoice(token):
-    """Your work. Store the token with what you write, and reject lower ones there: see docs/fencing.md."""
+    """Your work goes here. Send the token with each write, and have the store reject lower tokens: see docs/fencing.md."""
     print(f"{os.environ['ELECT_ID']} charges an invoice with token {token}", flush=True)
     time.sleep(0.2)
 

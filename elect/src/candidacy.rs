@@ -1,4 +1,4 @@
-//! [`Candidacy`]: the options of the commands that campaign.
+//! Options of the subcommands that campaign.
 
 use std::{ffi::OsString, time::Duration};
 
@@ -8,47 +8,52 @@ use election::{Candidate, CandidateId, Health};
 
 use crate::options::{Global, duration, positive};
 
-/// Who this candidate is, and when it should lead.
+/// The candidate's identity, priority and health check.
 #[derive(Debug, Args)]
 pub(crate) struct Candidacy {
-    /// This candidate's name: up to 128 of A-Z a-z 0-9 . _ - [default: the host name]
+    /// This candidate's name: up to 128 characters from A-Z a-z 0-9 . _ - [default: the host name]
     #[arg(long)]
     id: Option<CandidateId>,
-    /// What observers see while this candidate leads, such as its address: up to 64 KiB
+    /// Value that observers see while this candidate leads, such as its address (up to 64 KiB)
     #[arg(long)]
     value: Option<String>,
-    /// After the leader, the waiting candidate with the highest priority leads
+    /// This candidate's priority. The waiting candidate with the highest priority becomes the next leader
     #[arg(long, value_name = "N", default_value_t = 0)]
     priority: u64,
-    /// Asks a leader of lower priority to step down, once this candidate has been next for this long [default: never]
+    /// Asks a lower-priority leader to step down after this candidate has been next in line this long
+    /// [default: never]
     ///
-    /// If its work fails, it stops a healthy leader after each restart; a longer delay only makes that rarer. Let
-    /// --health-cmd fail while the work would, or use --priority alone.
+    /// If this candidate's work keeps failing, it displaces a healthy leader after every restart, and a
+    /// longer delay only makes that less frequent. Use a --health-cmd that fails whenever the work would
+    /// fail, or use --priority without preemption.
     #[arg(long, value_name = "DURATION", value_parser = duration, requires = "priority")]
     preempt_after: Option<Duration>,
-    /// A shell command that exits with 0 while this machine is fit to lead
+    /// Shell command that exits with 0 if this machine is healthy enough to lead
     ///
-    /// While it fails, this candidate stays out of the queue, and as the leader it steps down. It also runs while the
-    /// candidate waits, so it must not need what runs only on the leader.
+    /// While the command fails, this candidate stays out of the queue, and steps down if it leads. The
+    /// command also runs on waiting candidates, so it must not depend on anything that runs only on the
+    /// leader.
     #[arg(long, value_name = "SCRIPT")]
     health_cmd: Option<OsString>,
-    /// The pause between two runs of --health-cmd
+    /// Delay between two runs of --health-cmd
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = positive, requires = "health_cmd")]
     health_interval: Duration,
-    /// After this long --health-cmd is killed, and has failed
+    /// How long --health-cmd may run before it is killed and counts as failed
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = positive, requires = "health_cmd")]
     health_timeout: Duration,
-    /// After a failure, how long --health-cmd must succeed before this candidate joins the queue again
+    /// After a failure, how long --health-cmd must keep succeeding before this candidate rejoins the queue
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration, requires = "health_cmd")]
     health_hold_down: Duration,
 }
 
 impl Candidacy {
-    /// Starts the health check, if there is one, and waits for its first result.
+    /// Builds the candidate. If there is a health check, starts it and blocks until its first result.
     pub(crate) fn candidate(&self, global: &Global) -> Result<Candidate> {
         let candidate = match &self.id {
             Some(id) => Candidate::new(id)?,
-            None => named_after_host().context("the host name cannot serve as the id, so give --id")?,
+            None => {
+                named_after_host().context("cannot use the host name as the candidate id, so pass `--id`")?
+            }
         };
         let mut candidate =
             candidate.with_value(self.value.clone().unwrap_or_default())?.with_priority(self.priority);
@@ -72,7 +77,7 @@ impl Candidacy {
 
     #[cfg(not(target_os = "linux"))]
     fn check_health(&self, _: OsString, _: &Global) -> Result<Health> {
-        Err(crate::needs_linux::refusal("--health-cmd"))
+        Err(crate::needs_linux::refusal("`--health-cmd`"))
     }
 }
 

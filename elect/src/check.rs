@@ -1,4 +1,4 @@
-//! `elect check`: whether the COMMAND of `elect run` still leads.
+//! `elect check`: tests whether the COMMAND of `elect run` still leads.
 
 use std::{env, io::ErrorKind, path::Path, time::Duration};
 
@@ -13,13 +13,14 @@ use crate::{
     supervise::deadline_file,
 };
 
-/// Inside the COMMAND of `elect run` or `elect cron`: exits with 0 if it still leads, and with 1 if not
+/// Exits with 0 if this machine still leads, and with 1 otherwise. Call it from the COMMAND of `elect run` or
+/// `elect cron`
 ///
-/// It compares the deadline with the clock and sends no request, so it is right even if `elect run` is paused. Call it
-/// before each action: elect check && send-invoices
+/// The check compares the leadership's deadline with the clock and sends no request, so it is correct even if
+/// `elect run` is paused. Call it before each action: elect check && send-invoices
 #[derive(Debug, Args)]
 pub(crate) struct Check {
-    /// Also exits with 1 unless the leadership lasts at least this much longer, such as 200ms
+    /// Also exits with 1 if less than this time remains until the leadership's deadline, such as 200ms
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     at_least: Option<Duration>,
 }
@@ -28,12 +29,13 @@ impl Check {
     pub(crate) fn execute(self, global: &Global) -> Result<u8> {
         let path = env::var_os(deadline_file::VARIABLE).with_context(|| {
             format!(
-                "{} is not set: use `elect check` inside the COMMAND of `elect run` or `elect cron`",
+                "`{}` is not set: use `elect check` inside the COMMAND of `elect run` or `elect cron`",
                 deadline_file::VARIABLE
             )
         })?;
         let path = Path::new(&path);
-        // The clock is read after the file: a pause in between can only make the answer no.
+        // Read the clock after the file, so that a pause in between can only turn the answer into "not
+        // leading".
         let left = match deadline_file::read(path) {
             Ok(deadline) => deadline.saturating_duration_since(Instant::now()),
             Err(error) if error.kind() == ErrorKind::NotFound => Duration::ZERO,
@@ -43,7 +45,8 @@ impl Check {
         if global.json {
             let token = env::var("ELECT_TOKEN").ok();
             let left_ms = left.as_millis();
-            // A closed output must not turn a no into success.
+            // Ignore write errors: `main` would turn a closed standard output into exit code 0, meaning
+            // "leading".
             let _ = output::print(
                 &serde_json::json!({ "leads": leads, "token": token, "left_ms": left_ms }).to_string(),
             );

@@ -18,32 +18,35 @@ use crate::{
 
 /// Prints or saves the checkpoint: a value of up to 4 KiB that a leader leaves for its successors
 ///
-/// With ELECTION, it prints that election's checkpoint as it is stored, from anywhere.
+/// With ELECTION, prints that election's checkpoint as it is stored. This works from any machine.
 ///
-/// Without, it is for the COMMAND of `elect run` or `elect cron`, and loads or saves under that leadership, also while
-/// COMMAND is being stopped. Under `elect cron` the value is the job's own cursor, of up to 2 KiB.
+/// Without ELECTION, call it from the COMMAND of `elect run` or `elect cron`. It then loads or saves under
+/// that leadership, even while COMMAND is being stopped. Under `elect cron`, the value is the job's cursor:
+/// the part of the checkpoint, up to 2 KiB, that is reserved for COMMAND.
 ///
-/// A value is printed as it was saved, without a newline; a checkpoint that was never saved is empty.
+/// The value is printed as it was saved, without a trailing newline. It is empty if nothing was ever saved.
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("action").args(["save", "remove", "rewind"]))]
 pub(crate) struct Checkpoint {
-    /// The election [default: that of this COMMAND]
+    /// Name of the election [default: the election of the calling COMMAND]
     election: Option<ElectionName>,
-    /// Inside COMMAND: saves VALUE, or with - the standard input. After exit code 0, every later leader loads it
+    /// Saves VALUE, or standard input if VALUE is -. Only inside COMMAND. Exit code 0 means that later
+    /// leaders will see it
     #[arg(long, value_name = "VALUE", allow_hyphen_values = true)]
     save: Option<OsString>,
-    /// Removes the checkpoint of a retired ELECTION. It is refused while that has candidates
+    /// Removes the checkpoint of an ELECTION that is no longer used. Fails while the election has candidates
     #[arg(long, requires = "election")]
     remove: bool,
-    /// Takes back a tick that a wrong clock has saved in the future, so that the schedule goes on from now
+    /// Resets a schedule to the current time, after a wrong clock has recorded a tick in the future
     ///
-    /// Check this machine's clock first: if that is behind, ticks that have finished run again.
+    /// Check this machine's clock first: if it is behind, finished ticks will run again.
     #[arg(long, requires = "election")]
     rewind: bool,
 }
 
 impl Checkpoint {
-    /// Whether it connects to the coordination service, and not to its supervisor.
+    /// Returns whether the subcommand connects to the coordination service, rather than to the supervising
+    /// `elect`.
     pub(crate) fn needs_service(&self) -> bool {
         self.election.is_some()
     }
@@ -52,7 +55,7 @@ impl Checkpoint {
         let Some(election) = &self.election else { return self.ask_supervisor(global) };
         ensure!(
             self.save.is_none(),
-            "only the leader saves: use --save without ELECTION, inside the COMMAND of `elect run` or `elect cron`"
+            "only the leader saves the checkpoint: use `--save` without ELECTION, inside the COMMAND of `elect run` or `elect cron`"
         );
         let coordinator = global.connect(Role::Observer).await?;
         let done = self.administer(&coordinator, election.as_str(), global).await;
@@ -64,10 +67,7 @@ impl Checkpoint {
         if (self.remove || self.rewind)
             && coordinator.checkpoint(election).await.is_ok_and(|checkpoint| checkpoint.token.is_none())
         {
-            tracing::warn!(
-                election,
-                "the election has no checkpoint: check its name, which `elect status` lists"
-            );
+            tracing::warn!(election, "the election has no checkpoint: check its name with `elect status`");
         }
         if self.remove {
             return Ok(coordinator.remove_checkpoint(election).await?);
@@ -86,9 +86,9 @@ impl Checkpoint {
                 json!({ "election": election, "rewound": from, "to": to }).to_string()
             }
             Some(Rewound { from, to, .. }) => format!(
-                "{election}: took back the tick {from}; the schedule goes on from {to}, by this machine's clock"
+                "{election}: discarded the future tick {from}; the schedule resumes from {to}, according to this machine's clock"
             ),
-            None => format!("{election}: no tick lies in the future"),
+            None => format!("{election}: nothing to rewind: no recorded tick is in the future"),
         })
     }
 
@@ -102,8 +102,8 @@ impl Checkpoint {
         use crate::supervise::checkpoint_socket::{self, Reply, Request, VARIABLE};
         use anyhow::{Context, anyhow};
         let address = std::env::var(VARIABLE).ok().with_context(|| {
-            let or = if self.save.is_some() { "" } else { "give ELECTION, or " };
-            format!("{VARIABLE} is not set: {or}use this inside the COMMAND of `elect run` or `elect cron`")
+            let or = if self.save.is_some() { "" } else { "specify ELECTION, or " };
+            format!("`{VARIABLE}` is not set: {or}use `elect checkpoint` inside the COMMAND of `elect run` or `elect cron`")
         })?;
         let request = self.save.map(value_of).transpose()?.map_or(Request::Load, Request::Save);
         match checkpoint_socket::ask(&address, &request)? {
@@ -131,15 +131,15 @@ fn value_of(argument: OsString) -> Result<Vec<u8>> {
     }
     ensure!(
         value.len() <= MAX_CHECKPOINT_BYTES,
-        "the value of --save exceeds the limit of {MAX_CHECKPOINT_BYTES} bytes ({MAX_CURSOR_BYTES} under `elect cron`), \
-         and the checkpoint is unchanged: store the data elsewhere and save its address"
+        "the value of `--save` exceeds the limit of {MAX_CHECKPOINT_BYTES} bytes ({MAX_CURSOR_BYTES} under `elect cron`), \
+         so the checkpoint is unchanged: store the data elsewhere and save its location"
     );
     Ok(value)
 }
 
 fn print(value: &[u8], token: Option<u64>, may_be_stale: bool, global: &Global) -> Result<()> {
     if may_be_stale {
-        tracing::warn!("the checkpoint may be stale: the service may have lost a later save");
+        tracing::warn!("the checkpoint may be stale: the coordination service may have lost a later save");
     }
     if !global.json {
         return output::print_value(value);

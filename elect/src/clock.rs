@@ -1,10 +1,10 @@
-//! The wall clock, to tell people when something was seen. No decision depends on it.
+//! Wall-clock timestamps, for display only. No decision depends on them.
 
 use std::{fmt, time::SystemTime};
 
 use serde::{Serialize, Serializer};
 
-/// Printed as in `2025-01-31T23:59:59.999Z`.
+/// A wall-clock time, formatted like `2025-01-31T23:59:59.999Z`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Timestamp(SystemTime);
 

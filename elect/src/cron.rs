@@ -10,44 +10,50 @@ use crate::{
     supervise::{input::Input, signals::Signals, supervisor::Supervision},
 };
 
-/// Runs COMMAND once for each tick of SCHEDULE, on one of the machines
+/// Runs COMMAND on one of the machines at each scheduled time (tick) of SCHEDULE
 ///
-/// Start it on every machine. It stays running, and the leader supervises each run as `elect run` does. The election's
-/// checkpoint records each tick, so one that has finished does not run again. One that was interrupted does, unless you
-/// give --at-most-once.
+/// Start `elect cron` on every machine. It keeps running, and the leader supervises each run as `elect run`
+/// does. Each tick is recorded in the election's checkpoint, so a finished tick does not run again. An
+/// interrupted tick is repeated, unless you pass --at-most-once.
 ///
-/// Besides the variables of `elect run`, COMMAND finds ELECT_TICK, such as 2030-01-31T03:00:00Z, and ELECT_ATTEMPT. Use
-/// the tick as the idempotency key of what COMMAND does. Every run gets the same standard input.
+/// In addition to the environment variables of `elect run`, COMMAND gets ELECT_TICK (such as
+/// 2030-01-31T03:00:00Z) and ELECT_ATTEMPT. Use ELECT_TICK as an idempotency key. Every run gets the same
+/// standard input.
 ///
-/// For several jobs use `elect crontab`, which needs one process and one session for all.
+/// For several jobs, use `elect crontab`, which runs them all with one process and one session.
 #[derive(Debug, Args)]
 pub(crate) struct Cron {
-    /// A cron expression, such as '0 3 * * *', with the seconds first if it has six fields; or @daily, '@every 90s'
+    /// A cron expression such as '0 3 * * *' (an optional sixth field, for seconds, comes first), @daily or
+    /// '@every 90s'
     schedule: String,
-    /// The time zone of the cron expression, such as Europe/Berlin [default: UTC, and never the machine's]
+    /// Time zone of the cron expression, such as Europe/Berlin
+    /// [default: UTC, regardless of the machine's zone]
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
-    /// Runs the tick that is due, unless another machine has, and exits: for crontabs, systemd timers and CronJobs
+    /// Runs the due tick, unless another machine has run it, and exits. For crontabs, systemd timers and
+    /// CronJobs
     ///
-    /// The exit code is 0 only if the tick has finished, here or elsewhere. Otherwise it is that of the last attempt that
-    /// has failed here, 75 if it has given up waiting, or 1.
+    /// The exit code is 0 only if the tick has finished, on any machine. Otherwise it is the code of this
+    /// process's last failed attempt, 75 if this process gave up waiting, or 1.
     ///
-    /// Put a line with |, && or > inside COMMAND, as in -- sh -c 'a && b'. What stands outside runs on every machine.
+    /// Put any |, && or > inside COMMAND, as in -- sh -c 'a && b'. Anything outside COMMAND runs on every
+    /// machine.
     #[arg(long)]
     once: bool,
-    /// Runs COMMAND now, on this machine, and exits with its code. That is no tick, and the schedule does not change
+    /// Runs COMMAND now on this machine, and exits with its exit code. The schedule is not affected
     ///
-    /// Add it to the job's usual command line. It waits for a run that is under way. ELECT_TICK is the time of the start,
-    /// with a fraction of a second.
+    /// Add this option to the job's usual command line. If the job is already running, elect waits for that
+    /// run to end. ELECT_TICK is set to the start time, including fractional seconds.
     #[arg(long)]
     now: bool,
-    /// Makes one more attempt at a tick that has failed or was skipped, such as 2030-01-31T03:00:00Z, and exits
+    /// Makes one more attempt at a failed or skipped tick, such as 2030-01-31T03:00:00Z, and exits
     ///
-    /// Add it to the job's usual command line. COMMAND runs on this machine, with that ELECT_TICK. The job's other
-    /// processes keep running, and make way between two ticks. `elect status` lists the ticks that have not finished.
+    /// Add this option to the job's usual command line. COMMAND runs on this machine, with ELECT_TICK set to
+    /// TICK. The job's other processes keep running, and let this process lead between two ticks.
+    /// `elect status` lists the unfinished ticks.
     #[arg(long, value_name = "TICK")]
     rerun: Option<Tick>,
-    /// With --rerun: runs the tick even if it has finished, or may have
+    /// With --rerun, runs the tick even if it has finished or may have finished
     #[arg(long, requires = "rerun")]
     force: bool,
     #[command(flatten)]
@@ -58,7 +64,7 @@ pub(crate) struct Cron {
 
 impl Cron {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        // First of all: process 1 of a container ignores signals that it does not catch.
+        // Install the handlers first: PID 1 in a container ignores signals that it does not handle.
         let signals = Signals::catch()?;
         let schedule = match &self.time_zone {
             Some(zone) => Schedule::cron(&self.schedule, zone)?,

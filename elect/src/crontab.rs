@@ -24,47 +24,54 @@ use crate::{
 };
 use file::{Line, Source};
 
-/// Runs a crontab: each line once for each of its ticks, on one of the machines
+/// Runs a crontab on several machines, so that each scheduled run (tick) of a job happens on only one of them
 ///
-/// Start it on every machine, as a service. FILE is a user's crontab, as `crontab -l` prints it. SIGHUP reads it again.
-/// The jobs run as this user, in its home folder, and each line of their output begins with the job's election.
+/// Start `elect crontab` on every machine, as a service. FILE is a user crontab, as printed by `crontab -l`.
+/// SIGHUP reloads it. Jobs run as the current user, in that user's home directory. Each line of a job's
+/// output is prefixed with the job's election name, NAME.cron.JOB.
 ///
-/// A comment directly above a line can name its job, and give it --time-zone and the options of the jobs:
+/// A comment directly above a crontab line can set that job's name, --time-zone and job options:
 ///
 /// # elect: --name backup --timeout 1h --at-most-once
 ///
-/// Without a name, a line is known by its command: if that is edited, it is a new job. While the machines have different
-/// files, the leading machine's is in force. A machine passes the lead on when its file changes.
+/// An unnamed job is identified by its command, so editing the command creates a new job. While the machines
+/// have different files, the leading machine's file decides which jobs run. A machine that reloads a changed
+/// file moves to the back of the queue for the leadership, behind the machines that still have the old file.
+/// A new job or schedule therefore takes effect once every machine has reloaded or left.
 ///
-/// As under cron, a command that fails is not tried again, unless it has --attempts or --retry-delay. A command that was
-/// interrupted is.
+/// As in cron, a failed command is not retried, unless the job has --attempts or --retry-delay. An
+/// interrupted command is repeated.
 #[derive(Debug, Args)]
 pub(crate) struct Crontab {
-    /// The same on all machines, and another for each crontab: up to 60 of A-Z a-z 0-9 _ -
+    /// Unique name of this crontab, the same on all machines: up to 60 characters from A-Z a-z 0-9 _ -
     #[arg(value_parser = file::name)]
     name: String,
-    /// The crontab
+    /// Path of the crontab file
     file: PathBuf,
-    /// Checks FILE, prints each job's name, next ticks and command, and exits. It needs no URL
+    /// Validates FILE, prints each job's name, next ticks and command, and exits. Needs no URL
     #[arg(long, conflicts_with = "now")]
     check: bool,
-    /// Runs JOB now, on this machine, and exits with its code. That is no tick, and the schedule does not change
+    /// Runs JOB now on this machine, and exits with its exit code. The schedule is not affected
     ///
-    /// It waits for a run of JOB that is under way. ELECT_TICK is the time of the start, with a fraction of a second.
+    /// If JOB is already running, elect waits for that run to end. ELECT_TICK is set to the start time,
+    /// including fractional seconds.
     #[arg(long, value_name = "JOB")]
     now: Option<String>,
-    /// With --now: makes that run one more attempt at a tick that has failed or was skipped
+    /// With --now, makes one more attempt at this failed or skipped tick of JOB
     #[arg(long, value_name = "TICK", requires = "now")]
     rerun: Option<Tick>,
-    /// With --rerun: runs the tick even if it has finished, or may have
+    /// With --rerun, runs the tick even if it has finished or may have finished
     #[arg(long, requires = "rerun")]
     force: bool,
-    /// The time zone of the lines without a CRON_TZ above them [default: the machine's, as under cron]
+    /// Time zone of the lines that have no CRON_TZ above them [default: the machine's zone, as in cron]
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
     #[command(flatten)]
     session: SessionOptions,
-    #[command(flatten, next_help_heading = "Options of the jobs, here for all and in a comment for one")]
+    #[command(
+        flatten,
+        next_help_heading = "Job options (defaults for all jobs; override one job in a `# elect:` comment)"
+    )]
     defaults: JobOptions,
 }
 
@@ -80,7 +87,11 @@ impl Crontab {
         let line = lines.iter().find(|line| line.name() == name || line.election() == name);
         let line = line.with_context(|| {
             let names: Vec<_> = lines.iter().map(Line::name).collect();
-            format!("{} has no job {name:?}: give --now one of {}", source.path.display(), names.join(", "))
+            format!(
+                "{} has no job named {name:?}: set `--now` to one of {}",
+                source.path.display(),
+                names.join(", ")
+            )
         })?;
         let goal = self.rerun.map_or(Goal::Now, |tick| Goal::Again { tick, force: self.force });
         let input = Input::Text(line.input.clone());

@@ -1,7 +1,8 @@
-//! What the hosts of a crontab publish about their files, and the names of its elections.
+//! The summaries that a crontab's hosts publish about their files, and the names of the crontab's elections.
 //!
-//! The hosts queue in the election `NAME.cron`, each with a summary of its file as its value. The leader's file is *in
-//! force*. Each job has the election `NAME.cron.JOB`.
+//! The hosts campaign in the election `NAME.cron`, each with a summary of its file as its candidate value.
+//! The leader's file is *in force*: it decides which jobs run. Each job has its own election,
+//! `NAME.cron.JOB`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,13 +14,13 @@ use election::{CandidateStatus, Coordinator, ElectionName, schedule::Tick};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::Mutex, time::Instant};
 
-/// Ends the name of the hosts' election.
+/// Suffix of the name of the hosts' election.
 pub(crate) const SUFFIX: &str = ".cron";
 
-/// Begins the value of a host. Only the rest of that line is for people.
+/// Prefix of a host's candidate value. The rest of the first line is for display, and JSON follows it.
 pub(crate) const MARK: &str = "crontab/1 ";
 
-/// If `election` is named like a job of a crontab: the election of that crontab's hosts.
+/// Returns the hosts' election (`NAME.cron`), if `election` is named like a crontab job (`NAME.cron.JOB`).
 pub(crate) fn hosts_of(election: &str) -> Option<&str> {
     election.rsplit_once('.').map(|(hosts, _)| hosts).filter(|hosts| hosts.ends_with(SUFFIX))
 }
@@ -27,7 +28,7 @@ pub(crate) fn hosts_of(election: &str) -> Option<&str> {
 /// The jobs in a host's file, by name.
 pub(crate) type Jobs = BTreeMap<String, Listing>;
 
-/// What other processes learn of a line. It omits the command, which may contain secrets.
+/// The published summary of a crontab line. It omits the command, which may contain secrets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Listing {
     #[serde(rename = "s")]
@@ -35,12 +36,13 @@ pub(crate) struct Listing {
     /// When the host first read a line with this name and schedule.
     #[serde(rename = "t")]
     pub(crate) since: Tick,
-    /// A checksum of the command, the variables and the options. It is short, so that it reveals little of a secret.
+    /// Checksum of the command, the variables and the options. It is short, to reveal little about any
+    /// secret.
     #[serde(rename = "c")]
     pub(crate) checksum: u16,
 }
 
-/// Whether `jobs` has a job with this name and schedule.
+/// Returns whether `jobs` has a job with this name and schedule.
 pub(crate) fn lists(jobs: &Jobs, name: &str, schedule: &str) -> bool {
     jobs.get(name).is_some_and(|job| job.schedule == schedule)
 }
@@ -53,7 +55,7 @@ pub(crate) struct Host {
     pub(crate) jobs: Option<Jobs>,
 }
 
-/// The hosts in the order of their queue.
+/// The hosts of a crontab, in queue order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Hosts(pub(crate) Arc<[Host]>);
 
@@ -73,8 +75,8 @@ impl Hosts {
 
     /// Reads the queue of `election`. Fails only with retryable errors.
     ///
-    /// The status of every job depends on the queue, and the values can be large, so a result is reused for a moment. A
-    /// process has only one coordinator.
+    /// The status of every job depends on the queue, and the values can be large, so results are cached
+    /// briefly. The cache can be global because a process has only one coordinator.
     pub(crate) async fn read(coordinator: &Coordinator, election: &str) -> election::Result<Self> {
         const MAX_AGE: Duration = Duration::from_millis(500);
         static RECENT: Mutex<BTreeMap<String, (Instant, Hosts)>> = Mutex::const_new(BTreeMap::new());
@@ -91,12 +93,12 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// The jobs of the leading host, if there is one.
+    /// Returns the jobs of the leading host, if there is a leader.
     pub(crate) fn in_force(&self) -> Option<&Jobs> {
         self.0.iter().find(|host| host.leads)?.jobs.as_ref()
     }
 
-    /// Every line of every host, with the host's id and the job's name.
+    /// Returns every line of every host, with the host's id and the job's name.
     pub(crate) fn lines(&self) -> impl Iterator<Item = (&str, &str, &Listing)> {
         self.0.iter().flat_map(|host| {
             host.jobs.iter().flatten().map(|(name, listing)| (host.id.as_str(), name.as_str(), listing))
@@ -104,7 +106,8 @@ impl Hosts {
     }
 }
 
-/// As [`Coordinator::elections`], and with the jobs that a host has, but which have no record.
+/// Like [`Coordinator::elections`], but also returns the jobs that are in a host's crontab and have no saved
+/// state yet.
 pub(crate) async fn elections(coordinator: &Coordinator) -> election::Result<BTreeSet<ElectionName>> {
     let mut all = BTreeSet::new();
     for election in coordinator.elections().await? {

@@ -1,7 +1,9 @@
-//! [`Cutovers`]: the checkpoint of the hosts' election, which records since when each job has been in force.
+//! The checkpoint of a crontab's election, which records each job's *cutover*: the time when the job came
+//! into force. A job runs only the ticks after its cutover.
 //!
-//! Each new leader saves it. A job that the previous leader also had, with the same schedule, keeps its cutover and
-//! therefore all its ticks. Every other job gets the current time: earlier ticks belong to the previous file.
+//! Each new leader saves this checkpoint. A job that the previous leader also had, with the same schedule,
+//! keeps its cutover and therefore all its ticks. Every other job gets the current time, because earlier
+//! ticks belong to the previous file.
 #![cfg_attr(not(target_os = "linux"), expect(dead_code, reason = "only `elect crontab` saves cutovers"))]
 
 use std::{
@@ -18,8 +20,8 @@ use tokio::time::sleep;
 
 use crate::crontab_hosts::{Jobs, MARK};
 
-/// Maps a checksum of a job's name and schedule to its cutover, in seconds since the Unix epoch. Zero marks a job of the
-/// crontab's first file, which has no cutover.
+/// Maps a checksum of a job's name and schedule to its cutover, in seconds since the Unix epoch. Zero marks a
+/// job of the crontab's first file, which has no cutover.
 ///
 /// Each entry is stored as eight bytes after [`MARK`], so that the largest crontab fits into a checkpoint.
 struct Cutovers(BTreeMap<u32, u32>);
@@ -47,26 +49,27 @@ fn key(name: &str, schedule: &str) -> u32 {
     crc32fast::hash(format!("{name} {schedule}").as_bytes())
 }
 
-/// Puts `jobs` in force.
+/// Puts `jobs` in force by saving their cutovers.
 pub(crate) async fn save(leadership: &LeadershipHandle, jobs: &Jobs) -> election::Result<()> {
     let previous = Cutovers::decode(&leadership.load_checkpoint().await?.value);
     let now = u32::try_from(Tick::floor(WallClock::system().now()).unix_seconds()).unwrap_or(u32::MAX);
-    // An earlier leader's clock may have been ahead.
+    // Cap a saved cutover at the current time, because an earlier leader's clock may have been ahead.
     let kept = |previous: &Cutovers, key| previous.0.get(&key).map_or(now, |time| now.min(*time));
     let cutover = |key| previous.as_ref().map_or(0, |previous| kept(previous, key));
     let keys = jobs.iter().map(|(name, job)| key(name, &job.schedule));
     leadership.save_checkpoint(Cutovers(keys.map(|key| (key, cutover(key))).collect()).encode()).await
 }
 
-/// Returns since when a job has been in force with this schedule. `None` if that is unknown.
+/// Returns the time when the job came into force with this schedule, or `None` if that time is unknown.
 pub(crate) async fn read(coordinator: &Coordinator, hosts: &str, name: &str, schedule: &str) -> Option<Tick> {
     Cutovers::decode(&coordinator.checkpoint(hosts).await.ok()?.value)?.get(name, schedule)
 }
 
 /// Waits until the checkpoint says that a job is in force, and returns its cutover.
 ///
-/// A host starts a job when it sees it in the leader's value. That can be shortly before the leader's save, or long after
-/// another leader's if the host was cut off. In the second case the host soon sees the new leader, and stops the job.
+/// A host starts a job as soon as the job appears in the leader's candidate value, but the checkpoint may not
+/// list the job at that moment. Either the leader is about to save it, or this host was partitioned and a
+/// newer leader has dropped the job. In the second case, the host soon sees the new leader and stops the job.
 pub(crate) async fn wait_for(
     coordinator: &Coordinator,
     hosts: &ElectionName,
@@ -77,7 +80,8 @@ pub(crate) async fn wait_for(
     loop {
         let saved = Cutovers::decode(&coordinator.checkpoint(hosts.as_str()).await?.value);
         match saved.map(|saved| saved.get(name, schedule)) {
-            // Without a checkpoint there has been no cutover, or the service has lost it. Neither may stop the jobs.
+            // There is no checkpoint: either no leader has saved one yet, or the service has lost it. Jobs
+            // must run in both cases.
             None => return Ok(None),
             Some(Some(cutover)) => return Ok((cutover.time() > UNIX_EPOCH).then_some(cutover)),
             Some(None) => sleep(backoff.next_delay()).await,

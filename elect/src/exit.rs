@@ -1,9 +1,9 @@
-//! The exit codes. Those of `elect` itself are ones that programs rarely use, because `elect run` passes on COMMAND's.
+//! Exit codes. `elect run` exits with COMMAND's code, so its own codes are values that programs rarely use.
 
 pub(crate) const SUCCESS: u8 = 0;
-/// The answer to a question is no.
+/// A check had a negative result, such as "not leading", or the request was refused.
 pub(crate) const NO: u8 = 1;
-/// The same command may succeed later: `EX_TEMPFAIL` of sysexits.h.
+/// The same command may succeed later. This is `EX_TEMPFAIL` from sysexits.h.
 pub(crate) const TRY_AGAIN: u8 = 75;
 /// `elect run` has given up, because another candidate leads.
 #[cfg(target_os = "linux")]
@@ -11,27 +11,27 @@ pub(crate) const ANOTHER_LEADS: u8 = 76;
 /// The last attempt of `elect cron --once` has exceeded `--timeout`. `timeout` uses the same code.
 #[cfg(target_os = "linux")]
 pub(crate) const TIMED_OUT: u8 = 124;
-/// `elect` itself failed, and will again. `env`, `timeout` and `docker run` use the same code.
+/// `elect` itself failed, and retrying will not help. `env`, `timeout` and `docker run` use the same code.
 pub(crate) const FAILED: u8 = 125;
-/// COMMAND cannot be executed, or does not exist: the codes of a shell.
+/// COMMAND cannot be executed. Shells use the same code, as they do `NOT_FOUND` for a missing command.
 #[cfg(target_os = "linux")]
 pub(crate) const CANNOT_RUN: u8 = 126;
 #[cfg(target_os = "linux")]
 pub(crate) const NOT_FOUND: u8 = 127;
 
-/// The end of `--help`.
+/// The text at the end of `--help`.
 pub(crate) const HELP: &str = "\
 Exit codes:
   0    success
-  1    the answer is no (status: no leader, or a job in trouble; check: not leading;
-       cron --once: the tick has failed elsewhere, or was skipped; others: refused)
-  75   the coordination service cannot be reached, a wait has timed out, or COMMAND was stopped: try again
-  76   run has given up, because another candidate leads (--wait)
-  124  --once, --now: COMMAND has exceeded --timeout
-  125  wrong arguments, URL, credentials or resource limits: the message says what to change
+  1    negative result (status: no leader, or an unhealthy job; check: not leading;
+       cron --once: the tick failed in another process, or was skipped; others: request refused)
+  75   try again: the coordination service cannot be reached, a wait timed out, or COMMAND was stopped
+  76   run --wait: gave up because another candidate leads
+  124  --once, --now: COMMAND exceeded --timeout
+  125  invalid arguments, URL, credentials or resource limits: the error message says what to change
   126  COMMAND cannot be executed
   127  COMMAND was not found
-Otherwise the code is COMMAND's own, or 128 plus the number of the signal that ended it or the wait.";
+Any other code is COMMAND's own, or 128 + N if signal N terminated COMMAND or a waiting elect.";
 
 pub(crate) fn code_of(error: &anyhow::Error) -> u8 {
     match error.downcast_ref::<election::Error>() {

@@ -1,4 +1,4 @@
-//! [`HealthCheck`]: a command that tells whether this machine is fit to lead.
+//! Runs `--health-cmd`, which tests whether this machine is healthy enough to lead.
 
 use std::{
     ffi::OsString,
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// How often a running check is looked at.
+/// How often a running health check is polled for its exit status.
 const POLL: Duration = Duration::from_millis(10);
 
 pub(crate) struct HealthCheck {
@@ -33,10 +33,11 @@ pub(crate) struct HealthCheck {
 }
 
 impl HealthCheck {
-    /// Keeps `health` up to date for as long as the process runs. Blocks until the first result, so that an unfit process
-    /// never joins the queue.
+    /// Keeps `health` up to date for as long as the process runs. Blocks until the first result, so that an
+    /// unhealthy process never becomes a candidate.
     ///
-    /// The checks are children of a thread of their own, so the supervisor does not take them for COMMAND's.
+    /// A dedicated thread spawns the checks, so that the supervisor does not mistake them for COMMAND's
+    /// processes.
     pub(crate) fn start(self, health: Health, global: &Global) -> Result<()> {
         let mut probe = own_program("_health", global);
         probe.arg("--").arg(&self.script).stdin(Stdio::piped()).stdout(Stdio::null()).process_group(0);
@@ -51,31 +52,36 @@ impl HealthCheck {
                 thread::sleep(self.interval);
             }
         };
-        thread::Builder::new().name("health".into()).spawn(check).context("cannot start a thread")?;
+        thread::Builder::new()
+            .name("health".into())
+            .spawn(check)
+            .context("cannot start the health check thread")?;
         Ok(checked.recv()?)
     }
 
     fn run(&self, probe: &mut Command) -> Result<()> {
-        let mut child = probe.spawn().context("cannot start a process for --health-cmd")?;
+        let mut child = probe.spawn().context("cannot start a process for `--health-cmd`")?;
         let overdue = Instant::now() + self.timeout;
         loop {
             if let Some(status) = child.try_wait()? {
-                ensure!(status.success(), "--health-cmd has failed with {status}");
+                ensure!(status.success(), "`--health-cmd` failed with {status}");
                 return Ok(());
             }
             if Instant::now() >= overdue {
                 drop(child.stdin.take());
-                // A process that is blocked in I/O outlives SIGKILL, and must not delay the verdict.
+                // Reap in the background: a process that is blocked in I/O survives SIGKILL, and must not
+                // delay the result.
                 let _ = thread::Builder::new().spawn(move || child.wait());
-                bail!("--health-cmd has exceeded the --health-timeout of {:?}", self.timeout);
+                bail!("`--health-cmd` exceeded the `--health-timeout` of {:?}", self.timeout);
             }
             thread::sleep(POLL);
         }
     }
 }
 
-// `elect _health`: the parent of one check, which adopts its orphans. It kills all of them when the shell has ended or
-// its standard input is closed: at the timeout, or because `elect` has ended in any way.
+// `elect _health` is the parent and subreaper of one health check. It kills all of the check's processes when
+// the shell exits or when its own standard input is closed, which happens at the timeout and when `elect`
+// dies.
 #[derive(Debug, Args)]
 pub(crate) struct Probe {
     _parent: u32,
@@ -86,9 +92,9 @@ impl Probe {
     pub(crate) async fn execute(self) -> Result<u8> {
         let mut children = Children::adopt()?;
         let mut shell = Command::new("/bin/sh");
-        // In a group of its own, so that the script's `kill 0` spares this process.
+        // Use a new process group, so that a `kill 0` in the script does not reach this process.
         shell.arg("-c").arg(&self.script).stdin(Stdio::null()).process_group(0);
-        children.start(&mut shell).context("cannot start /bin/sh for --health-cmd")?;
+        children.start(&mut shell).context("cannot start /bin/sh for `--health-cmd`")?;
         let mut input = stdin();
         let code = tokio::select! {
             biased;

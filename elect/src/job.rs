@@ -1,7 +1,8 @@
-//! [`Job`]: a command with a schedule, as `elect cron` has one and `elect crontab` many.
+//! A command with a schedule. `elect cron` runs one [`Job`], and `elect crontab` runs many.
 //!
-//! The library's scheduler decides what runs when. It drops its work when the leadership is lost, so that work only hands
-//! each [`Attempt`] to a [`Supervisor`], which runs beside it and always sees COMMAND to its end.
+//! The library's scheduler decides what runs when. The scheduler drops its work future when the leadership is
+//! lost, so that future cannot own COMMAND. It only hands each [`Attempt`] to a [`Supervisor`], which runs
+//! concurrently and always waits until COMMAND has exited.
 
 use std::{env, time::Duration};
 
@@ -23,10 +24,10 @@ use crate::{
     supervise::{
         duty::Duty,
         ended::{Ended, Reason},
-        folder::Folder,
         grace::Grace,
         input::{Input, OtherInputs},
         running::Limits,
+        runtime_dir::RuntimeDir,
         session::{Session, SessionOptions},
         signals::{Received, Signals, Source},
         supervisor::{Program, Supervisor},
@@ -34,39 +35,41 @@ use crate::{
     },
 };
 
-// A doc comment would replace the help of the commands.
+// Not a doc comment, because clap would use it as the help of the subcommands that flatten this struct.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Args, Serialize)]
 pub(crate) struct JobOptions {
-    /// Never starts a tick twice: an interrupted one is skipped, and a failed one is not tried again
+    /// Never starts a tick twice: an interrupted tick is not repeated, and a failed tick is not retried
     #[arg(long)]
     pub(crate) at_most_once: bool,
-    /// How often a tick is started before it has failed. After a failure, a waiting machine takes over [default: 3]
+    /// Maximum number of attempts per tick. After a failed attempt, a waiting machine takes over [default: 3]
     ///
-    /// Unless this or --retry-delay is given, `elect crontab` repeats only a run that was interrupted.
+    /// Without this option or --retry-delay, `elect crontab` repeats only interrupted runs, not failed runs.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..), conflicts_with = "at_most_once")]
     attempts: Option<u32>,
-    /// The wait after a failed attempt, of up to a day [default: about 1s, doubling up to 1m]
+    /// Delay after a failed attempt, at most one day [default: about 1s, doubling up to 1m]
     #[arg(long, value_name = "DURATION", value_parser = duration, conflicts_with = "at_most_once")]
     retry_delay: Option<Duration>,
-    /// How long COMMAND is left alone to finish its tick, at SIGTERM or when this machine steps down [default: 10s]
+    /// How long a running COMMAND may continue after elect gets SIGTERM or is asked to step down
+    /// [default: 10s]
     ///
-    /// Then it gets SIGTERM, and is interrupted whatever it exits with. Ctrl-C or a second signal ends the wait. Keep it
-    /// below the time after which systemd, Docker or Kubernetes kills elect.
+    /// After that, COMMAND gets SIGTERM and its tick counts as interrupted, whatever its exit code. Ctrl-C or
+    /// a second signal ends the wait early. Keep this below the stop timeout of systemd, Docker or
+    /// Kubernetes.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     drain: Option<Duration>,
-    /// After this long COMMAND gets SIGTERM, and the attempt has failed
+    /// Time limit for an attempt. After it, COMMAND gets SIGTERM and the attempt counts as failed
     #[arg(long, value_name = "DURATION", value_parser = positive)]
     timeout: Option<Duration>,
-    /// How many missed ticks are made up: the latest ones, oldest first [default: 1]
+    /// How many of the most recent missed ticks to run, oldest first [default: 1]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     catch_up: Option<u32>,
-    /// Starts no attempt later than this after its tick, not even a repeat [default: no limit]
+    /// How long after its tick an attempt may start. This also applies to retries [default: no limit]
     #[arg(long, value_name = "DURATION", value_parser = positive)]
     max_lateness: Option<Duration>,
-    /// How far the machines' clocks may differ [default: 10s]
+    /// Maximum clock skew between the machines [default: 10s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     tolerance: Option<Duration>,
-    /// How long COMMAND may take to end after --timeout or in a transfer. Then the grace time begins [default: 30s]
+    /// How long COMMAND may take to exit after --timeout or a step-down, before --grace begins [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     stop_timeout: Option<Duration>,
 }
@@ -76,7 +79,7 @@ impl JobOptions {
         self.attempts.is_some() || self.retry_delay.is_some()
     }
 
-    /// Takes from `defaults` what is not given.
+    /// Fills in the unset options from `defaults`.
     pub(crate) fn or(self, defaults: Self) -> Self {
         Self {
             at_most_once: self.at_most_once || (defaults.at_most_once && !self.asks_for_retries()),
@@ -105,11 +108,11 @@ pub(crate) struct Job {
     pub(crate) program: Program,
     pub(crate) schedule: Schedule,
     pub(crate) options: JobOptions,
-    /// Whether a run that fails by itself is tried again, as one that was interrupted is.
+    /// Whether a failed run is retried. Interrupted runs are repeated regardless of this flag.
     pub(crate) retries: bool,
 }
 
-/// The ticks for which the process was started.
+/// Which ticks the process was started to run.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum Goal {
     Every,
@@ -118,35 +121,35 @@ pub(crate) enum Goal {
         tick: Tick,
         force: bool,
     },
-    /// None: one run beside the schedule.
+    /// One manual run outside the schedule (`--now`).
     Now,
 }
 
-/// What the scheduler hands to the supervisor.
+/// One attempt at a tick, sent from the scheduler to the supervisor.
 pub(crate) struct Attempt {
     run: schedule::Run,
     /// Dropped if the attempt is interrupted because this process stops or steps down.
     outcome: oneshot::Sender<Result<()>>,
 }
 
-/// What an attempt means for its process.
+/// The effect of a completed attempt on this process.
 pub(crate) struct Attempted {
-    /// The exit code, if it has failed.
+    /// The exit code, if the attempt failed.
     failure: Option<u8>,
-    /// The signal that has asked the process to stop.
+    /// The signal that asked this process to stop during the attempt, if any.
     pub(crate) signal: Option<Received>,
 }
 
-/// Why the supervisor takes no more attempts.
+/// Why the supervisor stopped accepting attempts.
 enum Finish {
-    /// A signal has asked to stop. This is its exit code.
+    /// A signal asked the process to stop. Holds the exit code for that signal.
     Stopped(u8),
-    /// The scheduler has returned. This is the exit code of the last attempt that has failed, if any.
+    /// The scheduler returned. Holds the exit code of the last failed attempt, if any.
     Done(Option<u8>),
 }
 
 impl Job {
-    /// Runs it as the only job of this process. Returns the exit code.
+    /// Runs this job as the only job of the process, and returns the exit code.
     pub(crate) async fn run_alone(
         &self,
         goal: Goal,
@@ -164,11 +167,12 @@ impl Job {
         if !is_by_hand {
             systemd::warn_of_kill_mode().await;
         }
-        let folder = Folder::create()?;
-        let mut session = Session::new(options, global, &folder, one_shot, true)?;
+        let dir = RuntimeDir::create()?;
+        let mut session = Session::new(options, global, &dir, one_shot, true)?;
         session.is_verbose |= is_by_hand;
-        // It does not linger: a crash meanwhile would repeat a tick that has finished.
-        let mut supervisor = Supervisor::new(&session, &self.program, folder)?;
+        // Unlike `elect run`, do not wait (linger) after COMMAND exits. The tick is not yet recorded as
+        // finished, so a crash during that wait would repeat it.
+        let mut supervisor = Supervisor::new(&session, &self.program, dir)?;
         supervisor.input = input;
         let (to_supervisor, attempts) = mpsc::unbounded_channel();
         let (finish, done) = tokio::join!(
@@ -177,7 +181,7 @@ impl Job {
         );
         supervisor.close().await;
         session.leave(&mut signals).await;
-        // Its folder must go before a signal ends the process.
+        // Remove the supervisor's temporary directory now, because `finish` may terminate the process.
         drop(supervisor);
         let code = match (finish?, done) {
             (Finish::Stopped(code), Ok(())) if one_shot.is_none() => code,
@@ -210,7 +214,7 @@ impl Job {
         use schedule::Job;
         let options = self.options;
         let mut job = Job::new(coordinator, self.program.election.as_str(), self.schedule.clone())?;
-        // Only the supervisor stops COMMAND, and it drains it too.
+        // Disable the scheduler's drain and grace periods, because the supervisor drains and stops COMMAND.
         job = job.with_drain(Duration::ZERO).with_grace(Duration::MAX);
         job = options.timeout.into_iter().fold(job, Job::with_timeout);
         job = options.retry_delay.map(Backoff::constant).into_iter().fold(job, Job::with_backoff);
@@ -223,7 +227,7 @@ impl Job {
         Ok(options.tolerance.into_iter().fold(job, Job::with_tolerance))
     }
 
-    /// Connects and runs the scheduler. It shuts down when the supervisor takes no more attempts.
+    /// Connects and runs the scheduler, which shuts down when the supervisor stops accepting attempts.
     async fn schedule(
         &self,
         goal: Goal,
@@ -240,7 +244,13 @@ impl Job {
         match goal {
             Goal::Every => {
                 let (id, schedule) = (session.candidate.id().as_str(), self.schedule.to_string());
-                tracing::info!(event = "waiting", election, id, schedule, "waiting for a tick");
+                tracing::info!(
+                    event = "waiting",
+                    election,
+                    id,
+                    schedule,
+                    "waiting for the next tick of the schedule"
+                );
                 job.run(work).await
             }
             Goal::Due => {
@@ -253,18 +263,18 @@ impl Job {
                         election,
                         tick = self.schedule.in_zone(tick),
                         next,
-                        "nothing to run: another process has finished the latest tick. To run the job all the same, add --now"
+                        "nothing to run: another process has finished the latest tick; to run the job anyway, add `--now`"
                     );
                 }
                 Ok(())
             }
             Goal::Again { tick, force } => {
-                tracing::info!(event = "waiting", election, %tick, "waiting for a turn to run the tick again");
+                tracing::info!(event = "waiting", election, %tick, "waiting to be elected, to rerun the tick");
                 let rerun = if force { Manual::ForcedRerun(tick) } else { Manual::Rerun(tick) };
                 job.run_manually(rerun, work).await
             }
             Goal::Now => {
-                tracing::info!(event = "waiting", election, "waiting for a turn to run the job");
+                tracing::info!(event = "waiting", election, "waiting to be elected, to run the job");
                 job.run_manually(Manual::Now, work).await
             }
         }
@@ -302,36 +312,40 @@ impl Job {
     }
 }
 
-/// Whether the log goes to a terminal, through ssh, or to the journal or a pod's log. Under cron it would be mailed.
+/// Returns whether the log goes to a terminal, an SSH session, the journal or a pod's log. Otherwise the
+/// process may be running under cron, which would mail any output.
 fn is_read_by_a_person() -> bool {
     let signs = ["SSH_CONNECTION", "JOURNAL_STREAM", "KUBERNETES_SERVICE_HOST"];
     output::has_terminal() || signs.iter().any(|name| env::var_os(name).is_some())
 }
 
 impl Attempt {
-    /// The scheduler's work.
+    /// Sends the attempt to the supervisor and waits for its outcome. This is the scheduler's work function.
     pub(crate) async fn hand_over(
         run: schedule::Run,
         supervisor: &mpsc::UnboundedSender<Self>,
     ) -> Result<()> {
-        // A supervisor that still waits for the death of an earlier COMMAND must not hold the election.
+        // The supervisor may be stuck waiting for an earlier COMMAND to die. Give up the leadership in that
+        // case.
         run.restart_watchdog(run.leadership().timing().ttl * 2);
         let (outcome, ended) = oneshot::channel();
         let _ = supervisor.send(Self { run: run.clone(), outcome });
         if let Ok(outcome) = ended.await {
             return outcome;
         }
-        // Returning only after the stop makes it count as interrupted, and not as failed.
+        // The supervisor dropped the attempt. Return only after the cancellation, so that the scheduler
+        // records the attempt as interrupted rather than failed.
         bail!(run.leadership().cancelled().await)
     }
 
-    /// Completes when the supervisor takes no more attempts.
+    /// Completes when the supervisor stops accepting attempts.
     pub(crate) fn refused(supervisor: &mpsc::UnboundedSender<Self>) -> impl Future<Output = ()> + use<> {
         let supervisor = supervisor.clone();
         async move { supervisor.closed().await }
     }
 
-    /// Waits for one that can start. `None` when the scheduler has returned.
+    /// Waits for an attempt whose leadership deadline is far enough away to start COMMAND. Returns `None`
+    /// once the scheduler has returned.
     pub(crate) async fn next(
         attempts: &mut mpsc::UnboundedReceiver<Self>,
         session: &Session<'_>,
@@ -344,7 +358,7 @@ impl Attempt {
         }
     }
 
-    /// Runs COMMAND, and tells the scheduler how that has ended.
+    /// Runs COMMAND, and reports the outcome to the scheduler.
     pub(crate) async fn run(
         self,
         job: &Job,
@@ -362,10 +376,10 @@ impl Attempt {
             Some(Err(error))
         };
         let result = match ended {
-            // Even with exit code 0: a program that obeys SIGTERM ends half done.
+            // Interrupted, even with exit code 0: a program that obeys SIGTERM may leave work undone.
             Ended { signal: Some(_), .. } | Ended { asked: Some(Reason::StepDown(_)), .. } => None,
             Ended { asked: Some(Reason::Timeout), .. } => {
-                fail(exit::TIMED_OUT, anyhow!("the command has exceeded --timeout"))
+                fail(exit::TIMED_OUT, anyhow!("the command exceeded `--timeout`"))
             }
             Ended { code: None, .. } | Ended { is_past_deadline: true, .. } => {
                 run.abandon();
@@ -374,12 +388,13 @@ impl Attempt {
             Ended { code: Some(exit::SUCCESS), .. } => {
                 Some(supervisor.input.check().map(|()| run.complete()))
             }
-            Ended { code: Some(code), .. } => fail(code, anyhow!("the command has exited with {code}")),
+            Ended { code: Some(code), .. } => fail(code, anyhow!("the command exited with code {code}")),
         };
         if let Some(code) = failure.or(ended.code) {
             run.set_exit_code(code);
         }
-        // What this machine could not start, another may.
+        // Even without retries, repeat a command that could not start here: another machine may be able to
+        // run it.
         if !job.retries && !ended.could_not_start {
             run.give_up();
         }

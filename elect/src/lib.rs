@@ -1,6 +1,7 @@
-//! The command `elect`, which runs any program on one machine at a time. README.md is its manual.
+//! The `elect` command, which runs any program on one machine at a time. Its reference is `docs/elect.md`.
 //!
-//! This library has no API: it exists so that the benches can build the same program. In Rust, use the crate `election`.
+//! This library has no API: it exists so that the benchmarks can build the same binary. To use leader
+//! election from Rust, depend on the `election` crate.
 
 mod candidacy;
 #[cfg(target_os = "linux")]
@@ -57,7 +58,7 @@ struct Arguments {
     command: Command,
 }
 
-// The help of a command is the doc comment of its arguments.
+// Clap takes each subcommand's help from the doc comment on its argument struct.
 #[derive(Subcommand)]
 enum Command {
     #[cfg(target_os = "linux")]
@@ -95,7 +96,7 @@ enum Command {
 }
 
 impl Command {
-    /// Returns the exit code.
+    /// Runs the subcommand and returns its exit code.
     fn execute(self, global: &Global) -> Result<u8> {
         match self {
             #[cfg(target_os = "linux")]
@@ -130,7 +131,7 @@ impl Command {
     }
 }
 
-/// Runs the command with the arguments of this process.
+/// Runs `elect` with this process's command-line arguments.
 #[must_use]
 pub fn main() -> ExitCode {
     let Arguments { global, command } = match Arguments::try_parse() {
@@ -142,7 +143,7 @@ pub fn main() -> ExitCode {
         Err(help) => help.exit(),
     };
     output::start_log(global.json);
-    // ZooKeeper's client takes only the default provider.
+    // The ZooKeeper client can only use the process's default crypto provider.
     #[cfg(feature = "zk-tls-aws-lc-rs")]
     let _ = rustls::crypto::aws_lc_rs::default_provider().install_default();
     let code = command.execute(&global).unwrap_or_else(|error| {
@@ -156,17 +157,17 @@ pub fn main() -> ExitCode {
     code.into()
 }
 
-/// Runs a command that connects to the coordination service.
+/// Checks the resource limits, then runs a subcommand that connects to the coordination service.
 fn with_service(command: impl Future<Output = Result<u8>>) -> Result<u8> {
     limits::check()?;
     block_on(command)
 }
 
-/// Runs a command on the main thread. Sessions are renewed on a thread of the library.
+/// Runs a subcommand on the main thread. The library renews sessions on its own thread.
 fn block_on(command: impl Future<Output = Result<u8>>) -> Result<u8> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let done = runtime.block_on(command);
-    // Dropping it would wait for a name lookup that hangs.
+    // Dropping the runtime would block on any DNS lookup that hangs.
     runtime.shutdown_background();
     done
 }

@@ -1,4 +1,4 @@
-//! `elect man` and `elect completions`, which are made from the same definitions as `--help`.
+//! `elect man` and `elect completions`, whose output is generated from the same definitions as `--help`.
 
 use std::{fs, path::PathBuf};
 
@@ -11,25 +11,24 @@ use crate::{exit, output};
 /// Writes the man pages: elect.1, elect-run.1 and so on
 #[derive(Debug, Args)]
 pub(crate) struct Man {
-    /// The folder, such as /usr/local/share/man/man1
-    folder: PathBuf,
+    /// Output directory, such as /usr/local/share/man/man1
+    dir: PathBuf,
 }
 
 impl Man {
     pub(crate) fn execute(self, elect: Command) -> Result<u8> {
-        let written =
-            fs::create_dir_all(&self.folder).and_then(|()| clap_mangen::generate_to(elect, &self.folder));
-        written.with_context(|| format!("cannot write the man pages to {}", self.folder.display()))?;
+        let written = fs::create_dir_all(&self.dir).and_then(|()| clap_mangen::generate_to(elect, &self.dir));
+        written.with_context(|| format!("cannot write the man pages to {}", self.dir.display()))?;
         Ok(exit::SUCCESS)
     }
 }
 
-/// Prints the completions for a shell
+/// Prints a shell completion script
 ///
 /// For bash, add this to ~/.bashrc: source <(elect completions bash)
 #[derive(Debug, Args)]
 pub(crate) struct Completions {
-    /// The shell
+    /// The shell to generate the script for
     shell: Shell,
 }
 

@@ -1,4 +1,4 @@
-//! What takes the place of the commands that supervise a program, on other systems than Linux.
+//! Stubs for the subcommands that supervise a program, on systems other than Linux.
 
 use anyhow::{Error, anyhow};
 use clap::{Args, Subcommand};
@@ -37,7 +37,7 @@ impl Command {
 
 pub(crate) fn refusal(what: &str) -> Error {
     anyhow!(
-        "{what} needs Linux, because `elect` supervises processes only there: use a Linux container, or let your \
-         program ask `elect serve --campaign` whether it leads"
+        "{what} needs Linux, because process supervision is not implemented for other systems: use a Linux container, \
+         or have your program ask `elect serve --campaign` whether it leads"
     )
 }

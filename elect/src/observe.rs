@@ -15,12 +15,13 @@ use crate::{
     state::{self, Queue, State},
 };
 
-/// Prints who leads, and then every change
+/// Prints the current leader, and then every change of leader
 ///
-/// While the coordination service cannot be reached, the leader is reported as unknown. This command does not campaign.
+/// While the coordination service cannot be reached, the leader is reported as unknown. This command does not
+/// campaign.
 #[derive(Debug, Args)]
 pub(crate) struct Observe {
-    /// The elections' names
+    /// Names of the elections
     #[arg(required = true, value_name = "ELECTION")]
     elections: Vec<ElectionName>,
 }
@@ -54,23 +55,24 @@ async fn print_changes(coordinator: &Coordinator, election: &ElectionName, json:
     let mut states = state::follow(elector.clone());
     let mut last = None;
     while let Some(mut state) = states.try_next().await? {
-        // A leader that is found at the start, or after an outage, may have died long ago.
+        // A leader found at startup or after an outage may have died long ago, so confirm that it is alive.
         if state.leader().is_some() && matches!(last, None | Some(State::Unknown)) {
             let mut live = match coordinator.live_candidates(election.as_str()).await {
                 Err(error) if error.is_retryable() => State::Unknown,
                 listed => Queue::from(listed?).state,
             };
-            // A list also has the priority, and an event does not.
+            // Events carry no priority, so clear it before comparing the two states.
             if let State::Elected(leader) = &mut live {
                 leader.candidate.priority = 0;
             }
             if live != state {
                 state = live;
-                // The events that are on their way may be older than the list.
+                // Restart the stream, because its pending events may be older than the list.
                 states = state::follow(elector.clone());
             }
         }
-        // Not after a leader has left: the request would delay the news of an ordinary election.
+        // Check whether the name is a shard group. Skip this when a leader has just left: the name is then an
+        // ordinary election, and the request would only delay the output.
         if state == State::Vacant
             && matches!(last, None | Some(State::Unknown | State::Group))
             && matches!(find_group(coordinator, election.as_str()).await, Ok(Some(_)))
@@ -92,7 +94,7 @@ fn sentence(Change { at, election, state }: &Change<'_>) -> String {
         State::Vacant => "no leader".to_owned(),
         State::Group => {
             format!(
-                "a shard group: see `elect status {election}`, or observe a shard, as {election}.shards.0"
+                "a shard group: run `elect status {election}`, or observe a single shard, such as `{election}.shards.0`"
             )
         }
         State::Unknown => "unknown: the coordination service cannot be reached".to_owned(),

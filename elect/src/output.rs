@@ -1,4 +1,4 @@
-//! What `elect` prints: results on standard output; the log and the error that ends it on standard error.
+//! Output of `elect`. Results go to standard output. Logs and fatal errors go to standard error.
 
 use std::{
     env, fmt,
@@ -13,22 +13,24 @@ use crate::{
     stdio::write_all,
 };
 
-/// What is logged unless `RUST_LOG` says otherwise. The clients of the services repeat what the backends report.
-/// A target is a prefix, so without the colons `elect` would include the crates of the library.
+/// The log filter if `RUST_LOG` is not set. It hides the warnings of rustls and the ZooKeeper client, which
+/// repeat those of the backends. Targets match by prefix, so `elect` without the colons would also match the
+/// `election*` crates.
 const LOGGED: &str = "warn,elect::=info,rustls=error,zookeeper_client=error,election_core::restart=info";
 
-/// Never logged: the library's advice on blocking code, which a user of `elect` would get after Ctrl-Z, and cannot follow.
+/// Suppresses the library's warning about blocking code. Ctrl-Z triggers that warning, and a user of `elect`
+/// cannot act on it.
 const NOT_LOGGED: &str = "election_core::blocking=off";
 
-/// A longer cell does not widen its column. Other clients' ids have any length, and padding panics above 65,535.
+/// Maximum width of a table column. Other clients' ids can have any length, and padding panics above 65,535.
 const WIDEST: usize = 256;
 
-/// Prints a line of a result. Fails with [`Unread`] if the reader has gone.
+/// Prints a line to standard output. Fails with [`Unread`] if the reader has closed the pipe.
 pub(crate) fn print(line: &str) -> Result<()> {
     write(format!("{line}\n").as_bytes())
 }
 
-/// Prints what another process wrote: exactly for a program, and as a [`printable`] line on a terminal.
+/// Prints a value that another process wrote: as a [`printable`] line on a terminal, and otherwise unchanged.
 pub(crate) fn print_value(value: &[u8]) -> Result<()> {
     if stdout().is_terminal() { print(&printable(&String::from_utf8_lossy(value))) } else { write(value) }
 }
@@ -40,7 +42,7 @@ fn write(bytes: &[u8]) -> Result<()> {
     }
 }
 
-/// Ends the program, and is no failure: `elect observe billing | head -1`.
+/// Standard output was closed, as in `elect observe billing | head -1`. This error exits with code 0.
 #[derive(Debug)]
 pub(crate) struct Unread;
 
@@ -50,15 +52,15 @@ impl fmt::Display for Unread {
     }
 }
 
-/// Escapes the control characters in what another process wrote, so that it stays on its line and cannot command the
-/// terminal.
+/// Escapes control characters, so that text from another process cannot add lines or terminal escape
+/// sequences.
 pub(crate) fn printable(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() })
         .collect()
 }
 
-/// Whether a standard stream is a terminal.
+/// Returns whether any standard stream is a terminal.
 #[cfg(target_os = "linux")]
 pub(crate) fn has_terminal() -> bool {
     std::io::stdin().is_terminal() || stdout().is_terminal() || stderr().is_terminal()
@@ -67,7 +69,7 @@ pub(crate) fn has_terminal() -> bool {
 pub(crate) fn start_log(json: bool) {
     let filter = EnvFilter::try_from_default_env().unwrap_or_else(|_| LOGGED.into());
     let filter = NOT_LOGGED.parse().into_iter().fold(filter, EnvFilter::add_directive);
-    // Internal errors would be written directly, which may block.
+    // Disable internal errors: `tracing_subscriber` writes them directly to standard error, which may block.
     let log =
         tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| Queued).log_internal_errors(false);
     if json {
@@ -91,12 +93,13 @@ pub(crate) fn usage_error(error: &clap::Error) {
     write!(stderr(), "{}", without_urls(error.to_string())).ok();
 }
 
-/// Hides the URLs of the command line. A message quotes one that was given in the wrong place, with its password.
+/// Redacts the URLs among the command-line arguments from `message`. An error may quote a misplaced URL,
+/// including its password.
 fn without_urls(mut message: String) -> String {
     for argument in env::args_os() {
         let argument = argument.to_string_lossy();
         if let Some((_, rest)) = argument.split_once("://").filter(|(_, rest)| !rest.is_empty()) {
-            // A long name is quoted only in part.
+            // Errors quote only the start of a long name, so redact that prefix too.
             let start: String = argument.chars().take(32).collect();
             message = message.replace(&format!("://{rest}"), "://…");
             if start.contains("://") {
@@ -107,7 +110,7 @@ fn without_urls(mut message: String) -> String {
     message
 }
 
-/// Aligns the columns. The last one may be long, and is not padded.
+/// Formats `rows` with aligned columns. The last column may be long, and is not padded.
 pub(crate) fn table<const N: usize>(rows: &[[String; N]]) -> Vec<String> {
     let width = |column: usize| {
         rows.iter().map(|row| row[column].chars().count()).filter(|width| *width <= WIDEST).max().unwrap_or(0)

@@ -25,35 +25,38 @@ use crate::{
         children::{Children, exit_code},
         dead_session::{NOT_FOUND, Outcome, Proof, SessionFiles},
         exec::Exec,
-        folder::Folder,
+        runtime_dir::RuntimeDir,
         signals::Signals,
     },
 };
 
-/// How long the end of a session may still take after a signal, which may be the one that has killed the service.
+/// How long to keep trying to end the session after a signal. The same signal may have killed the service.
 const AFTER_SIGNAL: Duration = Duration::from_secs(1);
 
-/// Ends the session of a service that has died, so that the next one leads at once
+/// Ends the session of a crashed service, so that its successor can lead immediately
 ///
-/// Put it before a service that uses the library: elect revoke -- billing
+/// Use it to wrap a service that uses the Rust library: elect revoke -- billing
 ///
-/// The session is ended only if the service and all that it started are proven dead; otherwise it expires with its TTL.
-/// If the service connects through a client of its own, such as a pool of sqlx, set ELECT_URL to the same database or
-/// cluster. Soon after the start, the log says whether the session was found there.
+/// The session is ended only if the service and all its descendants are proven dead. Otherwise the session
+/// expires after its TTL. If the service connects through its own client, such as an sqlx pool, set ELECT_URL
+/// to the same database or cluster. Soon after startup, the log says whether the session was found there.
 ///
-/// Without COMMAND it is for a systemd unit with Environment=ELECT_SESSION_FILE=FILE, and the proof is that the unit's
-/// cgroup is empty: ExecStopPost=-elect revoke FILE
+/// Without COMMAND, `elect revoke` is meant to run after a systemd unit has stopped. It then ends the session
+/// only if the unit's cgroup has no other process. Add Environment=ELECT_SESSION_FILE=FILE and
+/// ExecStopPost=-elect revoke FILE to the unit.
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {
-    /// Waits this long after the death, for requests that the service had already sent, such as 200ms
+    /// Waits this long after the service dies, so that its in-flight requests can complete, such as 200ms
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
-    /// Where the service keeps its session. COMMAND finds it in ELECT_SESSION_FILE [default: that variable, or a temporary file]
+    /// The service's session file, passed to COMMAND in ELECT_SESSION_FILE
+    /// [default: $ELECT_SESSION_FILE, or a temporary file]
     file: Option<PathBuf>,
-    /// The arguments of a service whose `--` was forgotten.
+    /// Catches the service's arguments if the user forgot `--`.
     #[arg(hide = true)]
     stray: Vec<OsString>,
-    /// The service. When it ends, all that it started is killed, its session is ended, and its exit code is passed on
+    /// The service to run. When it exits, elect kills its descendants, ends its session, and exits with its
+    /// code
     #[arg(last = true, required_unless_present = "file")]
     command: Vec<OsString>,
 }
@@ -76,12 +79,12 @@ impl Revoke {
 
     async fn around_command(&self, signals: &mut Signals, global: &Global) -> Result<u8> {
         let inherited = env::var_os(session_file::VARIABLE).filter(|it| !it.is_empty()).map(PathBuf::from);
-        let folder;
+        let dir;
         let path = if let Some(file) = self.file.clone().or(inherited) {
             SessionFile::new(file, "")?.path().to_owned()
         } else {
-            folder = Folder::create()?;
-            folder.path().join("session")
+            dir = RuntimeDir::create()?;
+            dir.path().join("session")
         };
         let mut children = Children::adopt()?;
         let (files, bystanders) = (files(path.clone(), global)?, children.bystanders());
@@ -104,7 +107,7 @@ impl Revoke {
         tokio::select! {
             biased;
             () = files.end_and_log(Proof::NoChildren(&bystanders), linger) => {}
-            () = interrupted => tracing::warn!("the session is left to expire: a signal has ended the wait"),
+            () = interrupted => tracing::warn!("interrupted by a signal: the session is left to expire after its TTL"),
         }
         Ok(code)
     }
@@ -116,13 +119,14 @@ impl Revoke {
             } else {
                 message
             };
-            // A closed output must not turn a refusal into success.
+            // Ignore write errors: `main` would turn a closed standard output into exit code 0, hiding a
+            // refusal.
             let _ = output::print(&line);
         };
         let files = files(path::absolute(file)?, global)?;
         let outcomes = files.end(Proof::EmptyCgroup, self.linger.unwrap_or_default()).await;
         if outcomes.is_empty() {
-            print("no_file", format!("no session: {file:?} does not exist"));
+            print("no_file", format!("no session to end: the session file {file:?} does not exist"));
         }
         let mut code = Ok(exit::SUCCESS);
         for outcome in outcomes {
@@ -130,7 +134,10 @@ impl Revoke {
                 Ok(Outcome::Ended) => print("ended", "the session has ended".into()),
                 Ok(Outcome::NotFound) => print("not_found", NOT_FOUND.into()),
                 Ok(Outcome::Refused(why)) => {
-                    print("refused", format!("refused, so the TTL decides: {why:#}"));
+                    print(
+                        "refused",
+                        format!("refused to end the session, so it will expire after its TTL: {why:#}"),
+                    );
                     code = code.and(Ok(exit::NO));
                 }
                 Err(error) => code = code.and(Err(error)),
@@ -141,10 +148,9 @@ impl Revoke {
 }
 
 fn is_program(name: &Path) -> bool {
-    let folders = env::var_os("PATH").unwrap_or_default();
-    // The first that exists counts: a session file may have the name of its service.
-    let mut paths =
-        [name.into()].into_iter().chain(env::split_paths(&folders).map(|folder| folder.join(name)));
+    let dirs = env::var_os("PATH").unwrap_or_default();
+    // Look only at the first path that exists, because a session file may have the same name as its service.
+    let mut paths = [name.into()].into_iter().chain(env::split_paths(&dirs).map(|dir| dir.join(name)));
     paths.find_map(|path| path.metadata().ok()).is_some_and(|file| file.is_file() && file.mode() & 0o111 != 0)
 }
 
@@ -152,7 +158,7 @@ fn files(path: PathBuf, global: &Global) -> Result<SessionFiles> {
     SessionFiles::new(path, global.url().ok().map(|given| url::without(given, "session_file")))
 }
 
-/// Returns the exit code of the command once no descendant is left.
+/// Forwards signals to the command, and returns its exit code once no descendant is left.
 async fn supervise(children: &mut Children, signals: &mut Signals) -> u8 {
     let status = loop {
         tokio::select! {
@@ -161,7 +167,8 @@ async fn supervise(children: &mut Children, signals: &mut Signals) -> u8 {
             status = children.main_ended() => break status,
         }
     };
-    // No grace time: the session is no longer renewed, and its deadline is unknown here.
+    // Kill without a grace time: the session is no longer renewed, and this process does not know its
+    // deadline.
     if children.any_left() {
         let pids = children.signal_all(Signal::KILL);
         tracing::warn!(event = "killed", ?pids, "the command has left processes behind: sent SIGKILL");

@@ -7,7 +7,7 @@ use clap::Args;
 use election::{Coordinator, Leadership, clock::Instant};
 use election_core::{
     Backoff,
-    backend::{ErrorExt, log_due},
+    backend::{ErrorExt, should_log},
 };
 use futures::{TryFutureExt, future::OptionFuture};
 use tokio::time::sleep;
@@ -17,9 +17,9 @@ use crate::{
     options::{Global, duration},
     supervise::{
         duty::Duty,
-        folder::Folder,
         grace::Grace,
         running::Limits,
+        runtime_dir::RuntimeDir,
         session::Session,
         signals::Signals,
         supervisor::{Supervision, Supervisor},
@@ -27,43 +27,45 @@ use crate::{
     },
 };
 
-/// How long a campaign may still succeed after `--wait`, if no other candidate is seen to lead.
+/// Extra time that the campaign gets after `--wait` has elapsed, if no other candidate appears to lead.
 const OVERTIME: Duration = Duration::from_secs(3);
 
-/// Waits for its turn, runs COMMAND while this machine leads, and resigns when COMMAND ends
+/// Waits to be elected, runs COMMAND while this machine leads, and resigns when COMMAND exits
 ///
-/// If the leadership cannot be renewed, COMMAND and all that it started get SIGTERM, and SIGKILL before another machine
-/// can lead. What COMMAND leaves behind when it ends is stopped in the same way. Signals are passed on to COMMAND, and
-/// its exit code is that of `elect run`.
+/// If the leadership cannot be renewed, COMMAND and all its descendants get SIGTERM, and then SIGKILL before
+/// another machine can lead. Processes that are still running when COMMAND exits are stopped in the same way.
+/// `elect run` forwards signals to COMMAND, and exits with COMMAND's exit code.
 ///
-/// If it is asked to step down (a transfer, preemption, a failed --health-cmd), COMMAND gets SIGTERM. When that has ended,
-/// `elect run` waits for its turn again.
+/// If `elect run` is asked to step down (by a transfer, preemption or a failed --health-cmd), it sends
+/// SIGTERM to COMMAND, waits for COMMAND to exit, and campaigns again.
 ///
-/// COMMAND finds ELECT_ELECTION, ELECT_ID and ELECT_TOKEN, the fencing token, in its environment. `elect check` tells
-/// it whether it still leads, and `elect checkpoint` keeps its progress. For a scheduled job, use `elect cron`.
-/// For a program that campaigns by itself, with the library, use `elect revoke`.
+/// COMMAND gets the environment variables ELECT_ELECTION, ELECT_ID and ELECT_TOKEN (the fencing token). It
+/// can call `elect check` to test whether it still leads, and `elect checkpoint` to save its progress. For a
+/// scheduled job, use `elect cron`. For a program that campaigns through the Rust library, use
+/// `elect revoke`.
 #[derive(Debug, Args)]
 pub(crate) struct Run {
     #[command(flatten)]
     supervision: Supervision,
-    /// How long COMMAND may take to end when elect asks it to, as for a transfer. Then the grace time begins
+    /// How long COMMAND may take to exit when elect steps down, as in a transfer, before --grace begins
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     stop_timeout: Duration,
-    /// Waits this long between the end of COMMAND and resigning, for requests that it had already sent
+    /// Waits this long after COMMAND exits before resigning, so that its in-flight requests can complete
     ///
-    /// It cannot delay a successor that takes over after the TTL: the URL's margin does that.
+    /// This does not delay a successor that takes over because the session has expired. For that case, raise
+    /// `margin` in the URL.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
-    /// Gives up, with exit code 76, if another candidate leads after this long [default: never]
+    /// Gives up with exit code 76 if another candidate still leads after this long [default: never]
     ///
-    /// Choose at least 1.5 times the TTL, so that a leader that has just crashed is replaced. On PostgreSQL, Kubernetes,
-    /// Redis and S3, elect gives up only after it has seen the leader renew, which takes up to a third of the TTL. If the
-    /// leader is dead, it waits for the TTL and runs COMMAND.
+    /// Choose at least 1.5 times the TTL, so that a leader that has just crashed is replaced. On PostgreSQL,
+    /// Kubernetes, Redis and S3, elect gives up only after it has seen the leader renew its session, which
+    /// takes up to a third of the TTL. If the leader is dead, elect waits for the TTL and then runs COMMAND.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     wait: Option<Duration>,
 }
 
-/// How the wait for the leadership has ended.
+/// The outcome of waiting for the leadership.
 enum Turn {
     Leading(Leadership, Grace),
     Exit(u8),
@@ -71,22 +73,23 @@ enum Turn {
 
 impl Run {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        // First of all: process 1 of a container ignores signals that it does not catch.
+        // Install the handlers first: PID 1 in a container ignores signals that it does not handle.
         let mut signals = Signals::catch()?;
-        let (folder, program) = (Folder::create()?, self.supervision.program());
+        let (dir, program) = (RuntimeDir::create()?, self.supervision.program());
         let mut session =
-            Session::new(&self.supervision.session, global, &folder, self.wait.map(|_| "--wait"), false)?;
+            Session::new(&self.supervision.session, global, &dir, self.wait.map(|_| "--wait"), false)?;
         session.set_linger(self.linger.unwrap_or_default());
-        let mut supervisor = Supervisor::new(&session, &program, folder)?;
+        let mut supervisor = Supervisor::new(&session, &program, dir)?;
         let code = self.take_turns(&session, &mut supervisor, &mut signals).await;
         supervisor.close().await;
         session.leave(&mut signals).await;
-        // Its folder must go before a signal ends the process.
+        // Remove the supervisor's temporary directory now, because `finish` may terminate the process.
         drop(supervisor);
         Ok(signals.finish(code?))
     }
 
-    /// Runs COMMAND, and again after each stepping down. The last resignation goes on in the background.
+    /// Runs COMMAND once elected, and campaigns again after each step-down. Returns the exit code, while the
+    /// final resignation continues in the background.
     async fn take_turns(
         &self,
         session: &Session<'_>,
@@ -98,7 +101,7 @@ impl Run {
         loop {
             let turn = async {
                 if let Some(Err(error)) = OptionFuture::from(resignation.take()).await {
-                    tracing::warn!(%error, "the resignation was not confirmed");
+                    tracing::warn!(%error, "the coordination service did not confirm the resignation");
                 }
                 self.wait_for_turn(session).await
             };
@@ -119,7 +122,7 @@ impl Run {
         }
     }
 
-    /// Connects and campaigns.
+    /// Connects and campaigns, until this process is elected or gives up because of `--wait`.
     async fn wait_for_turn(&self, session: &Session<'_>) -> Result<Turn> {
         let give_up_at = self.wait.map(|wait| Instant::now() + wait);
         let coordinator = session.connect().await?;
@@ -130,7 +133,7 @@ impl Run {
         }
         let Some(give_up_at) = give_up_at else { return self.campaign(coordinator, session).await };
         let began = Instant::now();
-        // The candidate that was ahead when --wait ended.
+        // The candidate that was first in the queue when `--wait` elapsed.
         let ahead = OnceLock::new();
         let given_up = async {
             let look = async {
@@ -141,7 +144,9 @@ impl Run {
                 }
                 Ok(())
             };
-            // If every run gave up on a leader that it has not seen alive, a dead one would block them for ever.
+            // Give up only after the leader has been seen alive. Some backends remove a dead leader only
+            // while a candidate waits behind it, so giving up sooner would let a dead leader block every
+            // future run.
             let confirm = coordinator.live_candidates(election).or_else(async |_| {
                 until(give_up_at).await;
                 coordinator.live_candidates(election).await
@@ -152,14 +157,21 @@ impl Run {
         let leader = tokio::select! {
             biased;
             turn = self.campaign(coordinator, session) => match (turn?, ahead.get()) {
-                // It has not missed a renewal, so it has resigned: its run is done, and must not be repeated.
+                // Another candidate led when `--wait` elapsed, and we won within half a TTL of starting to
+                // wait. That is too soon for it to have missed a renewal, so it has finished its run and
+                // resigned. Do not repeat that run.
                 (Turn::Leading(won, _), Some(leader)) if Instant::now() < began + won.timing().ttl / 2 => leader.clone(),
                 (turn, _) => return Ok(turn),
             },
             leader = given_up => leader?,
         };
         if session.is_verbose {
-            tracing::info!(event = "skipped", election, leader, "another candidate leads");
+            tracing::info!(
+                event = "skipped",
+                election,
+                leader,
+                "not running the command: another candidate leads"
+            );
         }
         Ok(Turn::Exit(exit::ANOTHER_LEADS))
     }
@@ -176,7 +188,7 @@ impl Run {
                     }
                 }
                 Err(error) if error.is_retryable() => {
-                    if log_due(&error.reason()) {
+                    if should_log(&error.reason()) {
                         tracing::warn!(%error, "the campaign failed, retrying");
                     }
                     sleep(backoff.next_delay()).await;
@@ -186,13 +198,15 @@ impl Run {
         }
     }
 
-    /// Returns the id of the candidate that keeps this one from leading. Runs beside the campaign.
+    /// Returns the id of the candidate that prevents this process from leading. Runs concurrently with the
+    /// campaign.
     async fn other_leader(&self, coordinator: &Coordinator, own: &str) -> Result<String> {
         let leader = async || {
             let mut backoff = Backoff::default();
             loop {
                 match coordinator.candidates(self.supervision.election.as_str()).await?.as_slice() {
-                    // The first is about to lead, or is dead. Then the campaign removes it.
+                    // The first candidate does not lead yet. It is either about to lead, or dead, in which
+                    // case our campaign removes it. Wait to find out.
                     [first, behind @ ..]
                         if first.token.is_none() && behind.iter().any(|one| one.id == own) => {}
                     queue => return anyhow::Ok(queue.first().map(|first| first.id.clone())),
@@ -203,14 +217,15 @@ impl Run {
         if let Some(other) = leader().await?.filter(|id| id != own) {
             return Ok(other);
         }
-        // The campaign is about to succeed, unless another process has the same id.
+        // No other candidate is first, so our campaign is about to succeed, unless another process has our
+        // id.
         sleep(OVERTIME).await;
         match leader().await? {
             Some(other) => Ok(other),
             None => bail!(
                 election::Error::new(election::ErrorKind::Timeout, election::error::Operation::Campaign)
                     .with_message(
-                        "the election has no leader, and the campaign did not succeed within --wait"
+                        "the election has no leader, and the campaign did not succeed within `--wait`"
                     )
             ),
         }

@@ -21,27 +21,27 @@ use crate::{
 };
 use tracker::Tracker;
 
-/// The wait before an election that has failed is tried again.
+/// Delay before retrying an election that has failed.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 
-/// Tells over HTTP who leads, and shows it on a live page
+/// Reports the leader over HTTP, and shows it on a live web page
 ///
-/// With --campaign it is a sidecar: it leads on behalf of a program that asks /leader before each action. Without, it
-/// only observes. It has no authentication and no TLS.
+/// With --campaign, it is a sidecar that leads on behalf of a program. That program requests /leader before
+/// each action. Without --campaign, it only observes. The server has no authentication and no TLS.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Paths:
-  /                 a live page for people
-  /leader           200 if this process leads the first ELECTION, otherwise 503; both say who leads
-  /leader/ELECTION  the same for another one
+  /                 live web page
+  /leader           200 if this process leads the first ELECTION, otherwise 503; both responses name the leader
+  /leader/ELECTION  the same, for the named election
   /events           every change, as server-sent events
-  /readyz           200 if this process is able to lead, whether or not it does; a failed ELECTION is left out
-  /metrics          for Prometheus, with the ticks of scheduled jobs")]
+  /readyz           200 if this process is able to lead, even if it is waiting; ignores an ELECTION that has failed
+  /metrics          Prometheus metrics, including those of scheduled jobs")]
 pub(crate) struct Serve {
-    /// The names of elections or, without --campaign, of shard groups [default: all scheduled jobs]
+    /// Names of elections or, without --campaign, of shard groups [default: all scheduled jobs]
     #[arg(value_name = "ELECTION")]
     elections: Vec<ElectionName>,
-    /// The address to listen on; 0.0.0.0:4040 is open to other machines
+    /// Address to listen on. Use 0.0.0.0:4040 to accept connections from other machines
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:4040")]
     listen: String,
     /// Campaigns in every ELECTION, and leads until this process is told to stop or to step down
@@ -49,10 +49,12 @@ pub(crate) struct Serve {
     campaign: bool,
     #[command(flatten)]
     candidacy: Candidacy,
-    /// The longest valid_for_ms that /leader answers with, and so the longest wait before a resignation
+    /// Maximum valid_for_ms in responses from /leader, which is how long the caller may act as the leader
+    ///
+    /// Before this process resigns, it waits until the responses that it has sent have expired.
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive, requires = "campaign")]
     valid_for: Duration,
-    /// How often the ticks of a scheduled job and the shares in a shard group are read. The queue is watched
+    /// How often to poll scheduled jobs and shard ownership. Leaders and candidates are watched, not polled
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive)]
     refresh: Duration,
 }
@@ -66,13 +68,14 @@ impl Serve {
                 trackers.push(Arc::new(Tracker::new(election.clone(), candidate.clone(), self.valid_for)));
             }
         }
-        // Before the library sets any metric.
+        // Install the recorder before the library sets any metric.
         let metrics = PrometheusBuilder::new().install_recorder()?;
         tokio::spawn(keep_up(metrics.clone()));
-        // Before connecting, which may take long: meanwhile the probes get their 503.
+        // Listen before connecting, which may be slow, so that health probes get a 503 in the meantime.
         let listener = TcpListener::bind(&self.listen).await;
-        let listener =
-            listener.with_context(|| format!("cannot listen on {:?}: give another --listen", self.listen))?;
+        let listener = listener.with_context(|| {
+            format!("cannot listen on {:?} (set another address with `--listen`)", self.listen)
+        })?;
         tracing::info!("listening on http://{}", listener.local_addr()?);
         let served = watch::Sender::new(trackers.clone());
         tokio::spawn(connections::serve(listener, http::routes(served.subscribe(), metrics)));
@@ -106,7 +109,7 @@ async fn run_all(
                 all_failed.send_replace(true);
                 return Err(error);
             }
-            tracing::error!(election = tracker.election(), error = %format!("{error:#}"), "the election has failed");
+            tracing::error!(election = tracker.election(), error = %format!("{error:#}"), "cannot serve this election");
             if shutdown.peek().is_some() {
                 return Err(error);
             }
@@ -116,7 +119,7 @@ async fn run_all(
         }
         Ok(())
     };
-    // None is dropped: that would resign while answers are still valid.
+    // Let every tracker finish. Dropping one would resign while its `/leader` responses are still valid.
     join_all(trackers.iter().map(|tracker| serve(tracker.as_ref()))).await.into_iter().collect()
 }
 
@@ -129,7 +132,8 @@ async fn shutdown_or(shutdown: impl Future<Output = ()>, failed: &watch::Sender<
     }
 }
 
-/// Without this, the samples of a Raft member's histograms pile up unless something fetches `/metrics`.
+/// Runs the recorder's upkeep. Otherwise a Raft member's histogram samples accumulate until `/metrics` is
+/// scraped.
 async fn keep_up(metrics: PrometheusHandle) -> Infallible {
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
@@ -155,7 +159,7 @@ mod tests {
         let (stop, stopped) = oneshot::channel::<()>();
         let lose = async {
             let mut updates = leader.updates().boxed();
-            // This answer delays the resignation.
+            // A `leading` answer makes the tracker delay its resignation.
             while !leader.answer().leading {
                 updates.next().await;
             }

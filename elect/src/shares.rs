@@ -1,4 +1,4 @@
-//! [`Shares`]: a shard group as one entry, as `status` and `serve` report it.
+//! The shard ownership in a shard group, as `elect status` and `elect serve` report it.
 
 use election::{
     Coordinator,
@@ -9,7 +9,7 @@ use serde::Serialize;
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Shares {
     pub(crate) shards: u32,
-    /// In the order of joining.
+    /// The members, in the order in which they joined.
     pub(crate) members: Vec<Member>,
     /// The shards that no member owns, in ascending order.
     pub(crate) vacant: Vec<u32>,
@@ -21,21 +21,23 @@ pub(crate) struct Member {
     pub(crate) state: String,
     pub(crate) quota: u32,
     pub(crate) shards: Vec<u32>,
-    /// Those of its shards whose work keeps failing.
+    /// The member's shards whose work keeps failing.
     pub(crate) failing: Vec<u32>,
-    /// Those whose work should have stopped long ago.
+    /// The member's shards whose work was told to stop and has not returned in time.
     pub(crate) overdue: Vec<u32>,
 }
 
 impl Shares {
-    /// Whether every shard has a working owner.
+    /// Returns whether every shard has a working owner.
     pub(crate) fn is_healthy(&self) -> bool {
         self.vacant.is_empty()
             && self.members.iter().all(|member| member.failing.is_empty() && member.overdue.is_empty())
     }
 
-    /// The shards of an owner that has left the group count as vacant. It is stopping them or is dead, and some
-    /// services keep the records of a dead group for ever.
+    /// Reads the owners of the group's shards.
+    ///
+    /// Shards whose owner has left the group count as vacant. That owner is either stopping them or dead, and
+    /// some backends keep a dead group's records forever.
     pub(crate) async fn read(group: &ShardGroup) -> election::Result<Self> {
         let summary = group.summary().await?;
         let mut shares = Self { shards: group.shards(), members: Vec::new(), vacant: summary.vacant() };
@@ -59,15 +61,17 @@ impl Shares {
     }
 }
 
-/// `None` also if `name` is too long for a group, or the group's checkpoint may not be read: an ordinary election needs
-/// neither. Fails only with retryable errors.
+/// Looks up the shard group called `name`. Fails only with retryable errors.
+///
+/// Also returns `None` if `name` is too long for a group, or if permissions forbid reading the group's
+/// checkpoint. Neither case should prevent showing an ordinary election.
 pub(crate) async fn find_group(
     coordinator: &Coordinator,
     name: &str,
 ) -> election::Result<Option<ShardGroup>> {
     match ShardGroup::find(coordinator, name).await {
         Err(error) if !error.is_retryable() => {
-            tracing::debug!(%error, name, "not shown as a shard group");
+            tracing::debug!(%error, name, "cannot look up a shard group with this name, assuming an ordinary election");
             Ok(None)
         }
         found => found,

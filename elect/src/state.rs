@@ -8,19 +8,19 @@ use serde::{Serialize, Serializer};
 
 use crate::{crontab_hosts, output::printable};
 
-/// The pause before an observation that has failed starts again.
+/// Delay before restarting a failed observation.
 const OBSERVE_AGAIN: Duration = Duration::from_secs(1);
 
-/// Who leads. In JSON: the field `state`, and `leader` if there is one.
+/// The leader of an election, if known. Serialised as the field `state`, plus `leader` if there is a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", content = "leader", rename_all = "lowercase")]
 pub(crate) enum State {
     Elected(Leader),
     Vacant,
-    /// The name is that of a shard group, which has no single leader.
+    /// The name belongs to a shard group, which has no single leader.
     Group,
-    /// The service cannot be reached, or the leader has not been seen alive yet. The last leader is left out on purpose:
-    /// it may have been replaced.
+    /// The service cannot be reached, or the leader has not been seen alive yet. The last known leader is
+    /// deliberately omitted, because it may have been replaced.
     #[default]
     Unknown,
 }
@@ -56,9 +56,9 @@ impl fmt::Display for Leader {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(crate) struct Candidate {
     pub(crate) id: String,
-    /// Bytes that are not UTF-8 become U+FFFD.
+    /// The candidate's value, with invalid UTF-8 replaced by U+FFFD.
     pub(crate) value: String,
-    /// Known only from a list of the queue.
+    /// Zero unless this comes from a candidate list, because leader events carry no priority.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) priority: u64,
 }
@@ -79,19 +79,19 @@ fn as_string<S: Serializer>(token: &FencingToken, serializer: S) -> Result<S::Ok
     serializer.collect_str(&token.get())
 }
 
-/// Who leads, and who waits in which order.
+/// The leader, and the waiting candidates in queue order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(crate) struct Queue {
     #[serde(flatten)]
     pub(crate) state: State,
     pub(crate) waiting: Vec<Candidate>,
-    /// Why the first of them does not lead, if a person has to act or wait.
+    /// What prevents the first waiting candidate from leading, if an operator has to act or wait.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) blocked_by: Option<String>,
 }
 
 impl Queue {
-    /// Whether the election is known to have no candidate.
+    /// Returns whether the election is known to have no candidates.
     pub(crate) fn is_empty(&self) -> bool {
         self.state == State::Vacant && self.waiting.is_empty()
     }
@@ -113,7 +113,8 @@ impl From<Vec<CandidateStatus>> for Queue {
     }
 }
 
-/// The present state and every change. Unlike [`Elector::observe`], it fails only with errors that are not retryable.
+/// Streams the current state and every change. Unlike [`Elector::observe`], it recovers from retryable
+/// errors.
 pub(crate) fn follow(
     elector: Arc<dyn Elector>,
 ) -> impl Stream<Item = election::Result<State>> + Send + Unpin {
@@ -128,7 +129,7 @@ pub(crate) fn follow(
         Ok(LeaderEvent::Vacant) => Ok(State::Vacant),
         Ok(LeaderEvent::Disconnected { .. }) => Ok(State::Unknown),
         Err(error) if error.is_retryable() => {
-            tracing::warn!(%error, "observing again");
+            tracing::warn!(%error, "observing the election failed, retrying");
             Ok(State::Unknown)
         }
         Err(error) => Err(error),

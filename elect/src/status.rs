@@ -23,32 +23,34 @@ use crate::{
     ticks::Ticks,
 };
 
-/// How many elections are read at a time. Each read may wait for a renewal.
+/// Number of elections that are read concurrently. Each read may wait for the leader to renew its session.
 const AT_A_TIME: usize = 256;
 
-/// How long a host that has just started may take to write the record of a job.
+/// How long to wait for a newly started crontab host to save a job's initial state.
 const FIRST_SAVE: Duration = Duration::from_secs(5);
 
-/// How many ranges of shards a row of the table has.
+/// Maximum number of shard ranges in a table row.
 const RANGES: usize = 8;
 
-/// Prints who leads and who waits, the ticks of scheduled jobs, and the shares in shard groups
+/// Prints leaders, waiting candidates, the progress of scheduled jobs, and the owners of shards
 ///
-/// The exit code is 1 if a scheduled job is in trouble, named or not: its latest tick has failed, was interrupted or
-/// skipped, the next is overdue, or no process runs it. One that runs with --once needs no process between its ticks.
-/// A line of a crontab is in trouble if it has missed a tick because it is not in force.
+/// The exit code is 1 if a listed scheduled job is unhealthy, whether or not you named it. A job is unhealthy
+/// if its latest tick failed, was interrupted or was skipped, if its next tick is overdue, or if no process
+/// runs it. (A job that uses --once needs no process between ticks.) A crontab line is unhealthy if it missed
+/// a tick because the leading machine's file does not contain it.
 ///
-/// It is also 1 if an ELECTION that you name has no leader, or is a shard group in which a shard is vacant, or its work
-/// keeps failing or does not stop. This command does not campaign.
+/// The exit code is also 1 if a named ELECTION has no leader, or is a shard group in which a shard has no
+/// owner, keeps failing or does not stop. This command does not campaign.
 ///
-/// On PostgreSQL, Kubernetes, Redis and S3 it waits to see the leader renew: up to a third of the TTL, or all of it if
-/// the leader is dead.
+/// On PostgreSQL, Kubernetes, Redis and S3, it waits to see the leader renew its session. That takes up to a
+/// third of the TTL, or the whole TTL if the leader is dead.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// The names of elections or shard groups; NAME.cron for all of a crontab [default: all that have a candidate or a checkpoint]
+    /// Names of elections or shard groups, or NAME.cron for a whole crontab
+    /// [default: all with a candidate or a checkpoint]
     #[arg(value_name = "ELECTION")]
     elections: Vec<ElectionName>,
-    /// How late a timer may start a job that runs with --once, as with RandomizedDelaySec=. Its tick is overdue that much later
+    /// Extra time before a tick of a --once job counts as overdue, such as its timer's RandomizedDelaySec=
     #[arg(long, value_name = "DURATION", value_parser = duration, default_value = "0s")]
     start_delay: Duration,
 }
@@ -104,7 +106,8 @@ impl Status {
             let others = names.filter(|name| !groups.iter().any(|group| group.handle.has_election(name)));
             (read_elections(&coordinator, others.collect(), is_listing, self.start_delay).await?, groups)
         } else {
-            // As in `elect serve`, a name stands for a group only while the election of that name has no candidate.
+            // As in `elect serve`, a name means a shard group only if the election of that name has no
+            // candidates.
             let mut reports =
                 read_elections(&coordinator, names.collect(), is_listing, self.start_delay).await?;
             let unused =
@@ -113,7 +116,8 @@ impl Status {
             reports.retain(|report| groups.iter().all(|group| group.election != report.election));
             (reports, groups)
         };
-        // The user may have permissions for only these elections. A failed check must not hide their status.
+        // Request the service's warnings through one of the listed elections, because the user may lack
+        // permissions for any other election. Ignore errors: a failed request must not hide the status.
         let shard = groups.first().and_then(|group| group.handle.elector(0).ok());
         let shard = shard.as_ref().map(|elector| elector.election().as_str());
         if let Some(election) = reports.first().map(|report| report.election).or(shard)
@@ -121,9 +125,10 @@ impl Status {
         {
             tracing::warn!(event = "service", "{warning}");
         }
-        // The session has no records, so it does no harm if it is left to expire.
+        // Ignore errors: the session owns no records, so it can safely be left to expire.
         coordinator.close().await.ok();
-        // The service may still list a dead host with its jobs.
+        // A dead crontab host may still be listed, with jobs whose state it will never save. So report
+        // missing job state as a problem only if the crontab has a live leader.
         let led: BTreeSet<_> = reports
             .iter()
             .filter(|report| report.queue.state.leader().is_some())
@@ -150,7 +155,7 @@ impl Status {
                 .collect();
             tables.join(&String::new())
         };
-        // The exit code must tell the answer even if nothing reads it.
+        // Ignore a closed standard output, so that the exit code still reports the status.
         let printed = lines.iter().try_for_each(|line| output::print(line));
         printed.or_else(|error| error.downcast::<output::Unread>().map(drop))?;
         let counts =
@@ -161,11 +166,12 @@ impl Status {
     }
 }
 
-/// In a listing, what cannot be read is logged and `None`, so that it does not hide the rest. An outage still fails it.
+/// When listing all elections, logs a non-retryable error and returns `None`, so that one unreadable election
+/// does not hide the others. Retryable errors, such as an outage, are still returned.
 fn if_readable<T>(read: election::Result<T>, is_listing: bool) -> election::Result<Option<T>> {
     match read {
         Err(error) if is_listing && !error.is_retryable() => {
-            tracing::warn!(%error, "an election cannot be read");
+            tracing::warn!(%error, "cannot read an election, continuing with the others");
             Ok(None)
         }
         read => read.map(Some),
@@ -193,7 +199,7 @@ async fn read_elections<'a>(
     stream::iter(reads).buffered(AT_A_TIME).try_collect().await
 }
 
-/// Skips the names that are not those of shard groups.
+/// Reads the shard groups among `names`, and skips the other names.
 async fn read_groups(
     coordinator: &Coordinator,
     names: BTreeSet<&str>,
@@ -210,7 +216,7 @@ async fn read_groups(
 
 fn queues(reports: &[Report<'_>]) -> Vec<String> {
     let mut rows = vec![["ELECTION", "STATE", "ID", "PRIORITY", "TOKEN", "VALUE"].map(str::to_owned)];
-    // The hosts of a crontab stand for the queues of its jobs.
+    // Omit the queues of crontab jobs, because the queue of the crontab's hosts represents them.
     for Report { election, queue, .. } in reports.iter().filter(|report| report.hosts().is_none()) {
         let row = |state: &str, Candidate { id, value, priority }: &Candidate, token: &str| {
             [election, state, id, &priority.to_string(), token, value].map(output::printable)
@@ -233,7 +239,7 @@ fn queues(reports: &[Report<'_>]) -> Vec<String> {
     table(&rows).into_iter().chain(blocked).collect()
 }
 
-/// `None` unless an election has a schedule.
+/// Formats the table of schedules. Returns `None` if no election has a schedule.
 fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
     let mut rows =
         vec![["ELECTION", "LAST TICK", "OUTCOME", "NEXT TICK", "SO FAR", "SCHEDULE"].map(str::to_owned)];
@@ -294,7 +300,7 @@ fn shares(groups: &[GroupReport]) -> Option<Vec<String>> {
     (rows.len() > 1).then(|| table(&rows))
 }
 
-/// Abbreviates ascending numbers, as in `0-3,7,9-10,...`.
+/// Formats ascending numbers as ranges, as in `0-3,7,9-10,...`.
 fn ranges(shards: &[u32]) -> String {
     let mut ranges = shards.chunk_by(|shard, next| shard + 1 == *next).map(|range| match range {
         [first, .., last] => format!("{first}-{last}"),
@@ -304,7 +310,7 @@ fn ranges(shards: &[u32]) -> String {
     if ranges.next().is_some() { shown + ",..." } else { shown }
 }
 
-/// `None` unless a job has run.
+/// Formats the table of each job's last run. Returns `None` if no job has run.
 fn last_runs(reports: &[Report<'_>]) -> Option<Vec<String>> {
     let mut rows = vec![["ELECTION", "LAST RUN", "HOST", "DURATION", "EXIT CODE"].map(str::to_owned)];
     for Report { election, ticks, .. } in reports {

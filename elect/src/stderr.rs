@@ -1,5 +1,5 @@
-//! Standard error, written by a thread of its own. A full pipe or a stopped terminal must not block supervision, signals
-//! or renewals.
+//! Writes to standard error from a dedicated thread, so that a full pipe or a stopped terminal cannot block
+//! supervision, signal handling or session renewals.
 
 use std::{
     collections::VecDeque,
@@ -9,10 +9,10 @@ use std::{
     time::Duration,
 };
 
-/// How many lines may wait. Further ones are dropped.
+/// Maximum number of queued lines. Further lines are dropped.
 const MAX_LINES: usize = 4096;
 
-/// How long the last lines may delay the exit.
+/// How long to wait for the queued lines to be written before the process exits.
 pub(crate) const BEFORE_EXIT: Duration = Duration::from_secs(1);
 
 static QUEUE: Mutex<Queue> = Mutex::new(Queue { lines: VecDeque::new(), has_thread: false });
@@ -24,7 +24,7 @@ struct Queue {
     has_thread: bool,
 }
 
-/// For the log: each write is one line.
+/// The log's writer. Each `write` call queues one line.
 pub(crate) struct Queued;
 
 impl Write for Queued {
@@ -38,7 +38,7 @@ impl Write for Queued {
     }
 }
 
-/// Never blocks. The thread starts with the first line.
+/// Queues a line without blocking. The first call starts the writer thread.
 pub(crate) fn queue(line: impl Into<Vec<u8>>) {
     let mut queue = lock();
     if queue.lines.len() < MAX_LINES {
@@ -55,7 +55,8 @@ pub(crate) fn flush(limit: Duration) {
     if queue.has_thread {
         drop(CHANGED.wait_timeout_while(queue, limit, |queue| !queue.lines.is_empty()));
     } else {
-        // The process is out of threads, and must be able to say so.
+        // The writer thread could not start. Write directly, so that the error about the thread limit is
+        // printed.
         queue.lines.drain(..).for_each(|line| drop(io::stderr().write_all(&line)));
     }
 }

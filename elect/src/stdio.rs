@@ -2,7 +2,8 @@
 
 use std::io::{self, ErrorKind, Write};
 
-/// Writes and flushes. It waits for a slow reader even if another process has set `O_NONBLOCK` on the stream.
+/// Writes and flushes `bytes`. Waits for a slow reader even if another process has set `O_NONBLOCK` on the
+/// stream.
 pub(crate) fn write_all(mut stream: impl Write, mut bytes: &[u8]) -> io::Result<()> {
     loop {
         let written =

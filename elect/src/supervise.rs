@@ -1,4 +1,5 @@
-//! What `elect run`, `elect cron` and `elect revoke` need to start a command, to stop it, and to know that it is dead.
+//! Process supervision for `elect run`, `elect cron` and `elect revoke`: starting a command, stopping it, and
+//! proving that it is dead.
 //!
 //! ```text
 //! elect run            holds the session, and sends each new deadline through a pipe
@@ -6,8 +7,9 @@
 //!    └─ COMMAND        started through `elect _exec`
 //! ```
 //!
-//! `elect cron` takes the place of `elect run`, here and in the submodules, with a new watchdog for each run, and
-//! beside it the witness of [`drain`]. `elect crontab` has one [`session`], and such a pair for each job that runs.
+//! Wherever these modules say `elect run`, the same applies to `elect cron`. It starts a new watchdog for
+//! each run, together with a witness process (see [`drain`]). `elect crontab` has one [`session`], and a
+//! watchdog and a witness for each running job.
 
 pub(crate) mod cgroup;
 pub(crate) mod checkpoint_socket;
@@ -18,13 +20,13 @@ pub(crate) mod drain;
 pub(crate) mod duty;
 pub(crate) mod ended;
 pub(crate) mod exec;
-pub(crate) mod folder;
 pub(crate) mod grace;
 pub(crate) mod input;
 pub(crate) mod live_commands;
 pub(crate) mod prefixed_output;
 mod procfs;
 pub(crate) mod running;
+pub(crate) mod runtime_dir;
 pub(crate) mod session;
 pub(crate) mod signals;
 pub(crate) mod supervisor;

@@ -1,4 +1,4 @@
-//! [`Ticks`]: the progress of a scheduled job, as `status` and `serve` report it.
+//! The progress of a scheduled job, as `elect status` and `elect serve` report it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -6,15 +6,16 @@ use election::{
     Coordinator, ErrorKind,
     schedule::{Counts, Gap, LastRun, Outcome, Schedule, State, Tick, WallClock, report},
 };
-use election_core::backend::{ErrorExt, log_due};
+use election_core::backend::{ErrorExt, should_log};
 use serde::Serialize;
 
 use crate::crontab_hosts::{Hosts, hosts_of, lists};
 
-/// How late the next tick may be before it is called overdue.
+/// How late the next tick may be before it counts as overdue.
 const OVERDUE: Duration = Duration::from_secs(10);
 
-/// The same if a timer or a CronJob has to start a process for it, unless the period is shorter.
+/// Like `OVERDUE`, for a job whose processes do not stay between ticks, such as a CronJob. If the schedule's
+/// period is shorter, the period applies instead, but never less than `OVERDUE`.
 const ONE_SHOT_OVERDUE: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -23,27 +24,27 @@ pub(crate) struct Ticks {
     pub(crate) last: Option<Last>,
     last_success: Option<Tick>,
     pub(crate) last_run: Option<LastRun>,
-    /// Whether no process runs the schedule.
+    /// Whether the job is no longer scheduled.
     pub(crate) retired: bool,
-    /// The lines of a crontab with this job's name that are not in force.
+    /// Crontab lines with this job's name that the leading host's file does not contain.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) not_in_force: Vec<NotInForce>,
     #[serde(skip)]
     was_scheduled: bool,
-    /// Whether a host of a crontab has the job, and has not saved that it runs it.
+    /// Whether the job is in a host's crontab, but that host has not yet saved the job's state.
     #[serde(skip)]
     pub(crate) lacks_record: bool,
     pub(crate) counts: Counts,
-    /// The latest ticks that have not finished, oldest first.
+    /// The most recent unfinished ticks, oldest first.
     pub(crate) gaps: Vec<Explained>,
-    /// Whether the job's processes stay between ticks.
+    /// Whether the job's processes keep campaigning between ticks.
     resident: bool,
-    /// `None` also while the saved tick lies in the future.
+    /// The tick that is due next. `None` if there is none, or while the saved tick is in the future.
     #[serde(skip)]
     due: Option<Tick>,
     pub(crate) next: Option<String>,
     pub(crate) overdue: bool,
-    /// Why no tick runs, and the remedy.
+    /// A problem that prevents ticks from running, with its remedy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) problem: Option<String>,
 }
@@ -63,7 +64,7 @@ pub(crate) struct Explained {
     pub(crate) message: String,
 }
 
-/// A line that some hosts of a crontab have, but not the leading host.
+/// A crontab line that some hosts have, but that the leading host does not have.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct NotInForce {
     schedule: String,
@@ -74,7 +75,8 @@ pub(crate) struct NotInForce {
 }
 
 impl NotInForce {
-    /// Finds those of the job `name`, whose record is `state`, and whose schedule in force began at `cutover`.
+    /// Finds the crontab lines for the job `name` that some hosts have, but the leading host does not.
+    /// `state` is the job's saved state, and `cutover` is the time when its current schedule took effect.
     fn find(hosts: &Hosts, name: &str, state: Option<&State>, cutover: Option<Tick>) -> Vec<Self> {
         let Some(in_force) = hosts.in_force() else { return Vec::new() };
         let mut by_schedule = BTreeMap::<_, Vec<_>>::new();
@@ -85,15 +87,15 @@ impl NotInForce {
         }
         let describe = |(schedule, listed): (&String, Vec<(Tick, String)>)| {
             let (since, hosts): (Vec<_>, Vec<_>) = listed.into_iter().unzip();
-            // The line may have been in force earlier.
+            // The line may have been in force earlier, so skip the ticks that it has already handled.
             let handled = state.filter(|state| state.schedule == *schedule).map(|state| state.handled);
             let first = since.into_iter().min().max(handled).max(cutover);
             let first = first.and_then(|since| schedule.parse::<Schedule>().ok()?.next_after(since.time()));
             let missed = first.filter(|tick| tick.time() < WallClock::system().now());
             let message = format!(
-                "the line \"{schedule}\" on {} is not in force{}: the leading host has another file. Give all hosts the \
-                 same file, and reload them",
-                hosts.join(", "),
+                "the crontab line with schedule \"{schedule}\" on host {} is not in force{}: a line runs only if the leading host's \
+                 crontab has it too; deploy the same crontab to all hosts, and send SIGHUP to each `elect crontab`",
+                hosts.join(" and host "),
                 missed.map_or_else(String::new, |tick| format!(", and has missed the tick {tick}")),
             );
             Self { schedule: schedule.clone(), hosts, missed, message }
@@ -103,7 +105,8 @@ impl NotInForce {
 }
 
 impl Ticks {
-    /// Whether the latest tick with an outcome has finished, and nothing holds up the next.
+    /// Returns whether the job is healthy: no tick has been left unfinished since the last success, and nothing
+    /// blocks the next tick. A job that is no longer scheduled is unhealthy only if it has a `missed` tick.
     pub(crate) fn is_healthy(&self, has_leader: bool) -> bool {
         let needs_leader =
             self.resident || self.last.as_ref().is_some_and(|last| last.outcome == Outcome::Started);
@@ -113,38 +116,44 @@ impl Ticks {
         (self.retired || is_running) && self.missed().is_none()
     }
 
-    /// The first tick that a line has missed because it is not in force.
+    /// Returns the first tick that did not run because the leading host's crontab lacks its line.
     fn missed(&self) -> Option<Tick> {
         self.not_in_force.iter().filter_map(|line| line.missed).min()
     }
 
-    /// For a job that a crontab should run: the election of its hosts, which needs a leader in the job's place.
+    /// If a crontab should run this job, returns the election of the crontab's hosts. That election needs a
+    /// leader, whereas the job's own election is vacant between ticks.
     pub(crate) fn hosts<'a>(&self, election: &'a str) -> Option<&'a str> {
         hosts_of(election).filter(|_| !(self.resident || self.retired && self.not_in_force.is_empty()))
     }
 
-    /// Whether it is shown without being named. A job that has only been run by hand is.
+    /// Returns whether the job is shown when the user has not named it. A job that is no longer scheduled is
+    /// hidden, unless some host's crontab still has it. A job that has only been run manually is shown.
     pub(crate) fn is_listed(&self) -> bool {
         !self.retired || !self.not_in_force.is_empty() || (!self.was_scheduled && self.last_run.is_some())
     }
 
-    /// Sets the metrics that the library reports in a job's leader. `counted` has the counts of the last call.
+    /// Sets the same metrics that the library reports on a job's leader. `counted` holds the previous call's
+    /// counts.
     pub(crate) fn export(&self, election: &str, counted: &mut Counts) {
         report::progress(election, self.missed().or(self.due), self.last_success);
         if self.retired && self.missed().is_none() {
             report::nothing_due(election);
         }
         let before = std::mem::replace(counted, self.counts);
-        // Not `absolute`, which would stand still after the service has lost the record.
+        // Increment each counter by the difference since the previous call. If the coordination service lost
+        // the job's record, the counts would restart from zero, and a counter set with `absolute` would stall.
         for ((outcome, count), (_, before)) in self.counts.by_outcome().into_iter().zip(before.by_outcome()) {
             report::count(election, outcome, count.saturating_sub(before));
         }
     }
 
-    /// `None` if the election has no schedule, or its checkpoint may not be read: who leads can be told without it.
-    /// Fails only with retryable errors.
+    /// Reads a job's progress. Fails only with retryable errors.
     ///
-    /// `start_delay` is how late a timer may start a job whose processes do not stay between ticks.
+    /// Returns `None` if the election has no schedule, or if permissions forbid reading its checkpoint. The
+    /// leader can still be reported in those cases.
+    ///
+    /// `start_delay` is how late a timer may start a job whose processes exit between ticks.
     pub(crate) async fn read(
         coordinator: &Coordinator,
         election: &str,
@@ -152,13 +161,13 @@ impl Ticks {
     ) -> election::Result<Option<Self>> {
         let read = coordinator.checkpoint(election).await.and_then(|checkpoint| State::read(&checkpoint));
         let state = match read {
-            // The job of a crontab is known by its name.
+            // The name shows that this is a crontab job, so report its unreadable record as a problem.
             Err(error) if !error.is_retryable() && hosts_of(election).is_some() => {
                 return Ok(Some(Self { problem: Some(error.reason()), ..Self::default() }));
             }
             Err(error) if !error.is_retryable() => {
-                if error.kind() != ErrorKind::Refused && log_due("the checkpoint cannot be read") {
-                    tracing::warn!(%error, "the ticks of scheduled jobs are not shown");
+                if error.kind() != ErrorKind::Refused && should_log("the checkpoint cannot be read") {
+                    tracing::warn!(%error, "cannot read a checkpoint, so the ticks of scheduled jobs are not shown");
                 }
                 return Ok(None);
             }
@@ -179,15 +188,16 @@ impl Ticks {
             }
             None => (None, Vec::new()),
         };
-        // After a change of the schedule, the record keeps the previous one until its last run has ended.
+        // After the schedule changes, the job's saved state keeps the old schedule until the last run on that
+        // schedule has ended.
         let follows = |state: &State, schedule: &String| {
             !state.is_retired && (state.schedule == *schedule || state.unfinished().is_some())
         };
         if let Some(Some(schedule)) = &in_force
             && !state.as_ref().is_some_and(|state| follows(state, schedule))
         {
-            let problem = "a host has this job, but has saved no record of it: the host's log says why. A record that was \
-                           removed is back within an hour";
+            let problem = "this job is in a host's crontab, but that host has not saved the job's state: see the host's log. If the \
+                           state was removed, elect recreates it within an hour";
             return Ok(Some(Self {
                 lacks_record: true,
                 not_in_force,
@@ -201,7 +211,8 @@ impl Ticks {
             };
             return Ok(Some(Self { schedule, retired: true, not_in_force, ..Self::default() }));
         };
-        // The record of a removed job is only retired when its last run has ended.
+        // A job that was removed from the crontab counts as retired, even though its record is marked as
+        // retired only after its last run has ended.
         let retired = state.is_retired || (in_force == Some(None) && !state.is_resident);
         let (now, next) = (WallClock::system().now(), state.next_tick().filter(|_| !retired));
         let period =
@@ -215,8 +226,8 @@ impl Ticks {
         let overdue = next.is_some_and(|tick| tick.time() + patience < now);
         let in_future = state.tick_in_future(now).map(|tick| {
                 format!(
-                    "the saved tick {tick} lies in the future (it is {} here), and none runs until then: correct the \
-                     clock that is wrong, and only if the clock that saved it was ahead, run \
+                    "the saved tick {tick} is in the future (this host's time is {}), so no tick will run until then: correct the \
+                     wrong clock. If the clock that saved the tick was ahead, and only in that case, also run \
                      `elect checkpoint --rewind {election}`",
                     humantime::format_rfc3339_seconds(now)
                 )

@@ -14,22 +14,25 @@ use crate::{
     state::{Candidate, Leader},
 };
 
-/// Asks the leader to step down, and prints who leads afterwards
+/// Asks the leader to step down, and prints the new leader
 ///
-/// The leader stops its work as at a shutdown, resigns, and joins the queue again, so two never lead at once. If the
-/// target is unknown, ambiguous or dead, or a candidate before it does not yield, the leader is left alone. Without --to,
-/// a dead candidate is passed over once its session has expired.
+/// The leader stops its work as it would at shutdown, resigns, and rejoins the queue, so two candidates never
+/// lead at once. The leader is not disturbed if the target is unknown, ambiguous or dead, or if a candidate
+/// ahead of the target does not give up its place. Without --to, a dead candidate is skipped once its session
+/// expires.
 ///
-/// The exit code is 0 once the new leader has answered; for one of another library, its record must do. It is 1 if the
-/// transfer is refused or the named target dies meanwhile, and 75 if it has not completed in time.
+/// The exit code is 0 once the new leader has confirmed that it leads. A leader that uses another library
+/// cannot confirm, so it is enough that the coordination service lists it as the leader. The exit code is 1
+/// if the transfer is refused or the named target dies, and 75 if the transfer does not complete within
+/// --timeout.
 #[derive(Debug, Args)]
 pub(crate) struct Transfer {
-    /// The election
+    /// Name of the election
     election: ElectionName,
-    /// The waiting candidate that is to lead [default: the next in the queue that is alive]
+    /// The waiting candidate that should lead [default: the next live candidate in the queue]
     #[arg(long, value_name = "ID")]
     to: Option<CandidateId>,
-    /// How long to wait for the new leader. The old one's work must stop within this time
+    /// How long to wait for the new leader. The old leader's work must stop within this time
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = positive)]
     timeout: Duration,
 }
@@ -38,7 +41,7 @@ impl Transfer {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         let (election, to) = (self.election.as_str(), self.to.as_ref().map(CandidateId::as_str));
         let mut elected = None;
-        // Closing the session after Ctrl-C lets the next transfer begin at once.
+        // Close the session even after Ctrl-C, so that the next transfer can begin immediately.
         global
             .until_shutdown(Role::Observer, async |coordinator, shutdown| {
                 tokio::select! {
@@ -49,7 +52,9 @@ impl Transfer {
             })
             .await?;
         let Some(election::Leader { id, value, token, .. }) = elected else {
-            tracing::warn!("interrupted: a leader that was already asked still steps down");
+            tracing::warn!(
+                "the transfer was interrupted: if the leader was already asked to step down, it will still do so"
+            );
             return Ok(exit::TRY_AGAIN);
         };
         let leader = Leader { candidate: Candidate::new(&id, &value), token };

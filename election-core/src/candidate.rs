@@ -30,7 +30,9 @@ fn is_allowed(c: char) -> bool {
 fn check_name(field: &str, name: &str) -> Result<(), Error> {
     let invalid = |why: String| Error::new(ErrorKind::InvalidConfig, Operation::Configure).with_message(why);
     if name.is_empty() {
-        return Err(invalid(format!("{field} is empty: use 1 to {MAX_NAME_BYTES} bytes of [A-Za-z0-9._-]")));
+        return Err(invalid(format!(
+            "{field} is empty: use 1 to {MAX_NAME_BYTES} bytes of `[A-Za-z0-9._-]`"
+        )));
     }
     if name.len() > MAX_NAME_BYTES {
         return Err(invalid(format!(
@@ -40,7 +42,7 @@ fn check_name(field: &str, name: &str) -> Result<(), Error> {
         )));
     }
     if let Some(bad) = name.chars().find(|c| !is_allowed(*c)) {
-        return Err(invalid(format!("{field} {name:?} contains {bad:?}: only [A-Za-z0-9._-] is allowed")));
+        return Err(invalid(format!("{field} {name:?} contains {bad:?}: only `[A-Za-z0-9._-]` is allowed")));
     }
     if name.starts_with('.') {
         return Err(invalid(format!("{field} {name:?} starts with '.': start it with a letter or a digit")));
@@ -58,8 +60,8 @@ macro_rules! name_type {
             /// Validates a name.
             ///
             /// # Errors
-            /// [`ErrorKind::InvalidConfig`] if it is empty, longer than [`MAX_NAME_BYTES`], starts with `.` or
-            /// contains anything but `[A-Za-z0-9._-]`.
+            /// [`ErrorKind::InvalidConfig`] if the name is empty, longer than [`MAX_NAME_BYTES`], starts with
+            /// `.` or contains anything but `[A-Za-z0-9._-]`.
             pub fn new(name: impl AsRef<str>) -> Result<Self, Error> {
                 check_name($field, name.as_ref())?;
                 Ok(Self(name.as_ref().into()))
@@ -145,10 +147,11 @@ name_type! {
 }
 
 impl ElectionName {
-    /// Returns the name of the library's own election for `purpose` in this one: `.PURPOSE.NAME`, which no user's can have.
+    /// Returns `.PURPOSE.NAME`, the name of an internal election that accompanies this election. Users' names
+    /// cannot start with a dot, so they never collide with it.
     pub(crate) fn hidden(&self, purpose: &str) -> Self {
         let mut name = format!(".{purpose}.{self}");
-        // Long names that begin alike then share it.
+        // After truncation, elections with a long common prefix share one internal election.
         name.truncate(MAX_NAME_BYTES);
         Self(name.into())
     }
@@ -169,14 +172,14 @@ impl From<CandidateId> for Candidate {
 /// # Ok::<(), election_core::Error>(())
 /// ```
 ///
-/// [`Candidate::default`] has an id that no other process has.
+/// [`Candidate::default`] generates an id that is unique to this process.
 ///
 /// Two candidates are equal if they have the same id, value and priority, and both or neither preempt.
 #[derive(Debug, Clone)]
 pub struct Candidate {
     id: CandidateId,
     value: Bytes,
-    /// `None` until one is set, because each leadership keeps a copy of its candidate.
+    /// `None` until a preference is set. This keeps the struct small, because each leadership stores a copy.
     preferences: Option<Arc<Preferences>>,
 }
 
@@ -190,8 +193,11 @@ struct Preferences {
     values: Option<watch::Receiver<Bytes>>,
 }
 
-/// This process, with an empty value. The id is the host's name, the process id and six random hexadecimal digits, as in
-/// `web-0-1-9f3a61`. It is the same in every call. The digits tell apart containers that share the other two.
+/// Creates a candidate for this process, with an empty value.
+///
+/// The id consists of the host name, the process id and six random hexadecimal digits, as in
+/// `web-0-1-9f3a61`. Every call in a process returns the same id. The random digits distinguish containers
+/// that have the same host name and process id.
 impl Default for Candidate {
     fn default() -> Self {
         static PARTS: LazyLock<(String, u64)> = LazyLock::new(|| (host_name(), random() % (1 << 24)));
@@ -210,7 +216,8 @@ fn host_name() -> String {
     std::env::var("COMPUTERNAME").unwrap_or_default()
 }
 
-/// Returns the start of any host name as the start of a valid id: at most 64 bytes, without the domain.
+/// Converts a host name into a valid id prefix: drops the domain and invalid characters, and keeps at most 64
+/// bytes.
 fn host_label(host: &str) -> String {
     let label = host.chars().take_while(|c| *c != '.').filter(|c| is_allowed(*c));
     let label: String = label.skip_while(|c| *c == '-').take(64).collect();
@@ -249,7 +256,7 @@ impl Candidate {
         if value.len() > MAX_VALUE_BYTES {
             return Err(Error::new(ErrorKind::InvalidConfig, Operation::Configure).with_message(format!(
                 "the value of candidate {:?} has {} bytes, the limit is {MAX_VALUE_BYTES}: \
-                 store it elsewhere and announce its address",
+                 store the data elsewhere, and put only its location in the value",
                 self.id,
                 value.len()
             )));
@@ -258,12 +265,15 @@ impl Candidate {
         Ok(self)
     }
 
-    /// Sets the priority; the default is 0. The waiting candidate with the highest priority is the next leader.
-    /// Candidates with equal priorities are elected in order of arrival.
+    /// Sets the priority. The default is 0.
     ///
-    /// A priority takes effect once the candidate has waited for one TTL. It then asks the waiting candidates ahead of
-    /// it that have a lower priority to move to the back. Because the queue is sorted in advance, priorities never
-    /// delay a takeover. Candidates of other clients, such as `etcdctl elect`, keep their places.
+    /// The waiting candidate with the highest priority becomes the next leader. Candidates with equal
+    /// priorities are elected in order of arrival.
+    ///
+    /// A priority takes effect once the candidate has waited for one TTL. The candidate then asks the waiting
+    /// candidates that precede it and have a lower priority to move to the back of the queue. Because the
+    /// queue is sorted in advance, priorities never delay a failover. Candidates of third-party clients, such
+    /// as `etcdctl elect`, keep their places.
     #[must_use]
     pub fn with_priority(mut self, priority: u64) -> Self {
         self.preferences_mut().priority = priority;
@@ -273,18 +283,20 @@ impl Candidate {
     /// Lets this candidate ask a leader with a lower [priority](Self::with_priority) to
     /// [step down](crate::StepDown::Preempted). By default, priorities do not affect the current leader.
     ///
-    /// The candidate asks once it has been next in the queue for `after`, and has waited for at least one TTL.
+    /// The candidate sends the request once it has been next in the queue for the duration `after`, and has
+    /// waited for at least one TTL in total.
     ///
-    /// A preempting candidate whose work keeps failing interrupts a healthy leader again and again; a longer `after`
-    /// only makes that less frequent. Mark it [unfit](Self::with_health) while its work would fail, or use a priority
-    /// without preemption.
+    /// If the work of a preempting candidate keeps failing, the candidate interrupts a healthy leader
+    /// repeatedly. A longer `after` only makes this less frequent. To prevent it, mark the candidate
+    /// [unfit](Self::with_health) while its work would fail, or use a priority without preemption.
     #[must_use]
     pub fn with_preemption(mut self, after: Duration) -> Self {
         self.preferences_mut().preempt_after = Some(after);
         self
     }
 
-    /// Keeps this candidate out of the queue, and makes it step down, while `health` says that it is unfit.
+    /// Attaches a [`Health`]. While `health` reports the application as unfit, the candidate stays out of the
+    /// queue. If the candidate leads, it is asked to step down.
     #[must_use]
     pub fn with_health(mut self, health: Health) -> Self {
         self.preferences_mut().health = Some(health);
@@ -305,9 +317,10 @@ impl Candidate {
         self.preferences.as_ref().map_or(0, |preferences| preferences.priority)
     }
 
-    /// Returns what a backend stores in the record besides id and value, and passes to
-    /// [`CandidateStatus::with_key`](crate::CandidateStatus::with_key): at most 64 bytes of `[a-z0-9=,]`, and none by
-    /// default.
+    /// Returns the candidate's settings, such as its priority, encoded as a string. A backend stores this
+    /// string in the candidate's record, next to the id and the value, and later passes it to
+    /// [`CandidateStatus::with_key`](crate::CandidateStatus::with_key). The string has at most 64 bytes of
+    /// `[a-z0-9=,]`, and is empty by default.
     #[doc(hidden)]
     #[must_use]
     pub fn attributes(&self) -> String {
@@ -336,29 +349,33 @@ impl Candidate {
 
 /// The settings of a [`Candidate`] that only recipes use.
 pub trait CandidateExt {
-    /// Gives the candidate a priority that no other passes or preempts. It preempts no leader itself.
+    /// Gives the candidate the highest possible priority, so that no other candidate overtakes or preempts
+    /// it. The candidate itself does not preempt a leader.
     #[must_use]
     fn with_top_priority(self) -> Self;
 
-    /// Makes the candidate ignore all requests to yield, including those for a turn.
+    /// Makes the candidate ignore all requests to give up its place in the queue or its leadership, including
+    /// those from [`request_turn`](crate::recipe::request_turn).
     #[must_use]
     fn unyielding(self) -> Self;
 
-    /// Marks the candidate as one that only its recipe moves. A transfer is refused while it leads.
+    /// Marks the candidate as managed by a recipe, which alone decides when the leadership moves. Transfers
+    /// are refused while the candidate leads.
     #[must_use]
     fn managed(self) -> Self;
 
-    /// Makes the record follow `values` while the candidate waits. Each value has at most [`MAX_VALUE_BYTES`].
+    /// Keeps the value in the candidate's record up to date with `values` while the candidate waits. Each
+    /// value must have at most [`MAX_VALUE_BYTES`].
     #[must_use]
     fn with_values(self, values: watch::Receiver<Bytes>) -> Self;
 
-    /// Returns what was passed to [`Candidate::with_health`].
+    /// Returns the [`Health`] that was passed to [`Candidate::with_health`].
     fn health(&self) -> Option<&Health>;
 
-    /// Returns what was passed to [`Candidate::with_preemption`].
+    /// Returns the duration that was passed to [`Candidate::with_preemption`].
     fn preempt_after(&self) -> Option<Duration>;
 
-    /// Waits until the candidate is fit, and its hold-down time has passed.
+    /// Waits until the candidate's [`Health`] has been fit for the whole of its `hold_down` time.
     ///
     /// # Cancel safety
     /// Cancel safe.

@@ -10,13 +10,13 @@ use crate::fencing::FencingToken;
 /// The maximum size of a checkpoint's value, in bytes (4 KiB).
 pub const MAX_CHECKPOINT_BYTES: usize = 4096;
 
-/// Begins a checkpoint that a recipe manages, and is followed by the recipe's name in ASCII letters.
+/// The prefix that marks a checkpoint as managed by a recipe. The recipe's name follows, in ASCII letters.
 ///
 /// [`save_checkpoint`](crate::LeadershipHandle::save_checkpoint) refuses to overwrite such a checkpoint. The recipe saves it
 /// with [`save_managed_checkpoint`](crate::recipe::LeadershipExt::save_managed_checkpoint).
 pub const MANAGED_CHECKPOINT: &str = "election-recipe=";
 
-/// A small value that an election's leader saves for its successors, such as how far its work has got.
+/// A small value that an election's leader saves for its successors, such as the progress of its work.
 ///
 /// The leader [loads](crate::LeadershipHandle::load_checkpoint) and [saves](crate::LeadershipHandle::save_checkpoint) it,
 /// and any process can [read](crate::Coordinator::checkpoint) it. Every backend guarantees:
@@ -25,29 +25,37 @@ pub const MANAGED_CHECKPOINT: &str = "election-recipe=";
 ///   assumes that the service loses no committed data.
 /// - **C2.** Once a leadership has loaded the checkpoint, no save of an earlier leadership takes effect. The service
 ///   enforces this without relying on the writer's clock, and a load is never answered from a cache.
-/// - **C3.** The saves of one leadership take effect in the order of the calls. One that failed or was dropped may or
-///   may not take effect, but never after a later one.
+/// - **C3.** The saves of one leadership take effect in call order. A save that failed or was cancelled may
+///   or may not take effect, but never after a later save.
 /// - **C4.** If the backend detects that a save may have been lost, it sets [`may_be_stale`](Self::may_be_stale).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Checkpoint {
     /// The saved value; empty if there is none. To clear a checkpoint, save an empty value.
     pub value: Bytes,
-    /// The token of the leadership that saved it; `None` if none has.
+    /// The token of the leadership that saved the value, or `None` if the checkpoint was never saved.
     pub token: Option<FencingToken>,
     /// Whether a newer value may have been saved and then lost. The next save resets this.
     ///
-    /// It is set when the service begins a new *epoch*: after a failover or a detected restore of PostgreSQL, when a Raft
-    /// group is re-created with a higher `epoch`, when a Paxos group starts with empty memory, and when Redis is new or
-    /// may have lost data. Not every restore of PostgreSQL is detected, so raise its epoch after each one. A restored
-    /// backup of etcd, ZooKeeper or a bucket, or a deleted Kubernetes Lease, cannot be detected.
+    /// The flag is set when the service begins a new *epoch*, which means that it may have lost data:
+    ///
+    /// - PostgreSQL failed over, or a restore was detected. Not every restore is detected, so raise the epoch
+    ///   yourself after each restore.
+    /// - A Raft group was re-created with a higher `epoch`.
+    /// - A Paxos group started with no state in memory.
+    /// - Redis is new, or may have lost data.
+    ///
+    /// The library cannot detect that etcd, ZooKeeper or a bucket was restored from a backup, or that a
+    /// Kubernetes Lease was deleted.
     pub may_be_stale: bool,
-    /// A lower bound on the time since leaders could first be elected in the current epoch. Any leadership whose saves
-    /// may be lost ended at least this long ago. Zero if `may_be_stale` is false, or if the backend cannot tell.
+    /// The minimum time that has passed since the service resumed electing leaders after a possible loss of
+    /// data (see [`may_be_stale`](Self::may_be_stale)). Any leadership whose saves may be lost ended at least
+    /// this long ago. Zero if `may_be_stale` is false, or if the backend cannot tell.
     ///
     /// A later read may return a smaller age. PostgreSQL measures it on the server's wall clock. Raft and Paxos measure
-    /// it on the member that answers, which starts from zero when it restarts or installs another member's snapshot.
-    /// On Redis it rests on the wall clocks of the reader and of the process that began the epoch.
+    /// it on the member that answers. The age starts again from zero when that member restarts or installs
+    /// another member's snapshot. On Redis, the age depends on the wall clocks of the reader and of the
+    /// process that detected the possible loss.
     pub epoch_age: Duration,
 }
 
@@ -64,7 +72,8 @@ impl Checkpoint {
         )
     }
 
-    /// Creates a saved checkpoint, for backends and tests. The default is one that was never saved.
+    /// Creates a saved checkpoint, for backends and tests. Use `default` for a checkpoint that was never
+    /// saved.
     #[must_use]
     pub fn new(value: impl Into<Bytes>, token: FencingToken) -> Self {
         Self { value: value.into(), token: Some(token), ..Self::default() }
@@ -77,7 +86,8 @@ impl Checkpoint {
         self
     }
 
-    /// Sets [`epoch_age`](Self::epoch_age), which is zero unless the checkpoint is already [stale](Self::stale_if).
+    /// Sets [`epoch_age`](Self::epoch_age). The age stays zero unless the checkpoint was already marked as
+    /// [stale](Self::stale_if).
     #[doc(hidden)]
     #[must_use]
     pub fn with_epoch_age(mut self, age: Duration) -> Self {
@@ -91,8 +101,8 @@ pub(crate) fn check_size(value: &[u8]) -> Result<()> {
         return Ok(());
     }
     Err(Error::new(ErrorKind::InvalidConfig, Operation::Checkpoint).with_message(format!(
-        "the value has {} bytes, the limit is {MAX_CHECKPOINT_BYTES}, and the checkpoint is unchanged: store the data \
-         elsewhere and save its address",
+        "the value has {} bytes, the limit is {MAX_CHECKPOINT_BYTES}, so the checkpoint is unchanged: store the data \
+         elsewhere and save only its location",
         value.len()
     )))
 }

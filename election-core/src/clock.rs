@@ -78,14 +78,15 @@ pub fn rounded(duration: Duration) -> Duration {
 }
 
 /// Returns the microseconds since 1970 on the wall clock. No deadline may depend on this.
-#[expect(clippy::disallowed_methods, reason = "only the wall clock goes on over a reboot")]
+#[expect(clippy::disallowed_methods, reason = "only the wall clock continues across a reboot")]
 #[must_use]
 pub fn unix_micros() -> u64 {
     let elapsed = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     u64::try_from(elapsed.as_micros()).unwrap_or_default()
 }
 
-/// Where a clock starts that has no origin in the past: after an hour, so that `now() - ttl` does not saturate.
+/// The first reading of a clock that has no natural origin. It is one hour, so that `now() - ttl` does not
+/// saturate.
 const START: Instant = Instant(3600 * 1_000_000_000);
 
 /// A monotonic clock that includes the time spent in suspend.
@@ -96,13 +97,14 @@ pub trait Clock: fmt::Debug + Send + Sync {
     fn now(&self) -> Instant;
 }
 
-/// The system's clock that includes suspend.
+/// The system's monotonic clock that keeps counting while the machine is suspended.
 ///
 /// - Linux and Android: `CLOCK_BOOTTIME`, read through the vDSO, without a system call.
-/// - macOS: `CLOCK_MONOTONIC`, which goes on during sleep according to Apple's clock_gettime(3).
+/// - macOS: `CLOCK_MONOTONIC`, which keeps counting during sleep according to Apple's clock_gettime(3).
 /// - Windows: `QueryPerformanceCounter`, which includes standby and hibernation according to Microsoft's "Acquiring
-///   high-resolution time stamps". Each process has an origin of its own.
-/// - Others, such as FreeBSD: `CLOCK_MONOTONIC`, which may stop. Never suspend a candidate's machine there.
+///   high-resolution time stamps". Each process has its own origin.
+/// - Other systems, such as FreeBSD: `CLOCK_MONOTONIC`, which may stop during suspend. On these systems,
+///   never suspend a machine that runs a candidate.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct BootClock;
 
@@ -129,7 +131,7 @@ impl Clock for BootClock {
 
 /// Tokio's clock, for tests that pause and advance it.
 ///
-/// Not for production: it is `CLOCK_MONOTONIC`, which stops during suspend.
+/// Do not use this clock in production: it is based on `CLOCK_MONOTONIC`, which stops during suspend.
 #[derive(Debug, Clone, Copy)]
 pub struct TokioClock {
     origin: tokio::time::Instant,
@@ -220,7 +222,8 @@ mod tests {
         };
         let possible = namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success());
         if !possible {
-            // Past libtest's capture, so that `cargo xtask test` counts it, and fails in CI.
+            // Write directly to stderr to bypass libtest's capture, so that `cargo xtask test` counts the
+            // skip and fails on it in CI.
             let skipped = b"skipped: no time namespaces (they need root and Linux 5.6)\n";
             std::io::Write::write_all(&mut std::io::stderr(), skipped).unwrap();
             return;

@@ -26,20 +26,20 @@ use crate::worker::handle::Worker;
 
 /// The connection and session shared by the electors of one process.
 ///
-/// One session carries any number of elections and candidacies. The cost of a renewal does not depend on their number,
-/// except on etcd, where each renewal rewrites every record. When the session expires, a new one is opened for later
-/// campaigns.
+/// One session serves any number of elections and candidacies. The cost of renewing the session does not
+/// depend on their number, except on etcd, where each renewal rewrites every candidate's record. When the
+/// session expires, the coordinator opens a new session for later campaigns.
 ///
-/// Sessions are renewed on a [dedicated thread](crate::backend::runtime), so work that blocks the application's runtime
-/// does not cost the leadership unless a [watchdog](crate::LeadershipHandle::restart_watchdog) fires. The simulated
-/// processes of a [`memory::Service`](crate::memory::Service), and clients that the application created itself, run
-/// on the application's runtime.
+/// Sessions are renewed on a [dedicated thread](crate::backend::runtime). Blocking the application's runtime
+/// therefore does not end the leadership, unless a [watchdog](crate::LeadershipHandle::restart_watchdog)
+/// fires. Two kinds of connection do depend on the application's runtime: the simulated processes of a
+/// [`memory::Service`](crate::memory::Service), and clients that the application created itself.
 ///
 /// Clones share the connection and the session. The coordinator closes on [`close`](Self::close), or when all clones and
 /// everything created from them (workers, electors, leaderships, observations) have been dropped.
 ///
-/// To add a service, implement a [`backend`](crate::backend). In tests, use the [`memory`](crate::memory) backend in place of
-/// a mock.
+/// To support another coordination service, implement a [`backend`](crate::backend). In tests, use the
+/// [`memory`](crate::memory) backend instead of a mock.
 #[derive(Clone)]
 pub struct Coordinator {
     pub(crate) driver: Arc<dyn Driver>,
@@ -48,18 +48,21 @@ pub struct Coordinator {
 impl Coordinator {
     /// Connects to the service that a backend's `Config` describes. To connect by URL, use `election::connect`.
     ///
-    /// An unreachable service is not an error, because it may start after this process. After the
-    /// [`timeout`](crate::SessionOptions::timeout), this logs the reason, returns the coordinator and keeps trying. Until it
-    /// connects, campaigns fail with a retryable error, and observers see
-    /// [`Disconnected`](crate::LeaderEvent::Disconnected).
+    /// An unreachable service is not an error, because the service may start after this process. When the
+    /// [`timeout`](crate::SessionOptions::timeout) expires, this method logs why it could not connect, and
+    /// returns a coordinator that keeps trying in the background. Until the coordinator connects, campaigns
+    /// fail with a retryable error, and observers see [`Disconnected`](crate::LeaderEvent::Disconnected).
     ///
     /// # Errors
-    /// Only errors that are not retryable: [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if a setting or a file cannot be
-    /// used, or the servers are not one cluster; [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if the service
-    /// rejects the credentials.
+    /// Only non-retryable errors are returned:
+    ///
+    /// - [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if a setting or a file cannot be used, or if the
+    ///   servers do not belong to the same cluster.
+    /// - [`PermissionDenied`](crate::ErrorKind::PermissionDenied) if the service rejects the credentials.
     ///
     /// # Cancel safety
-    /// Dropping the future stops what was started. A session that was being opened expires with its TTL.
+    /// Dropping the future cancels the connection attempt. If a session was being opened, it expires after
+    /// its TTL.
     pub async fn connect<C: BackendConfig>(config: C) -> Result<Self> {
         Ok(Self { driver: Shared::<C::Backend>::connect(config).await? })
     }
@@ -71,14 +74,18 @@ impl Coordinator {
 
     /// Starts a [`Worker`] that runs `work` each time this process is elected in the election `name`.
     ///
-    /// The work should return when [`check`](LeadershipHandle::check) fails. If the leadership is lost, the work is dropped. If
-    /// it returns, fails or panics, the worker resigns and campaigns again.
+    /// The work should return when [`check`](LeadershipHandle::check) fails. If the leadership is lost, the
+    /// worker drops the work's future. If the work returns, fails or panics, the worker resigns and campaigns
+    /// again.
     ///
-    /// This is short for `self.worker(name).spawn(work)`. [`WorkerBuilder::spawn`] has the details.
+    /// This is shorthand for `self.worker(name).spawn(work)`. See [`WorkerBuilder::spawn`] for details.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the name is [invalid](ElectionName), or outside a tokio runtime;
-    /// [`Closed`](crate::ErrorKind::Closed) after [`close`](Self::close). [`Worker::shutdown`] returns later errors.
+    /// - [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the name is [invalid](ElectionName), or if
+    ///   called outside a tokio runtime.
+    /// - [`Closed`](crate::ErrorKind::Closed) if called after [`close`](Self::close).
+    ///
+    /// Errors that occur after the worker has started are returned by [`Worker::shutdown`].
     pub fn spawn<W, F, E>(&self, name: &str, work: W) -> Result<Worker>
     where
         W: FnMut(LeadershipHandle) -> F + Send + 'static,
@@ -107,15 +114,21 @@ impl Coordinator {
         Ok(self.driver.clone().elector(self.name(name)?))
     }
 
-    /// Lists the candidates of the election `name` in queue order: the first one leads, the others wait.
+    /// Lists the candidates of the election `name` in queue order. The first candidate is the leader.
     ///
-    /// The list reflects every change to the queue that completed before the call. It includes candidates of other
-    /// clients (`etcdctl elect`, Curator's `LeaderLatch`). This reads all records; to track only the leader, use
-    /// [`observe`](Elector::observe). To learn whether the leader is alive, use [`live_candidates`](Self::live_candidates).
+    /// The list reflects every change to the queue that completed before the call. It includes candidates of
+    /// third-party clients, such as `etcdctl elect` and Curator's `LeaderLatch`.
+    ///
+    /// This method reads the records of all candidates. To track only the leader, use
+    /// [`observe`](Elector::observe). To learn whether the leader is alive, use
+    /// [`live_candidates`](Self::live_candidates).
     ///
     /// # Errors
-    /// [`Unavailable`](crate::ErrorKind::Unavailable) or [`Timeout`](crate::ErrorKind::Timeout) if the service cannot be reached
-    /// within a bounded time; `InvalidConfig` if the name is invalid; `PermissionDenied`; `Closed`.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) or [`Timeout`](crate::ErrorKind::Timeout) if the
+    ///   service cannot be reached within a bounded time.
+    /// - `InvalidConfig` if the name is invalid.
+    /// - `PermissionDenied` if the service denies access.
+    /// - `Closed` if the coordinator is closed.
     ///
     /// # Cancel safety
     /// Cancel safe: it only reads.
@@ -125,13 +138,13 @@ impl Coordinator {
 
     /// Like [`candidates`](Self::candidates), but never lists a leader that has been dead for longer than its TTL.
     ///
-    /// The two differ only on PostgreSQL, Kubernetes and the stores (Redis, S3 or your own). These services do not
-    /// expire sessions, so a process that has just started cannot tell a live leader from one that died long ago. This
-    /// method therefore waits until it sees the leader renew its session, which it does every third of its TTL, or until
-    /// a whole TTL has passed without a renewal.
+    /// The two methods differ only on PostgreSQL, Kubernetes and the store backends (Redis, S3 or a custom
+    /// store). These services do not expire sessions, so a process that has just started cannot tell a live
+    /// leader from a leader that died long ago. This method therefore waits until it sees the leader renew
+    /// its session, or until a whole TTL has passed without a renewal. A leader renews three times per TTL.
     ///
-    /// A running [observer](Elector::observe) detects it if the leader dies later. `candidates` on the same coordinator
-    /// then stops listing that leader too.
+    /// If the leader dies later, a running [observer](Elector::observe) detects that. `candidates` on the
+    /// observer's coordinator then stops listing the dead leader too.
     ///
     /// # Errors
     /// As [`candidates`](Self::candidates).
@@ -142,11 +155,15 @@ impl Coordinator {
         self.driver.clone().live_candidates(self.name(name)?).await
     }
 
-    /// Returns a stream of the election's queue, as [`candidates`](Self::candidates) lists it: the current one, and then a
-    /// new one after each change. Intermediate states may be skipped, but the latest one never is.
+    /// Returns a stream of snapshots of the election's queue, in the format of
+    /// [`candidates`](Self::candidates).
     ///
-    /// While the service is unreachable, the stream yields retryable errors and stays open. Any other error ends it.
-    /// Each change costs a read of all records; to track only the leader, use [`observe`](Elector::observe).
+    /// The stream yields the current queue first, and a new snapshot after each change. It may skip
+    /// intermediate states, but never the latest state.
+    ///
+    /// While the service is unreachable, the stream yields retryable errors and stays open. Any other error
+    /// ends the stream. Each change causes a read of all candidates' records. To track only the leader, use
+    /// [`observe`](Elector::observe).
     ///
     /// # Cancel safety
     /// Dropping the stream ends the observation.
@@ -158,7 +175,7 @@ impl Coordinator {
         }
     }
 
-    /// Returns the names of all elections that have a leader or a checkpoint, in order.
+    /// Returns the sorted names of all elections that have a leader or a checkpoint.
     ///
     /// # Errors
     /// As [`candidates`](Self::candidates).
@@ -171,8 +188,10 @@ impl Coordinator {
         Ok(names.into_iter().collect())
     }
 
-    /// Returns the leaders of all elections whose names begin with `prefix`. As with [`candidates`](Self::candidates), a
-    /// leader [may be dead](Self::live_candidates) where the service does not expire sessions.
+    /// Returns the leaders of all elections whose names begin with `prefix`.
+    ///
+    /// As with [`candidates`](Self::candidates), a listed leader [may be dead](Self::live_candidates) if the
+    /// service does not expire sessions.
     ///
     /// # Errors
     /// As [`candidates`](Self::candidates).
@@ -180,14 +199,15 @@ impl Coordinator {
     /// # Cancel safety
     /// Cancel safe: it only reads.
     pub async fn leaders(&self, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
-        // No name begins with an invalid one, and backends need not escape it.
+        // An invalid prefix cannot match any name. Rejecting it here means that backends need not escape it.
         if !prefix.is_empty() {
             self.name(prefix)?;
         }
         self.driver.clone().leaders(prefix.to_owned()).await
     }
 
-    /// Reads the [`Checkpoint`] of the election `name`. It reflects every save that completed before the call.
+    /// Reads the [`Checkpoint`] of the election `name`. The result reflects every save that completed before
+    /// the call.
     ///
     /// # Errors
     /// As [`candidates`](Self::candidates).
@@ -201,11 +221,12 @@ impl Coordinator {
     /// Removes the checkpoint, if any, of an election that is no longer used. Checkpoints never expire.
     ///
     /// # Errors
-    /// [`Refused`](crate::ErrorKind::Refused) if the election has candidates, or if a leader saved the checkpoint during
-    /// this call; and those of [`candidates`](Self::candidates).
+    /// [`Refused`](crate::ErrorKind::Refused) if the election has candidates, or if a leader saved the
+    /// checkpoint during this call. The errors of [`candidates`](Self::candidates) also apply.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the checkpoint may or may not be removed. One that is saved later is not removed.
+    /// If the future is dropped, the checkpoint may or may not be removed. A checkpoint that is saved later
+    /// is not removed.
     pub async fn remove_checkpoint(&self, name: &str) -> Result<()> {
         self.driver
             .clone()
@@ -216,18 +237,20 @@ impl Coordinator {
 
     /// Moves the leadership of the election `name` to another candidate, and returns the new leader.
     ///
-    /// `to` is the id of a waiting candidate, or `None` for the next one in the queue. The candidates ahead of it move
-    /// to the back, and then the leader [steps down](crate::LeadershipHandle::step_down_requested). The new leader is
-    /// elected only after the old one has resigned, so there are never two leaders. `timeout` must be long enough for
-    /// the old leader's work to stop.
+    /// `to` is the id of the target, a waiting candidate. Pass `None` to choose the next candidate in the
+    /// queue. The candidates that precede the target move to the back of the queue, and then the leader
+    /// [steps down](crate::LeadershipHandle::step_down_requested). The target is elected only after the old
+    /// leader has resigned, so there are never two leaders. `timeout` must be long enough for the old
+    /// leader's work to stop.
     ///
-    /// The target itself asks the others to make way, so a transfer to a dead candidate changes nothing. An election
-    /// has one transfer at a time, during which priorities are suspended.
+    /// The target itself asks the other candidates to give up their places, so a transfer to a dead candidate
+    /// changes nothing. An election allows one transfer at a time, and priorities are suspended during a
+    /// transfer.
     ///
-    /// Before this returns, the new leader's process confirms that its campaign has returned and its leadership is
-    /// valid. It does so even if `to` was already the leader. A leader that does not
-    /// [take part in transfers](CandidateStatus::yields) cannot confirm that. It is returned with a warning in the log,
-    /// and may have been dead for up to its TTL.
+    /// Before this method returns, the new leader's process confirms that its campaign has returned and that
+    /// its leadership is valid. This also happens if the target was already the leader. A leader that does
+    /// not [take part in transfers](CandidateStatus::yields) cannot send this confirmation. The method then
+    /// logs a warning and returns that leader, which may have been dead for up to one TTL.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -238,8 +261,9 @@ impl Coordinator {
     /// ```
     ///
     /// # Errors
-    /// If a candidate prevented the transfer, the message names it. After an error the old leader keeps leading, unless
-    /// it has already begun to step down. In that case it still resigns, and priorities apply again.
+    /// If a candidate prevented the transfer, the error message names that candidate. After an error, the old
+    /// leader keeps leading unless it has already begun to step down. In that case it still resigns, and
+    /// priorities apply again.
     ///
     /// - [`Refused`](crate::ErrorKind::Refused) if:
     ///   - the election has no leader, or there is no candidate to transfer to;
@@ -248,22 +272,23 @@ impl Coordinator {
     ///   - another candidate would preempt the new leader;
     ///   - another transfer is in progress;
     ///   - the new leader dies, hangs or resigns before it has confirmed that it leads;
-    ///   - the leadership belongs to a recipe that moves it by itself.
+    ///   - the leadership is managed by a recipe, such as a shard group, which chooses the leader itself.
     /// - [`Timeout`](crate::ErrorKind::Timeout) if the transfer is not complete within `timeout`.
-    /// - Those of [`campaign`](Elector::campaign). A transfer needs the same permissions as a campaign.
+    /// - The errors of [`campaign`](Elector::campaign). A transfer needs the same permissions as a campaign.
     ///
     /// # Cancel safety
-    /// Dropping the future ends the transfer, as the timeout does.
+    /// Dropping the future has the same effect as a timeout: it ends the transfer.
     pub async fn transfer(&self, name: &str, to: Option<&str>, timeout: Duration) -> Result<Leader> {
         let transferred = self.driver.clone().transfer(self.name(name)?, to, timeout).await;
         transferred.map_err(|error| error.within(self.backend_name(), Operation::Transfer, name))
     }
 
-    /// Checks for a problem of the service that will stop elections later, and describes it for an operator. `name` is any
-    /// election that this process may read.
+    /// Checks the service for a problem that will eventually stop elections, and returns a description for an
+    /// operator. `name` can be any election that this process is allowed to read.
     ///
-    /// Only the etcd backend has such a check: whether the cluster compacts its history. It may measure the write rate
-    /// for one TTL, at most 20 s. A process that campaigns logs the same warning without calling this method.
+    /// Only the etcd backend has such a check: it tests whether the cluster compacts its history. The check
+    /// may measure the cluster's write rate, which takes one TTL but no more than 20 s. A process that
+    /// campaigns logs the same warning without calling this method.
     ///
     /// # Errors
     /// As [`candidates`](Self::candidates).
@@ -274,22 +299,24 @@ impl Coordinator {
         self.driver.clone().service_warning(self.name(name)?).await
     }
 
-    /// Stops this coordinator's workers, ends its leaderships, and removes its records and its session from the service. Call
-    /// this before the process exits. It closes all clones.
+    /// Stops this coordinator's workers, ends its leaderships, and removes its records and its session from
+    /// the service. Call this method before the process exits. It closes all clones of the coordinator.
     ///
-    /// Workers that still run are told to stop, as by [`Worker::shutdown`]. Nothing is released until their work has returned
-    /// and its [guards](crate::LeadershipGuard) are dropped, so the work itself must not await this method.
+    /// First, running workers are told to stop, as by [`Worker::shutdown`]. Nothing is released until their
+    /// work has returned and all [guards](crate::LeadershipGuard) are dropped, so the work itself must not
+    /// await `close`.
     ///
-    /// A leadership from [`campaign`](Elector::campaign) or [`lead`](crate::ElectorExt::lead) then ends immediately. Its
-    /// holder may be in the middle of an action, so the removal waits for the [margin](crate::Timing::margin). Resign first
-    /// to hand over at once.
+    /// Next, any leadership obtained from [`campaign`](Elector::campaign) or
+    /// [`lead`](crate::ElectorExt::lead) ends immediately. Its holder may be in the middle of an action, so
+    /// `close` waits for the [safety margin](crate::Timing::margin) before it removes the record. To hand
+    /// over without this delay, resign first.
     ///
-    /// If this process is a member of a Raft or Paxos group, it then keeps running for up to 20 s while other members
-    /// need its vote to finish their own shutdown. A member's shutdown begins when one of its workers is told to
-    /// stop, or else when it calls `close`.
+    /// Finally, if this process is a member of a Raft or Paxos group, the member keeps running for up to 20 s
+    /// while other members need its vote to finish their own shutdown. A member counts as shutting down once
+    /// its process tells a worker to stop, or calls `close`.
     ///
-    /// Later workers and campaigns fail with [`Closed`](crate::ErrorKind::Closed), and observations end with that error. `close` may be
-    /// called more than once.
+    /// Afterwards, new workers and campaigns fail with [`Closed`](crate::ErrorKind::Closed), and observations
+    /// end with the same error. `close` may be called more than once.
     ///
     /// # Errors
     /// - [`Refused`](crate::ErrorKind::Refused) if a worker has not stopped within five minutes, or has already failed because its
@@ -298,8 +325,8 @@ impl Coordinator {
     /// - Any other error means that the service did not confirm the removal. The records then expire with the session.
     ///
     /// # Cancel safety
-    /// Once the future has been polled, dropping it loses only the confirmation: the session is closed in the
-    /// background.
+    /// Once the future has been polled, dropping it does not cancel the close. The session is closed in the
+    /// background, and only the confirmation is lost.
     pub async fn close(&self) -> Result<()> {
         self.driver.clone().close().await
     }
@@ -316,8 +343,10 @@ impl Coordinator {
         Some(self.driver.session()?.1)
     }
 
-    /// Returns the backend if it is a `B`, for the methods that only that backend has. For example,
-    /// `coordinator.backend::<election::raft::Raft>()` tells whether this process's member is ready.
+    /// Returns the backend if its type is `B`, which gives access to backend-specific methods.
+    ///
+    /// For example, use `coordinator.backend::<election::raft::Raft>()` to ask whether this process's Raft
+    /// member is ready.
     #[must_use]
     pub fn backend<B: Backend>(&self) -> Option<&B> {
         Some(&self.shared::<B>()?.backend)

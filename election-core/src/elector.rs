@@ -17,33 +17,34 @@ use crate::leadership::status::LeaderStatus;
 
 /// A process's handle to one election.
 ///
-/// Get one from [`Coordinator::elector`](crate::Coordinator::elector). Most applications start a [`Worker`](crate::Worker)
-/// instead of using `campaign` and `resign` directly.
+/// Get an elector from [`Coordinator::elector`](crate::Coordinator::elector). Most applications start a
+/// [`Worker`](crate::Worker) instead of calling `campaign` and `resign` directly.
 ///
-/// Candidates wait in a queue, and the first one leads. The coordination service stores an entry for each, called its
-/// *record*. A record belongs to its process's *session*, which expires unless it is renewed within its time to live
-/// (TTL).
+/// Candidates wait in a queue, and the first candidate is the leader. The coordination service stores an
+/// entry for each candidate, called its *record*. A record belongs to the *session* of the candidate's
+/// process. The session expires unless it is renewed within its time to live (TTL).
 ///
 /// # Contract
-/// Every implementation guarantees the following, and the crate `election-conformance` tests it:
+/// Every implementation provides the following guarantees, which the crate `election-conformance` tests:
 ///
-/// 1. **At most one valid claim at any instant of real time.** A claim lasts from the first successful
-///    [`check`](crate::LeadershipHandle::check) until the deadline, the call to `resign`, the drop or the death of
-///    the process, whichever comes first. This holds under pauses, crashes, partitions, clock steps, and clock rates
-///    that differ by no more than the configured drift.
+/// 1. **At most one valid claim to lead exists at any instant of real time.** A claim begins with the first
+///    successful [`check`](crate::LeadershipHandle::check). It ends when its deadline passes, `resign` is
+///    called, the [`Leadership`] is dropped or the process dies, whichever comes first. This holds under
+///    pauses, crashes, partitions, clock steps, and clock rates that differ by no more than the configured
+///    drift.
 /// 2. **Tokens strictly increase** from one leadership of an election to the next.
-/// 3. **Loss is final, and nothing leaks.** A failed or dropped campaign leaves no record, and the records of a
-///    killed process expire with its session.
+/// 3. **Loss is final, and nothing leaks.** A lost leadership never becomes valid again. A failed or dropped
+///    campaign leaves no record, and the records of a killed process expire with its session.
 /// 4. **Candidates are elected in order of arrival**, without a thundering herd. A candidate that gives up its place
 ///    for a [transfer](crate::Coordinator::transfer) or a higher [priority](Candidate::with_priority) rejoins at the back.
 /// 5. **Observers see leaders in order**, starting with the current state, and never miss the latest one. See
 ///    [`observe`](Self::observe).
 ///
 /// # Implementing
-/// For another service, implement a [`backend`](crate::backend), not this trait.
+/// To support another coordination service, implement a [`backend`](crate::backend), not this trait.
 ///
-/// The trait is used as `Arc<dyn Elector>`. A wrapper must delegate all methods; otherwise the default `resign`
-/// bypasses the inner elector's.
+/// The trait is used as `Arc<dyn Elector>`. A type that wraps an elector must delegate all methods, including
+/// those with a default implementation. Otherwise the default `resign` bypasses the inner elector's `resign`.
 #[async_trait]
 pub trait Elector: fmt::Debug + Send + Sync {
     /// Returns the name of the election.
@@ -53,43 +54,49 @@ pub trait Elector: fmt::Debug + Send + Sync {
     ///
     /// A process may run several concurrent campaigns in one election. Each is a separate candidacy.
     ///
-    /// The candidate keeps its place even while the future is not polled. But if it is elected and the future is then
-    /// not polled for one TTL, for example because the runtime hangs, the next candidate is elected and this returns
-    /// `SessionLost`.
+    /// A waiting candidate keeps its place in the queue even while the future is not polled. However, if the
+    /// candidate is elected and the future is then not polled for one TTL, for example because the runtime
+    /// hangs, the next candidate is elected and the future returns `SessionLost`.
     ///
-    /// While the future is polled, the candidate lets others go ahead as [transfers](crate::Coordinator::transfer) and
-    /// [priorities](Candidate::with_priority) require. It stays out of the queue while it is
-    /// [unfit](Candidate::with_health).
+    /// While the future is polled, the candidate moves to the back of the queue whenever a
+    /// [transfer](crate::Coordinator::transfer) or a higher [priority](Candidate::with_priority) requires it.
+    /// The candidate stays out of the queue while it is [unfit](Candidate::with_health).
     ///
     /// # Errors
-    /// Retryable: [`Unavailable`](crate::ErrorKind::Unavailable) or [`Timeout`](crate::ErrorKind::Timeout) if the service cannot
-    /// be reached within a bounded time; [`SessionLost`](crate::ErrorKind::SessionLost) if the session or this candidacy's
-    /// record disappeared while it waited. [`ElectorExt::lead`](crate::ElectorExt::lead) retries these.
+    /// Every error withdraws the candidacy. The following errors are retryable, and
+    /// [`ElectorExt::lead`](crate::ElectorExt::lead) retries them:
     ///
-    /// Not retryable: `PermissionDenied`, `InvalidConfig`, `Closed`. Every error withdraws the candidacy.
+    /// - [`Unavailable`](crate::ErrorKind::Unavailable) or [`Timeout`](crate::ErrorKind::Timeout) if the
+    ///   service cannot be reached within a bounded time.
+    /// - [`SessionLost`](crate::ErrorKind::SessionLost) if the session or the candidate's record disappeared
+    ///   while the candidate was waiting.
+    ///
+    /// `PermissionDenied`, `InvalidConfig` and `Closed` are not retryable.
     ///
     /// # Cancel safety
     /// Dropping the future at any point withdraws the candidacy: within a round trip if the service is reachable,
     /// otherwise within the TTL.
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership>;
 
-    /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected first, or
-    /// if this one is [unfit](Candidate::with_health).
+    /// Campaigns only if the election has no leader. Returns `None` if another candidate leads or is elected
+    /// first, or if `candidate` is [unfit](Candidate::with_health).
     ///
-    /// Where the service does not expire sessions, it first waits to see whether the leader is alive, as
-    /// [`live_candidates`](crate::Coordinator::live_candidates) does, and replaces one that is not.
+    /// If the service does not expire sessions, this method first waits to see whether the leader is alive,
+    /// as [`live_candidates`](crate::Coordinator::live_candidates) does. A dead leader is replaced.
     ///
-    /// Of several concurrent calls in an empty election exactly one wins, even if their candidates share an id. If a
-    /// previous record is still being removed, concurrent calls with the same id may all return `None`.
+    /// If several calls run concurrently in an election without candidates, exactly one call wins, even if
+    /// their candidates share an id. There is one exception: while a previous record is still being removed,
+    /// concurrent calls with the same id may all return `None`.
     ///
     /// # Errors
-    /// Those of [`campaign`](Self::campaign) and [`observe`](Self::observe).
+    /// The errors of [`campaign`](Self::campaign) and [`observe`](Self::observe).
     ///
     /// # Cancel safety
     /// As [`campaign`](Self::campaign).
     async fn try_campaign(&self, candidate: Candidate) -> Result<Option<Leadership>>;
 
-    /// Ends a leadership. It ends even if this returns an error: see [`Leadership::resign`].
+    /// Ends a leadership. The leadership ends even if this method returns an error. See
+    /// [`Leadership::resign`].
     ///
     /// # Errors
     /// [`NotLeader`](crate::ErrorKind::NotLeader) if the leadership had already ended. Any other error means that the
@@ -103,11 +110,11 @@ pub trait Elector: fmt::Debug + Send + Sync {
 
     /// Returns a stream of the election's leaders.
     ///
-    /// - The first item is the current state. If a leader's `check` succeeded before this call, the item is no older
-    ///   than that leader's election.
+    /// - The first item is the current state. If a leader's `check` succeeded before this call, the item
+    ///   shows that leader or a later state.
     /// - Tokens never decrease. A leader that [changes its value](crate::LeadershipHandle::set_value) is reported
     ///   again, with the same token.
-    /// - Intermediate states may be skipped, but the latest one never is.
+    /// - The stream may skip intermediate states, but never the latest state.
     /// - While the service is unreachable, the stream yields [`Disconnected`](LeaderEvent::Disconnected). It reconnects
     ///   automatically.
     /// - The stream ends only after an `Err`. If that error [is retryable](crate::Error::is_retryable), a new
@@ -139,8 +146,8 @@ pub trait Elector: fmt::Debug + Send + Sync {
         }
     }
 
-    /// Returns a view through which other tasks, such as request handlers, can tell whether this process leads, and act
-    /// as the leader. This sends no request.
+    /// Returns a [`LeaderStatus`], which lets other tasks, such as request handlers, check whether this
+    /// process leads and act as the leader. This sends no request.
     fn status(&self) -> LeaderStatus;
 }
 
@@ -152,18 +159,23 @@ pub struct CandidateStatus {
     pub id: String,
     /// The candidate's value.
     pub value: Bytes,
-    /// The token of its leadership; `None` while it waits.
+    /// The fencing token if the candidate leads, or `None` while it waits.
     pub token: Option<FencingToken>,
     /// The candidate's [priority](Candidate::with_priority).
     pub priority: u64,
-    /// Whether it [preempts](Candidate::with_preemption) a leader with a lower priority.
+    /// Whether the candidate [preempts](Candidate::with_preemption) a leader with a lower priority.
     pub preempts: bool,
-    /// If the election has no leader and this candidate is next: what keeps it from leading, and the remedy. So far that
-    /// is a fenced transaction of the last leader on PostgreSQL, which could not be ended.
+    /// Describes what blocks this candidate's election, and the remedy. Set only if the election has no
+    /// leader and this candidate is next in the queue, but cannot be elected.
+    ///
+    /// Currently only PostgreSQL sets this, when a transaction of the previous leader has passed the fencing
+    /// check, still holds the fence's lock, and could not be terminated.
     pub blocked_by: Option<String>,
-    /// The address for requests to yield, if it takes any.
+    /// The key by which other processes ask this candidate to give up its place or its leadership, or `None`
+    /// if the candidate accepts no such requests.
     pub(crate) key: Option<String>,
-    /// Whether only its recipe [may move it](crate::recipe::CandidateExt::managed).
+    /// Whether the candidate is [managed](crate::recipe::CandidateExt::managed) by a recipe, which rules out
+    /// transfers.
     pub(crate) is_managed: bool,
 }
 
@@ -183,7 +195,7 @@ impl CandidateStatus {
         }
     }
 
-    /// For backends: marks the candidate as one that [takes part in transfers and priorities](Self::yields). Pass the
+    /// Marks the candidate as [taking part in transfers and priorities](Self::yields). Backends pass the
     /// record's [`key`](crate::backend::CandidateRecord::key) and the candidate's
     /// [`attributes`](Candidate::attributes). Unknown attributes are ignored.
     #[doc(hidden)]
@@ -197,14 +209,14 @@ impl CandidateStatus {
         self
     }
 
-    /// Returns whether the candidate takes part in transfers and priorities. Those of other clients (`etcdctl elect`,
-    /// Curator, client-go) do not.
+    /// Returns whether the candidate takes part in transfers and priorities. Candidates of third-party
+    /// clients, such as `etcdctl elect`, Curator and client-go, do not.
     #[must_use]
     pub fn yields(&self) -> bool {
         self.key.is_some()
     }
 
-    /// Returns it as the leader, unless it waits.
+    /// Converts the entry to a [`Leader`], or returns `None` if the candidate is waiting.
     pub(crate) fn as_leader(&self) -> Option<Leader> {
         self.token.map(|token| Leader::new(&self.id, self.value.clone(), token))
     }
@@ -212,8 +224,8 @@ impl CandidateStatus {
 
 /// An item of the stream returned by [`Elector::observe`].
 ///
-/// You can match on it exhaustively: it will not gain variants or fields. Future details about a leader will be added
-/// to [`Leader`].
+/// You can match on this enum exhaustively, because it will not gain variants or fields. Any new information
+/// about a leader will be added to [`Leader`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderEvent {
     /// This candidate is the current leader. It may have been elected before the observation began.

@@ -19,15 +19,18 @@ pub enum ErrorKind {
     Timeout,
     /// The session or the candidate's own record is gone. Retryable: campaign again.
     SessionLost,
-    /// The leadership had already ended, or a newer leader has written. Not retryable, because the same call can never
-    /// succeed. The process need not exit: stop the work and campaign again.
+    /// The leadership had already ended, or a fence rejected the token because a newer leader has written.
+    ///
+    /// Not retryable, because the same call can never succeed. The process does not need to exit: stop the
+    /// work and campaign again.
     NotLeader,
     /// The credentials or the certificate were rejected, or lack the required permissions.
     ///
-    /// Once the service has accepted a coordinator, a rejected login is [`Unavailable`](Self::Unavailable) instead, so that
-    /// workers survive a rotation of the credentials.
+    /// After a coordinator has authenticated successfully once, a rejected login is reported as
+    /// [`Unavailable`](Self::Unavailable) instead, so that workers survive a credential rotation.
     PermissionDenied,
-    /// A setting, name or value is invalid. The message names it and its limit.
+    /// A setting, name or value is invalid. The message names the invalid item and the limit that it
+    /// violates.
     InvalidConfig,
     /// The election is not in a state that allows the operation, such as a transfer to an unknown candidate. The message
     /// gives the reason.
@@ -53,16 +56,18 @@ impl ErrorKind {
         }
     }
 
-    /// The default message: a suggested remedy.
+    /// Returns the default message, which suggests a remedy.
     const fn advice(self) -> &'static str {
         match self {
             Self::Unavailable => "check that the coordination service is running and reachable, then retry",
             Self::Timeout => "retry; if this persists, the service is overloaded or the timeout is too short",
             Self::SessionLost => "campaign again",
             Self::NotLeader => "stop the work; campaign again to lead",
-            Self::PermissionDenied => "check the credentials and the permissions on the election root",
+            Self::PermissionDenied => {
+                "check the credentials and the permissions on the path or table that stores the elections"
+            }
             Self::InvalidConfig => "correct the setting",
-            Self::Refused => "look at the election's candidates",
+            Self::Refused => "the election's state does not allow this operation: check its candidates",
             Self::Closed => "connect a new coordinator",
             Self::Unexpected => "please report this error, including its source",
         }
@@ -109,7 +114,7 @@ pub enum Operation {
     Transfer,
     /// Renewing the session.
     Renew,
-    /// A write through a fence.
+    /// Checking a fence, or writing through one.
     Fence,
     /// [`Coordinator::close`](crate::Coordinator::close).
     Close,
@@ -138,10 +143,12 @@ type Source = Arc<dyn StdError + Send + Sync>;
 
 /// The error type of all backends.
 ///
-/// `Display` prints one line with the backend, the operation, the election, the cause and a suggested remedy. It never
-/// contains secrets. Because that line includes the direct cause, [`source`](StdError::source) skips it, as
-/// [`std::io::Error`] does. A report of the whole chain therefore names each cause once. To get the direct cause, use
-/// [`downcast_ref`](Self::downcast_ref).
+/// `Display` prints one line with the backend, the operation, the election, the cause and a suggested remedy.
+/// The line never contains secrets.
+///
+/// Because the line includes the direct cause, [`source`](StdError::source) skips that cause, as
+/// [`std::io::Error`] does. A report of the whole error chain therefore names each cause once. To get the
+/// direct cause, use [`downcast_ref`](Self::downcast_ref).
 #[derive(Clone)]
 pub struct Error(Box<Inner>);
 
@@ -161,7 +168,7 @@ impl Error {
         self
     }
 
-    /// Says where the error occurred.
+    /// Sets the backend, the operation and the election in which the error occurred.
     pub(crate) fn within(self, backend: &'static str, operation: Operation, election: &str) -> Self {
         self.with_backend(backend).during(operation).with_election(election)
     }
@@ -184,7 +191,7 @@ impl Error {
         self.0.election.as_deref()
     }
 
-    /// Returns the first underlying error of the type `E`: a [`Loss`](crate::Loss), a
+    /// Returns the first cause of type `E` in the error chain, such as a [`Loss`](crate::Loss), a
     /// [`Fenced`](crate::fencing::Fenced), or the error of a client library.
     #[must_use]
     pub fn downcast_ref<E: StdError + 'static>(&self) -> Option<&E> {
@@ -206,7 +213,7 @@ impl Error {
     }
 }
 
-/// How backends and recipes create an [`Error`].
+/// The methods with which backends and recipes construct an [`Error`].
 pub trait ErrorExt: Sized {
     /// Creates an error with the default message of its kind.
     #[must_use]
@@ -236,8 +243,8 @@ pub trait ErrorExt: Sized {
     #[must_use]
     fn during(self, operation: Operation) -> Self;
 
-    /// Returns the message and the source on one line, without backend, operation, election and kind. Use it to quote
-    /// this error in the message of another.
+    /// Returns the message and the source on one line, without the backend, operation, election and kind. Use
+    /// this to quote the error in another error's message.
     #[must_use]
     fn reason(&self) -> String;
 }
@@ -286,7 +293,7 @@ impl ErrorExt for Error {
     }
 }
 
-/// A cause may quote a multi-line response of the service.
+/// Formats `cause` on a single line. A cause may quote a multi-line response from the service.
 fn one_line(cause: &(dyn StdError + 'static)) -> String {
     cause.to_string().replace(['\n', '\r'], " ")
 }

@@ -1,4 +1,6 @@
-//! Fencing tokens, and a fence in memory. The module `fencing` of `election` has the rules, and the fence in SQL.
+//! Fencing tokens and an in-memory fence.
+//!
+//! See `election::fencing` for the rules of fencing, and for a fence in an SQL database.
 
 #[cfg(test)]
 mod tests;
@@ -15,12 +17,13 @@ use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 
 /// A number that strictly increases from one leadership of an election to the next.
 ///
-/// The service orders it (etcd: create revision; ZooKeeper: `czxid`; Raft: log index of the granting entry). Where the
-/// service can forget, as Paxos and Redis can, the wall clock carries the order across that loss.
+/// The coordination service determines the order. The token is the create revision on etcd, the `czxid` on
+/// ZooKeeper, and the log index of the granting entry on Raft. Paxos and Redis can lose their state, so they
+/// use the wall clock to keep tokens increasing across such a loss.
 ///
-/// Send it with every write. A resource that rejects every token below the highest it has seen is safe from former
-/// leaders, however late their writes arrive. See Kleppmann, "How to do distributed locking" (2016), and Burrows, "The
-/// Chubby lock service" (OSDI 2006), where it is called a sequencer.
+/// Send the token with every write. A resource that rejects every token below the highest it has seen is safe
+/// from former leaders, however late their writes arrive. See Kleppmann, "How to do distributed locking"
+/// (2016), and Burrows, "The Chubby lock service" (OSDI 2006), which calls the token a sequencer.
 ///
 /// Tokens of different elections, or of different coordination services, must not be compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -61,9 +64,10 @@ impl fmt::Display for FencingToken {
     }
 }
 
-/// Why a token fence rejected a former leader's token. Get it with [`Error::downcast_ref`].
+/// The reason a fence rejected a former leader's token. Get it from an [`Error`] with
+/// [`Error::downcast_ref`].
 ///
-/// It will not gain fields, so that your own fences can construct it.
+/// This struct will not gain fields, so custom fences can construct it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("token {token} is below {highest}, the highest seen")]
 pub struct Fenced {
@@ -76,15 +80,19 @@ pub struct Fenced {
 impl From<Fenced> for Error {
     fn from(fenced: Fenced) -> Self {
         Self::new(ErrorKind::NotLeader, Operation::Fence)
-            .with_message("a newer leader has written: roll back and stop")
+            .with_message(
+                "the fence rejected the token because a newer leader has written: roll back and stop",
+            )
             .with_source(fenced)
     }
 }
 
-/// A token fence for data in memory. Keep it behind the same lock as the data, and hold that lock from the check to the
-/// write. Otherwise the successor can write between the two, and the fence protects nothing.
+/// A fence that checks tokens for in-memory data.
 ///
-/// Its state is lost when the process exits, so do not use it for data that outlives the process.
+/// Keep the fence behind the same lock as the data, and hold the lock from the check until the write is done.
+/// Otherwise the next leader can write between the check and the write, and the fence protects nothing.
+///
+/// The fence's state is lost when the process exits, so do not use it for data that outlives the process.
 ///
 /// ```
 /// use std::sync::Mutex;
@@ -116,8 +124,8 @@ pub struct MemoryFence {
 }
 
 impl MemoryFence {
-    /// Checks `token` and stores it as the highest of `election`. An equal token is accepted, because it comes from the
-    /// same leader.
+    /// Checks `token`, and stores it as the highest token of `election`. A token equal to the highest is
+    /// accepted, because it comes from the same leader.
     ///
     /// # Errors
     /// [`ErrorKind::NotLeader`] with [`Fenced`] as its cause if a higher token has been seen: do not write, and stop.

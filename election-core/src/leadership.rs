@@ -1,7 +1,8 @@
 //! [`Leadership`], the result of a successful campaign, and [`LeadershipHandle`], its cloneable view.
 //!
-//! Two things are kept apart. The *claim* says whether this process leads, and all handles share it. A *stop* tells one run
-//! of work to end, while the claim lasts. Only the clones of one handle share that.
+//! The module distinguishes two kinds of state. The *claim* (`Claim`) records whether this process leads, and
+//! all handles of a leadership share it. A *stop request* (`Stop`) tells one run of the work to finish while
+//! the claim is still valid. Only a handle and its clones share a stop request.
 
 mod claim;
 pub(crate) mod ext;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 use claim::Claim;
 pub(crate) use claim::{LeaderRecord, Removed};
 pub use handle::{LeadershipHandle, depose, until_renewed};
-pub use requests::next_save;
+pub use requests::next_save_sequence;
 use requests::not_leader;
 
 use crate::candidate::{Candidate, ElectionName};
@@ -31,17 +32,18 @@ use crate::session::deadline::{Loss, SessionState};
 
 /// The result of a successful campaign. Its owner leads as long as [`check`](LeadershipHandle::check) succeeds.
 ///
-/// The leadership can be lost while you hold this value. Dropping it resigns in the background;
-/// [`resign`](Self::resign) also waits for the service's confirmation. It cannot be cloned, but dereferences to a
-/// [`LeadershipHandle`], which can.
+/// The leadership can be lost while you hold this value. Dropping the value resigns in the background. Call
+/// [`resign`](Self::resign) to also wait for the service's confirmation.
+///
+/// A `Leadership` cannot be cloned, but it dereferences to a cloneable [`LeadershipHandle`].
 #[must_use = "dropping a leadership resigns it"]
 pub struct Leadership {
     handle: LeadershipHandle,
 }
 
 impl Leadership {
-    /// Creates a leadership that is valid as long as `session` is. Fails if the session has already ended; the record
-    /// then goes with the session.
+    /// Creates a leadership that is valid as long as `session` is. Fails if the session has already ended, in
+    /// which case the record is removed with the session.
     pub(crate) fn new(
         election: ElectionName,
         candidate: Candidate,
@@ -57,7 +59,7 @@ impl Leadership {
         }
     }
 
-    /// Resigns a leadership that was never used, and counts it as stalled.
+    /// Resigns a leadership that was never used, and records [`Loss::Stalled`] as the reason it ended.
     pub(crate) fn give_up(self) {
         self.handle.claim.end(Loss::Stalled);
         drop(self.handle.claim.remove_record(None));
@@ -69,15 +71,16 @@ impl Leadership {
         self.handle.clone()
     }
 
-    /// Ends the leadership. It ends even if this returns an error.
+    /// Ends the leadership. The leadership ends even if this method returns an error.
     ///
     /// Checks fail from the moment of the call, before the record is removed. Stop the work before you resign;
     /// [`ElectorExt::lead`](crate::ElectorExt::lead) does both in the right order.
     ///
     /// # Errors
-    /// [`ErrorKind::NotLeader`], with the [`Loss`] as its cause, if the leadership had already ended; a successor's record is
-    /// never touched. Any other error means that the service did not confirm the removal of the record. It is then
-    /// removed in the background, at the latest when the session expires.
+    /// - [`ErrorKind::NotLeader`], with the [`Loss`] as its cause, if the leadership had already ended. A
+    ///   successor's record is never affected.
+    /// - Any other error means that the service did not confirm the removal of the record. The record is then
+    ///   removed in the background, at the latest when the session expires.
     ///
     /// # Cancel safety
     /// Dropping the future does not cancel the resignation; only the confirmation is lost.
@@ -95,7 +98,7 @@ impl Leadership {
         match removed {
             Some(outcome) => outcome.await.unwrap_or_else(|_| {
                 Err(Error::new(ErrorKind::Unavailable, Operation::Resign).with_election(self.election()).with_message(
-                    "the coordinator stopped before the service confirmed; the record expires with the TTL",
+                    "the coordinator stopped before the service confirmed the resignation: the next leader may have to wait for one TTL",
                 ))
             }),
             None => Ok(()),

@@ -1,4 +1,4 @@
-//! The contract of leader election: one trait, [`Elector`], over any coordination service.
+//! The core API of leader election: one trait, [`Elector`], that works with any coordination service.
 //!
 //! Applications use this crate through the facade crate `election`. Depend on it directly to write a backend.
 //!
@@ -18,8 +18,9 @@
 //! | step down | to stop the work and resign, when asked to | [`StepDown`] |
 //! | leader event | a change of leader, as seen by an observer | [`LeaderEvent`] |
 //!
-//! Those types are what an application holds. Two modules are for code that extends the library, and are outside
-//! semantic versioning: [`backend`] is what a backend implements, and [`recipe`] is what `election-recipes` builds on.
+//! Applications use the types above. Two modules are for code that extends the library, and are exempt from
+//! semantic versioning: [`backend`] has the traits that a backend implements, and [`recipe`] has the building
+//! blocks of the crate `election-recipes`.
 //!
 //! This crate does no network I/O. [`memory`] is an in-memory backend for tests and for a single instance.
 

@@ -1,7 +1,7 @@
 //! An in-memory coordination service and its backend, for tests and for a single instance.
 //!
-//! Use it to test your application without a server. It is also the reference model that the other backends are
-//! compared with. It implements the whole contract, in real time (the default) or in tokio's paused time
+//! Use this backend to test your application without a server. It is also the reference model for the other
+//! backends. It implements the whole `Elector` contract, in real time (the default) or in tokio's paused time
 //! ([`TokioClock`](crate::clock::TokioClock)). The methods of [`Service`] and the functions of this module inject faults,
 //! and the service asserts its invariants after every change.
 //!
@@ -28,13 +28,15 @@
 //!
 //! # The URL
 //! `election::connect("memory://")` runs a program without a coordination service. **Every process with this URL leads**,
-//! and checkpoints end with the process. `connect` logs a warning that says so.
+//! and checkpoints are lost when the process exits. `connect` logs a warning about this.
 //!
-//! - All connections of a process to `memory://` share one service. `memory://NAME` is another one: give each test a
-//!   name of its own. These services run in real time, and last as long as the process.
-//! - The only parameter is `ttl`, 30 s by default.
-//! - Tokens start at the wall clock's microseconds since 1970. So they rise over restarts, unless that clock is set back.
-//!   Other backends can have lower ones: reset your [fences](crate::fencing) when you change to one.
+//! - Within a process, all connections to `memory://` share one service. `memory://NAME` selects a separate
+//!   service, so give each test its own name. These services run in real time, and live as long as the
+//!   process.
+//! - The only parameter is `ttl`, which defaults to 30 s.
+//! - Tokens start at the current Unix time in microseconds, so they keep increasing across restarts unless
+//!   the wall clock is set back. Other backends may issue lower tokens, so reset your
+//!   [fences](crate::fencing) when you switch to another backend.
 
 mod campaign;
 mod connection;

@@ -1,8 +1,8 @@
-//! What a *recipe* needs beyond the public API. A recipe is a kind of worker that is built on elections, like those in the
-//! crate `election-recipes`.
+//! Building blocks for *recipes*. A recipe is a specialised worker that is built on elections, such as the
+//! scheduled jobs and shard groups of the crate `election-recipes`.
 //!
-//! **This module is outside semantic versioning**: it may change in any release, so a recipe depends on one exact version
-//! of this crate. Applications need nothing from it.
+//! **This module is exempt from semantic versioning.** It may change in any release, so a recipe must depend
+//! on an exact version of this crate. Applications do not need this module.
 //!
 //! | to | use |
 //! | --- | --- |
@@ -10,7 +10,7 @@
 //! | stop or supervise parts of the leader's work | [`LeadershipExt`] |
 //! | keep other leaders from overwriting the recipe's checkpoint | [`MANAGED_CHECKPOINT`] |
 //! | keep transfers and priorities from moving a candidate | [`CandidateExt`] |
-//! | ask a leader to make way when that suits it | [`request_turn`] |
+//! | ask a leader to hand over at a convenient moment | [`request_turn`] |
 //! | read the backend's limits, and run on its runtime | [`Profile`] |
 //!
 //! The remaining items are helpers that backends use too.
@@ -26,7 +26,7 @@ pub use crate::checkpoint::MANAGED_CHECKPOINT;
 pub use crate::clock::rounded;
 pub use crate::error::ErrorExt;
 pub use crate::leadership::ext::LeadershipExt;
-pub use crate::util::log_throttle::log_due;
+pub use crate::util::log_throttle::should_log;
 pub use crate::util::mutex::Mutex;
 pub use crate::util::random::random;
 pub use crate::worker::context::{MAX_BACKOFF, WORK_BACKOFF, WorkerContext};
@@ -40,11 +40,14 @@ pub fn profile(coordinator: &Coordinator) -> Result<Profile> {
     coordinator.driver.profile()
 }
 
-/// Tells the leader of the election `name`, once and without confirmation, that a candidate is waiting for its turn. The
-/// leader receives this through [`LeadershipExt::turn_requested`].
+/// Tells the leader of the election `name` that a candidate is waiting for its turn to lead.
+///
+/// The request is sent once, and the leader does not acknowledge it. The leader receives it through
+/// [`LeadershipExt::turn_requested`].
 ///
 /// # Errors
-/// Those of [`Coordinator::candidates`], and [`Refused`](crate::ErrorKind::Refused) if the leader takes no requests.
+/// The errors of [`Coordinator::candidates`], and [`Refused`](crate::ErrorKind::Refused) if the leader does
+/// not accept requests.
 ///
 /// # Cancel safety
 /// If the future is dropped, the request may or may not arrive.

@@ -11,14 +11,14 @@ pub enum StepDown {
     Transferred,
     /// The next candidate has a higher priority, and [preempts](crate::Candidate::with_preemption).
     Preempted,
-    /// The application has said that it is [unfit](crate::Health).
+    /// The application has reported that it is [unfit](crate::Health).
     Unfit,
-    /// A recipe moves the leadership to a candidate that has asked for its turn, for example to balance the load.
+    /// A recipe is moving the leadership to a candidate that requested it, for example to balance the load.
     Rebalanced,
 }
 
 impl StepDown {
-    /// The value of the label `why` in metrics.
+    /// Returns the value of the metric label `why`.
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::Transferred => "transferred",
@@ -39,13 +39,14 @@ impl fmt::Display for StepDown {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StopReason {
-    /// The process shuts down.
+    /// The process is shutting down.
     Shutdown,
-    /// The leader steps down.
+    /// The leader is stepping down.
     StepDown(StepDown),
-    /// The work has exceeded its timeout. The leadership goes on.
+    /// The work has exceeded its timeout. The leadership continues.
     TimedOut,
-    /// The work has returned, or its worker has failed or was dropped. Tasks that the work has left behind see this.
+    /// The work has returned, or its worker has failed or was dropped. Tasks that outlive the work see this
+    /// reason.
     Ended,
 }
 
@@ -55,7 +56,7 @@ impl fmt::Display for StopReason {
             Self::Shutdown => f.write_str("shutting down"),
             Self::StepDown(why) => write!(f, "stepping down ({why})"),
             Self::TimedOut => f.write_str("the attempt has exceeded its timeout"),
-            Self::Ended => f.write_str("its run has ended"),
+            Self::Ended => f.write_str("the leader's work has ended"),
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Workers: tasks that campaign, run the leader's work, stop it and resign, again and again.
+//! Workers: tasks that repeatedly campaign, run the leader's work, stop the work and resign.
 //!
-//! A [`builder`] collects the settings, and starts the loop in [`context`]. [`lead`] has the steps of one leadership, and
-//! [`handle`] is what the application holds.
+//! [`builder`] collects the settings and starts the loop in [`context`]. [`lead`] implements the steps of one
+//! leadership, and [`handle`] defines the handle that the application holds.
 
 pub(crate) mod builder;
 pub(crate) mod context;

@@ -53,8 +53,8 @@ proptest! {
 
     #[test]
     fn a_timing_is_refused_with_a_reason_or_safe(timing in timing(), proof_lag in prop_oneof![0u32..3, any::<u32>()]) {
-        // Neither may panic on any input.
-        let (validity, needed) = (timing.validity(), timing.needed(proof_lag));
+        // Neither method may panic on any input.
+        let (validity, needed) = (timing.validity(), timing.min_validity(proof_lag));
         let Timing { ttl, renew_every, attempt_timeout, drift, margin, .. } = timing;
         match timing.validate(proof_lag) {
             Ok(()) => {
@@ -64,7 +64,8 @@ proptest! {
                 let rounded = 1.0 / (1.0 - drift);
                 prop_assert!(real <= nanos(ttl) * (1.0 + 1e-9) + rounded, "{real} ns of {ttl:?}");
                 prop_assert!(validity <= ttl);
-                // The age of the last proof (`proof_lag` renewals back) after one renewal has failed and been retried.
+                // The worst-case age of the last confirmed renewal, if confirmation lags by `proof_lag`
+                // renewals and one renewal fails and is retried.
                 let repeated = nanos(renew_every) * (f64::from(proof_lag) + 1.0) + 2.0 * nanos(attempt_timeout);
                 prop_assert!(repeated <= nanos(validity) * (1.0 + 1e-9), "{repeated} ns of {validity:?}");
                 prop_assert!(!renew_every.is_zero() && !attempt_timeout.is_zero());

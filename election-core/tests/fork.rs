@@ -1,4 +1,5 @@
-//! What the child of a `fork` can do with the library. One test, so that no other thread holds a lock at the fork.
+//! Tests the library in the child of a `fork`. This file has a single test, so that no other thread holds a
+//! lock at the time of the fork.
 #![cfg(unix)]
 #![forbid(unsafe_code)]
 

@@ -16,10 +16,11 @@ use crate::state_machine::{CandidacyId, Command, ElectionSummary, Outcome, Queue
 /// The minimum timeout of a membership change, which may have to copy the state to a new member.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An administrative client of a group, from the backend's `Config::admin`. It opens no session.
+/// An administrative client of a group, created by the backend's `Config::admin`. It does not open a session.
 ///
-/// With TLS, changes need an administrator's certificate (`NAME.admin.CLUSTER`) or a member's, and reads accept a
-/// client's. Without TLS there is no access control.
+/// With TLS, methods that change the group require an administrator's certificate (`NAME.admin.CLUSTER`) or a
+/// member's certificate. Read-only methods also accept a client's certificate. Without TLS there is no access
+/// control.
 #[derive(Clone)]
 pub struct Admin {
     backend: &'static str,
@@ -31,13 +32,13 @@ pub struct Admin {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CandidateRecord {
-    /// The session it belongs to.
+    /// The id of the session that owns the record.
     pub session: u64,
-    /// The number that distinguishes it from the other candidacies of that session.
+    /// The number that distinguishes this candidacy from the session's other candidacies.
     pub number: u64,
     /// The candidate's id.
     pub id: String,
-    /// The token, if it leads.
+    /// The fencing token, if the candidate is the leader.
     pub token: Option<FencingToken>,
 }
 
@@ -45,27 +46,28 @@ pub struct CandidateRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Role {
-    /// Votes, and counts towards the quorum.
+    /// The member votes, and counts towards the quorum.
     Voter,
-    /// Receives the log, and does not vote yet.
+    /// The member receives the log, but does not vote yet.
     Learner,
-    /// Listed in this process's configuration, but not a member according to the most up-to-date member that responded.
+    /// The node is listed in this process's configuration, but is not in the group, according to the most
+    /// up-to-date member that responded.
     Listed,
 }
 
-/// A member's progress, as it reports it.
+/// A member's replication progress, as reported by that member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Progress {
-    /// The group's leader it knows.
+    /// The id of the group leader, if the member knows of one.
     pub leader: Option<u64>,
-    /// Raft's term, or the round of the Paxos ballot that it has promised.
+    /// The member's Raft term, or the round of the Paxos ballot that the member has promised.
     pub term: u64,
-    /// The index of the last entry in its log.
+    /// The index of the last entry in the member's log.
     pub last: u64,
-    /// The index of the last entry that it knows to be committed.
+    /// The index of the last entry that the member knows to be committed.
     pub committed: u64,
-    /// The index of the last entry that it has applied.
+    /// The index of the last entry that the member has applied.
     pub applied: u64,
 }
 
@@ -73,16 +75,17 @@ pub struct Progress {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberStatus {
-    /// Its id.
+    /// The member's id.
     pub id: u64,
-    /// Its address.
+    /// The member's address, as `host:port`.
     pub address: String,
-    /// Its role.
+    /// The member's role.
     pub role: Role,
-    /// Its progress, or why it did not respond.
+    /// The member's progress, or the error if the member did not respond.
     pub state: std::result::Result<Progress, String>,
-    /// `Ok` if it has just completed a linearizable read: a quorum confirmed the group's leader, and this member has
-    /// applied everything committed before. Otherwise the reason.
+    /// The result of a linearizable read through this member. `Ok` means that a quorum has just confirmed the
+    /// group leader, and that this member has applied every entry committed before the read. `Err` holds the
+    /// reason why the read failed.
     pub confirmed: std::result::Result<(), String>,
 }
 
@@ -90,38 +93,41 @@ pub struct MemberStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStatus {
-    /// The members by id, including listed ones that are not in the group.
+    /// The members, sorted by id. Includes nodes that are configured but not in the group ([`Role::Listed`]).
     pub members: Vec<MemberStatus>,
-    /// The group's leader, if a quorum has just confirmed it.
+    /// The id of the group leader, if a quorum has just confirmed its leadership.
     pub leader: Option<u64>,
     /// The highest term of any member.
     pub term: u64,
     /// The index of the last entry that any member knows to be committed.
     pub committed: u64,
-    /// How many sessions there are, according to the member that has applied the most entries.
+    /// The number of sessions, according to the member that has applied the most entries.
     pub sessions: u64,
-    /// How many elections have at least one candidate, according to the same member.
+    /// The number of elections with at least one candidate, according to the member that has applied the most
+    /// entries.
     pub elections: u64,
-    /// How many observers the members serve: one for each process and election that it observes.
+    /// The number of observers on all members. A process counts once for each election that it observes.
     pub observers: u64,
 }
 
 impl GroupStatus {
-    /// How many committed entries a member has not applied yet. `None` if it did not respond.
+    /// Returns the number of committed entries that `member` has not applied yet, or `None` if the member did
+    /// not respond.
     #[must_use]
     pub fn lag(&self, member: &MemberStatus) -> Option<u64> {
         member.state.as_ref().ok().map(|state| self.committed.saturating_sub(state.applied))
     }
 
-    /// Whether a member is a voter and is [confirmed](MemberStatus::confirmed). A partitioned member is not ready,
-    /// whatever it reports about itself.
+    /// Returns whether member `id` is a voter and has just completed a
+    /// [linearizable read](MemberStatus::confirmed). A partitioned member is never ready, regardless of the
+    /// progress that it reports.
     #[must_use]
     pub fn is_ready(&self, id: u64) -> bool {
         let member = self.members.iter().find(|member| member.id == id && member.role == Role::Voter);
         member.is_some_and(|member| member.confirmed.is_ok())
     }
 
-    /// Whether the group works: a quorum has just confirmed the group's leader.
+    /// Returns whether the group is available, meaning that a quorum has just confirmed the group leader.
     #[must_use]
     pub fn is_healthy(&self) -> bool {
         self.leader.is_some()
@@ -132,17 +138,17 @@ impl GroupStatus {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ElectionStatus {
-    /// Its name.
+    /// The election's name.
     pub election: String,
     /// The leader's candidate id, if there is a leader.
     pub leader: Option<String>,
     /// The leader's fencing token.
     pub token: Option<FencingToken>,
-    /// How many candidates wait.
+    /// The number of waiting candidates, which excludes the leader.
     pub waiting: u64,
 }
 
-/// A member's own report, and the outcome of a linearizable read through it.
+/// The status that a member reported, and the result of a linearizable read through that member.
 struct MemberReport {
     address: String,
     status: std::result::Result<Status, String>,
@@ -151,10 +157,11 @@ struct MemberReport {
 
 type MemberReports = BTreeMap<u64, MemberReport>;
 
-/// Creates a client for a validated `group`. Sends nothing yet.
+/// Creates an administrative client for `group`, which must have been validated. Sends no request yet.
 pub async fn admin(group: Group<'_>) -> Result<Admin> {
     let timeout = group.session.timeout;
-    // Leaves time to try three members. No leadership waits on these requests, so attempts can be long.
+    // A third of the timeout per attempt leaves time to try three members. A hung member then delays a
+    // request for a long time. That is acceptable here, because no session renewal uses this client.
     let client =
         ClusterClient::new(group.cluster, &group.by_id(), None, timeout / 3, &group.security().await?);
     Ok(Admin { backend: group.schemes.plain, group: Arc::new(client), timeout })
@@ -178,8 +185,9 @@ impl Admin {
         }
     }
 
-    /// Queries every member, listed or discovered, and checks that a quorum confirms the group's leader. It also reports
-    /// on a group without a quorum, which takes up to twice the configured timeout.
+    /// Queries every configured or discovered member, and checks that a quorum confirms the group leader.
+    ///
+    /// If the group has no quorum, this still returns a status, but takes up to twice the configured timeout.
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.
@@ -212,9 +220,9 @@ impl Admin {
             match link.call(Request::Confirm, self.timeout).await {
                 Ok(Response::Confirmed(_)) => Ok(()),
                 Ok(other) => Err(unexpected(other)),
-                Err(CallError::Timeout(within)) => {
-                    Err(format!("no quorum has confirmed a leader to it within {within:?}"))
-                }
+                Err(CallError::Timeout(within)) => Err(format!(
+                    "this member could not confirm within {within:?} that the group has a leader and a quorum"
+                )),
                 Err(error) => Err(error.to_string()),
             }
         };
@@ -261,12 +269,15 @@ impl Admin {
         Ok(candidates.into_iter().map(record).collect())
     }
 
-    /// Removes a candidate's record: a leader is deposed, a waiting campaign fails. Returns false if there is no such
-    /// record, which may also mean that an earlier attempt removed it and the response was lost.
+    /// Removes a candidate's record. A leader loses its leadership, and a waiting candidate's campaign fails.
+    ///
+    /// Returns `false` if the record does not exist. This can also happen if an earlier attempt removed the
+    /// record and its response was lost.
     ///
     /// # Errors
-    /// `Unavailable` or `Timeout` if the group does not answer: the outcome is then unknown;
-    /// `PermissionDenied` if this process's certificate is a client's.
+    /// - `Unavailable` or `Timeout` if the group does not answer. The record may or may not have been
+    ///   removed.
+    /// - `PermissionDenied` if this process has only a client's certificate.
     ///
     /// # Cancel safety
     /// If the future is dropped, the record may still be removed.
@@ -275,29 +286,34 @@ impl Admin {
         self.remove_record(Command::Remove { candidacy, election: election.as_str().into() }).await
     }
 
-    /// Ends a session and all its candidacies. Returns false if there is none: see [`remove`](Self::remove).
+    /// Ends a session and removes all its candidacies. Returns `false` if the session does not exist, which
+    /// can also happen if an earlier attempt ended the session and its response was lost.
     ///
     /// # Errors
-    /// As [`remove`](Self::remove).
+    /// The same as for [`remove`](Self::remove).
     ///
     /// # Cancel safety
-    /// As [`remove`](Self::remove).
+    /// If the future is dropped, the session may still be ended.
     pub async fn end_session(&self, session: u64) -> Result<bool> {
         self.remove_record(Command::CloseSession { session }).await
     }
 
-    /// Adds `node` at `address` (`host:port`) to a Raft group, first as a learner and then as a voter. With `replaces`,
-    /// that member is removed in the same step. The node must have been started with `join=wait` (or `join=yes`, with
-    /// which it sends this request itself), an empty data directory, and an id that was never used.
+    /// Adds `node` at `address` (`host:port`) to a Raft group, first as a learner and then as a voter. If
+    /// `replaces` is set, the member with that id is removed in the same step.
     ///
-    /// The group makes one change at a time. The request is idempotent. Returns the ids and addresses of the members
-    /// afterwards.
+    /// The new node must have been started with an empty data directory, an id that was never used, and
+    /// `join=wait`. (A node that was started with `join=yes` sends this request itself.)
+    ///
+    /// The group makes one membership change at a time, and the request is idempotent. Returns the ids and
+    /// addresses of the members after the change.
     ///
     /// # Errors
-    /// `InvalidConfig` if the change can never succeed: for example, the id was used before, the node belongs to
-    /// another group, or this is a Paxos group, whose members are fixed. `Unavailable` if it cannot succeed now: another
-    /// change is in progress, the node does not respond, or too few members are up. `PermissionDenied` with a client's
-    /// certificate. `Timeout` if the outcome is unknown.
+    /// - `InvalidConfig` if the change can never succeed: for example, the id was used before, the node
+    ///   belongs to another group, or this is a Paxos group, whose members are fixed.
+    /// - `Unavailable` if the change cannot succeed now: another change is in progress, the node does not
+    ///   respond, or too few members are up.
+    /// - `PermissionDenied` if this process has only a client's certificate.
+    /// - `Timeout` if the outcome is unknown.
     ///
     /// # Cancel safety
     /// If the future is dropped, the change continues.
@@ -308,24 +324,26 @@ impl Admin {
         replaces: Option<u64>,
     ) -> Result<Vec<(u64, String)>> {
         if replaces == Some(node) {
-            let why = format!("node {node} cannot replace itself: a new member has a new id");
+            let why = format!("node {node} cannot replace itself: start the new member with an unused id");
             return Err(Error::invalid_config(why).with_backend(self.backend));
         }
         self.change(MembershipChange::Add { node, address: address.into(), replaces, incarnation: None })
             .await
     }
 
-    /// Removes the member `node` from a Raft group, whether it is up or not. It stops when it learns of that, and its id
-    /// is never used again. If it is the Raft leader it first transfers the leadership, so no election loses its leader.
+    /// Removes the member `node` from a Raft group, whether or not the member is running.
     ///
-    /// With `force` it is removed even if the remaining members have no quorum. **The group is then unavailable until
-    /// they do.**
+    /// The member stops when it learns of its removal, and its id can never be used again. If the member is
+    /// the Raft leader, it first transfers the Raft leadership, so that no election loses its leader.
+    ///
+    /// If `force` is set, the member is removed even if the remaining members have no quorum. **The group is
+    /// then unavailable until they have a quorum again.**
     ///
     /// # Errors
-    /// As [`add_member`](Self::add_member).
+    /// The same as for [`add_member`](Self::add_member).
     ///
     /// # Cancel safety
-    /// As [`add_member`](Self::add_member).
+    /// If the future is dropped, the change continues.
     pub async fn remove_member(&self, node: u64, force: bool) -> Result<Vec<(u64, String)>> {
         self.change(MembershipChange::Remove { node, force }).await
     }
@@ -361,7 +379,8 @@ fn to_status(election: ElectionSummary) -> ElectionStatus {
 fn summarize(reports: MemberReports) -> GroupStatus {
     let known = || reports.values().filter_map(|report| report.status.as_ref().ok());
     let newest = known().max_by_key(|status| (status.applied, status.term)).cloned().unwrap_or_default();
-    // Trust confirmed members only: a partitioned one reports the old leader forever.
+    // Take the leader only from members that completed a linearizable read. A partitioned member keeps
+    // reporting the old leader forever.
     let confirmed = reports.values().filter(|report| report.confirmed.is_ok());
     let leading = confirmed.filter_map(|report| report.status.as_ref().ok()).max_by_key(|status| status.term);
     let leader = leading.and_then(|status| status.leader);

@@ -9,7 +9,7 @@ use crate::host::host;
 /// Runs `work` on a thread that may block.
 ///
 /// # Errors
-/// If `work` fails or panics.
+/// Fails if `work` fails or panics.
 pub async fn run<T, W>(work: W) -> io::Result<T>
 where
     T: Send + 'static,

@@ -1,6 +1,6 @@
 //! [`Group`]: the settings that every embedded backend has, and their validation.
 //!
-//! Errors are `InvalidConfig`, and the caller adds its backend's name.
+//! Validation errors have the kind `InvalidConfig`. The caller adds its backend's name to them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::url::{Address, Parameter, Syntax, Url};
-use election_core::backend::{ErrorExt, SessionOptionsExt, TimingExt, log_due};
+use election_core::backend::{ErrorExt, SessionOptionsExt, TimingExt, should_log};
 use election_core::clock::Instant;
 use election_core::{Error, Result, SessionOptions, Timing, TlsOptions};
 
@@ -18,21 +18,22 @@ use crate::host::{Listener, host};
 use crate::network::{Certificates, Security};
 use crate::state_machine::{NodeId, TTL_BOUNDS_MS};
 
-/// On a slow network, a TTL in this range is raised to its end, which is the most that Paxos allows. The range begins
-/// at the default. A shorter TTL was chosen for a fast takeover, and is never raised.
+/// A configured TTL in this range is raised automatically if the network is too slow for it. The session then
+/// uses the end of the range, which is the longest TTL that Paxos allows. The range starts at the default TTL.
+/// A shorter TTL is never raised, because the user chose it for fast failover.
 const RAISED_TTLS: Range<Duration> = Duration::from_secs(2)..Duration::from_secs(5);
 
-/// How long a previous process of this member, just killed or shut down, may take to release the port and the data
-/// directory.
+/// How long this member's previous process may take to release the port and the data directory after it was
+/// killed or shut down.
 pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause between attempts to get either.
+/// The delay between attempts to bind the port or to lock the data directory.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The address cannot be bound, or the other members could not reach it.
+/// The member cannot bind its address, or the other members would be unable to reach that address.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("cannot listen on {address}: {error}")]
 pub struct ListenError {
-    /// `host:port`.
+    /// The address, as `host:port`.
     pub address: String,
     /// The reason, and a remedy.
     pub error: String,
@@ -41,20 +42,20 @@ pub struct ListenError {
 /// A backend's URL schemes, without `://`.
 #[derive(Debug, Clone, Copy)]
 pub struct Schemes {
-    /// Not encrypted. It is also the backend's name.
+    /// The scheme without encryption, which is also the backend's name.
     pub plain: &'static str,
-    /// With TLS.
+    /// The scheme with TLS.
     pub tls: &'static str,
 }
 
 impl Schemes {
-    /// The syntax of the backend's URLs.
+    /// Returns the syntax of the backend's URLs.
     pub const fn syntax(&'static self) -> Syntax {
         Syntax::new(self.plain, std::slice::from_ref(&self.plain)).with_tls_scheme(self.tls)
     }
 }
 
-/// A group and this process's place in it, borrowed from a backend's configuration.
+/// The settings of a group and of this process's role in it, borrowed from a backend's configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Group<'a> {
     /// The backend's schemes.
@@ -63,9 +64,9 @@ pub struct Group<'a> {
     pub servers: &'a [String],
     /// The group's name.
     pub cluster: &'a str,
-    /// The id of the member that this process embeds.
+    /// The id of the member that runs in this process, or `None` in a client.
     pub node: Option<NodeId>,
-    /// Where that member listens, if not at its address in the list.
+    /// The address that the local member binds, if it differs from the member's address in `servers`.
     pub listen: Option<&'a str>,
     /// The settings of this process's session.
     pub session: &'a SessionOptions,
@@ -78,7 +79,8 @@ pub struct Group<'a> {
 }
 
 impl Group<'_> {
-    /// The members by id. Call it after validation: a malformed id falls back to the position in the list.
+    /// Returns the members' addresses by id. Validate the settings first, because a malformed id is silently
+    /// replaced by the member's position in the list.
     pub fn by_id(&self) -> BTreeMap<NodeId, String> {
         let named = (1..).zip(self.servers);
         named
@@ -87,15 +89,17 @@ impl Group<'_> {
             .collect()
     }
 
-    /// The timings of a session: a renewal every TTL/5, and TTL/4 for an attempt.
+    /// Returns the timings of a session: a renewal every TTL/5, with a timeout of TTL/4 per attempt.
     ///
-    /// Renewals are more frequent than on other backends, because what is left of a session must outlast a failover of
-    /// the group. They are cheap: they write nothing, and concurrent ones share a quorum round.
+    /// Renewals are more frequent than on other backends, because a session's remaining TTL must outlast a
+    /// failover of the group leader. Renewals are cheap: they write nothing to the log, and concurrent
+    /// renewals share a quorum round.
     pub fn timing(&self) -> Timing {
         self.timing_for(self.session.ttl)
     }
 
-    /// The timings of a session that is opened while renewals are too slow for [`timing`](Self::timing).
+    /// Returns the timings to use when renewals are too slow for [`timing`](Self::timing), or `None` if the
+    /// configured TTL must not be raised.
     pub(crate) fn slow_timing(&self) -> Option<Timing> {
         RAISED_TTLS.contains(&self.session.ttl).then(|| self.timing_for(RAISED_TTLS.end))
     }
@@ -106,7 +110,7 @@ impl Group<'_> {
         self.session.adjust(timing)
     }
 
-    /// Checks all of these settings. It reads no file.
+    /// Validates all settings, without reading any file.
     pub fn validate(&self) -> Result<()> {
         self.validate_members()?;
         self.validate_session()?;
@@ -117,42 +121,43 @@ impl Group<'_> {
         self.schemes.syntax().address(text)
     }
 
-    /// Checks the member list, the cluster name, and the id and address of the own member.
+    /// Validates the member list, the cluster name, and the local member's id and listen address.
     fn validate_members(&self) -> Result<()> {
         let count = self.servers.len();
         if count > 9 {
-            return invalid(format!("servers has {count} entries, the limit is 9: use 3 or 5"));
+            return invalid(format!("`servers` has {count} entries, but the limit is 9: use 3 or 5 members"));
         }
         let mut seen: BTreeMap<NodeId, String> = BTreeMap::new();
         for (position, member) in (1..).zip(self.servers) {
             let Some((id, address)) = split(position, member) else {
-                // Not quoted: what stands before the '@' may be a password that is meant for another backend.
+                // Do not quote the entry: the text before the '@' may be a password meant for another
+                // backend.
                 return invalid(format!(
-                    "server {position} has an invalid id: give id@host:port, as in 4@10.0.0.1:7001"
+                    "server {position} has an invalid id: use `id@host:port` with a positive id, as in `4@10.0.0.1:7001`"
                 ));
             };
             if seen.values().any(|known| known == address) {
-                return invalid(format!("servers has {member:?} twice: give every member its own address"));
+                return invalid(format!("`servers` lists {member:?} twice: use a unique address per member"));
             }
             if seen.insert(id, address.into()).is_some() {
                 return invalid(format!(
-                    "servers has the id {id} twice, the second time in {member:?} (a member without an id has its \
-                     position in the list): write the ids of all, as in 1@h1:7001,3@h3:7001"
+                    "`servers` has the id {id} twice, the second time in {member:?} (a member's id defaults to its \
+                     position in the list): specify a unique id for every member, as in `1@h1:7001,3@h3:7001`"
                 ));
             }
         }
         self.schemes.syntax().addresses(&Vec::from_iter(seen.values().cloned()))?;
         if self.cluster.is_empty() || self.cluster.len() > 128 {
             let bytes = self.cluster.len();
-            return invalid(format!("cluster has {bytes} bytes: give a name of 1 to 128 bytes"));
+            return invalid(format!("`cluster` has {bytes} bytes: use a name of 1 to 128 bytes"));
         }
         if let Some(listen) = self.listen.filter(|listen| self.address(listen).is_err()) {
-            return invalid(format!("listen is {listen:?}: give host:port, as in 0.0.0.0:7001"));
+            return invalid(format!("invalid `listen` {listen:?}: use `host:port`, as in `0.0.0.0:7001`"));
         }
         match self.node {
             Some(id) if !seen.contains_key(&id) => invalid(format!(
-                "node is {id}, which is not in the list: give this member's position in it, 1 to {count}, or write its \
-                 id there, as in {id}@host:port"
+                "`node={id}` is not in the member list: set `node` to this member's position in the list (1 to {count}), \
+                 or list the member with its id, as in `{id}@host:port`"
             )),
             _ => Ok(()),
         }
@@ -161,14 +166,15 @@ impl Group<'_> {
     fn validate_session(&self) -> Result<()> {
         self.session.validate()?;
         let ttl = self.session.ttl;
-        // The group truncates the TTL to milliseconds, so it could expire the session before this process's deadline.
+        // The group stores the TTL in whole milliseconds. With a fraction cut off, the group could expire the
+        // session while this process still considers it valid.
         if !ttl.subsec_nanos().is_multiple_of(1_000_000) {
-            return invalid(format!("ttl is {ttl:?}: give whole milliseconds"));
+            return invalid(format!("`ttl` is {ttl:?}, but must be a whole number of milliseconds"));
         }
         let ttl = ttl.as_millis();
         let bounds = TTL_BOUNDS_MS;
         if !u64::try_from(ttl).is_ok_and(|ttl| bounds.contains(&ttl)) {
-            return invalid(format!("ttl is {ttl} ms: give {} to {} ms", bounds.start(), bounds.end()));
+            return invalid(format!("`ttl` is {ttl} ms: use {} to {} ms", bounds.start(), bounds.end()));
         }
         self.timing().validate(0)
     }
@@ -178,26 +184,27 @@ impl Group<'_> {
         addresses.find(|address| !self.address(address).is_ok_and(|address| is_loopback(&address.host)))
     }
 
-    /// Checks that the transport fits the addresses, and has what it needs.
+    /// Checks that plaintext is used only on loopback addresses or with `plaintext=yes`, and that the TLS
+    /// settings are complete.
     fn validate_transport(&self) -> Result<()> {
         let Schemes { plain, tls } = self.schemes;
         let Some(options) = self.tls else {
             return match self.non_loopback_address() {
                 Some(address) if !self.plaintext => invalid(format!(
-                    "{address:?} is not a loopback address, and {plain}:// does not encrypt: give \
-                     {tls}://…?ca=FILE&cert=FILE&key=FILE, or plaintext=yes on a trusted network"
+                    "{address:?} is not a loopback address, and `{plain}://` does not encrypt traffic: use \
+                     `{tls}://…?ca=FILE&cert=FILE&key=FILE`, or set `plaintext=yes` if the network is trusted"
                 )),
                 _ => Ok(()),
             };
         };
         if self.plaintext {
             return invalid(format!(
-                "plaintext=yes is for {plain}://: take it out, or give {plain}:// for {tls}://"
+                "`plaintext=yes` conflicts with `{tls}://`: remove `plaintext=yes`, or use `{plain}://`"
             ));
         }
         for (name, credential) in [("ca", &options.ca), ("cert", &options.cert), ("key", &options.key)] {
             if credential.is_none() {
-                return invalid(format!("{name} is missing: {tls}:// needs {name}=FILE, in PEM form"));
+                return invalid(format!("`{name}` is missing: `{tls}://` requires `{name}=FILE` (PEM)"));
             }
         }
         let label = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
@@ -208,14 +215,14 @@ impl Group<'_> {
             || cluster.ends_with('-')
         {
             return invalid(format!(
-                "cluster is {cluster:?}: with TLS it is a part of the names in certificates; give 1 to 63 of a-z, 0-9 \
-                 and '-'"
+                "invalid `cluster` {cluster:?}: with TLS, the cluster name is part of the DNS names in certificates, so use \
+                 1 to 63 characters from a-z, 0-9 and '-', without a leading or trailing '-'"
             ));
         }
         Ok(())
     }
 
-    /// Checks the certificates, or warns if unencrypted traffic can leave this machine.
+    /// Loads and checks the certificates. Without TLS, logs a warning if traffic can leave this machine.
     pub async fn security(&self) -> Result<Security> {
         let Schemes { plain: backend, tls } = self.schemes;
         if let Some(options) = self.tls {
@@ -225,14 +232,15 @@ impl Group<'_> {
         if let Some(address) = self.non_loopback_address() {
             tracing::warn!(
                 %address,
-                "PLAINTEXT: nothing between this process and the group is encrypted, and anyone who can reach a \
-                 member's port can end any leadership; use {tls}:// unless the network is trusted"
+                "PLAINTEXT: traffic between this process and the group is not encrypted, and anyone who can reach a \
+                 member's port can end any leadership; use `{tls}://` unless the network is trusted"
             );
         }
         Ok(Security::Plaintext)
     }
 
-    /// Binds the own member's address, and checks that the other members can reach it.
+    /// Binds the local member's address. Fails if its host name resolves to a loopback address, which members
+    /// on other hosts could not reach.
     pub async fn listen(&self) -> Result<Listener, ListenError> {
         let members = self.by_id();
         let listed = self.node.and_then(|id| members.get(&id));
@@ -240,21 +248,22 @@ impl Group<'_> {
         let failed = |error| ListenError { address: address.into(), error };
         let Address { host, port, .. } = self.address(address).map_err(|error| failed(error.reason()))?;
         let listener = bind(address, port).await.map_err(|error| failed(error.to_string()))?;
-        // Debian, for one, maps the host's own name to a loopback address in /etc/hosts.
+        // Some systems, such as Debian, map the machine's host name to a loopback address in /etc/hosts.
         let resolved_to_loopback = listener.is_loopback && !is_loopback(&host);
         let has_remote_members =
             members.values().flat_map(|other| self.address(other)).any(|other| other.host != host);
         if self.listen.is_none() && resolved_to_loopback && has_remote_members {
             return Err(failed(format!(
-                "on this host {host} is a loopback address, which the other members cannot reach: give \
-                 listen=0.0.0.0:{port}, or this host's address on the network that they share"
+                "`{host}` resolves to a loopback address on this host, which the other members cannot reach: set \
+                 `listen=0.0.0.0:{port}`, or set `listen` to this host's address on the members' network"
             )));
         }
         Ok(listener)
     }
 }
 
-/// Takes a parameter that describes the member `node`, and refuses it in a client's URL.
+/// Takes a URL parameter that applies only to members. Reports an error if the parameter is set without
+/// `node`, that is, in a client's URL.
 pub fn node_parameter<T: Parameter>(
     url: &mut Url<'_>,
     node: Option<NodeId>,
@@ -263,14 +272,14 @@ pub fn node_parameter<T: Parameter>(
     let value = url.take(name)?;
     if value.is_some() && node.is_none() {
         url.defer(invalid(format!(
-            "{name} is given without node: give node, this member's id, or take {name} out for a client"
+            "`{name}` requires `node`: set `node` to this member's id, or remove `{name}` to connect as a client"
         )));
     }
     Ok(value)
 }
 
-/// Retries errors that can be transient, especially after a reboot: the name does not resolve yet, the address is not
-/// assigned yet, or another process still holds the port.
+/// Binds `address`, and retries after errors that can be transient, especially after a reboot: the name does
+/// not resolve yet, the address is not assigned yet, or another process still holds the port.
 async fn bind(address: &str, port: u16) -> io::Result<Listener> {
     let slow_from = Instant::now() + RELEASE_TIMEOUT;
     loop {
@@ -282,15 +291,15 @@ async fn bind(address: &str, port: u16) -> io::Result<Listener> {
             return Err(error);
         }
         let slow = Instant::now() >= slow_from;
-        if slow && log_due(&format!("listen {address}")) {
+        if slow && should_log(&format!("listen {address}")) {
             let advice = match error.kind() {
                 io::ErrorKind::AddrInUse => {
-                    "If this member already runs in another process, elections work through that one: take node, and any \
-                     data and listen, out of this process's URL to make it a client, which starts without this wait. If \
-                     another program has the port, give one of the two another".to_owned()
+                    "If another process already runs this member, elections work through that process: remove `node`, `data` \
+                     and `listen` from this process's URL to make it a client, which does not wait for the port. If an \
+                     unrelated program uses the port, move that program or this member to another port".to_owned()
                 }
                 _ => format!(
-                    "If the address in the member list is not one of this machine's, give listen=0.0.0.0:{port}"
+                    "If the address in the member list does not belong to this machine, set `listen=0.0.0.0:{port}`"
                 ),
             };
             tracing::warn!("cannot listen on {address} yet, retrying: {error}. {advice}");

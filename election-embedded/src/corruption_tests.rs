@@ -6,12 +6,12 @@ use crate::testing::corruption::{self, Kind, messages};
 use crate::testing::{frames, messages as sent};
 
 fn kinds() -> Vec<Kind> {
-    let stream = sent::ups().iter().flat_map(frames::frame).collect();
+    let stream = sent::client_messages().iter().flat_map(frames::frame).collect();
     vec![
         messages("Hello", sent::hellos()),
-        messages("handshake response", sent::greetings()),
-        messages("request", sent::ups()),
-        messages("response", sent::downs()),
+        messages("handshake response", sent::handshake_results()),
+        messages("request", sent::client_messages()),
+        messages("response", sent::server_messages()),
         Kind { name: "stream of frames", samples: vec![stream], decode: frames::read_frames, checked: false },
     ]
 }

@@ -1,7 +1,7 @@
 //! The files of a data directory.
 //!
-//! A trait, so that tests and the simulation can give a store a disk that loses power or fills up. What is durable
-//! after each call is part of the contract.
+//! [`Directory`] is a trait so that tests and the simulation can substitute a disk that loses power or fills
+//! up. The durability guarantee of each method is part of the trait's contract.
 
 use std::fmt::Debug;
 use std::fs::{self, File, OpenOptions};
@@ -10,25 +10,26 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
-/// A data directory. It is locked until this is dropped.
+/// A data directory, which stays locked until this value is dropped.
 pub trait Directory: Debug + Send + Sync {
-    /// Where it is, for messages.
+    /// Returns the directory's path, for use in messages.
     fn path(&self) -> &Path;
 
-    /// The length of a file; `None` if it does not exist.
+    /// Returns the length of a file, or `None` if the file does not exist.
     fn len(&self, name: &str) -> io::Result<Option<u64>>;
 
-    /// The contents of a file on disk; `None` if it does not exist.
+    /// Returns the contents of a file as stored on disk, or `None` if the file does not exist.
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>>;
 
-    /// Creates or replaces a file. On return its contents are durable; its name is durable after [`sync`](Self::sync).
+    /// Creates or replaces a file. The contents are durable when this returns, but the directory entry is
+    /// durable only after [`sync`](Self::sync).
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
 
-    /// Renames a file atomically, replacing any file of the new name, which must not be open. Durable after
-    /// [`sync`](Self::sync).
+    /// Renames a file atomically. An existing file named `to` is replaced, and must not be open. The rename
+    /// is durable after [`sync`](Self::sync).
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
 
-    /// Removes a file if it exists. Durable after [`sync`](Self::sync).
+    /// Removes a file if it exists. The removal is durable after [`sync`](Self::sync).
     fn remove(&self, name: &str) -> io::Result<()>;
 
     /// Makes all creations, renames and removals durable.
@@ -37,7 +38,7 @@ pub trait Directory: Debug + Send + Sync {
     /// Opens or creates a file for positioned writes.
     fn open(&self, name: &str) -> io::Result<Box<dyn DataFile>>;
 
-    /// By how many bytes the log file grows at a time.
+    /// Returns the number of bytes by which the log file is extended at a time.
     fn growth(&self) -> usize {
         256 * 1024
     }
@@ -45,7 +46,8 @@ pub trait Directory: Debug + Send + Sync {
 
 /// An open file.
 pub trait DataFile: Debug + Send {
-    /// Writes at `offset`. The bytes survive the end of the process, and after [`sync`](Self::sync) a power loss.
+    /// Writes `bytes` at `offset`. The bytes survive a crash of the process, but survive a power loss only
+    /// after [`sync`](Self::sync).
     fn write(&self, offset: usize, bytes: &[u8]) -> io::Result<()>;
 
     /// Makes all writes durable.
@@ -58,7 +60,8 @@ impl DataFile for File {
         std::os::unix::fs::FileExt::write_all_at(self, bytes, offset as u64)
     }
 
-    /// A [`DataFile`] is not `Sync`, so nothing moves the position between the two calls.
+    /// Seeks and then writes. A [`DataFile`] is not `Sync`, so no other thread can seek between the two
+    /// calls.
     #[cfg(windows)]
     fn write(&self, offset: usize, bytes: &[u8]) -> io::Result<()> {
         let mut file = self;
@@ -71,11 +74,11 @@ impl DataFile for File {
     }
 }
 
-/// A directory of the file system.
+/// A data directory on the real file system.
 #[derive(Debug)]
 pub struct RealDirectory {
     path: PathBuf,
-    /// Keeps other processes out.
+    /// The locked file that keeps other processes from using the directory.
     _lock: File,
 }
 
@@ -104,7 +107,8 @@ fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Windows opens a directory only with this flag, and flushes only what is open for writing.
+/// Syncs a directory. Windows opens a directory only with `FILE_FLAG_BACKUP_SEMANTICS`, and flushes only
+/// handles that have write access.
 #[cfg(windows)]
 fn sync_directory(path: &Path) -> io::Result<()> {
     use std::os::windows::fs::OpenOptionsExt;
@@ -120,8 +124,8 @@ fn found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// Repeats `change` for about two seconds while Windows refuses it because another program has the file open, as virus
-/// scanners, indexers and backups do for a moment.
+/// Runs `change`. On Windows, retries for about two seconds while another program has the file open. Virus
+/// scanners, indexers and backup tools briefly open files.
 fn when_not_in_use<T>(change: impl Fn() -> io::Result<T>) -> io::Result<T> {
     const ACCESS_DENIED: i32 = 5;
     const SHARING_VIOLATION: i32 = 32;
@@ -145,9 +149,9 @@ impl Directory for RealDirectory {
         Ok(found(fs::metadata(self.path.join(name)))?.map(|found| found.len()))
     }
 
-    /// Bypasses the page cache. After a failed fsync Linux marks the pages clean, so a restarted member would rely on
-    /// data that the next power loss destroys (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX
-    /// ATC 2020).
+    /// Reads from the disk, bypassing the page cache. After a failed fsync, Linux marks the unwritten pages
+    /// as clean. A restarted member that read those pages would rely on data that the next power loss
+    /// destroys (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let Some(mut file) = found(File::open(self.path.join(name)))? else { return Ok(None) };
         #[cfg(target_os = "linux")]
@@ -221,7 +225,7 @@ mod windows_tests {
 mod tests {
     use super::*;
 
-    /// How many bytes this process has read from storage.
+    /// Returns the number of bytes that this process has read from storage.
     fn fetched() -> u64 {
         let io = fs::read_to_string("/proc/self/io").unwrap();
         io.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
@@ -229,7 +233,7 @@ mod tests {
 
     #[test]
     fn reads_bypass_the_page_cache() {
-        // Not in the temporary directory, which may be a tmpfs.
+        // Avoid the system's temporary directory, which may be a tmpfs.
         let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
         let directory = RealDirectory::open(dir.path()).unwrap();
         let bytes = vec![7; 1 << 20];

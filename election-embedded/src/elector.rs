@@ -1,15 +1,15 @@
-//! The client side of elections, on any engine.
+//! The client side of elections, which is the same for Raft and Paxos.
 //!
 //! | module | what it does |
 //! | --- | --- |
-//! | `backend` | [`Embedded`]: the backend as core's coordinator sees it, with this process's member if it has one |
+//! | `backend` | [`Embedded`]: implements the `Backend` trait of `election-core`, and owns the local member, if any |
 //! | `session` | opens, renews, watches and closes the session |
-//! | `campaign` | the requests that queue, update and withdraw a candidate's record, and save its checkpoint |
+//! | `campaign` | queues, updates and withdraws a candidate's record, and saves checkpoints |
 //! | `candidacies` | tracks the session's candidacies, from responses and the session's watch |
 //! | `observe` | follows the leader of an election |
-//! | `queue` | reads and watches the queue of an election; reads the leaders of many |
+//! | `queue` | reads and watches an election's queue, and lists the leaders of many elections |
 //! | `checkpoint` | reads and removes checkpoints |
-//! | `shutdown` | keeps this process's member in the group while others that are stopping need it |
+//! | `shutdown` | delays the local member's shutdown while other stopping members need it for their quorum |
 
 mod backend;
 mod campaign;

@@ -1,4 +1,4 @@
-//! [`Engine`]: the replicated log under the elections.
+//! [`Engine`]: the replicated log (Raft or Paxos) on which the elections run.
 
 use std::time::Duration;
 
@@ -14,18 +14,20 @@ pub trait Engine: Send + Sync {
     /// future does not withdraw the proposal.
     fn write(&self, command: Command) -> BoxFuture<'_, Result<(u64, Outcome), Failure>>;
 
-    /// How long a client waits for a write before it is told that the outcome is unknown. `None` for no limit.
+    /// Returns how long a write may take before the client is told that its outcome is unknown, or `None` for
+    /// no limit.
     fn write_timeout(&self) -> Option<Duration> {
         None
     }
 
-    /// Has a quorum confirm that this member leads the group, using only messages sent after this call. Returns the
-    /// commit index at that time (the read index).
+    /// Confirms with a quorum that this member is the group leader, using only messages sent after this call.
+    /// Returns the commit index at that time (the read index).
     fn confirm(&self) -> BoxFuture<'_, Result<u64, Failure>>;
 
-    /// The leader of the group, if it is known and is another member.
+    /// Returns the group leader, or `None` if the leader is unknown or is this member.
     fn leader(&self) -> Option<NodeId>;
 
-    /// Whether the log outlives the members' processes. If not, an earlier group may have had checkpoints.
+    /// Returns whether the log survives a restart of all members. If the log is not durable, a missing
+    /// checkpoint may have been lost with an earlier group.
     fn is_durable(&self) -> bool;
 }

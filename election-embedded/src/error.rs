@@ -28,7 +28,9 @@ fn kind(error: &CallError) -> ErrorKind {
         | CallError::TwoClusters(_)
         | CallError::Tls(TlsError::Plaintext) => ErrorKind::InvalidConfig,
         CallError::Refused(HandshakeError::Identity { .. })
-        | CallError::Tls(TlsError::Theirs(_) | TlsError::Ours(_)) => ErrorKind::PermissionDenied,
+        | CallError::Tls(TlsError::InvalidPeerCertificate(_) | TlsError::CertificateRejected(_)) => {
+            ErrorKind::PermissionDenied
+        }
         CallError::Refused(
             HandshakeError::Unreachable { .. }
             | HandshakeError::Unavailable { .. }
@@ -49,7 +51,7 @@ fn kind(error: &CallError) -> ErrorKind {
     }
 }
 
-/// Converts a failed request to the cluster.
+/// Converts the error of a failed request to the group.
 pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
     let kind = if error.is_transient() { ErrorKind::Unavailable } else { kind(&error.last) };
     let converted = Error::new(kind, operation).with_message(error.to_string());
@@ -60,8 +62,10 @@ pub(crate) fn is_rejected_certificate(error: &Error) -> bool {
     matches!(error.downcast_ref(), Some(CallError::Tls(_) | CallError::Refused(_)))
 }
 
-/// Invalid arguments are `InvalidConfig`. Exceeded limits are `Unavailable`, because a retry may succeed. Those of
-/// checkpoints are `Refused`, because only an administrator makes room.
+/// Returns the error kind for a command that the state machine refused.
+///
+/// An invalid argument is `InvalidConfig`. An exceeded limit is `Unavailable`, because a retry may succeed.
+/// The checkpoint limits are `Refused` instead, because only an administrator can remove checkpoints.
 pub(crate) fn refusal_kind(refusal: Refusal) -> ErrorKind {
     match refusal {
         Refusal::Name
@@ -83,14 +87,14 @@ pub(crate) fn refusal_kind(refusal: Refusal) -> ErrorKind {
     }
 }
 
-/// Converts a refusal by the state machine.
+/// Converts the state machine's refusal of a command into an error.
 pub(crate) fn refusal(refusal: Refusal, operation: Operation) -> Error {
     Error::new(refusal_kind(refusal), operation).with_message(refusal.to_string())
 }
 
-/// A response of the wrong type, which is a bug.
+/// Returns the error for a response of the wrong type, which indicates a bug.
 pub(crate) fn unexpected(operation: Operation, what: impl std::fmt::Debug) -> Error {
-    Error::new(ErrorKind::Unexpected, operation).with_message(format!("unexpected answer {what:?}"))
+    Error::new(ErrorKind::Unexpected, operation).with_message(format!("unexpected response: {what:?}"))
 }
 
 #[cfg(test)]
@@ -125,9 +129,9 @@ mod tests {
             (refused(HandshakeError::Identity { shown: why(), claimed: why() }), ErrorKind::PermissionDenied),
             (refused(HandshakeError::TooManyConnections { what: why() }), ErrorKind::Unavailable),
             (CallError::Tls(TlsError::Plaintext), ErrorKind::InvalidConfig),
-            (CallError::Tls(TlsError::Theirs(why())), ErrorKind::PermissionDenied),
+            (CallError::Tls(TlsError::InvalidPeerCertificate(why())), ErrorKind::PermissionDenied),
             (CallError::Tls(TlsError::Clock(why())), ErrorKind::Unavailable),
-            (CallError::Tls(TlsError::Ours(why())), ErrorKind::PermissionDenied),
+            (CallError::Tls(TlsError::CertificateRejected(why())), ErrorKind::PermissionDenied),
             (failure(Failure::NotLeader { leader: None }), ErrorKind::Unavailable),
             (failure(Failure::NoQuorum), ErrorKind::Unavailable),
             (failure(Failure::VotingSuspended), ErrorKind::Unavailable),
@@ -145,11 +149,11 @@ mod tests {
         for refused in crate::testing::messages::refusals() {
             let error = refusal(refused, Operation::Campaign);
             let (text, remedy) = match error.kind() {
-                // It may succeed once there is room.
+                // A limit was reached, so a retry may succeed later.
                 ErrorKind::Unavailable => {
                     (error.to_string(), ["close some", "withdraw some", "open another"])
                 }
-                // It can never succeed.
+                // The arguments are invalid, so a retry can never succeed.
                 ErrorKind::InvalidConfig => {
                     (error.to_string(), ["must", "at most", "start it under a new id"])
                 }

@@ -8,13 +8,13 @@ fn the_wire_format_matches_the_protocol_version() {
     let mut format = Format::default();
     format.messages(&messages::hellos());
     format.messages(&messages::senders());
-    format.messages(&messages::greetings());
+    format.messages(&messages::handshake_results());
     format.messages(&messages::refused());
-    format.messages(&messages::ups());
+    format.messages(&messages::client_messages());
     format.messages(&messages::requests());
     format.messages(&messages::changes());
     format.messages(&messages::commands());
-    format.messages(&messages::downs());
+    format.messages(&messages::server_messages());
     format.messages(&messages::responses());
     format.messages(&messages::outcomes());
     format.messages(&messages::refusals());

@@ -1,7 +1,8 @@
 //! [`Host`]: the threads, the network and the file system that members and clients use.
 //!
-//! "Host" here means the environment that the process runs in, not a network address. A process has one, as it has one
-//! allocator. It is the operating system unless [`set_host`] installs another, as the deterministic simulation does.
+//! "Host" here means the environment that the process runs in, not a network address. Like the global
+//! allocator, there is one host per process. The default host is the operating system. The deterministic
+//! simulation installs its own host with [`set_host`].
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,7 +19,7 @@ use tokio::task::JoinHandle;
 
 use crate::data_dir::{Directory, RealDirectory};
 
-/// A byte stream in both directions.
+/// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
@@ -30,22 +31,23 @@ pub type BlockingWork = Box<dyn FnOnce() + Send>;
 
 /// The services of the machine that a process runs on.
 pub trait Host: Send + Sync {
-    /// The runtime for connections and sessions, shared by the whole process.
+    /// Returns the runtime for connections and sessions, which the whole process shares.
     fn runtime(&self) -> Handle;
 
-    /// The same, for its first use: fails if the runtime cannot be started.
+    /// Like [`runtime`](Self::runtime), but fails if the runtime cannot be started. Call this for the first
+    /// use.
     fn try_runtime(&self) -> election_core::Result<Handle> {
         Ok(self.runtime())
     }
 
-    /// Starts a runtime for one member, or for its TLS handshakes.
+    /// Starts a dedicated runtime for one member, or for a member's TLS handshakes.
     fn member_runtime(&self, name: &str) -> io::Result<MemberRuntime>;
 
-    /// Runs `work` on a thread that may block. Fails if it panics.
+    /// Runs `work` on a thread that may block. Fails if `work` panics.
     fn run_blocking(&self, work: BlockingWork) -> BoxFuture<'static, io::Result<()>>;
 
-    /// Starts a thread that runs the items of `queue` one at a time, until the stream ends. It takes the next item only
-    /// when the previous one is done.
+    /// Starts a thread that runs the items of `queue` one at a time, until the stream ends. The thread polls
+    /// for the next item only after the previous item has finished.
     fn spawn_worker(&self, name: &str, queue: BoxStream<'static, BlockingWork>) -> io::Result<()>;
 
     /// Makes one attempt to connect.
@@ -61,7 +63,7 @@ pub trait Host: Send + Sync {
 
 static HOST: OnceLock<&dyn Host> = OnceLock::new();
 
-/// The host of this process.
+/// Returns the host of this process.
 pub fn host() -> &'static dyn Host {
     *HOST.get_or_init(|| &OperatingSystem)
 }
@@ -69,14 +71,14 @@ pub fn host() -> &'static dyn Host {
 /// Replaces the operating system as the host of this process.
 ///
 /// # Panics
-/// If a host was already set or used.
+/// Panics if a host was already set or used.
 pub fn set_host(host: &'static dyn Host) {
     assert!(HOST.set(host).is_ok(), "the host must be set once, before its first use");
 }
 
 /// A listening socket.
 pub struct Listener {
-    /// Whether it is bound to a loopback address, which other machines cannot reach.
+    /// Whether the socket is bound to a loopback address, which other machines cannot reach.
     pub is_loopback: bool,
     /// The accepted connections, each with its peer's address.
     pub incoming: BoxStream<'static, io::Result<(Socket, SocketAddr)>>,
@@ -97,14 +99,15 @@ impl From<TcpListener> for Listener {
     }
 }
 
-/// The runtime of one member. If it has a thread of its own, dropping it ends all its tasks.
+/// The runtime of one member. Dropping it cancels all its tasks, unless it wraps an existing runtime's
+/// handle.
 pub struct MemberRuntime {
     handle: Handle,
     owned: Option<Runtime>,
 }
 
 impl MemberRuntime {
-    /// Runs `work` on this runtime. Fails if it panics.
+    /// Runs `work` on this runtime, and waits for the result. Fails if `work` panics.
     pub async fn run<T>(&self, work: impl Future<Output = T> + Send + 'static) -> io::Result<T>
     where
         T: Send + 'static,
@@ -131,14 +134,16 @@ impl From<Handle> for MemberRuntime {
 impl Drop for MemberRuntime {
     fn drop(&mut self) {
         if let Some(runtime) = self.owned.take() {
-            // This may run in a task of another runtime, which must not block.
+            // The caller may be a task of another runtime, so do not block.
             runtime.shutdown_background();
         }
     }
 }
 
-/// The most data in one packet, in both directions of a connection. An overlay or a tunnel with a wrong MTU drops full
-/// packets without a word, and passes these: it is what every IPv4 host must take (RFC 9293, section 3.7.1).
+/// The TCP maximum segment size (MSS), which applies to both directions of a connection.
+///
+/// An overlay network or a tunnel with a misconfigured MTU silently drops full-size packets. Segments of this
+/// size still get through, because every IPv4 host must accept them (RFC 9293, section 3.7.1).
 #[cfg(target_os = "linux")]
 const MAX_SEGMENT_BYTES: u32 = 536;
 
@@ -153,9 +158,11 @@ impl Host for OperatingSystem {
         election_core::backend::try_runtime()
     }
 
-    /// Separate from the application's runtime, so that a busy application cannot delay the heartbeats. One thread
-    /// is enough: a member's work is a chain of short steps, and with more threads each step would wake another core.
-    /// The few long steps run on other threads: see [`crate::blocking`].
+    /// Starts a runtime that is separate from the application's, so that a busy application cannot delay
+    /// heartbeats.
+    ///
+    /// One thread is enough: a member's work is a chain of short steps, and with more threads each step would
+    /// wake another core. The few long steps run on other threads: see [`crate::blocking`].
     fn member_runtime(&self, name: &str) -> io::Result<MemberRuntime> {
         let runtime = election_core::backend::one_thread(name)?;
         Ok(MemberRuntime { handle: runtime.handle().clone(), owned: Some(runtime) })
@@ -167,7 +174,7 @@ impl Host for OperatingSystem {
 
     fn spawn_worker(&self, name: &str, mut queue: BoxStream<'static, BlockingWork>) -> io::Result<()> {
         std::thread::Builder::new().name(name.into()).spawn(move || {
-            // Only parks the thread while the queue is empty.
+            // This runtime serves only to park the thread while the queue is empty.
             let runtime = Builder::new_current_thread().build().expect("a runtime without I/O cannot fail");
             while let Some(work) = runtime.block_on(queue.next()) {
                 work();
@@ -179,7 +186,8 @@ impl Host for OperatingSystem {
     fn connect(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Socket>> {
         Box::pin(async move {
             let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-            // A sandbox may lack the option, and a sound network does not need it.
+            // Ignore a failure: a sandbox may not support the option, and a correctly configured network
+            // works without it.
             #[cfg(target_os = "linux")]
             socket2::SockRef::from(&socket).set_tcp_mss(MAX_SEGMENT_BYTES).ok();
             let stream = socket.connect(address).await?;

@@ -1,7 +1,7 @@
 //! The names and units of the metrics.
 //!
-//! They go to the recorder that the process has installed for the `metrics` facade; without one they cost only a check.
-//! A process has at most one member, so there is no label for it.
+//! Metrics go to the recorder that the process has installed for the `metrics` facade. Without a recorder, an
+//! update costs only a check. A process runs at most one member, so no metric has a member label.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ pub enum MetricType {
 /// A metric's name, type, unit and description.
 pub type Metric = (&'static str, MetricType, Unit, &'static str);
 
-/// Declares a constant for the name of each metric, and their list `ALL`.
+/// Declares a constant for each metric's name, and the list `ALL` of all the metrics.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! declare_metrics {
@@ -39,17 +39,17 @@ declare_metrics! {
     SESSIONS = "sessions", Gauge, Count, "sessions in the replicated state";
     ELECTIONS = "elections", Gauge, Count, "elections with a candidate";
     CANDIDACIES = "candidacies", Gauge, Count, "candidates in all queues, the leaders included";
-    CERTIFICATE = "certificate_days", Gauge, Count, "whole days until this process's certificate runs out, 365 at most";
+    CERTIFICATE = "certificate_days", Gauge, Count, "whole days until this process's certificate expires, at most 365";
     CONNECTIONS = "client_connections", Gauge, Count, "connections of clients to this member";
-    SESSIONS_OPENED = "sessions_opened_total", Counter, Count, "sessions opened while this member served";
-    SESSIONS_ENDED = "sessions_ended_total", Counter, Count, "sessions that ended while it served, by `why`: closed, expired";
-    GRANTED = "leaderships_total", Counter, Count, "leaderships granted while it served";
-    DEPOSED = "deposed_total", Counter, Count, "candidacies that an administrator removed while it served";
-    REFUSED = "refused_total", Counter, Count, "what was refused because of a limit, by `limit`";
-    QUORUM_ROUND = "quorum_round_seconds", Histogram, Seconds, "to have leadership confirmed by a quorum";
-    QUORUM_BATCH = "quorum_round_requests", Histogram, Count, "renewals and reads that shared a quorum round";
-    PROOF = "session_proof_seconds", Histogram, Seconds, "to prove this process's own session: one renewal";
-    LOST = "sessions_lost_total", Counter, Count, "sessions of this process that ended before it closed them";
+    SESSIONS_OPENED = "sessions_opened_total", Counter, Count, "sessions opened while this member led the group";
+    SESSIONS_ENDED = "sessions_ended_total", Counter, Count, "sessions ended while this member led the group, by `why`: closed, expired";
+    GRANTED = "leaderships_total", Counter, Count, "leaderships granted while this member led the group";
+    DEPOSED = "deposed_total", Counter, Count, "candidacies removed by an administrator while this member led the group";
+    REFUSED = "refused_total", Counter, Count, "requests and connections refused because of a limit, by `limit`";
+    QUORUM_ROUND = "quorum_round_seconds", Histogram, Seconds, "time that the group leader takes to confirm with a quorum that it still leads";
+    QUORUM_BATCH = "quorum_round_requests", Histogram, Count, "number of session renewals and reads that one round trip to a quorum confirmed";
+    PROOF = "session_proof_seconds", Histogram, Seconds, "duration of one renewal of this process's session";
+    LOST = "sessions_lost_total", Counter, Count, "sessions of this process that ended before the process closed them";
 }
 
 /// Registers the units and descriptions of an engine's metrics, and of this crate's, with the recorder.

@@ -10,12 +10,12 @@
 //!
 //! | module | role |
 //! | --- | --- |
-//! | `cluster_client` | finds the leader among the `member_list`, and retries; checks that they are one group (`seed_reports`) |
-//! | `client` | talks to one node, if need be through another; reconnects (`connect`, `handshake`, `tls`) |
+//! | `cluster_client` | finds the group leader in the `member_list`, retries requests, and checks that the configured members form one group (`seed_reports`) |
+//! | `client` | talks to one node, through a relay if necessary, and reconnects (`connect`, `handshake`, `tls`) |
 //! | `client_connection` | matches responses to requests on one socket |
-//! | `frame`, `protocol` | the bytes and the messages |
+//! | `frame`, `protocol` | the framing and the message types |
 //!
-//! The [server](crate::server) receives it there. Both ends keep to the `limits`.
+//! The [server](crate::server) then handles the request. The `limits` module has the limits for both ends.
 //!
 //! Frames that are ready together are sent in one write, which makes many small requests cheap. gRPC would cost several
 //! times as much per request, and would need `protoc`.

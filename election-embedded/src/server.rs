@@ -1,14 +1,14 @@
-//! The server side of elections: what every member runs, whatever its engine.
+//! The server side of elections, which runs on every Raft or Paxos member.
 //!
 //! | module | what it does |
 //! | --- | --- |
 //! | `connections` | accepts connections, admits requests, and calls the engine's [`Handler`] |
-//! | `connection_limits`, `quota` | keep one client from taking the others' connections and memory |
+//! | `connection_limits`, `quota` | prevent one client from exhausting a member's connections and memory |
 //! | `copy_detector` | refuses a member that runs on a copy of a data directory |
 //! | `client_service` | authorises and serves the clients' requests |
 //! | `session_auth` | decides who owns a session |
-//! | `read_index` | proves renewals and reads, with one quorum round per batch |
-//! | `reachability` | notices that the group leader's port is blocked, or drops large packets |
+//! | `read_index` | confirms renewals and reads, with one quorum round per batch |
+//! | `reachability` | detects that the group leader's port is blocked, or that its host drops large packets |
 //! | `relay` | connects a client to a group leader that it cannot reach |
 //! | `expiry` | ends the sessions that were not renewed |
 

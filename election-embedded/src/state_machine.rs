@@ -1,6 +1,7 @@
 //! The replicated state machine: sessions and elections.
 //!
-//! [`State`] is pure and deterministic. [`Replica`] is this node's copy of it, with its watchers and session deadlines.
+//! [`State`] is pure and deterministic. [`Replica`] holds this node's copy of the state, together with the
+//! watchers and the session deadlines.
 
 mod checkpoints;
 mod command;

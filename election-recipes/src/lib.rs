@@ -1,4 +1,4 @@
-//! Kinds of worker that are built on elections: scheduled jobs and shard groups.
+//! Workers that are built on elections: scheduled jobs and shard groups.
 //!
 //! Applications use these modules through the facade crate, as `election::schedule` and `election::shards`. They depend only
 //! on the public API of `election-core` and on its module [`recipe`](election_core::recipe).

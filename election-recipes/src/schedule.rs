@@ -14,22 +14,24 @@
 //! ```
 //!
 //! A [`Tick`] is a time at which a [`Schedule`] fires. For each tick, the leader records in the election's
-//! [checkpoint](election_core::Checkpoint) that the tick has started, then runs the work, and then records the [`Outcome`]. If
-//! a new leader finds a tick that was started but has no outcome, it runs it again (*at least once*, the default) or
-//! moves on ([*at most once*](Job::at_most_once)).
+//! [checkpoint](election_core::Checkpoint) that the tick has started, then runs the work, and then records
+//! the [`Outcome`]. If a new leader finds a tick that was started but has no outcome, the leader either runs
+//! the tick again (*at least once*, the default) or moves on ([*at most once*](Job::at_most_once)).
 //!
-//! - **A wrong clock can make a tick run early or late, but cannot repeat it.** The schedule never goes back before the
-//!   saved tick. A saved tick that lies in the future is logged as an error; [`rewind`] repairs it.
-//! - **Every tick is accounted for.** One that does not finish is in the log, the metrics and the [`State`], with its
-//!   [`Reason`]. [`Job::run_manually`] runs it again.
-//! - **An effect in another service happens exactly once only if that service supports idempotency keys.** Pass it the
-//!   tick as the key. A paused leader's work can also overlap its successor's: see
+//! - **A wrong clock can make a tick run early or late, but cannot repeat it.** The schedule never goes back
+//!   before the saved tick. A saved tick that lies in the future is logged as an error, and [`rewind`]
+//!   repairs it.
+//! - **Every tick is accounted for.** A tick that does not finish appears in the log, the metrics and the
+//!   [`State`], with its [`Reason`]. [`Job::run_manually`] runs such a tick again.
+//! - **An effect in another service happens exactly once only if that service supports idempotency keys.**
+//!   Pass the tick as the key. A paused leader's work can also overlap its successor's work: see
 //!   [`fencing`](election_core::fencing).
-//! - **Each job has an election of its own**, and every candidate of that election must run the job. A process runs
-//!   several jobs by spawning each.
+//! - **Each job needs a dedicated election**, and every candidate of that election must run the job. To run
+//!   several jobs in one process, spawn each job separately.
 //!
 //! # Metrics
-//! The leader reports these, with the label `election`. Take the maximum of a gauge over all processes.
+//! The leader reports the following metrics, with the label `election`. To aggregate a gauge, take its
+//! maximum over all processes.
 //!
 //! | metric | meaning |
 //! | --- | --- |

@@ -1,4 +1,4 @@
-//! The rules that hold for every kind of worker: tasks, flags, shard groups and jobs.
+//! Tests of the behaviour that all kinds of worker share: plain workers, leader flags, shard groups and jobs.
 
 use std::future::pending;
 use std::time::Duration;
@@ -22,7 +22,7 @@ const TTL: Duration = Duration::from_secs(10);
 
 type Spawn = fn(&Coordinator) -> Result<Worker>;
 
-/// Each kind of worker, and the election in whose queue it waits.
+/// A function that spawns each kind of worker, with the name of the election in which that worker campaigns.
 const KINDS: &[(Spawn, &str)] = &[
     (|coordinator| coordinator.spawn("plain", hold), "plain"),
     (|coordinator| coordinator.worker("flag").spawn_flag(), "flag"),
@@ -110,7 +110,7 @@ async fn every_kind_of_worker_reports_an_outage_and_ends_with_its_coordinator() 
         memory::heal(&coordinator);
         sleep(TTL * 2).await;
         assert!(status.is_leader() && status.is_ready(), "{queue}");
-        // The loss is reported, although nothing has waited for it.
+        // The status reports the loss, although no task was waiting for a change at the time.
         assert_eq!((changed(&mut status).await, changed(&mut status).await), (Some(false), Some(true)));
 
         coordinator.close().await.unwrap();
@@ -230,7 +230,7 @@ async fn the_loops_can_be_spawned_and_warn_when_dropped() -> Result<()> {
     Ok(())
 }
 
-/// No task runs between the step of the clock and the question, as after a pause of the process.
+/// No task runs between advancing the clock and reading the status, which simulates a paused process.
 #[tokio::test(start_paused = true)]
 async fn a_worker_leads_by_its_deadline() {
     let worker = service().connect().worker("e").spawn_flag().unwrap();
@@ -289,7 +289,7 @@ async fn a_guard_holds_a_flag_for_as_long_as_the_watchdog_allows() {
     }
 }
 
-/// Ignores the request to stop, and returns 1,000 s after it.
+/// Ignores the request to stop, and returns 1,000 s after the request.
 async fn stop_late(leadership: LeadershipHandle, watchdog: Option<Duration>) -> Result<()> {
     leadership.cancelled().await;
     for _ in 0..100 {
@@ -392,7 +392,7 @@ async fn a_shutdown_waits_for_a_tick_without_a_timeout() -> Result<()> {
     worker.shutdown().await
 }
 
-/// As when `main` returns the error, and a thread of the work goes on.
+/// Simulates `main` returning the shutdown's error while a thread that the work started is still running.
 #[test]
 fn a_leadership_that_has_timed_out_outlasts_the_runtime() {
     let service = Service::builder().ttl(TTL * 60).build().unwrap();
@@ -445,7 +445,7 @@ async fn spawning_outside_a_runtime_is_an_error() {
     assert!(error.to_string().contains("needs a tokio runtime"), "{error}");
 }
 
-/// Runs a test in a process of its own, because a signal is remembered.
+/// Runs a test in a separate process, because the library remembers a signal for the rest of the process.
 #[cfg(unix)]
 fn run_alone(test: &str, take_signals: &str) -> std::process::Output {
     let mut child = std::process::Command::new(std::env::current_exe().unwrap());
@@ -475,7 +475,7 @@ async fn a_signal_stops_only_the_workers_that_were_told_to_stop_at_it() -> Resul
     let second = leading(coordinator.spawn("second", hold)).await;
     let mut status = first.status();
     assert_eq!(changed(&mut status).await, Some(true));
-    // It is not polled before the signal.
+    // This future must catch the signal even though it has not been polled yet.
     let _stopping = (is_asked == "yes").then(|| first.stopping_on_signal());
     raise("TERM");
 

@@ -1,4 +1,4 @@
-# The example `controller` with two replicas. Put the program into an image, name that below, and run
+# Runs the `controller` example with two replicas. Build an image of the binary, set `image` below, and run
 #
 #     kubectl apply -f controller.yaml
 #
@@ -53,13 +53,13 @@ spec:
       containers:
         - name: controller
           image: example.invalid/controller
-          # The address of the API server and the namespace are found without settings.
+          # The API server and the namespace are detected automatically.
           args: ["kubernetes://"]
           ports:
             - name: http
               containerPort: 8080
-          # A standby is ready too. If only the leader were, a rolling update would never end: a new Pod cannot lead
-          # before the old one has gone, and the old one does not go before a new one is ready.
+          # Standbys must be ready too. Otherwise a rolling update would deadlock, because the old
+          # leader is not stopped until a new Pod is ready.
           readinessProbe:
             httpGet:
               path: /readyz

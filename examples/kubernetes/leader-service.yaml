@@ -1,4 +1,5 @@
-# In addition to controller.yaml, with the URL `kubernetes://?label=yes`: a Service that selects the leader.
+# A Service that selects the leader. Apply this file in addition to controller.yaml, and change the
+# Deployment's URL to `kubernetes://?label=yes`.
 
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role

@@ -1,4 +1,5 @@
-//! What the two demos, `billing` and `sharded_billing`, need to run their workers. The other programs stand alone.
+//! Helpers that run the worker processes of the `billing` and `sharded_billing` demos. The other examples do
+//! not use this library.
 
 use std::fs::File;
 use std::io;
@@ -16,21 +17,23 @@ pub fn free_addresses(count: usize) -> io::Result<String> {
     Ok(addresses.collect::<io::Result<Vec<_>>>()?.join(","))
 }
 
-/// This program with the arguments `worker NAME URL BANK`. It appends to `log`, and is killed when its handle is dropped.
+/// Returns a command that runs the current binary with the arguments `worker NAME URL BANK`. The child
+/// process appends to `log`, and is killed when its handle is dropped.
 pub fn worker_command(name: &str, url: &str, bank: &str, log: &Path) -> io::Result<Command> {
     let log = File::options().create(true).append(true).open(log)?;
     let mut command = Command::new(std::env::current_exe()?);
-    // Each worker stands for a separate machine, so a new worker must not end the session of a killed one.
+    // Each worker simulates a separate machine, so a new worker must not end a killed worker's session.
     command.env("ELECT_LOCK_DIR", "off");
     command.args(["worker", name, url, bank]).kill_on_drop(true);
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log);
     Ok(command)
 }
 
-/// In a worker: completes on a signal, or when the demo closes the worker's standard input or has died.
+/// Returns a future that completes when this worker should stop: on a signal, or when the demo closes the
+/// worker's standard input or dies.
 pub fn told_to_stop() -> impl Future<Output = ()> + Send {
     let (closed, is_closed) = tokio::sync::oneshot::channel();
-    // Not tokio's `stdin`: the runtime would wait for that read before the process exits.
+    // Read on a plain thread. With tokio's `stdin`, the pending read would block the runtime's shutdown.
     std::thread::spawn(move || closed.send(io::read_to_string(io::stdin())));
     async {
         tokio::select! {

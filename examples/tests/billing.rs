@@ -43,7 +43,7 @@ fn successors_go_on_from_the_checkpoint(output: &str) {
         lines.map(|(text, invoice)| (text, invoice.parse().unwrap())).collect()
     };
     let faults = invoices_after("while it charges invoice ");
-    let checkpoints = invoices_after("goes on from the checkpoint: invoice ");
+    let checkpoints = invoices_after("resumes from the checkpoint: invoice ");
     assert_eq!((faults.len(), checkpoints.len()), (9, 9), "{output}");
     for ((fault, at), (_, saved)) in faults.into_iter().zip(checkpoints) {
         // A signal takes time to arrive, and until then the leader rightly goes on charging.

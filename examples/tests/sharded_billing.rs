@@ -32,7 +32,7 @@ fn the_shares_are_even_after_each_step_and_the_audit_passes() {
     let (three, four) = (&[21, 21, 22][..], &[16; 4][..]);
     let steps: Vec<_> = output.split("\n\n").skip(1).take(5).map(shares).collect();
     assert_eq!(steps, [three, four, four, three, four], "{output}");
-    assert!(output.contains("8 more reach the bank only now, and are refused"), "TIMING: {output}");
+    assert!(output.contains("8 more charges reach the bank late, and are refused"), "TIMING: {output}");
     assert!(audited(&output, "invoices charged") >= 64, "TIMING: hardly any work was done: {output}");
 }
 

@@ -1,4 +1,4 @@
-//! [`Abortable`]: a response body that can be ended from outside.
+//! [`Abortable`]: a response body that another task can abort.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,9 +11,11 @@ use tokio::task::AbortHandle;
 
 use crate::LeadershipGuard;
 
-/// A body that is dropped when a future completes. It then fails, so that the client does not take it for complete.
+/// A response body that is dropped when an abort future completes. It then yields an error, so that the
+/// client does not mistake the response for a complete one.
 ///
-/// A task watches that future, because the server does not poll a body whose client has stopped reading.
+/// A separate task awaits the abort future, because the server does not poll a body whose client has stopped
+/// reading.
 pub(super) struct Abortable {
     /// `None` after the abort.
     streaming: Arc<Mutex<Option<Streaming>>>,
@@ -22,13 +24,14 @@ pub(super) struct Abortable {
 
 struct Streaming {
     body: Body,
-    /// After the body, so that it is dropped after it.
+    /// Declared after `body`, so that the guard is dropped after the body.
     guard: Option<LeadershipGuard>,
     waker: Waker,
 }
 
 impl Abortable {
-    /// Streams `body` until `abort` completes. It holds `guard` meanwhile, and sends nothing after that leadership has ended.
+    /// Streams `body` until `abort` completes. The returned body holds `guard`, and sends nothing once the
+    /// guard's leadership has ended.
     pub(super) fn wrap(
         body: Body,
         guard: Option<LeadershipGuard>,
@@ -58,10 +61,12 @@ impl HttpBody for Abortable {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let mut streaming = self.streaming.lock();
-        // After a pause of the process, this can run before the task.
+        // Check the leadership here too: after a process pause, this poll can run before the abort task does.
         streaming.take_if(|it| it.guard.as_ref().is_some_and(|guard| guard.claim().check().is_err()));
         let Some(Streaming { body, waker, .. }) = &mut *streaming else {
-            return Poll::Ready(Some(Err(axum::Error::new("the leadership has ended during the response"))));
+            return Poll::Ready(Some(Err(axum::Error::new(
+                "response aborted because the leadership has ended",
+            ))));
         };
         waker.clone_from(context.waker());
         Pin::new(body).poll_frame(context)

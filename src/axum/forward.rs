@@ -8,7 +8,7 @@ use axum::extract::{MatchedPath, Request};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum_reverse_proxy::{HostBehaviour, ProxyError, ProxyPolicy, ReverseProxy};
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use hyper_util::client::legacy::{Client, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
 use tokio::sync::watch;
@@ -23,7 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long to wait for a former leader's response after a new leader is elected.
 const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 
-/// Its clones share one pool of connections. They are cheap, because the layer is cloned for each request.
+/// Forwards requests to the leader. Clones share one connection pool, and must be cheap, because the layer is
+/// cloned for each request.
 #[derive(Clone)]
 pub(super) struct Forwarder {
     client: Arc<Client<HttpConnector, Body>>,
@@ -39,23 +40,28 @@ impl Forwarder {
         Self { client: Arc::new(client), election: election.clone() }
     }
 
-    /// Sends `request` along `route`. Gives up soon after `routes` has a newer leader, also in the response body.
+    /// Forwards `request` to the leader in `route`. If `routes` reports a newer leader, gives up after
+    /// [`RESPONSE_GRACE`], even while streaming the response body.
     pub(super) async fn forward(
         &self,
         request: Request,
         route: &Route,
         mut routes: watch::Receiver<Option<Arc<Route>>>,
     ) -> Response {
-        // `Router::layer` also wraps the fallback, which would open every path of the leader's port.
+        // `Router::layer` also wraps the fallback. Forwarding unmatched requests would expose every path that
+        // the leader's port serves.
         if request.extensions().get::<MatchedPath>().is_none() {
-            if log_due("no route to forward") {
+            if should_log("no route to forward") {
                 tracing::warn!(
                     election = %self.election, path = request.uri().path(),
-                    "not forwarding a request that matched no route. If it has one, add the layer to that route, not \
-                     around the router"
+                    "not forwarding a request that matched no route: if this path has a route, add the layer to that route \
+                     instead of wrapping the router"
                 );
             }
-            return (StatusCode::NOT_FOUND, "no route has this path, so it is not forwarded to the leader\n")
+            return (
+                StatusCode::NOT_FOUND,
+                "no route matches this path, so it is not forwarded to the leader\n",
+            )
                 .into_response();
         }
         let policy = ProxyPolicy::new()
@@ -78,10 +84,12 @@ impl Forwarder {
             }
         };
         if response.extensions().get().is_some_and(ProxyError::is_connect) {
-            route.warn("cannot connect to the leader over plain HTTP: it is down, or its address is wrong");
+            route.warn(
+                "cannot connect to the leader over plain HTTP: the leader is down, or its address is wrong",
+            );
             return refuse(Some(route));
         }
-        // The process at that address does not lead either, and may be this one.
+        // The process at the leader's address does not lead either. It may even be this process.
         if response.status() == StatusCode::LOOP_DETECTED {
             route.warn("responding with 503, because the process at the leader's address is not the leader");
             return refuse(None);

@@ -11,7 +11,7 @@ DECLARE
     _ended bigint;
     _others text;
 BEGIN
-    -- These show the token in pg_locks.
+    -- Publish the token in pg_locks as two advisory locks, one for each half, so that a later leader can find it.
     PERFORM pg_try_advisory_xact_lock_shared(_high, (_token >> 32)::int),
             pg_try_advisory_xact_lock_shared(_low, _token::bit(32)::int);
     LOOP
@@ -24,8 +24,9 @@ BEGIN
             RETURN;
         EXCEPTION WHEN lock_not_available THEN
             BEGIN
-                -- One statement finds the processes and ends them: behind a pooler, a pid serves others a moment later.
-                -- The time counts from their transactions' start, so that a caller with a short timeout gets there too.
+                -- Find and terminate the server processes of earlier leaders in one statement: behind a connection
+                -- pooler, the same pid may serve another client a moment later. The 5 s count from the start of their
+                -- transactions, so that a caller with a short lock timeout eventually terminates them too.
                 SELECT array_agg(h.pid), count(CASE WHEN _pids IS NOT NULL
                     AND least(a.xact_start, _began) < clock_timestamp() - interval '5 s' THEN pg_terminate_backend(h.pid) END)
                 INTO _pids, _ended FROM (
@@ -38,14 +39,15 @@ BEGIN
                          | max(l.objid::bigint) FILTER (WHERE l.classid = _low::oid) < _token) h
                 LEFT JOIN pg_stat_activity a USING (pid);
             EXCEPTION WHEN insufficient_privilege THEN
-                RAISE 'an earlier leader holds the fence in server processes %, which the role % may not end', _pids, current_user
+                RAISE 'an earlier leader holds the fence in server processes %, which the role % may not terminate', _pids, current_user
                 USING ERRCODE = 'lock_not_available', HINT = 'Wait. To avoid this, let all leaders use the same role.';
             END;
             IF array_position(_pids, NULL) IS NOT NULL AND _began < clock_timestamp() - interval '5 s' THEN
                 RAISE 'a prepared transaction of an earlier leader holds the fence' USING ERRCODE = 'lock_not_available',
                 HINT = 'Find it in pg_prepared_xacts, and commit it or roll it back.';
             END IF;
-            -- If no transaction with a token holds the row, one has opted out, or is another program's.
+            -- If the lock holder has published no token, it has either opted out of termination by executing
+            -- CHECK_TOKEN directly, or belongs to another program. Report it instead of terminating it.
             IF clock_timestamp() >= least(_give_up, _began + interval '5 s') THEN
                 SELECT string_agg(coalesce('server process ' || h.pid, 'a prepared transaction'), ' or ') FILTER (WHERE NOT h.has_token)
                 INTO _others FROM (
@@ -63,7 +65,7 @@ BEGIN
             END IF;
             IF clock_timestamp() >= _give_up THEN RAISE; END IF;
         END;
-        -- It grows until the server looks for a deadlock.
+        -- Double the wait until it exceeds deadlock_timeout, so that the server gets to check for deadlocks.
         _wait := least(_wait * 2, current_setting('deadlock_timeout')::interval * 2);
     END LOOP;
 END $$

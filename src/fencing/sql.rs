@@ -21,20 +21,25 @@ use election_core::{ElectionName, Error, ErrorKind, FencingToken, Operation, Res
 /// `check_token`, and roll back if that fails.
 ///
 /// # Postgres
-/// The fence works at every isolation level. Its row stays locked until the transaction ends, so a successor waits for
-/// a write in progress. `check_token` ends the transactions of earlier leaders once they are five seconds old, and
-/// closes their connections. If its role may not, it fails with [`ErrorKind::Timeout`], and the cause names the server process. A
-/// transaction that must not be ended, such as a long migration's, executes [`CHECK_TOKEN`](Self::CHECK_TOKEN) itself.
-/// `check_token` waits five seconds for such a one, and then fails in the same way.
+/// The fence works at every isolation level. The election's row stays locked until the transaction ends, so a
+/// new leader waits for a write that is in progress.
 ///
-/// Above READ COMMITTED, the successor may get a serialization failure ([`ErrorKind::Timeout`]) and must retry its
-/// transaction.
+/// `check_token` terminates the transactions of earlier leaders once they are five seconds old, and closes
+/// their connections. If the database role lacks the permission to do so, `check_token` fails with
+/// [`ErrorKind::Timeout`], and the error's cause names the server process.
+///
+/// To protect a transaction from being terminated, for example a long migration, execute
+/// [`CHECK_TOKEN`](Self::CHECK_TOKEN) in it directly instead of calling `check_token`. A new leader's
+/// `check_token` waits five seconds for such a transaction, and then also fails with [`ErrorKind::Timeout`].
+///
+/// At isolation levels above READ COMMITTED, a new leader may get a serialization failure
+/// ([`ErrorKind::Timeout`]) and must retry its transaction.
 ///
 /// # MySQL
 /// MySQL is not supported or tested, but a fence can be written by hand:
 ///
 /// - Declare the election column `VARCHAR(128) COLLATE utf8mb4_bin`, because the default collation ignores case.
-/// - Its upsert has no `WHERE`, and an unchanged row does not count as affected. So create the row first
+/// - MySQL's upsert has no `WHERE`, and an unchanged row does not count as affected. So create the row first
 ///   (`INSERT IGNORE … VALUES (?, 0)`). In the write transaction, run `SELECT token … FOR UPDATE`, reject a lower
 ///   token, and `UPDATE`.
 /// - Set `wait_timeout`, to release the lock of a partitioned leader.
@@ -54,21 +59,24 @@ impl SqlFence<()> {
          ON CONFLICT (election) DO UPDATE SET token = excluded.token \
          WHERE excluded.token >= election_fence.token";
 
-    /// Returns `check_token` as one statement for any client of Postgres. It fails with SQLSTATE `EL003`, and so aborts the
-    /// transaction, if a higher token has been seen. Execute it first in the transaction.
+    /// Returns a single SQL statement that does what `check_token` does, for use with any Postgres client.
+    ///
+    /// Execute the statement first in the transaction. If the fence has seen a higher token, the statement
+    /// fails with SQLSTATE `EL003`, which aborts the transaction.
     ///
     /// # Errors
     /// [`ErrorKind::InvalidConfig`] if the token does not fit into a `BIGINT`.
     pub fn postgres_sql(election: &ElectionName, token: FencingToken) -> Result<String> {
-        let rejected = "RAISE 'a newer leader than token % has written: roll back and stop', _token USING ERRCODE = 'EL003'";
+        let rejected = "RAISE 'token % is stale, because a newer leader has written: roll back and stop', _token USING ERRCODE = 'EL003'";
         Ok(postgres_block(election, to_column(token)?, rejected))
     }
 }
 
-/// A block for Postgres that stores the token or, if it is too low, executes `rejected`. While it waits for the row, it
-/// ends the transactions with lower tokens.
+/// Returns a Postgres `DO` block that stores the token, or executes `rejected` if the token is too low. While
+/// the block waits for the row lock, it terminates transactions that have lower tokens.
 fn postgres_block(election: &ElectionName, token: i64, rejected: &str) -> String {
-    // Both values are safe as literals.
+    // Substitution is safe from SQL injection: the name contains only `[A-Za-z0-9._-]`, and the token is a
+    // number.
     include_str!("check_token.sql")
         .replace("@upsert@", &SqlFence::CHECK_TOKEN.replace("$1", "'@election@'").replace("$2", "_token"))
         .replace("@rejected@", rejected)
@@ -91,12 +99,12 @@ impl<T> fmt::Debug for SqlFence<T> {
 }
 
 /// Converts a token for the `BIGINT` column. Rejects tokens above 2^63 − 1, because a wrapped number would disable the
-/// fence. etcd and ZooKeeper count in signed 64 bits, so they issue none. A Raft token could be that high only through
-/// its epoch, which forms its high bits.
+/// fence. etcd and ZooKeeper use signed 64-bit counters, so they never issue such a token. A Raft token could
+/// be that high only because of its epoch, which forms the token's high bits.
 fn to_column(token: FencingToken) -> Result<i64> {
     i64::try_from(token.get()).map_err(|_| {
         Error::new(ErrorKind::InvalidConfig, Operation::Fence).with_message(format!(
-            "token {token} does not fit into an SQL BIGINT (at most {}): use a smaller epoch",
+            "token {token} does not fit into an SQL `BIGINT` (at most {}): configure a smaller `epoch` for the backend",
             i64::MAX
         ))
     })

@@ -1,5 +1,6 @@
-// The guide's links name files, and rustdoc leaves them as they are. This points them to the pages' modules, or else to
-// the repository. If the manifest names no repository, such a link becomes text with the file's path.
+// The guide links to files by relative path, and rustdoc does not rewrite such links. This script redirects a link
+// to another guide page to that page's module, and any other relative link to the repository. If Cargo.toml names no
+// repository, the script replaces the link with text that gives the file's path.
 {
     const { page, repository, version } = document.currentScript.dataset;
     const guide = page === "README.md" ? "" : "../";

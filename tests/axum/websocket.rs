@@ -9,7 +9,7 @@ pub(crate) async fn socket(
     upgrade: WebSocketUpgrade,
 ) -> Response {
     upgrade.on_upgrade(async move |socket| {
-        tokio::select! { biased; _ = leadership.cancelled() => {}, () = echo(socket) => {} } // this line closes it
+        tokio::select! { biased; _ = leadership.cancelled() => {}, () = echo(socket) => {} } // drops the socket
     })
 }
 

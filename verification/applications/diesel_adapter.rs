@@ -9,7 +9,7 @@ impl Adapter for Diesel {
     type Connection = AsyncPgConnection;
 
     async fn connect(&self) -> Result<AsyncPgConnection, BoxError> {
-        Ok(AsyncPgConnection::establish(&self.0).await?) // or your pool's `custom_setup`, which has its TLS
+        Ok(AsyncPgConnection::establish(&self.0).await?) // for TLS, call your pool's `custom_setup`
     }
 
     async fn query(connection: &mut AsyncPgConnection, sql: &str) -> Result<Vec<String>, BoxError> {

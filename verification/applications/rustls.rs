@@ -1,4 +1,4 @@
-//! An application with a rustls of its own. It connects to a URL, and prints what came of it.
+//! An application with its own rustls dependency. It connects to a URL, and prints the outcome.
 
 #[tokio::main]
 async fn main() {

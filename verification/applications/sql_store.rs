@@ -1,11 +1,11 @@
-//! A store in a table of SQLite or MariaDB, on sqlx. See `docs/guide/own-store.md`.
+//! A store in a SQLite or MariaDB table, using sqlx. See `docs/guide/own-store.md`.
 
 use std::hash::{BuildHasher, RandomState};
 
 use election::store::{Cell, Config, Store, StoreError, Version, async_trait};
 use sqlx::{AnyConnection, AnyPool, Connection, any::AnyPoolOptions, query, query_as};
 
-/// Run this once, or put it into your migrations.
+/// Creates the table. Call this once, or use a migration.
 pub async fn create_table(url: &str) -> sqlx::Result<()> {
     let mut connection = AnyConnection::connect(url).await?;
     // In MariaDB, a VARCHAR would ignore case, and a BLOB would hold only 64 KiB.
@@ -13,7 +13,7 @@ pub async fn create_table(url: &str) -> sqlx::Result<()> {
         name VARBINARY(200) PRIMARY KEY, version BIGINT NOT NULL, value MEDIUMBLOB NOT NULL)";
     query(sql).execute(&mut connection).await?;
     if url.starts_with("sqlite:") {
-        // Otherwise a reader blocks the renewals. The file keeps this setting.
+        // Without WAL, a reader blocks session renewals. The setting is persistent.
         query("PRAGMA journal_mode = WAL").execute(&mut connection).await?;
     }
     connection.close().await
@@ -27,9 +27,9 @@ pub fn config(url: &str) -> Config {
 struct Table(AnyPool);
 
 impl Table {
-    /// Runs again after each failed request.
+    /// Connects. The library calls this again after each failed request.
     async fn open(url: String) -> Result<Self, StoreError> {
-        // A pool would not say why it cannot connect.
+        // Connect directly first, because a pool hides the cause of a failure.
         AnyConnection::connect(&url).await.map_err(classify)?.close().await?;
         // SQLite has one writer at a time, and the pool's queue is fairer than its lock.
         let connections = if url.starts_with("sqlite:") { 1 } else { 4 };
@@ -51,7 +51,7 @@ impl Store for Table {
         expected: Option<&Version>,
         value: Vec<u8>,
     ) -> Result<Option<Version>, StoreError> {
-        // Random, because a counter would repeat after a restore.
+        // The version is random, because a counter would repeat after a restore.
         let version = RandomState::new().hash_one(key).cast_signed();
         let sql = match expected {
             None => "INSERT INTO election_cells (value, version, name) VALUES (?, ?, ?)",
@@ -80,7 +80,7 @@ impl Store for Table {
     }
 }
 
-/// The library logs and retries an error, unless it is `denied` or `invalid`.
+/// Marks permanent errors as `denied` or `invalid`. The library retries all other errors.
 fn classify(error: sqlx::Error) -> StoreError {
     let code = error.as_database_error().and_then(|error| error.code()).map(String::from);
     match code.as_deref() {

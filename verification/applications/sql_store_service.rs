@@ -12,10 +12,10 @@ use election::{Coordinator, LeadershipHandle};
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     sqlx::any::install_default_drivers();
-    let url = std::env::args().nth(1).context("give a URL")?;
+    let url = std::env::args().nth(1).context("missing URL")?;
     if std::env::args().any(|argument| argument == "setup") {
         adapter::create_table(&url).await?;
-        return Ok(check(adapter::config(&url)).await?); // also call this from a test of your own
+        return Ok(check(adapter::config(&url)).await?); // tests the adapter
     }
 
     let coordinator = Coordinator::connect(adapter::config(&url)).await?;
@@ -25,7 +25,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(coordinator.close().await?)
 }
 
-/// Runs each time that this process is elected.
+/// Runs each time this process is elected.
 async fn report(leadership: LeadershipHandle) -> anyhow::Result<()> {
     loop {
         leadership.restart_watchdog(Duration::from_secs(30));

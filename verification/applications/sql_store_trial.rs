@@ -1,4 +1,5 @@
-//! Tries all that is built on elections, on the adapter of `sql_store.rs`. It takes the URL of an empty database.
+//! Exercises the features that build on elections, using the adapter in `sql_store.rs`. The argument is the
+//! URL of an empty database.
 
 mod adapter;
 
@@ -25,7 +26,7 @@ type Pair = [Coordinator; 2];
 async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     sqlx::any::install_default_drivers();
-    let url = std::env::args().nth(1).context("give a URL")?;
+    let url = std::env::args().nth(1).context("missing URL")?;
     if std::env::args().any(|argument| argument == "hold") {
         return hold(&url).await;
     }

@@ -10,7 +10,7 @@ impl Adapter for Sqlx {
 
     async fn connect(&self) -> Result<PgListener, BoxError> {
         let options = (*self.0.connect_options()).clone().disable_statement_logging();
-        options.connect().await?.close().await?; // a pool would not say why it cannot connect
+        options.connect().await?.close().await?; // a pool would hide the cause of a failure
         let own = self.0.options().clone().min_connections(0).connect_lazy_with(options);
         let mut listener = PgListener::connect_with(&own).await?;
         listener.eager_reconnect(false); // the library reconnects

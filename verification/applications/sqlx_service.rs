@@ -12,7 +12,7 @@ use sqlx::{Executor, PgPool};
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
-    let pool = PgPool::connect(&std::env::args().nth(1).context("give a URL")?).await?;
+    let pool = PgPool::connect(&std::env::args().nth(1).context("missing URL")?).await?;
 
     let mut config = Config::default().with_client(adapter::Sqlx(pool.clone()));
     config.create = true; // creates the schema `election` if it is missing
@@ -23,15 +23,15 @@ async fn main() -> anyhow::Result<()> {
     Ok(coordinator.close().await?)
 }
 
-/// Runs each time that this process is elected.
+/// Runs each time this process is elected.
 async fn report(pool: PgPool, leadership: LeadershipHandle) -> anyhow::Result<()> {
     let fence = RecordFence::new(&leadership)?;
     loop {
-        leadership.restart_watchdog(Duration::from_secs(30)); // if this round hangs, another process leads
+        leadership.restart_watchdog(Duration::from_secs(30)); // a leader that hangs for 30 s is replaced
         let mut transaction = pool.begin().await?;
         transaction.execute(fence.sql()).await?; // fails if this process no longer leads
-        transaction.commit().await?; // your writes go before this
+        transaction.commit().await?; // put your writes before the commit
         println!("leading with token {}", leadership.token());
-        leadership.sleep(Duration::from_secs(1)).await?; // fails when this process has to stop
+        leadership.sleep(Duration::from_secs(1)).await?; // fails when the work has to stop
     }
 }

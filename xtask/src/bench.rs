@@ -1,4 +1,5 @@
-//! `cargo xtask bench`: measures the figures that the docs publish, in one run, and writes them into the docs.
+//! `cargo xtask bench`: runs all benchmarks whose results the docs publish, and writes the results into the
+//! docs.
 
 use std::{env, fs};
 

@@ -1,4 +1,4 @@
-//! The programs that hold the tests, as cargo builds them.
+//! Cargo's test targets, and the test binaries that are built from them.
 
 use std::{collections::BTreeSet, ffi::OsStr, fmt, path::PathBuf};
 

@@ -1,10 +1,11 @@
-//! The command line.
+//! The command-line arguments of `cargo xtask`.
 
 use clap::{Args, Parser, Subcommand};
 
-/// What a developer and CI run.
+/// Development and CI tasks for this workspace.
 ///
-/// A clean clone on a bare Debian or Ubuntu needs Rust and a C compiler; `cargo xtask test` brings the rest.
+/// On a fresh Debian or Ubuntu system, you need only Rust and a C compiler. `cargo xtask test` installs the
+/// rest.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask", bin_name = "cargo xtask", max_term_width = 100)]
 pub(crate) struct Cli {
@@ -15,47 +16,52 @@ pub(crate) struct Cli {
 /// What to do.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Task {
-    /// Install the servers and tools that all the tests need and the machine lacks
+    /// Install any missing servers and tools that the tests need
     ///
-    /// With apt-get, as root or through sudo; otherwise it prints the one command to run. ZooKeeper 3.9 and client-go
-    /// are unpacked from the Debian archive among the machine's sources. Ubuntu has none: set `DEBIAN_MIRROR` to the URL of
-    /// one. kube-apiserver comes from conda-forge, which needs `micromamba`.
+    /// Runs apt-get as root or through sudo. If that is not possible, prints the command for you to run.
+    /// ZooKeeper 3.9 and client-go are unpacked from the Debian archive in the machine's apt sources. Ubuntu
+    /// has no such source, so set `DEBIAN_MIRROR` to the URL of a Debian mirror. kube-apiserver comes from
+    /// conda-forge, which needs `micromamba`.
     Setup,
-    /// Run the tests that every change must pass, on real servers, or a long run
+    /// Run the tests that every change must pass, or an extended test suite, on real servers
     ///
-    /// First says what the selected tests need, and installs it (see `setup`). What cannot be installed is named, and its
-    /// tests are skipped. The servers listen on free loopback ports, keep their data in temporary folders and end with the
-    /// tests. It shows progress, the output of failed tests and a summary; the whole output is in target/test.log.
+    /// First lists and installs what the selected tests need (see `setup`). If something cannot be installed,
+    /// it is reported and its tests are skipped. The servers listen on free loopback ports, keep their data
+    /// in temporary directories, and stop when the tests end. The console shows progress, the output of
+    /// failed tests and a summary. The full output is in target/test.log.
     ///
-    /// A failed test is repeated by itself if the machine stood still during it, or if the failure is about speed or set-up
-    /// (a wait that timed out, a server that did not start). If it passes then, it is listed as flaky. Any other failure is
-    /// final, and so is every breach of safety.
+    /// A failed test is retried on its own if the machine stalled during the test, or if the failure concerns
+    /// timing or setup (a wait timed out, or a server did not start). If the retry passes, the test is listed
+    /// as flaky. Other failures are not retried, and a safety violation never is.
     #[command(after_help = TEST_EXAMPLES)]
     Test(TestArguments),
-    /// Plant known defects, one at a time, and check that a test catches each
+    /// Inject known bugs (mutants) one at a time, and check that a test catches each
     ///
-    /// Applies the patches in verification/mutants to a copy of the sources, and builds that once. Run it as root: some
-    /// tests need network namespaces.
+    /// Applies the patches in verification/mutants to a copy of the sources, and builds that copy once. Run
+    /// this command as root, because some tests need network namespaces.
     Mutants(MutantsArguments),
-    /// Run the static checks: format, links, the architecture's invariants, that the mutants apply, and then clippy
+    /// Run the static checks: formatting, links, architecture invariants, that the mutant patches apply, and
+    /// clippy
     Check {
-        /// Also lint with each feature alone, compile the mutants and run rustdoc, which takes longer than all the rest
+        /// Also lint each feature on its own, compile the mutants and run rustdoc. This more than doubles the
+        /// time
         #[arg(long)]
         all: bool,
     },
-    /// Inject faults into a cluster of any backend, and check every law of the contract
+    /// Inject faults into a cluster, and check the recorded history against the election guarantees
     ///
     /// `cargo xtask chaos --help` lists the options and has examples.
     #[command(disable_help_flag = true)]
     Chaos(RunnerArguments),
-    /// Inject the same faults into elections of this and of other libraries, and count how often two lead at the same time
+    /// Inject the same faults into this library and others, and count how often two leaders overlap
     ///
     /// `cargo xtask faults --help` lists the options and has examples.
     #[command(disable_help_flag = true)]
     Faults(RunnerArguments),
-    /// Start and end elections for half an hour, and check that memory, tasks and open files do not grow
+    /// Win and resign elections for half an hour, and check for leaks of memory, tasks and open files
     ///
-    /// `cargo xtask soak --backend etcd --minutes 30`; `cargo xtask soak --help` lists the options.
+    /// For example: `cargo xtask soak --backend etcd --minutes 30`. `cargo xtask soak --help` lists the
+    /// options.
     #[command(disable_help_flag = true)]
     Soak(RunnerArguments),
     /// Compare the failover latency, handover latency and throughput of etcd, ZooKeeper and Raft
@@ -64,33 +70,35 @@ pub(crate) enum Task {
     /// the build, this takes less than 10 minutes. It ends with a table and the path of a page with plots.
     /// bench/README.md explains the method.
     Compare(CompareArguments),
-    /// Measure the published part of the large matrix, and write docs/measurements.md and docs/report
+    /// Run the published part of the large benchmark matrix, and update docs/measurements.md and docs/report
     ///
-    /// Measures all backends beside baselines and other libraries. This takes about two hours after the build, and needs
-    /// an idle machine and committed sources. It first installs what is missing, and removes earlier results. Each figure
-    /// is saved as soon as it is measured, and a failed figure is retried once.
+    /// Compares all backends with baselines and other libraries. This takes about two hours after the build,
+    /// and needs an idle machine and no uncommitted changes. It first installs what is missing, and removes
+    /// earlier results. Each result is saved as soon as it is measured, and a failed measurement is retried
+    /// once.
     Bench(BenchArguments),
-    /// Make a page of the results of the large matrix: target/report/index.html
+    /// Generate target/report/index.html from the results of the large benchmark matrix
     Report(ReportArguments),
-    /// Simulate a Raft or Paxos group, seed by seed, on simulated networks, disks and clocks, and check every law
+    /// Run deterministic simulations of a Raft or Paxos group, and check the election guarantees
     ///
     /// `cargo xtask sim --help` lists the options and has examples.
     #[command(disable_help_flag = true)]
     Sim(RunnerArguments),
-    /// Fuzz the frames of the embedded protocol, the URLs and a job's record
+    /// Fuzz the wire protocol of the embedded backends, the URL parsers and the stored state of scheduled
+    /// jobs
     ///
     /// First installs cargo-fuzz into target/fuzz, and a C++ compiler if there is none. Each run continues from
     /// target/fuzz/corpus. An input that fails is saved in target/fuzz/artifacts.
     Fuzz(FuzzArguments),
-    /// Build `elect` as a static program and as a Debian package, in target/package
+    /// Build `elect` as a statically linked binary and as a Debian package, in target/package
     Package(PackageArguments),
-    /// Pack each published crate and build it from its package, without uploading it
+    /// Package each published crate and build it from that package, without uploading anything
     ///
     /// Runs `cargo publish --dry-run` with all features, and installs protoc for it. Commit your changes first.
     Crates,
-    /// Run the demo, and draw its output for the README: docs/demo.svg
+    /// Run the demo, and render its output as docs/demo.svg for the README
     Picture,
-    /// Type-check for macOS and Windows, or run the tests for Windows under Wine
+    /// Type-check for macOS and Windows, or run the Windows tests under Wine
     ///
     /// Covers every backend and feature. Adds missing targets with rustup, and builds in target/platforms.
     Platforms(PlatformsArguments),
@@ -101,49 +109,50 @@ pub(crate) enum Task {
 /// The options of `cargo xtask platforms`.
 #[derive(Debug, Args)]
 pub(crate) struct PlatformsArguments {
-    /// Instead run the tests and the demo under Wine, on Raft, Paxos and PostgreSQL
+    /// Instead of type-checking, run the tests and the demo under Wine, on Raft, Paxos and PostgreSQL
     #[arg(long)]
     pub(crate) wine: bool,
 }
 
 const TEST_EXAMPLES: &str = "\
 Examples:
-  cargo xtask test                              what every change must pass
-  cargo xtask test -p election-etcd             the part of it in one package
-  cargo xtask test -- observe                   the part with `observe` in its name
-  cargo xtask test --list                       the long runs
-  cargo xtask test postgres                     one of them
-  cargo xtask test postgres -- tls --nocapture  a part of that, with its output
+  cargo xtask test                              the tests that every change must pass
+  cargo xtask test -p election-etcd             only the tests in one package
+  cargo xtask test -- observe                   only the tests with `observe` in their name
+  cargo xtask test --list                       list the extended tests
+  cargo xtask test postgres                     run one extended suite
+  cargo xtask test postgres -- tls --nocapture  run part of that suite, and show its output
 Environment:
-  TESTKIT_LOGS=all    a failing test shows the servers' logs from the beginning
-  TESTKIT_KEEP=1      the servers' folders are kept
-  TESTKIT_DIR=PATH    where the servers' folders are, instead of /dev/shm or a temporary folder
-  TESTKIT_SLOW=2      everything may take twice as long, sessions too: for a busy machine
-  DEBIAN_MIRROR=URL   where ZooKeeper 3.9 and client-go come from, if the machine is not Debian
-  CI=true             a test whose server is missing fails instead of being skipped";
+  TESTKIT_LOGS=all    show the complete server logs when a test fails
+  TESTKIT_KEEP=1      keep the servers' directories
+  TESTKIT_DIR=PATH    put the servers' directories here, not in /dev/shm or a temporary directory
+  TESTKIT_SLOW=2      double the timeouts and session TTLs, for a busy machine
+  DEBIAN_MIRROR=URL   download ZooKeeper 3.9 and client-go from here, if the machine is not Debian
+  CI=true             fail a test whose server is missing, instead of skipping it";
 
 /// What to test.
 #[derive(Debug, Args)]
 pub(crate) struct TestArguments {
-    /// Which tests to run
+    /// The suite to run. `gate` has the tests that every change must pass
     #[arg(default_value = "gate", value_parser = crate::test::names())]
     pub(crate) suite: String,
-    /// List the suites and the other long runs, and exit
+    /// List the suites and the other extended tests, and exit
     #[arg(long)]
     pub(crate) list: bool,
-    /// Only the examples in the docs
+    /// Run only the doc tests
     #[arg(long, conflicts_with_all = ["suite", "packages"])]
     pub(crate) doc: bool,
-    /// For `upgrades`: the earlier build, such as the tag of the last release [default: HEAD]
+    /// For the `upgrades` suite: the earlier revision to test against, such as the last release's tag
+    /// [default: HEAD]
     #[arg(long, value_name = "REVISION")]
     pub(crate) from: Option<String>,
-    /// Show the whole output, as `-- --nocapture` and `-- --list` do too
+    /// Show the full output. `-- --nocapture` and `-- --list` imply this option
     #[arg(short, long)]
     pub(crate) verbose: bool,
-    /// Only this package; may be given more than once
+    /// Test only this package; may be repeated
     #[arg(short, long = "package", value_name = "NAME")]
     pub(crate) packages: Vec<String>,
-    /// A filter, and options for the test binaries
+    /// A test name filter, and options for the test binaries
     #[arg(last = true, value_name = "FILTER")]
     pub(crate) filter: Vec<String>,
 }
@@ -151,10 +160,10 @@ pub(crate) struct TestArguments {
 /// What to fuzz.
 #[derive(Debug, Args)]
 pub(crate) struct FuzzArguments {
-    /// Only this fuzzer
+    /// Run only this fuzzer
     #[arg(value_parser = crate::fuzz::TARGETS)]
     pub(crate) target: Option<String>,
-    /// How long each fuzzer runs
+    /// The number of seconds for which each fuzzer runs
     #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) seconds: u32,
 }
@@ -162,10 +171,11 @@ pub(crate) struct FuzzArguments {
 /// Which mutants to run.
 #[derive(Debug, Args)]
 pub(crate) struct MutantsArguments {
-    /// Only the mutants whose names begin with one of these; all, if none is named
+    /// Run only the mutants whose names begin with one of these prefixes [default: all]
     #[arg(value_name = "MUTANT")]
     pub(crate) names: Vec<String>,
-    /// Also have the simulation search for those that name it, which can take many minutes for each
+    /// Also run the simulation on each mutant whose patch has a `Simulation:` line. This can take many
+    /// minutes per mutant
     #[arg(long)]
     pub(crate) simulation: bool,
     /// List the mutants and exit
@@ -179,7 +189,8 @@ pub(crate) struct CompareArguments {
     /// The backends to compare, separated by commas
     #[arg(long, value_delimiter = ',', default_value = "etcd,zk,raft", value_parser = crate::report::backends())]
     pub(crate) backends: Vec<String>,
-    /// Also measure the default TTLs, a crash of the servers' own leader, and a 10 ms round trip (about 30 minutes in total)
+    /// Also measure default TTLs, a crash of the consensus leader, and a 10 ms round trip (about 30 minutes
+    /// in total)
     #[arg(long)]
     pub(crate) full: bool,
     /// Measure your own cluster instead of local servers, as in etcd://h1:2379,h2:2379
@@ -199,11 +210,11 @@ pub(crate) struct CompareArguments {
 /// How to measure.
 #[derive(Debug, Args)]
 pub(crate) struct BenchArguments {
-    /// Keep the results in target/criterion-matrix, and measure only the figures that they lack
+    /// Keep the results in target/criterion-matrix, and run only the measurements that are missing
     #[arg(long)]
     pub(crate) resume: bool,
-    /// Try the command with a few samples of these backends, as in raft,etcd. It writes target/criterion-trial and
-    /// target/report, and not the docs
+    /// Do a trial run with a few samples of these backends, as in raft,etcd. Writes target/criterion-trial
+    /// and target/report, but not the docs
     #[arg(long, value_name = "BACKENDS", value_delimiter = ',', value_parser = crate::report::backends())]
     pub(crate) trial: Vec<String>,
 }
@@ -211,25 +222,25 @@ pub(crate) struct BenchArguments {
 /// What to report.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ReportArguments {
-    /// Also write docs/report, and what is between the markers of docs/measurements.md. The results must be of
-    /// one commit, without changes, and of one machine
+    /// Also update docs/report and the generated tables in docs/measurements.md. All results must come from
+    /// one machine and one commit, without uncommitted changes
     #[arg(long)]
     pub(crate) update_docs: bool,
-    /// The folder that criterion has filled; target/criterion-matrix, if not given
-    #[arg(long, value_name = "FOLDER")]
+    /// The directory with criterion's results [default: target/criterion-matrix]
+    #[arg(long, value_name = "DIR")]
     pub(crate) criterion: Option<std::path::PathBuf>,
-    /// Where to write the report; target/report, if not given
-    #[arg(long, value_name = "FOLDER")]
+    /// The directory to write the report to [default: target/report]
+    #[arg(long, value_name = "DIR")]
     pub(crate) output: Option<std::path::PathBuf>,
 }
 
 /// How to build `elect`.
 #[derive(Debug, Args)]
 pub(crate) struct PackageArguments {
-    /// Cargo's profile
+    /// The cargo profile to build with
     #[arg(long, default_value = "release")]
     pub(crate) profile: String,
-    /// Every backend, and not only the default ones; installs protoc for etcd
+    /// Include every backend instead of only the default backends. Installs protoc for etcd
     #[arg(long)]
     pub(crate) all_features: bool,
 }
@@ -237,7 +248,7 @@ pub(crate) struct PackageArguments {
 /// The arguments of another program.
 #[derive(Debug, Args)]
 pub(crate) struct RunnerArguments {
-    /// Its own options
+    /// Options that are passed through to the tool
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
     pub(crate) arguments: Vec<String>,
 }

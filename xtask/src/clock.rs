@@ -1,4 +1,4 @@
-//! The only clock of this program.
+//! Measures elapsed time and CPU time. No other module of xtask reads a clock.
 #![allow(
     clippy::disallowed_methods,
     reason = "durations on a developer's screen; no leadership depends on them"

@@ -1,4 +1,4 @@
-//! What the build and the tests need from the machine, and how to get it.
+//! Detects and installs the servers and tools that the build and the tests need.
 
 mod apt;
 mod conda;

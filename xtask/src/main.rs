@@ -1,4 +1,4 @@
-//! `cargo xtask …`: what a developer and CI run.
+//! `cargo xtask`: the development and CI tasks of this workspace.
 #![forbid(unsafe_code)]
 
 mod bench;

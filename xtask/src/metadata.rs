@@ -1,4 +1,4 @@
-//! What cargo knows about the packages of the workspace.
+//! Reads the workspace's packages and test targets from `cargo metadata`.
 
 use anyhow::{Context, Result};
 use serde_json::Value;

@@ -1,4 +1,4 @@
-//! `cargo xtask mutants`: plants known defects in a copy of the sources, and checks that a test catches each.
+//! `cargo xtask mutants`: injects known bugs into a copy of the sources, and checks that a test catches each.
 //!
 //! `verification/mutants/README.md` describes the patches.
 

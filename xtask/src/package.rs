@@ -1,4 +1,5 @@
-//! `cargo xtask package`: `elect` as a static program and as a Debian package. `cargo xtask crates`: the crates.
+//! `cargo xtask package` builds `elect` as a static binary and as a Debian package. `cargo xtask crates`
+//! checks that each published crate builds from its package.
 
 use anyhow::{Result, ensure};
 

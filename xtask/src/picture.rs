@@ -1,4 +1,4 @@
-//! `cargo xtask picture`: runs the demo, and draws what it prints as the README's terminal.
+//! `cargo xtask picture`: runs the demo, and renders its output as the terminal image in the README.
 
 use std::fs;
 

@@ -1,4 +1,5 @@
-//! `cargo xtask platforms`: what Linux can show about macOS and Windows.
+//! `cargo xtask platforms`: type-checks for macOS and Windows on a Linux host, or runs the Windows tests
+//! under Wine.
 
 use std::{
     fs,

@@ -1,6 +1,8 @@
-//! `cargo xtask report`: the results of the large matrix. `report/page.html` is the page, `report/comparison.md.jinja` the tables in
-//! `docs/measurements.md`. These templates ask
-//! for charts, tables and single numbers by bench, case and measure.
+//! `cargo xtask report`: renders the results of the large benchmark matrix.
+//!
+//! `report/page.html` is the template of the HTML page, and `report/comparison.md.jinja` is the template of
+//! the tables in `docs/measurements.md`. The templates look up charts, tables and single numbers by
+//! benchmark, case and measure.
 
 mod chart;
 pub(crate) mod figure;

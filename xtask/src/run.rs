@@ -1,4 +1,4 @@
-//! Running other programs.
+//! Helpers for running external commands.
 
 use std::{
     env,

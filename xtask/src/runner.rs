@@ -1,4 +1,5 @@
-//! `cargo xtask chaos`, `faults`, `soak` and `sim`: each builds a program of the workspace and runs it.
+//! `cargo xtask chaos`, `faults`, `soak` and `sim`. Each of these commands builds and runs a binary of the
+//! workspace.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,4 @@
-//! A run of named steps: shown while they run, timed, and summed up at the end.
+//! Runs a sequence of named steps. Shows and times each step, and prints a summary at the end.
 
 use std::{
     env,

@@ -1,4 +1,5 @@
-//! `cargo xtask test`: installs what a suite needs, builds it, runs it, and repeats what a busy machine has failed.
+//! `cargo xtask test`: installs a suite's prerequisites, builds and runs the suite, and retries the tests
+//! that failed because the machine was busy.
 
 mod console;
 mod failure;

@@ -1,4 +1,5 @@
-//! Loads and saves on a real server, for a record that is not watched: only the server can refuse them.
+//! Tests checkpoint loads and saves on a real server. The record is not watched, so only the server can
+//! reject a save.
 
 use election_core::backend::Backend;
 use testkit::etcd::EtcdAdmin;

@@ -203,12 +203,13 @@ fn a_retired_lease_is_revocable_only_when_no_request_uses_it() {
     assert!(session.take_revocable().is_empty());
 }
 
-/// Only core stores the handle after a renewal, and it does not run here: this is what a crash in between leaves.
+/// `election_core` stores the handle again after a renewal, but does not run in this test. So the file has
+/// the contents that a crash during the renewal would leave.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
     let Some(mut fixture) = Fixture::new(1).await else { return };
-    let folder = testkit::WorkDir::new("session-file-").unwrap();
-    let path = folder.path().join("session");
+    let dir = testkit::WorkDir::new("session-file-").unwrap();
+    let path = dir.path().join("session");
     let old = fixture.session.lease().0;
     let config: crate::Config = format!("etcd://etcd?session_file={}", path.display()).parse().unwrap();
     fixture.session.handles = HandleStore::new(&config.session, "etcd");
@@ -244,7 +245,7 @@ fn a_key_has_one_user_at_a_time_and_names_lease_and_candidate() {
     );
     session.release_key(&again);
     assert!(session.take_key("/election", name("billing", "a"), None).key.ends_with(b"-a"), "no mailbox");
-    // One is released before the lease is replaced, and one after.
+    // Release one key before the lease is replaced, and one after.
     session.release_key(&again);
     session.switch_lease(2);
     session.release_key(&second);

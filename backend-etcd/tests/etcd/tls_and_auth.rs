@@ -60,7 +60,7 @@ async fn mutual_tls() -> Result<()> {
     let cert = certificates.client_certificate().display().to_string();
     let key = untrusted.client_key().display().to_string();
     for (identity, says) in [
-        (format!("cert={cert}&key={key}"), format!("key is {key}: it does not fit")),
+        (format!("cert={cert}&key={key}"), format!("key is {key}: the key does not match")),
         (format!("cert={key}&key={cert}"), format!("cert is {key}: it holds no certificate")),
         ("domain=a%20b".into(), "the name \"a b\"".into()),
     ] {

@@ -24,7 +24,7 @@ fn every_election_has_a_lease_of_its_own() {
     let names: HashSet<_> = elections.into_iter().map(lease_name).collect();
     assert_eq!(names.len(), elections.len());
     assert!(names.iter().all(|name| is_object_name(name) && name.len() <= 63), "{names:?}");
-    // Candidates of all versions must agree on it.
+    // The name must never change, because candidates of all library versions must use the same Lease.
     assert_eq!(lease_name("A"), "a-559aead08264d579");
 }
 

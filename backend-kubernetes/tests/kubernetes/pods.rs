@@ -126,7 +126,7 @@ async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Resul
     successor.resign().await?;
     labelled(&admin, &[]).await?;
     let error = second.elector(&"x".repeat(64))?.campaign(Candidate::new("b")?).await.unwrap_err();
-    assert_error(&error, ErrorKind::InvalidConfig, "a label allows 63");
+    assert_error(&error, ErrorKind::InvalidConfig, "a label allows only 63");
     Ok(())
 }
 

@@ -76,7 +76,7 @@ async fn a_role_with_resource_names_is_told_to_drop_them() -> Result<()> {
     let rule = json!({ "apiGroups": [LEASES.0], "resources": [LEASES.1], "verbs": LEASES.2, "resourceNames": [ELECTION] });
     admin.kubectl(&["patch", "role", "named", "--patch", &json!({ "rules": [rule] }).to_string()]).await?;
     let error = until("a refusal", HANG, || async { Ok(connect(&account, LONG).await.err()) }).await?;
-    assert_error(&error.downcast()?, ErrorKind::PermissionDenied, "remove resourceNames");
+    assert_error(&error.downcast()?, ErrorKind::PermissionDenied, "remove `resourceNames`");
     Ok(())
 }
 
@@ -101,7 +101,7 @@ async fn a_full_quota_costs_no_leadership_and_is_named() -> Result<()> {
     let third = second.elector("third")?;
     let (refused, kept) = tokio::join!(third.campaign(Candidate::new("a")?), renewed(&other, 4));
     kept?;
-    assert_error(&refused.unwrap_err(), ErrorKind::Unavailable, "raise count/leases.coordination.k8s.io");
+    assert_error(&refused.unwrap_err(), ErrorKind::Unavailable, "raise `count/leases.coordination.k8s.io`");
     other.resign().await?;
     link.sever();
     next.succeeds(&leader).await.map(drop)
@@ -118,7 +118,7 @@ async fn errors_quote_neither_a_credential_plugin_nor_a_key() -> Result<()> {
     let one_line = BASE64_STANDARD.encode("-----BEGIN PRIVATE KEY----- a-secret\n");
     for (user, says) in [
         (plugin("echo $KEY; echo log in first >&2; exit 3"), "log in first"),
-        (plugin("echo status: $KEY"), "printed no ExecCredential"),
+        (plugin("echo status: $KEY"), "printed no `ExecCredential`"),
         (json!({ "client-certificate-data": one_line, "client-key-data": one_line }), "not valid PEM"),
     ] {
         let error =
@@ -175,7 +175,7 @@ async fn mistakes_in_the_configuration_are_explained_without_secrets() -> Result
         assert_error(&refusal(&admin, parameters).await?, ErrorKind::InvalidConfig, says);
     }
     let error = connect_url(&format!("kubernetes://h:1?ca={ca}")).await.unwrap_err();
-    assert_error(&error, ErrorKind::InvalidConfig, "give token_file=FILE");
+    assert_error(&error, ErrorKind::InvalidConfig, "Set `token_file=FILE`");
     let plain = url_with(&admin, |config| config["clusters"][0]["cluster"]["server"] = json!("http://h:1"))?;
     let error = connect_url(&format!("{plain}&ca={ca}")).await.unwrap_err();
     assert_error(&error, ErrorKind::InvalidConfig, "https://");
@@ -196,7 +196,7 @@ async fn mistakes_in_the_configuration_are_explained_without_secrets() -> Result
         .end("a,b")
         .await
         .unwrap_err();
-    assert_error(&error, ErrorKind::InvalidConfig, "the session is not one of this backend");
+    assert_error(&error, ErrorKind::InvalidConfig, "the session does not belong to this backend");
     Ok(())
 }
 

@@ -54,12 +54,12 @@ async fn two_members_whose_clocks_differ_wait_for_the_third() -> Result<()> {
 async fn tokens_ahead_of_a_clock_are_reported_and_a_client_that_saw_them_refuses_lower_ones() -> Result<()> {
     let mut group = with_one_clock_ahead(2).await?;
     logged("the members' wall clocks differ").await?;
-    logged("ahead of this member's wall clock, and may fall if all members restart").await?;
+    logged("ahead of this member's wall clock, and may decrease if all members restart").await?;
     let client = group.client().await?;
     let leadership = lead(&client, "e", Candidate::new("a")?).await?;
     restart_all(&mut group).await?;
     within("the end of the leadership", PATIENCE, leadership.ended()).await?;
     let Err(error) = client.elector("e")?.campaign(Candidate::new("a")?).await else { bail!("it leads") };
-    assert!(error.to_string().contains("its tokens are lower than before"), "{error}");
+    assert!(error.to_string().contains("its tokens went backwards"), "{error}");
     Ok(())
 }

@@ -39,17 +39,17 @@ fn a_profile_sets_the_timings_that_the_url_does_not_give() {
 #[test]
 fn a_bad_url_is_refused_with_a_remedy() {
     for (url, says) in [
-        ("paxos://[::1]:1?ttl=5001ms", "ttl is 5.001s: give at most 5s"),
-        ("paxos://[::1]:1?heartbeat=1ms", "heartbeat is 1ms: give 2ms to 500ms"),
-        ("paxos://[::1]:1?heartbeat=1s", "heartbeat is 1s: give 2ms to 500ms"),
-        ("paxos://[::1]:1?node=1&epoch=300000", "epoch is 300000: give at most 262143"),
-        ("paxos://[::1]:1?profile=wan", "profile is \"wan\": give fast or default"),
-        ("paxos://[::1]:1?epoch=1", "epoch is given without node"),
+        ("paxos://[::1]:1?ttl=5001ms", "`ttl` is 5.001s: it must be at most 5s"),
+        ("paxos://[::1]:1?heartbeat=1ms", "`heartbeat` is 1ms: it must be 2ms to 500ms"),
+        ("paxos://[::1]:1?heartbeat=1s", "`heartbeat` is 1s: it must be 2ms to 500ms"),
+        ("paxos://[::1]:1?node=1&epoch=300000", "`epoch` is 300000: it must be at most 262143"),
+        ("paxos://[::1]:1?profile=wan", "`profile` is \"wan\": use `fast` or `default`"),
+        ("paxos://[::1]:1?epoch=1", "`epoch` requires `node`"),
         ("paxos://[::1]:1?nod=1&epoch=1", "unknown parameter \"nod\""),
-        ("paxos://[::1]:1?node=2", "node is 2, which is not in the list"),
-        ("paxos://[::1]:1?node=1&data=/var/lib/x", "unknown parameter \"data\": known are node, "),
-        ("paxos://[::1]:1?ca=ca.pem", "give paxos+tls:// instead of paxos://"),
-        ("paxos://h1:1", "paxos:// does not encrypt: give paxos+tls://"),
+        ("paxos://[::1]:1?node=2", "`node=2` is not in the member list"),
+        ("paxos://[::1]:1?node=1&data=/var/lib/x", "unknown parameter \"data\": expected one of node, "),
+        ("paxos://[::1]:1?ca=ca.pem", "use paxos+tls:// instead of paxos://"),
+        ("paxos://h1:1", "`paxos://` does not encrypt traffic: use `paxos+tls://"),
         ("paxos://", "as in paxos://host1:port"),
         ("raft://[::1]:1", "does not begin with paxos:// or paxos+tls://"),
     ] {

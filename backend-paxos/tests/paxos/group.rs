@@ -263,14 +263,14 @@ async fn members_with_different_lists_refuse_each_other() -> Result<()> {
     let mut shorter = group.config("&node=2")?;
     shorter.servers.pop();
     let _member = Member::start(&shorter).await?;
-    logged("stop all members, and start them with one list").await
+    logged("restart them with the same list").await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_under_one_id_is_reported_and_gets_no_seat() -> Result<()> {
     let (group, elsewhere) = (Group::founded(3).await?, Port::lease()?);
     let twin = Member::start(&group.config(&format!("&node=3&listen={}", elsewhere.address()))?).await?;
-    logged("two processes run as one member").await?;
+    logged("two processes are running as").await?;
     group.ready().await?;
     assert_eq!(twin.leader(), None);
     Ok(())
@@ -394,7 +394,7 @@ async fn a_member_that_fails_after_connecting_reports_why() -> Result<()> {
     let coordinator = Coordinator::connect(url.parse::<Config>()?).await?;
     drop(previous);
     let error = timeout(PATIENCE, coordinator.backend::<Paxos>().unwrap().member_failed()).await?;
-    assert!(error.to_string().contains("127.1 is a loopback address"), "{error}");
+    assert!(error.to_string().contains("`127.1` resolves to a loopback"), "{error}");
     assert!(!coordinator.backend::<Paxos>().unwrap().is_ready().await);
     Ok(())
 }

@@ -44,7 +44,7 @@ async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended()
     three.remove(2).shutdown().await;
     five.start(3).await?;
     founds_no_group(&five.members[&3]).await;
-    logged("this member founds no group while it meets a member whose list").await?;
+    logged("refusing to bootstrap a Paxos group because another member").await?;
     old.check()?;
 
     // The three are a majority of their list, and have long been silent. The lease is not over yet.
@@ -101,7 +101,7 @@ async fn a_group_stops_when_it_meets_one_that_was_founded_behind_a_partition() -
     within("a seat", PATIENCE, alone.ready()).await?;
     link.heal().await?;
     within("the end of the leadership", PATIENCE, leadership.ended()).await?;
-    logged("a group with another list runs beside its own").await?;
+    logged("a second group with a different member list").await?;
     alone.shutdown().await;
     within("a proposer", PATIENCE, third.ready()).await.map(drop)
 }

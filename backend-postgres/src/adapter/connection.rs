@@ -1,6 +1,7 @@
 //! [`AdaptedConnection`]: one connection of an [`Adapter`], replaced when it fails.
 //!
-//! A task owns it, and runs one request at a time. So a caller that gives up never leaves it in the middle of a response.
+//! A task owns the connection and runs one request at a time, so a cancelled caller never leaves the connection
+//! in the middle of a response.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,15 +20,15 @@ use super::{Adapter, Notifications};
 use crate::error::{BACKEND, from_client, has_sqlstate, is_connection_useless, log_pooler, with_sqlstate};
 use crate::time_limit::TimeLimit;
 
-/// After this time an attempt to open a connection is given up.
+/// The timeout of one attempt to open a connection.
 const LONGEST_OPEN: Duration = Duration::from_secs(30);
 
-const NO_CONNECTION: &str = "check that the primary is reachable and has a connection to spare, and that the adapter \
+const NO_CONNECTION: &str = "check that the primary is reachable and below its connection limit, and that the adapter \
                              does not wait for a busy pool";
 
 #[derive(Clone)]
 pub(crate) struct Settings {
-    /// As an SQL identifier.
+    /// The schema name, quoted as an SQL identifier.
     pub(crate) schema: String,
     pub(crate) notifications: Notifications,
     pub(crate) listens_through_pooler: bool,
@@ -43,12 +44,12 @@ struct Status {
     is_opening: AtomicBool,
     is_discarded: AtomicBool,
     is_pool_closed: AtomicBool,
-    /// Whether notifications may arrive. It holds until a connection shows the opposite.
+    /// Whether notifications may arrive. If they are enabled, this is `true` until a connection fails to listen.
     listens: AtomicBool,
 }
 
 struct Request {
-    /// `None` only opens the connection.
+    /// The statement to run. With `None`, the request only opens the connection.
     sql: Option<String>,
     limit: TimeLimit,
     response: oneshot::Sender<Result<Vec<String>>>,
@@ -111,13 +112,15 @@ struct Task<A: Adapter> {
     settings: Settings,
     status: Arc<Status>,
     open: Option<Open<A>>,
-    /// The attempts to open it. The oldest outlives its request, because on a slow link it takes longer than a renewal may.
+    /// The running connection attempts. The oldest attempt outlives the request that started it, because on a
+    /// slow link connecting can take longer than the timeout of a renewal.
     attempts: JoinSet<Result<(Open<A>, bool)>>,
 }
 
 impl<A: Adapter> Task<A> {
-    /// Dropping the task closes its connection and cancels its attempts. No state is tied to a connection, so the session
-    /// lasts until its deadline, and other processes wait for its TTL.
+    /// Serves requests until the application closes its pool. Dropping the task then closes the connection
+    /// and cancels the connection attempts. Closing the connection does not end the session: the session
+    /// lasts until its deadline, and other processes wait for its TTL before they take over.
     async fn run_until_pool_closes(self, queue: mpsc::UnboundedReceiver<Request>) {
         let (adapter, status) = (self.adapter.clone(), self.status.clone());
         let closed = async {
@@ -147,7 +150,7 @@ impl<A: Adapter> Task<A> {
         }
     }
 
-    /// Returns when the connection has ended.
+    /// Forwards notifications to the poller. Returns when the connection has ended.
     async fn pass_on_notifications(&mut self) {
         let listens = self.status.listens.load(Ordering::Relaxed);
         let (true, Some(open), Some(notifications)) = (listens, &mut self.open, &self.settings.notifications)
@@ -155,7 +158,7 @@ impl<A: Adapter> Task<A> {
             return std::future::pending().await;
         };
         while let Some(payload) = A::notification(open.get()).await {
-            // Fails only while there is no session, and the next one begins with a poll.
+            // Sending fails only while there is no session. The next session begins with a poll, so it misses nothing.
             let _ = notifications.send(payload);
         }
         self.open = None;
@@ -173,11 +176,12 @@ impl<A: Adapter> Task<A> {
                 self.open.insert(open)
             }
         };
-        // A connection that came too late for this request serves the next one.
+        // If the caller has given up while the connection was opened, keep the connection for the next request.
         let Some(sql) = request.sql.as_deref().filter(|_| !request.response.is_closed()) else {
             return Ok(Vec::new());
         };
-        // The caller's deadline may be near, which says nothing about the connection.
+        // Give the statement a full timeout. Little of the caller's time may be left, and a timeout would
+        // make us discard a healthy connection.
         let limit = TimeLimit::start(limit.operation, limit.timeout);
         let response = limit.wait(query::<A>(open.get(), sql, &self.settings.schema)).await;
         if response.as_ref().is_err_and(is_connection_useless) {
@@ -186,7 +190,8 @@ impl<A: Adapter> Task<A> {
         response
     }
 
-    /// Starts an attempt beside the oldest, which may be to a server that will never answer.
+    /// Opens a connection. Starts a new attempt even if an older one is still running, because the older attempt
+    /// may be waiting for a server that will never answer.
     async fn open(&mut self, limit: TimeLimit) -> Result<Open<A>> {
         let (adapter, settings) = (self.adapter.clone(), self.settings.clone());
         let newest = self.attempts.spawn(async move {
@@ -218,13 +223,14 @@ impl<A: Adapter> Task<A> {
 
 /// A connection that is closed at once when it is dropped.
 ///
-/// sqlx's listener spawns a task when it is dropped, which keeps the socket until the server answers. Behind a busy pooler
-/// those would pile up. A runtime that has shut down drops that task.
+/// Dropping sqlx's listener spawns a task that keeps the socket open until the server answers. Behind a busy
+/// pooler, these sockets would pile up. So the connection is dropped in the context of a runtime that has already
+/// shut down, which discards the spawned task.
 struct Open<A: Adapter>(Option<A::Connection>);
 
 impl<A: Adapter> Open<A> {
     fn get(&mut self) -> &mut A::Connection {
-        self.0.as_mut().expect("it is taken only to be dropped")
+        self.0.as_mut().expect("the connection is removed only when it is dropped")
     }
 }
 
@@ -248,7 +254,8 @@ pub(super) async fn query_once<A: Adapter>(
 ) -> Result<Vec<String>, BoxError> {
     let run = async {
         let mut open = Open::<A>(Some(adapter.connect().await?));
-        // The server has answered, so let the client close the connection properly. The server may log an abrupt end.
+        // The server has answered, so let the client close the connection gracefully. Otherwise the server may
+        // log an unexpected disconnect.
         query::<A>(open.get(), sql, schema).await.inspect(|_| open.0 = None)
     };
     tokio::select! {
@@ -262,7 +269,7 @@ pub(super) async fn query_once<A: Adapter>(
 async fn open<A: Adapter>(adapter: &A, settings: &Settings) -> Result<(Open<A>, bool), BoxError> {
     let began = Instant::now();
     let mut open = Open::<A>(Some(adapter.connect().await?));
-    // A client that cannot receive notifications says so at once.
+    // If the client does not support notifications, `notification` returns `None` immediately.
     if settings.notifications.is_none() || A::notification(open.get()).now_or_never() == Some(None) {
         return Ok((open, false));
     }
@@ -274,22 +281,27 @@ async fn open<A: Adapter>(adapter: &A, settings: &Settings) -> Result<(Open<A>, 
     Ok((open, true))
 }
 
-/// Whether `LISTEN` would stay with this connection. A pooler would leave it on one that it lends to others.
+/// Returns whether the connection goes directly to the server. A pooler would leave our `LISTEN` on a server
+/// connection that it lends to other clients.
 ///
-/// Clients name their encoding in the startup message, and a pooler passes that on with `SET`. One that is configured
-/// with an encoding shows by a connection that is older than ours. After `SET ROLE`, that age is hidden.
+/// A client sends its encoding in the startup message, whereas a pooler forwards the encoding with `SET`,
+/// which changes the setting's `source`. A pooler can also be configured to send the encoding at startup, so
+/// check the age too: if the server's side of the connection existed before we connected, a pooler opened it.
+/// After `SET ROLE`, the server hides the age, and the connection counts as direct.
 async fn is_direct<A: Adapter>(open: &mut A::Connection, began: Instant) -> bool {
     let sql = "SELECT coalesce(ceil(extract(epoch FROM now() - backend_start) * 1000), 0)::text \
                FROM pg_catalog.pg_stat_activity, pg_catalog.pg_settings \
                WHERE pid = pg_backend_pid() AND name = 'client_encoding' AND source = 'client'";
-    // The views may be denied to us. Polls work in any case.
+    // The role may lack access to these views. Then assume a pooler, because polling always works.
     let age = A::query(open, sql).await.ok().and_then(|rows| rows.first()?.parse::<u128>().ok());
     age.is_some_and(|age| age <= began.elapsed().as_millis() + 1)
 }
 
-/// Runs a statement, and finds the SQLSTATE of its error although the client hides it.
+/// Runs a statement, and recovers the SQLSTATE of an error even if the client hides it.
 ///
-/// `request` writes that into its messages. It cannot if it is missing or forbidden, which a call inside a block shows.
+/// The `request` procedure writes the SQLSTATE into its error messages, but not if the procedure itself is
+/// missing or forbidden. To detect those cases, this function calls the procedure again, inside a `DO` block
+/// that adds the SQLSTATE to the message.
 async fn query<A: Adapter>(
     open: &mut A::Connection,
     sql: &str,
@@ -308,23 +320,23 @@ fn refused(error: BoxError, limit: TimeLimit) -> Error {
     let (cause, has_sqlstate) = (error.to_string(), has_sqlstate(&*error));
     match from_client(error, limit.operation) {
         error if has_sqlstate || !error.is_retryable() => error,
-        error => error.with_message(format!("the client gave no connection: {cause}: {NO_CONNECTION}")),
+        error => error.with_message(format!("the client failed to connect: {cause}: {NO_CONNECTION}")),
     }
 }
 
-/// Retryable like a lost connection, so that a leadership ends in the same way.
+/// Returns the error for a closed pool. It is retryable, so that a leadership ends as after a lost connection.
 fn closed_pool(operation: Operation) -> Error {
-    let why = "the sqlx pool is closed: close the coordinator before its pool";
+    let why = "the application's connection pool is closed: close the coordinator before the pool";
     Error::new(ErrorKind::Unavailable, operation).with_backend(BACKEND).with_message(why)
 }
 
 fn panicked(limit: TimeLimit) -> Error {
     Error::new(ErrorKind::Unexpected, limit.operation)
         .with_backend(BACKEND)
-        .with_message("the adapter has panicked")
+        .with_message("the application's `Adapter` implementation panicked")
 }
 
 fn not_opened(limit: TimeLimit) -> Error {
-    let why = format!("the client gave no connection within {:?}: {NO_CONNECTION}", rounded(limit.timeout));
+    let why = format!("the client did not connect within {:?}: {NO_CONNECTION}", rounded(limit.timeout));
     Error::new(ErrorKind::Timeout, limit.operation).with_backend(BACKEND).with_message(why)
 }

@@ -1,4 +1,4 @@
-//! The [`Adapter`] for a pool of sqlx.
+//! The [`Adapter`] for an sqlx pool.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use tokio::time::sleep;
 
 use super::Adapter;
 
-/// It takes no connection from the pool. It opens two more, with the pool's current settings and its `after_connect`.
+/// The library takes no connection from the pool. It opens two additional connections, with the pool's current
+/// settings and its `after_connect` callback.
 ///
 /// Closing the pool closes these connections too, so shut down workers first. Otherwise a leader cannot resign, and its
 /// leadership lasts until its deadline, as after any lost connection.
@@ -29,7 +30,7 @@ impl Adapter for PgPool {
             .idle_timeout(None)
             .max_lifetime(None);
         let own = own.connect_lazy_with(options.clone());
-        // A pool silently retries a server that is down or full. A connection by itself says why it fails.
+        // A pool silently retries a server that is down or full, so also try a plain connection to get the error.
         let why = async {
             sleep(Duration::from_millis(200)).await;
             options.connect().await
@@ -39,7 +40,8 @@ impl Adapter for PgPool {
             Err(error) = why => return Err(error.into()),
         };
         listener.eager_reconnect(false);
-        // Only a closed pool says goodbye to the server when it gets its connection back. `close` takes effect unawaited.
+        // Close the private pool now, because only a closed pool disconnects gracefully when its connection is
+        // returned. `close` takes effect without being awaited.
         listener.ignore_pool_close_event(true);
         drop(own.close());
         Ok(listener)

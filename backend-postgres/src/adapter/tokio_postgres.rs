@@ -1,4 +1,4 @@
-//! The [`Adapter`] for tokio-postgres, and [`Client`], which connections from a URL use too.
+//! The [`Adapter`] for tokio-postgres, and [`Client`], which is also used when connecting by URL.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -39,7 +39,7 @@ where
     }
 }
 
-/// A client of tokio-postgres, and the task that does its I/O.
+/// A tokio-postgres client, and the task that drives its connection.
 pub struct Client {
     pub(crate) inner: tokio_postgres::Client,
     pub(crate) driver: AbortHandle,
@@ -59,12 +59,13 @@ impl Client {
         let driver = tokio::spawn(async move {
             while let Some(Ok(message)) = poll_fn(|context| connection.poll_message(context)).await {
                 match (message, &notifications) {
-                    // The warning precedes the response. Its text is translated, the name of its routine is not.
+                    // The warning about a cancelled wait for a standby arrives before the response. Match it by the
+                    // server routine that raised it, because the text may be localised.
                     (AsyncMessage::Notice(notice), _) if notice.routine() == Some("SyncRepWaitForLSN") => {
                         flag.store(true, Ordering::SeqCst);
                     }
                     (AsyncMessage::Notification(notification), Some(notifications)) => {
-                        // Fails only while there is no session, and the next one begins with a poll.
+                        // Sending fails only while there is no session, and the next session begins with a poll.
                         let _ = notifications.send(notification.payload().to_owned());
                     }
                     _ => {}
@@ -74,7 +75,7 @@ impl Client {
         Self { inner, driver: driver.abort_handle(), unreplicated, unanswered: 0.into() }
     }
 
-    /// As [`Adapter::query`].
+    /// Runs one statement and returns its rows, like [`Adapter::query`].
     pub(crate) async fn query(&self, sql: &str) -> Result<Vec<String>, BoxError> {
         self.unanswered.fetch_add(1, Ordering::Relaxed);
         let response = self.inner.simple_query(sql).await;

@@ -1,4 +1,4 @@
-//! The part of a [`Config`] that says how the library connects by itself, and the URL.
+//! Parses a [`Config`] from a URL, and validates the settings for the library's built-in client.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -14,14 +14,14 @@ use crate::libpq::{Parameters, SYNTAX};
 use crate::passfile;
 use crate::tls::Tls;
 
-/// The settings of libpq that have no public field.
+/// The libpq settings that have no public field in [`Config`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Libpq {
     pub(crate) tls: Tls,
     pub(crate) passfile: Option<Credential>,
-    /// Empty, or one for each server.
+    /// Either empty, or one entry per server.
     pub(crate) hostaddrs: Vec<Option<IpAddr>>,
-    /// These two are for the log.
+    /// This field and `ignored` are kept for the warnings that are logged when connecting.
     pub(crate) location_outside_url: Vec<String>,
     pub(crate) ignored: Vec<String>,
 }
@@ -52,8 +52,8 @@ impl Config {
         config.read_connection(url)?;
         if let (Some(_), Some(other)) = (&schema, config.libpq.ignored.first()) {
             return Err(invalid(format!(
-                "the URL has `schema` and `{other}`, which is meant for another tool: remove Prisma's `schema`, because \
-                 here it selects the schema of the elections. If it is meant for them, remove `{other}`"
+                "the URL has both `schema` and another tool's parameter `{other}`: remove Prisma's `schema`, because here \
+                 it selects where elections are stored. If you did mean `schema` for the elections, remove `{other}`"
             )));
         }
         config.schema = schema.unwrap_or(config.schema);
@@ -61,13 +61,13 @@ impl Config {
         Ok(config)
     }
 
-    /// Takes all that is left in `url`.
+    /// Reads the connection settings, and consumes all remaining parameters of `url`.
     fn read_connection(&mut self, url: &mut Url<'_>) -> Result<()> {
         let password_file: Option<Credential> = url.take("password_file")?;
         let files = url.tls()?.unwrap_or_default();
         let parameters = Parameters::read(url)?;
         if password_file.is_some() && parameters.is_in_url("password") {
-            return Err(invalid("both password and password_file are given: give one of them"));
+            return Err(invalid("both `password` and `password_file` are set: remove one of them"));
         }
         self.servers = parameters.servers()?;
         self.user = parameters.get("user").map(Into::into);
@@ -91,14 +91,14 @@ impl Config {
         let (hostaddrs, servers) = (self.libpq.hostaddrs.len(), self.servers.len());
         if hostaddrs != 0 && hostaddrs != servers {
             return Err(invalid(format!(
-                "hostaddr has {hostaddrs} addresses for {servers} hosts: give one each"
+                "`hostaddr` has {hostaddrs} addresses for {servers} hosts: specify one address per host"
             )));
         }
         let connection = &self.connection;
         if connection.get_hosts().len() + connection.get_hostaddrs().len() + connection.get_ports().len() > 0
         {
             return Err(invalid(
-                "connection has a host, a hostaddr or a port: list the servers as host:port",
+                "`connection` must not have a host, hostaddr or port: list the servers in `servers` as `host:port`",
             ));
         }
         Ok(())

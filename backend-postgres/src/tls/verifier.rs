@@ -1,7 +1,8 @@
 //! [`Verifier`]: checks a server's certificate as libpq does.
 //!
-//! rustls's own verifier follows the rules of the web. It refuses what the commands in PostgreSQL's manual create: a
-//! self-signed certificate that is its own authority, certificates of version 1, and a host in the common name.
+//! rustls's own verifier follows the Web PKI rules, so it rejects the certificates that the commands in
+//! PostgreSQL's manual create: a self-signed certificate that is its own CA, X.509 version 1 certificates, and
+//! certificates with the host name only in the common name.
 
 use std::net::IpAddr;
 
@@ -24,9 +25,10 @@ use x509_cert::{Certificate, TbsCertificate, Version};
 
 #[derive(Debug)]
 pub(super) struct Verifier {
-    /// Without them, any certificate is accepted. The server must still have its key, on which channel binding relies.
+    /// The root certificates. With `None`, any certificate is accepted, but the server must still prove that it has
+    /// the certificate's private key. Channel binding relies on that proof.
     roots: Option<Vec<CertificateDer<'static>>>,
-    /// The same, parsed, with their dates if those can be read.
+    /// The parsed `roots`, each with its validity period if that can be read.
     anchors: Vec<(TrustAnchor<'static>, Option<Validity>)>,
     checks_name: bool,
     algorithms: WebPkiSupportedAlgorithms,
@@ -45,7 +47,7 @@ impl Verifier {
         Self { anchors: anchors.collect(), roots, checks_name, algorithms }
     }
 
-    /// OpenSSL checks the dates of a root, and rustls does not.
+    /// Returns the roots that are valid at `now`. OpenSSL checks a root's validity period, but rustls does not.
     fn anchors_at(&self, now: UnixTime) -> RootCertStore {
         let valid = self
             .anchors
@@ -54,7 +56,7 @@ impl Verifier {
         valid.map(|(anchor, _)| anchor.clone()).collect()
     }
 
-    /// Whether a root without name constraints has signed `certificate` itself.
+    /// Returns whether `certificate` is signed directly by a root without name constraints.
     fn is_signed_by_root(&self, certificate: &Certificate, anchors: &RootCertStore) -> der::Result<bool> {
         let signed = certificate.tbs_certificate.to_der()?;
         let issuer = certificate.tbs_certificate.issuer.to_der()?;
@@ -66,7 +68,8 @@ impl Verifier {
         }))
     }
 
-    /// Whether an authority may be limited to some names. Such limits are checked only for alternative names.
+    /// Returns whether any CA may have name constraints. Constraints are enforced only for subject alternative
+    /// names, so the common name cannot be trusted in that case.
     fn has_name_constraints(&self, intermediates: &[CertificateDer<'_>]) -> bool {
         let is_free =
             |der| parse(der).is_ok_and(|it| matches!(it.tbs_certificate.get::<NameConstraints>(), Ok(None)));
@@ -178,7 +181,8 @@ fn is_signed(
     })
 }
 
-/// Returns the alternative names. If none is of the server's kind, name or address, the common name may be added.
+/// Returns the certificate's subject alternative names. If `may_add` is set and no alternative name has the same
+/// type as `server` (DNS name or IP address), the result includes the common name.
 fn names(contents: &TbsCertificate, server: &ServerName<'_>, may_add: bool) -> der::Result<Vec<String>> {
     let (mut names, mut addresses) = (Vec::new(), Vec::new());
     for name in contents.get::<SubjectAltName>()?.into_iter().flat_map(|(_, names)| names.0) {
@@ -201,7 +205,7 @@ fn names(contents: &TbsCertificate, server: &ServerName<'_>, may_add: bool) -> d
     Ok([names, addresses].concat())
 }
 
-/// `*.` stands for the first label of a host's name.
+/// Returns whether a certificate's `name` matches `host`. A leading `*.` matches exactly one label.
 fn matches(name: &str, host: &str) -> bool {
     match (name.strip_prefix("*."), host.split_once('.')) {
         (Some(domain), Some((_, hosts))) => {

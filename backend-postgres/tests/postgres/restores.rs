@@ -161,6 +161,6 @@ async fn after_a_move_to_an_empty_database_its_lower_epoch_does_not_make_it_the_
     within("the loss on the old server", HANG, former.ended()).await?;
     // A stale DNS answer must not depose the leader on the new server.
     address.redirect(&old.endpoints()[0]).await?;
-    testkit::log::line(&["also leads to an earlier server", "epoch 101"]).await?;
+    testkit::log::line(&["also leads to a previous server", "epoch 101"]).await?;
     renewed(&leader).await
 }

@@ -194,7 +194,7 @@ async fn the_advice_for_an_altered_function_helps() -> Result<()> {
     let alter = "CREATE OR REPLACE FUNCTION election.epoch_is_open(_epoch bigint) RETURNS boolean RETURN NULL::boolean";
     postgres.sql(0, alter).await?;
     let error = coordinator.elector("e")?.campaign(Candidate::new("a")?).await.unwrap_err();
-    ensure!(error.to_string().contains("drop the one named prepare"), "{error}");
+    ensure!(error.to_string().contains("drop the function `prepare`"), "{error}");
     postgres.sql(0, "DROP FUNCTION election.prepare").await?;
     lead(&first_process(&postgres.endpoints()).await?, "other").await.map(drop)
 }

@@ -81,7 +81,7 @@ fn a_ttl_with_fractional_milliseconds_is_refused() {
     config(20_000).validate().unwrap();
     let error = config(20_999).validate().unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidConfig);
-    assert!(error.to_string().contains("ttl is 20.999ms: give whole milliseconds"), "{error}");
+    assert!(error.to_string().contains("`ttl` is 20.999ms, but must be a whole number"), "{error}");
 }
 
 #[test]
@@ -165,41 +165,41 @@ fn errors_name_the_invalid_parameter() {
         ("raft://h1:1", "\"h1:1\" is not a loopback address"),
         ("raft://127.0.0.1:1,[fe80::1]:2", "\"[fe80::1]:2\" is not a loopback address"),
         ("raft://127.0.0.1:1?node=1&data=x&listen=0.0.0.0:1", "\"0.0.0.0:1\" is not a loopback address"),
-        ("raft://localhost.evil.org:1", "plaintext=yes on a trusted network"),
-        ("raft://h1:1?plaintext=maybe", "plaintext is \"maybe\": give yes or no"),
-        ("raft://h1:1?ca=x", "give rafts:// instead of raft://"),
-        ("rafts://h1:1?plaintext=yes", "plaintext=yes is for raft://"),
-        ("rafts://h1:1", "ca is missing"),
-        ("rafts://h1:1?ca=x&key=z", "cert is missing"),
-        ("rafts://h1:1?ca=x&cert=y", "key is missing"),
-        ("rafts://h1:1?ca=x&cert=y&key=z&cluster=a.b", "cluster is \"a.b\": with TLS"),
-        ("raft://", "no server is given"),
-        ("raft://h1", "give host:port"),
-        ("raft://h1:0", "give host:port"),
+        ("raft://localhost.evil.org:1", "`plaintext=yes` if the network is trusted"),
+        ("raft://h1:1?plaintext=maybe", "plaintext is \"maybe\": expected `yes` or `no`"),
+        ("raft://h1:1?ca=x", "use rafts:// instead of raft://"),
+        ("rafts://h1:1?plaintext=yes", "`plaintext=yes` conflicts with `rafts://`"),
+        ("rafts://h1:1", "`ca` is missing"),
+        ("rafts://h1:1?ca=x&key=z", "`cert` is missing"),
+        ("rafts://h1:1?ca=x&cert=y", "`key` is missing"),
+        ("rafts://h1:1?ca=x&cert=y&key=z&cluster=a.b", "invalid `cluster` \"a.b\": with TLS"),
+        ("raft://", "no server is specified"),
+        ("raft://h1", "expected host:port"),
+        ("raft://h1:0", "expected host:port"),
         ("raft://h1:1,h1:1", "twice"),
-        ("raft://[::1]:1?node=1&data=x&listen=7001", "listen is \"7001\": give host:port"),
-        ("raft://[::1]:1?node=2&data=x", "node is 2, which is not in the list"),
-        ("raft://7@[::1]:1?node=1&data=x", "node is 1, which is not in the list"),
-        ("raft://x@[::1]:1", "give id@host:port"),
-        ("raft://0@[::1]:1", "give id@host:port"),
-        ("raft://[::1]:1,1@[::1]:2", "servers has the id 1 twice"),
-        ("raft://3@[::1]:1,4@[::1]:1", "twice: give every member its own address"),
+        ("raft://[::1]:1?node=1&data=x&listen=7001", "invalid `listen` \"7001\": use `host:port`"),
+        ("raft://[::1]:1?node=2&data=x", "`node=2` is not in the member list"),
+        ("raft://7@[::1]:1?node=1&data=x", "`node=1` is not in the member list"),
+        ("raft://x@[::1]:1", "use `id@host:port`"),
+        ("raft://0@[::1]:1", "use `id@host:port`"),
+        ("raft://[::1]:1,1@[::1]:2", "`servers` has the id 1 twice"),
+        ("raft://3@[::1]:1,4@[::1]:1", "twice: use a unique address per member"),
         ("raft://4@10.0.0.1:1", "is not a loopback address"),
-        ("raft://[::1]:1?node=1&data=x&join=yes", "list a member of the group, too"),
-        ("raft://[::1]:1,[::1]:2?node=1&data=x&join=maybe", "give yes, wait or no"),
-        ("raft://[::1]:1,[::1]:2?node=1&data=x&replaces=2", "without join=yes"),
-        ("raft://[::1]:1,[::1]:2?node=1&data=x&join=yes&replaces=1", "a new member has a new id"),
-        ("raft://h1:1?node=1", "data is empty"),
-        ("raft://h1:1?data=x", "data is given without node"),
+        ("raft://[::1]:1?node=1&data=x&join=yes", "add a member of the existing group"),
+        ("raft://[::1]:1,[::1]:2?node=1&data=x&join=maybe", "use `yes`, `wait` or `no`"),
+        ("raft://[::1]:1,[::1]:2?node=1&data=x&replaces=2", "requires `join=yes`"),
+        ("raft://[::1]:1,[::1]:2?node=1&data=x&join=yes&replaces=1", "new member needs a new id"),
+        ("raft://h1:1?node=1", "`data` is empty"),
+        ("raft://h1:1?data=x", "`data` requires `node`"),
         ("raft://h1:1?nod=1&data=x", "unknown parameter \"nod\""),
         ("raft://h1:1?node=1&data=x&jion=yes&replaces=2", "unknown parameter \"jion\""),
-        ("raft://h1:1?node=one", "give a whole number"),
+        ("raft://h1:1?node=one", "expected a whole number"),
         ("raft://h1:1?ttl=5", "ttl is \"5\""),
         ("raft://h1:1?ttl=1ms", "ttl is 1ms"),
-        ("raft://h1:1?profile=slow", "give lan, fast, default or wan"),
-        ("raft://h1:1?colour=red", "known are node"),
-        ("raft://h1:1?cluster=", "cluster has 0 bytes"),
-        ("raft://h1:1?node=1&data=x&snapshot_every=0", "snapshot_every is 0"),
+        ("raft://h1:1?profile=slow", "use `lan`, `fast`, `default` or `wan`"),
+        ("raft://h1:1?colour=red", "expected one of node"),
+        ("raft://h1:1?cluster=", "`cluster` has 0 bytes"),
+        ("raft://h1:1?node=1&data=x&snapshot_every=0", "`snapshot_every` is 0"),
     ] {
         let error = url.parse::<Config>().unwrap_err().to_string();
         assert!(error.starts_with("raft: ") && error.contains(says), "{url}: {error}");
@@ -231,8 +231,8 @@ fn sessions_survive_a_failover_with_every_profile_but_lan() {
     assert!(!lan.survives_failover());
     assert_eq!(
         lan.failover_summary(),
-        "sessions of 100ms, renewed every 20ms, do not survive a crash of the Raft leader: 78ms remain, and a failover \
-         takes 90ms (raise ttl if they should)"
+        "sessions with a TTL of 100ms, renewed every 20ms, do not survive a crash of the Raft leader: they stay valid \
+         for at least 78ms, and a failover takes up to 90ms (raise `ttl` if they should survive)"
     );
     assert!(lan.with_ttl(Duration::from_millis(200)).survives_failover());
 }

@@ -1,7 +1,8 @@
 //! The HTTP endpoint for Prometheus.
 //!
-//! It is open to strangers, and shares the member's file descriptors. The exporter's own listener limits neither its
-//! connections nor its threads, so idle connections to it would leave the member unable to open a file.
+//! The endpoint is unauthenticated, and shares the member's file descriptor limit. We do not use the
+//! exporter's built-in listener because it limits neither connections nor threads: idle connections could use
+//! up all file descriptors, and the member could no longer open its files.
 
 use std::collections::VecDeque;
 use std::future::ready;
@@ -20,13 +21,15 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{interval, sleep};
 
-/// A further connection closes the oldest. A scrape takes milliseconds, so idle connections cannot keep it out.
+/// The maximum number of open connections. At this limit, a new connection evicts the oldest one, so idle
+/// connections cannot lock out a scrape. A scrape takes only milliseconds, so it is unlikely to be evicted
+/// itself.
 const MAX_CONNECTIONS: usize = 32;
-/// The longest head of a request, in bytes.
+/// Maximum size of the request line and headers, in bytes.
 const MAX_HEAD: usize = 16 * 1024;
-/// How often the samples of histograms are counted into their buckets. Until then they take memory.
+/// How often buffered histogram samples are drained into their buckets, which frees their memory.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-/// The pause after an error, which most likely means that there is no free file descriptor.
+/// Delay after a failed `accept`. The likely cause is that the process has run out of file descriptors.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(super) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
@@ -57,7 +60,7 @@ pub(super) async fn serve(listener: TcpListener, metrics: PrometheusHandle) {
             && let Some(oldest) = connections.pop_front()
         {
             oldest.abort();
-            // Its file descriptor is free only when the task has ended.
+            // Wait for the aborted task, because its file descriptor is released only when the task ends.
             oldest.await.ok();
         }
         connections.push_back(election_embedded::spawn(answer(stream, metrics.clone())));
@@ -68,6 +71,7 @@ async fn answer(stream: TcpStream, metrics: PrometheusHandle) {
     let render = |_| ready(Response::builder().header(CONTENT_TYPE, "text/plain").body(metrics.render()));
     let mut http = http1::Builder::new();
     http.keep_alive(false).max_buf_size(MAX_HEAD);
-    // Errors are the peer's, and a stranger must not fill the log.
+    // Do not log errors: they are caused by the peer, and an untrusted peer must not be able to flood the
+    // log.
     http.serve_connection(TokioIo::new(stream), service_fn(render)).await.ok();
 }

@@ -1,21 +1,23 @@
-//! Forming a new group or joining an existing one.
+//! Bootstrapping a new group or joining an existing one.
 //!
-//! A group is formed exactly once, from the same command line on every member. A node with an empty data directory
-//! first probes the other nodes in its member list. If one belongs to a formed group, it waits for that group's Raft
-//! leader. The group is formed only when **all** listed nodes are up and empty. Each then writes the same first entry,
-//! the membership, and the election decides whose log continues.
+//! A group is bootstrapped exactly once, from the same member list on every member. A node with an empty data
+//! directory first probes the other nodes in its list. If any of them already belongs to a group, the node
+//! waits for that group's Raft leader. A new group is bootstrapped only when **all** listed nodes are up and
+//! empty. Each node then writes the same first log entry (the membership), and the first Raft election
+//! decides which node leads.
 //!
-//! A majority would not be enough: two of three members that lost their disks would form a second group while the
-//! third, which has the data, is briefly down, and tokens would restart at 1.
+//! A majority of empty nodes would not be enough. If two of three members lost their disks while the third
+//! was briefly down, they would bootstrap a second group, and fencing tokens would restart at 1.
 //!
-//! Different lists would make two groups that share a member, so a node that finds a different list stops.
+//! Nodes with different lists could bootstrap two groups that share a member, so a node stops if it finds a
+//! peer with a different list.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::Backoff;
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use election_core::clock::Instant;
 use election_embedded::network::{
     CallError, ClusterClient, Failure, MembershipChange, NodeClient, Request, Security, Status,
@@ -34,18 +36,20 @@ use crate::error::NodeError;
 use crate::raft_network::fetch_status;
 use crate::types::{Membership, NodeId, TypeConfig};
 
-/// A connection that takes longer is still made, and serves the next probe.
+/// Timeout of one probe. A slower connection attempt continues in the background, and the next probe uses it.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_millis(20);
-/// How often a node that is still waiting logs why.
+/// How often a node logs what it is waiting for.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// The timeout of one join request. Copying the state can take longer, which is harmless: the repeated request waits
 /// for the change that is already running.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Returns a future that makes this node a member; that future fails if the group will not accept the node. A node that
-/// is about to form a group probes the others once before `start` returns, so that a wrong member list fails the start.
+/// Returns a future that makes this node a member, and that fails if the group rejects the node.
+///
+/// A node that is about to bootstrap a group probes the other nodes once before `start` returns, so that a
+/// wrong member list is reported as a startup error.
 pub(super) async fn start(
     ctx: Arc<NodeContext>,
     config: &Config,
@@ -60,13 +64,13 @@ pub(super) async fn start(
         join_group(ctx.clone(), group, address, replaces).boxed()
     };
     let enter = match join {
-        Join::Form if ctx.started_empty => {
+        Join::Bootstrap if ctx.started_empty => {
             let clients = ctx.peers.anonymous_clients();
             probe_all(&ctx, &clients).await?;
             form_group(ctx.clone(), clients).boxed()
         }
-        Join::Form | Join::Wait => future::ok(()).boxed(),
-        Join::Ask => request_join(None),
+        Join::Bootstrap | Join::Wait => future::ok(()).boxed(),
+        Join::Request => request_join(None),
         Join::Replace(old) => request_join(Some(old)),
     };
     let diagnose = diagnose_missing_leader(ctx.clone()).map(Ok);
@@ -75,13 +79,13 @@ pub(super) async fn start(
 
 /// The result of probing all other listed nodes.
 enum Probed {
-    /// One of them belongs to a formed group.
+    /// At least one node already belongs to a group.
     Formed,
-    /// These are down or not ready to form a group. The rest are empty and ready.
+    /// The ids of the nodes that are down or not ready to bootstrap a group. All others are empty and ready.
     Missing(Vec<NodeId>),
 }
 
-/// Forms the group, or waits until another member has.
+/// Bootstraps the group, or waits until another member has done so.
 async fn form_group(ctx: Arc<NodeContext>, clients: Vec<(NodeId, NodeClient)>) -> Result<(), NodeError> {
     let mut next_log = Instant::now() + LOG_INTERVAL;
     loop {
@@ -91,11 +95,11 @@ async fn form_group(ctx: Arc<NodeContext>, clients: Vec<(NodeId, NodeClient)>) -
         let waiting = match probe_all(&ctx, &clients).await? {
             Probed::Missing(missing) if missing.is_empty() => break,
             Probed::Missing(missing) => format!(
-                "waiting to form the group, which needs all listed members: node {} is not up, does not answer within \
-                 {PROBE_TIMEOUT:?}, was started with join, or already has data",
+                "waiting to bootstrap the group, which needs all listed members: node {} is down, did not respond within \
+                 {PROBE_TIMEOUT:?}, was started with `join`, or already has data",
                 comma_separated(missing)
             ),
-            Probed::Formed => "the group is already formed: waiting for its Raft leader".into(),
+            Probed::Formed => "the group is already bootstrapped: waiting for its Raft leader".into(),
         };
         if Instant::now() >= next_log {
             tracing::info!("{waiting}");
@@ -105,7 +109,8 @@ async fn form_group(ctx: Arc<NodeContext>, clients: Vec<(NodeId, NodeClient)>) -
     }
     let nodes: BTreeMap<_, _> = ctx.peers.list().iter().map(|(id, at)| (*id, BasicNode::new(at))).collect();
     match ctx.raft.initialize(nodes).await {
-        // `NotAllowed`: another member was faster, and has already contacted this one.
+        // `NotAllowed` means that another member initialised the group first, and has already contacted this
+        // node.
         Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
         Err(error) => Err(NodeError::stopped(error)),
     }
@@ -120,7 +125,8 @@ async fn probe_all(ctx: &NodeContext, clients: &[(NodeId, NodeClient)]) -> Resul
     while let Some((id, status)) = probes.next().await {
         match status? {
             Some(status) if status.formed => return Ok(Probed::Formed),
-            // "Not formed" is not enough: a node that has just started may not have read its log yet.
+            // Require that the node has never stored a vote or a log entry (`pristine`). Checking `!formed`
+            // is not enough: a node with data also reports `!formed` until it has read its log.
             Some(status) if status.pristine && !status.joins => {}
             _ => missing.push(id),
         }
@@ -131,9 +137,10 @@ async fn probe_all(ctx: &NodeContext, clients: &[(NodeId, NodeClient)]) -> Resul
 
 /// Returns the status of a listed node, or `None` if it does not answer yet.
 ///
-/// The first call is anonymous and compares the member lists. Otherwise a node with a wrong list would be recorded by
-/// the peer as the owner of an id that belongs to another node. The second call is made as a member, and finds out
-/// whether the peer knows this node's id with another data directory.
+/// This makes two calls. The first call is anonymous, and only compares the member lists. If a node with a
+/// wrong list identified itself right away, the peer would record it as the owner of an id that belongs to
+/// another node. The second call identifies this node, and fails if the peer knows this node's id with a
+/// different data directory.
 async fn probe(ctx: &NodeContext, id: NodeId, anonymous: &NodeClient) -> Result<Option<Status>, NodeError> {
     let mut answer = fetch_status(anonymous, PROBE_TIMEOUT).await;
     if let Ok(status) = &answer {
@@ -148,7 +155,7 @@ async fn probe(ctx: &NodeContext, id: NodeId, anonymous: &NodeClient) -> Result<
             Err(NodeError::Refused { by: id, refused })
         }
         Err(error) => {
-            tracing::debug!(node = id, %error, "a member does not answer yet");
+            tracing::debug!(node = id, %error, "a listed member is not responding yet");
             Ok(None)
         }
     }
@@ -164,8 +171,8 @@ pub(super) fn list_conflict(
     if !status.formed {
         return (status.pristine && !status.joins && status.list != *list).then(|| {
             format!(
-                "node {peer} was started with another list of members ({}) than this node ({}): give all members \
-                 exactly the same list",
+                "node {peer} was started with a different member list ({}) than this node ({}): use exactly the same \
+                 list on all members",
                 format_list(status.list.iter()),
                 format_list(list.iter())
             )
@@ -179,15 +186,15 @@ pub(super) fn list_conflict(
     let theirs = status.members.iter().find(|member| member.id == own).map(|member| &member.address);
     match (theirs, list.get(&own)) {
         (None, _) if status.used.contains(&own) => Some(format!(
-            "the id {own} belonged to a former member of the group ({group}), and no id is ever used twice: join under \
-             a new id, with join=yes"
+            "the id {own} belonged to a former member of the group ({group}), and ids cannot be reused: start this node \
+             with a new id and `join=yes`"
         )),
         (None, _) => Some(format!(
-            "the group exists, and node {own} is not a member of it ({group}): give join=yes to add it"
+            "node {own} is not a member of the existing group ({group}): set `join=yes` to add it"
         )),
         (Some(theirs), Some(ours)) if theirs != ours => Some(format!(
-            "node {own} of the group ({group}) is at {theirs}, and not at {ours}: give all members the same list, or \
-             give this node a new id and join=yes"
+            "the group ({group}) has node {own} at {theirs}, but this node is configured at {ours}: use the same list on \
+             all members, or start this node with a new id and `join=yes`"
         )),
         _ => None,
     }
@@ -197,8 +204,8 @@ fn format_list<'a>(list: impl Iterator<Item = (&'a NodeId, &'a String)>) -> Stri
     list.map(|(id, address)| format!("{id}@{address}")).collect::<Vec<_>>().join(",")
 }
 
-/// Asks to be added until this node is a voter or is rejected permanently. The request is idempotent, also across
-/// restarts.
+/// Asks the group to add this node, and retries until the node is a voter or is rejected permanently. The
+/// request is idempotent, even across restarts.
 async fn join_group(
     ctx: Arc<NodeContext>,
     group: ClusterClient,
@@ -208,7 +215,7 @@ async fn join_group(
     let node = ctx.id;
     let change = MembershipChange::Add { node, address, replaces, incarnation: Some(ctx.boot.incarnation) };
     let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-    // Judged by the applied state: a membership that is only in the log can still be discarded.
+    // Check the applied membership, because a membership that is only in the log can still be discarded.
     while !ctx.members().iter().any(|member| member.id == node && member.votes) {
         let Err(error) = group.call(Request::ChangeMembership(change.clone()), JOIN_TIMEOUT).await else {
             break;
@@ -217,13 +224,14 @@ async fn join_group(
             CallError::Failure(Failure::InvalidChange { why } | Failure::Forbidden { why }) => {
                 return Err(NodeError::NotAdmitted { node, why: why.clone() });
             }
-            // A mismatch of member list or version, which may be fixed on the other side.
+            // The member lists or versions differ. Return an error that allows a restart, because the problem
+            // may be fixed on the other member.
             CallError::Refused(refused) if refused.is_permanent() => {
                 return Err(NodeError::List { why: refused.to_string() });
             }
             _ => tracing::warn!(
                 %error,
-                "cannot join the group yet: is it up? (the members that form a group are started without join)"
+                "cannot join the group yet, retrying: check that its members are running (to bootstrap a new group, remove `join`)"
             ),
         }
         sleep(backoff.next_delay()).await;
@@ -231,10 +239,11 @@ async fn join_group(
     Ok(())
 }
 
-/// Fails if the data directory is that of a group that never had another member, and the list names others.
+/// Fails if the data directory belongs to a group that has only ever had this member, but the member list
+/// names other nodes too.
 ///
-/// Such a node is a quorum by itself, so this must be decided before it serves. It need not ask the others: its group
-/// cannot have changed without it.
+/// Such a node is a quorum by itself, so this check must run before the node serves clients. There is no need
+/// to ask the other nodes, because the group cannot have changed without its only member.
 pub(super) async fn check_not_founded_alone(ctx: &NodeContext) -> Result<(), NodeError> {
     let list = ctx.peers.list();
     if ctx.started_empty || list.len() == 1 {
@@ -249,18 +258,19 @@ pub(super) async fn check_not_founded_alone(ctx: &NodeContext) -> Result<(), Nod
         return Ok(());
     }
     let why = format!(
-        "its data directory belongs to a group of one, so it would lead without the others in its list ({}): give it an \
-         empty data directory; or, to keep its checkpoints and tokens, list only this node until the others have been \
-         added with join=yes",
+        "its data directory belongs to a single-member group, so the node would lead without the other listed members ({}). \
+         Use an empty data directory. Or, to keep its checkpoints and fencing tokens, list only this node, and then \
+         add the others with `join=yes`",
         format_list(list.iter())
     );
     Err(NodeError::NotAdmitted { node, why })
 }
 
-/// Fails if the data directory belongs to another group than the listed nodes do.
+/// Fails if the data directory and the other listed nodes belong to different groups.
 ///
-/// The group is the same if this node's log knows one of the other listed ids, or if a listed node reports this node as
-/// a member (all other members may have been replaced while it was down). Waits until some listed node can tell.
+/// The groups are the same if this node's group has ever used the id of one of the other listed nodes, even
+/// for a former member. Otherwise all other members may have been replaced while this node was down. This
+/// function then waits until a listed node reports its members, and checks that they include this node.
 async fn check_data_belongs_to_group(ctx: Arc<NodeContext>) -> Result<(), NodeError> {
     if ctx.started_empty {
         return Ok(());
@@ -279,15 +289,15 @@ async fn check_data_belongs_to_group(ctx: Arc<NodeContext>) -> Result<(), NodeEr
         }
     }
     let why = format!(
-        "its data directory belongs to a member of another group ({}), which never included any other node of its \
-         list: give it an empty data directory, or the right list",
+        "its data directory belongs to a different group ({}), which never included any of the other listed nodes: \
+         use an empty data directory, or correct the member list",
         format_list(membership.nodes().map(|(id, node)| (id, &node.addr)))
     );
     Err(NodeError::NotAdmitted { node: ctx.id, why })
 }
 
-/// Waits until the membership in the log is applied, so that the member registry has all earlier members too. Returns
-/// `None` if Raft stops first.
+/// Waits until the latest membership in the log is applied, so that the state machine also knows all former
+/// members. Returns `None` if Raft stops first.
 pub(super) async fn applied_membership(
     mut metrics: WatchReceiverOf<TypeConfig, RaftMetrics<TypeConfig>>,
 ) -> Option<Arc<Membership>> {
@@ -302,7 +312,8 @@ pub(super) async fn applied_membership(
     Some(membership)
 }
 
-/// Until a Raft leader contacts this node, asks the others which address they have for it, and logs what to fix.
+/// Logs advice while no Raft leader has contacted this node. To find the cause, asks the other nodes which
+/// address they use for this node.
 async fn diagnose_missing_leader(ctx: Arc<NodeContext>) {
     let own = ctx.id;
     let Some(ours) = ctx.peers.list().get(&own) else { return };
@@ -312,30 +323,29 @@ async fn diagnose_missing_leader(ctx: Arc<NodeContext>) {
             return;
         }
         for (_, client) in ctx.peers.anonymous_clients() {
-            // Long, because it includes a new connection.
+            // Use a long timeout, because the request has to open a new connection first.
             let Ok(status) = fetch_status(&client, LOG_INTERVAL).await else { continue };
             let Some(theirs) = expected_address(own, &status) else { continue };
-            if status.leader.is_none() || !log_due("no Raft leader contacts this member") {
+            if status.leader.is_none() || !should_log("no Raft leader contacts this member") {
                 continue;
             }
             let free = status.used.iter().max().map_or(own, |id| id + 1);
             let advice = if ours == theirs {
-                format!(
-                    "node {own} is expected at {ours}, so check that the other members can connect to that address"
-                )
+                format!("check that the other members can connect to node {own} at {ours}")
             } else {
                 format!(
-                    "its own list has node {own} at {ours}, and the others expect it at {theirs}. Start it there; or \
-                     restart the others, one by one, with {ours} in their lists; or replace it by a new member: \
+                    "its own list has node {own} at {ours}, but the other members expect it at {theirs}. Either move node {own} to \
+                     {theirs}, or restart the others one by one with {ours} in their lists, or replace node {own} with a new member: \
                      raft-node 'rafts://…,{free}@{ours}?node={free}&join=yes&replaces={own}&data=EMPTY&…'"
                 )
             };
-            tracing::warn!("no Raft leader contacts this member: {advice}");
+            tracing::warn!("no Raft leader has contacted this member: {advice}");
         }
     }
 }
 
-/// The address at which a peer with this status contacts member `own`: from its list, or else from the membership.
+/// Returns the address that the peer with this `status` uses for member `own`. The peer's configured list
+/// takes precedence over the replicated membership.
 pub(super) fn expected_address(own: NodeId, status: &Status) -> Option<&str> {
     let member = status.members.iter().find(|member| member.id == own)?;
     Some(status.list.get(&own).unwrap_or(&member.address))

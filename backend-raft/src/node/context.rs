@@ -24,7 +24,7 @@ pub(super) struct NodeContext {
     pub(super) cluster: String,
     /// Identifies this run of the node, and its data directory, in handshakes.
     pub(super) boot: BootInfo,
-    /// Whether the node was started to join a group rather than to form one.
+    /// Whether the node was started to join a group rather than to bootstrap one.
     pub(super) joins: bool,
     /// Whether the data directory held no vote and no log entry at startup.
     pub(super) started_empty: bool,
@@ -39,29 +39,32 @@ pub(super) struct NodeContext {
     pub(super) reads: ReadIndex,
     /// Counts the connections to this node.
     pub(super) limiter: Arc<ConnectionLimiter>,
-    /// While this node is the Raft leader, and has entries to commit: when it last made progress.
+    /// Since when this node, as Raft leader, has been stuck: it has uncommitted entries, but its commit index
+    /// does not advance. `None` while the node makes progress.
     pub(super) cannot_commit_since: Mutex<Option<Instant>>,
-    /// When this node last stepped down because its entries did not reach the others.
+    /// When this node last stepped down because it could not replicate its log entries.
     pub(super) last_stepped_down: Mutex<Option<Instant>>,
     /// When this node last accepted an `AppendEntries` request.
     pub(super) last_leader_contact: Mutex<Option<Instant>>,
-    /// Set when a Raft leader's log contradicts what this node has committed: what it has seen.
+    /// Set when a Raft leader's log contradicts this node's committed entries. The string describes the
+    /// conflict.
     pub(super) diverged: SetOnce<String>,
 }
 
 impl NodeContext {
-    /// Whether this node is the Raft leader, has committed its barrier entry (see `leader.rs`), and is in contact with
-    /// a quorum.
+    /// Returns whether this node is the Raft leader, has committed the entry that a leader writes before it
+    /// serves clients (the barrier, see `leader.rs`), and is in contact with a quorum.
     pub(super) fn is_serving(&self) -> bool {
         self.replica.serving().is_some()
     }
 
-    /// The members according to the applied state.
+    /// Returns the members according to the applied state.
     pub(super) fn members(&self) -> Vec<Member> {
         self.replica.members().borrow().clone()
     }
 
-    /// The other voters, each with the client for short messages.
+    /// Returns the other voters, each with the client for its control connection (heartbeats and other small
+    /// RPCs).
     pub(super) fn other_voters(&self) -> Vec<(NodeId, NodeClient)> {
         let latest = self.latest_membership();
         let voters =
@@ -69,23 +72,23 @@ impl NodeContext {
         voters.map(|(id, node)| (*id, self.peers.client(*id, &node.addr))).collect()
     }
 
-    /// The client for short messages to `id`, if that is another voter.
+    /// Returns the control connection's client for `id`, if `id` is a voter other than this node.
     pub(super) fn other_voter(&self, id: NodeId) -> Option<NodeClient> {
         self.other_voters().into_iter().find_map(|(voter, client)| (voter == id).then_some(client))
     }
 
-    /// The voter that is slowest to answer, and how long it takes.
+    /// Returns the voter with the longest round-trip time, and that time.
     pub(super) fn longest_round_trip(&self) -> (NodeId, Duration) {
         let all = self.other_voters().into_iter().map(|(id, client)| (id, client.round_trip()));
         all.max_by_key(|(_, time)| *time).unwrap_or((self.id, Duration::ZERO))
     }
 
-    /// The latest membership in the log, which may not be committed.
+    /// Returns the latest membership in the log, which may not be committed yet.
     pub(super) fn latest_membership(&self) -> Arc<Membership> {
         self.raft.metrics().borrow_watched().membership_config.clone()
     }
 
-    /// The address of a member: from this process's member list, or else from the log.
+    /// Returns a member's address from the configured member list, falling back to the membership in the log.
     pub(super) fn address_of(&self, id: NodeId) -> Option<String> {
         let listed = self.peers.list().get(&id).cloned();
         listed.or_else(|| Some(self.latest_membership().membership().get_node(&id)?.addr.clone()))
@@ -95,14 +98,17 @@ impl NodeContext {
         self.replica.member_state(id) == Some(MemberState::Removed)
     }
 
-    /// The id to suggest for a new member.
+    /// Returns an unused id to suggest for a new member.
     pub(super) fn free_id(&self) -> NodeId {
         self.replica.used_ids().0
     }
 }
 
-/// Whether `incarnation` identifies the data directory of member `id`. The replicated member registry decides; if it
-/// has no entry yet, the first incarnation that this node saw does. A node that lost its disk has a new incarnation.
+/// Returns whether `incarnation` (the random id of a data directory) is the one known for member `id`. A node
+/// that has lost its disk has a new incarnation, and fails this check.
+///
+/// The replicated member registry is authoritative. If it has no entry for `id` yet, the check uses the first
+/// incarnation that this node saw for `id`.
 pub(super) async fn owns_directory(
     replica: &Replica,
     log: &LogStore,

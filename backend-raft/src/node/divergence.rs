@@ -1,8 +1,9 @@
 //! Detects a Raft leader whose log contradicts what this node has committed.
 //!
-//! Raft rules that out while every member keeps what it has acknowledged. It happens when a member is restored from an
-//! older copy, and then elects a leader together with a member that lagged. openraft skips entries up to its own commit
-//! index without comparing them, so this node would apply the rest of the new history to the state of the old one.
+//! This cannot happen in Raft as long as every member keeps the data that it has acknowledged. It can happen
+//! when a member is restored from a backup, and then elects a leader together with a lagging member. openraft
+//! does not notice: it skips entries up to its own commit index without comparing them. This node would then
+//! apply the rest of the new leader's log on top of a state built from different entries.
 
 use openraft::async_runtime::WatchReceiver;
 use openraft::entry::RaftEntry;
@@ -11,7 +12,7 @@ use super::context::NodeContext;
 use crate::raft_messages::RaftRequest;
 use crate::types::LogId;
 
-/// What `request` shows that is impossible, if anything.
+/// Returns a description of the conflict if `request` contradicts this node's committed entries.
 pub(super) async fn find(ctx: &NodeContext, request: &RaftRequest) -> Option<String> {
     let (vote, bounds, entries) = match request {
         RaftRequest::Append(rpc) => (rpc.vote, [rpc.prev_log_id, rpc.leader_commit], &rpc.entries[..]),
@@ -20,14 +21,19 @@ pub(super) async fn find(ctx: &NodeContext, request: &RaftRequest) -> Option<Str
     };
     let committed = ctx.raft.metrics().borrow_watched().local_committed?;
     let leader = vote.leader_id.node_id;
-    // An id is used twice if the restored member had led, and has forgotten that term.
+    // Compare the contents too. Two different entries can have the same log id if a leader was restored from
+    // a backup, forgot its term, and was elected in the same term again.
     let mut known = entries.iter().filter(|entry| entry.index() <= committed.index);
     if let Some(entry) = known.find(|entry| ctx.log.has_other_entry_with_id_of(entry)) {
-        return Some(format!("node {leader} has sent another entry {} than this node has", entry.index()));
+        return Some(format!(
+            "log entry {} from the Raft leader, node {leader}, differs from the copy that this node has committed",
+            entry.index()
+        ));
     }
     let mut ids = bounds.into_iter().flatten().chain(entries.iter().map(RaftEntry::log_id));
     let theirs = ids.find(|id| !fit_one_log(*id, committed))?;
-    // The entries of a deposed leader may have been replaced, and Raft rejects its messages anyway.
+    // Ignore a conflict with a deposed leader: its entries may have been legitimately overwritten, and Raft
+    // rejects its messages anyway.
     let is_current = ctx.raft.with_raft_state(move |state| vote >= *state.vote_ref()).await.ok()?;
     is_current.then(|| {
         format!(
@@ -37,7 +43,8 @@ pub(super) async fn find(ctx: &NodeContext, request: &RaftRequest) -> Option<Str
     })
 }
 
-/// Whether one log can have both entries. In a log, terms never fall, and an index has one entry.
+/// Returns whether both log ids can occur in the same log. Within a log, terms never decrease, and each index
+/// has only one entry.
 fn fit_one_log(one: LogId, other: LogId) -> bool {
     one.cmp(&other) == one.index.cmp(&other.index)
 }

@@ -1,17 +1,21 @@
-//! When this node campaigns, and when it lets another be elected. openraft holds the elections, but its timers are
-//! fixed, and it knows nothing of connections. Nothing here is needed for safety, because each renewal needs a quorum.
+//! Decides when this node starts a Raft election, and when it may vote for another node.
 //!
-//! - A follower gives up its leader after `election_max` without a message, or when the leader's connections have all
-//!   closed, as they do when its process dies. Until then it refuses to vote for another. So one follower that has lost
-//!   its own connections cannot depose the leader.
-//! - It campaigns one random election timeout later, or at once if the connections have closed.
-//! - Each election that has failed since the last commit doubles that timeout, so that slow disks still elect a leader.
+//! openraft runs the elections, but we replace its timer, which has fixed timeouts and does not know when a
+//! connection closes. Safety does not depend on this module, because every session renewal needs a quorum.
+//!
+//! - A follower considers its leader dead after `election_max` without a message, or when all of the leader's
+//!   connections have closed, as they do when its process dies. Until then the follower refuses to vote for
+//!   another candidate, so a single follower that has lost its connections cannot depose the leader.
+//! - The follower starts an election one random election timeout later, or immediately if the connections
+//!   closed.
+//! - Each failed election since the last commit doubles that timeout, so that a group with slow disks can
+//!   still elect a leader.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use election_core::clock::rounded;
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
@@ -23,10 +27,10 @@ use tokio::time::{sleep, timeout};
 use super::context::NodeContext;
 use crate::types::{NodeId, Vote};
 
-/// The election timeout doubles at most this often.
+/// Maximum number of times that the election timeout is doubled.
 const MAX_DOUBLINGS: u32 = 4;
 
-/// The election timer. It starts again with each message of a leader, and with each vote. Returns when Raft has stopped.
+/// Runs the election timer until Raft stops. Every message from a leader, and every vote, resets the timer.
 pub(super) async fn run(ctx: Arc<NodeContext>) {
     let mut metrics = ctx.raft.server_metrics();
     loop {
@@ -37,7 +41,9 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
             let leader = now.current_leader.filter(|_| now.last_leader_contact.is_some());
             (now.vote, leader, now.state != ServerState::Leader && !is_alone)
         };
-        // Only openraft can let a leader campaign, after a transfer that has failed. The only voter need not wait.
+        // Use openraft's built-in timer in two cases: on the leader, because only openraft can make a leader
+        // campaign again after a failed transfer, and on the only voter of a group, which does not need to
+        // wait.
         let may_campaign = !ctx.diverged.initialized();
         if ctx.raft.runtime_config().is_elect_enabled() != (may_campaign && !is_own_timer) {
             ctx.raft.runtime_config().elect(may_campaign && !is_own_timer);
@@ -52,7 +58,8 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
     }
 }
 
-/// Campaigns after each timeout, as long as nothing happens. `leader` is the one that it has heard under `vote`.
+/// Starts an election after each timeout. The caller drops this future when the Raft state changes. `leader`
+/// is the leader that this node has heard from under `vote`, if any.
 async fn keep_campaigning(ctx: &NodeContext, vote: Vote, leader: Option<NodeId>) {
     let lease = if vote.committed { ctx.timing.election_max } else { Duration::ZERO };
     let wait = lease + election_timeout(ctx);
@@ -61,8 +68,10 @@ async fn keep_campaigning(ctx: &NodeContext, vote: Vote, leader: Option<NodeId>)
         None => sleep(wait).await,
     }
     while !ctx.diverged.initialized() {
-        // The metrics lag while a vote is being written, and this request waits for that. It compares only the term and
-        // the node: a leader that has restarted holds its vote as uncommitted, unlike its disk and the metrics.
+        // Campaign only if the vote has not changed. Ask the Raft core, because the metrics are stale while a
+        // vote is being written to disk. Compare only the term and node id, and not the `committed` flag: a
+        // restarted leader treats its vote as uncommitted, although the disk and the metrics show it as
+        // committed.
         if ctx
             .raft
             .with_raft_state(|state| state.vote_ref().leader_id)
@@ -70,16 +79,17 @@ async fn keep_campaigning(ctx: &NodeContext, vote: Vote, leader: Option<NodeId>)
             .is_ok_and(|now| now == vote.leader_id)
         {
             release_lease(ctx, vote).await;
-            // With a pre-vote, so that a node that returns from a partition does not depose a healthy leader.
+            // Start with a pre-vote, so that a node returning from a partition does not depose a healthy
+            // leader.
             ctx.raft.trigger().elect(true).await.ok();
         }
         let wait = election_timeout(ctx);
         let failed = failed_elections(ctx);
-        if failed > 1 && log_due("raft elections fail") {
+        if failed > 1 && should_log("raft elections fail") {
             let (flush, round_trip) = (ctx.log.flush_time(), ctx.longest_round_trip().1);
             tracing::warn!(
-                "{failed} elections in a row have failed, so the next waits {:?}: a flush of the disk takes {:?}, and \
-                 a round trip {:?}; if one of them is the cause, {SLOWER_PROFILE}",
+                "{failed} Raft elections in a row have failed, retrying in {:?}: an fsync takes {:?} and a network round \
+                 trip takes {:?}; if either is too slow, {SLOWER_PROFILE}",
                 rounded(wait),
                 rounded(flush),
                 rounded(round_trip)
@@ -90,11 +100,11 @@ async fn keep_campaigning(ctx: &NodeContext, vote: Vote, leader: Option<NodeId>)
     pending().await
 }
 
-/// The remedy for a slow disk or network.
-pub(super) const SLOWER_PROFILE: &str = "restart all clients and then all members with a slower profile and at least its ttl; beyond profile=wan, raise \
-     only ttl, or set `Config::raft` in code";
+/// Advice that is appended to warnings about a slow disk or network.
+pub(super) const SLOWER_PROFILE: &str = "switch to a slower `profile`, with a `ttl` no shorter than that profile's default, \
+     on all clients first and then on all members (if you already use `profile=wan`, raise `ttl`, or set `Config::raft` in code)";
 
-/// The number of terms before the current one in which, as far as this node knows, nothing was committed.
+/// Returns the number of terms between this node's last committed entry and the current term.
 fn failed_elections(ctx: &NodeContext) -> u64 {
     let metrics = ctx.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -107,10 +117,12 @@ fn election_timeout(ctx: &NodeContext) -> Duration {
     rand::rng().random_range(ctx.timing.election_min..ctx.timing.election_max) * 2u32.pow(doublings)
 }
 
-/// Decides whether openraft may consider a request of `candidate` for a vote or a pre-vote. If not, returns this node's
-/// vote, for the refusal.
+/// Decides whether a vote or pre-vote request from `candidate` may be passed to openraft. The request is
+/// rejected if this node still follows a live leader other than `candidate`. The error is this node's current
+/// vote, to be sent in the rejection.
 pub(super) async fn allow(ctx: &NodeContext, candidate: NodeId) -> Result<(), Vote> {
-    // The candidate may have seen the leader's connections close a moment before this node does.
+    // The candidate may have seen the leader's connections close slightly earlier than this node. Wait up to
+    // one heartbeat for them to close here too.
     if let (_, Some(leader)) = live_leader(ctx) {
         timeout(ctx.timing.heartbeat, ctx.limiter.member_disconnected(leader)).await.ok();
     }
@@ -123,7 +135,7 @@ pub(super) async fn allow(ctx: &NodeContext, candidate: NodeId) -> Result<(), Vo
     }
 }
 
-/// This node's vote, and the other node that it follows, unless it has given that up.
+/// Returns this node's vote, and its leader if that leader is still connected and was heard from recently.
 fn live_leader(ctx: &NodeContext) -> (Vote, Option<NodeId>) {
     let metrics = ctx.raft.server_metrics();
     let metrics = metrics.borrow_watched();
@@ -131,8 +143,10 @@ fn live_leader(ctx: &NodeContext) -> (Vote, Option<NodeId>) {
     (metrics.vote, metrics.current_leader.filter(|leader| is_heard && ctx.limiter.has_member(*leader)))
 }
 
-/// Ends openraft's own lease for the leader of `vote`, under which it neither votes nor campaigns. That is what a
-/// transfer to another node does, and no member has the id 0.
+/// Ends openraft's leader lease for `vote`. While the lease lasts, openraft neither votes nor campaigns.
+///
+/// A leadership transfer to another node ends the lease, so this simulates a transfer to id 0, which no
+/// member has.
 async fn release_lease(ctx: &NodeContext, vote: Vote) {
     if vote.committed && vote.leader_id.node_id != ctx.id {
         // Fails only if Raft has stopped.

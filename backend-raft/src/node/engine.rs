@@ -1,4 +1,4 @@
-//! [`RaftEngine`]: the [`Engine`] on openraft.
+//! [`RaftEngine`]: implements [`Engine`] with openraft.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::types::{NodeId, TypeConfig};
 
 type Proposal = (Arc<Command>, ProgressResponder<TypeConfig, ClientWriteResult<TypeConfig>>);
 
-/// The failure for a request that arrives after Raft has stopped.
+/// Builds the failure that is returned for a request after Raft has stopped.
 pub(super) fn fatal(error: impl std::fmt::Display) -> Failure {
     Failure::Stopped { why: error.to_string() }
 }
@@ -52,7 +52,8 @@ impl RaftEngine {
         timeout(self.timeout, self.write(command)).await.unwrap_or(Err(Failure::OutcomeUnknown))
     }
 
-    /// The timeout limits only the retries. An entry that is in the log is awaited until it is applied or discarded.
+    /// Proposes `command` and waits for its outcome. The timeout limits only the retries: once the entry is
+    /// in the log, this waits until the entry is applied or discarded.
     async fn propose(&self, command: Arc<Command>) -> Result<(u64, Outcome), Failure> {
         let deadline = Instant::now() + self.timeout;
         while Instant::now() < deadline {
@@ -85,7 +86,8 @@ impl RaftEngine {
         loop {
             match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
                 Ok(read) => return Ok(read.read_log_id().index()),
-                // Not a busy loop: openraft has waited for the maximum election timeout.
+                // Retry. This is not a busy loop, because openraft returns this error only after waiting for
+                // its maximum election timeout.
                 Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => {}
                 Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
                     return Err(Failure::NotLeader { leader: forward.leader_id });
@@ -123,7 +125,8 @@ impl Engine for RaftEngine {
 /// Passes concurrent proposals to openraft back to back, so that they share one fsync and one message per follower.
 async fn propose_in_batches(raft: Raft, mut queue: mpsc::Receiver<Proposal>) {
     while let Some(first) = queue.recv().await {
-        // The runtime has one thread: let the tasks that are ready add their proposals first.
+        // The runtime is single-threaded, so yield to let other ready tasks add their proposals to this
+        // batch.
         tokio::task::yield_now().await;
         let mut next = Some(first);
         while let Some((command, responder)) = next {

@@ -1,10 +1,10 @@
-//! Stops a node that cannot go on, and watches its disk and its links.
+//! Stops the node after a fatal error, and monitors its disk and its network latency.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::about;
+use election_core::backend::align_nearest;
 use election_core::clock::Instant;
 use election_embedded::network::{HandshakeError, warn_while_slow};
 use futures::future::BoxFuture;
@@ -25,11 +25,14 @@ use crate::types::NodeId;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
-/// A write that takes longer means that the disk hangs. A disk that is merely slow or shared finishes sooner.
+/// A disk write that takes longer than this is considered hung. A disk that is merely slow or shared finishes
+/// sooner.
 pub(super) const DISK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a node with another history goes on refusing the Raft leader's messages, so that the leader learns of it.
+/// How long a node whose log has diverged keeps rejecting the Raft leader's messages before it stops, so that
+/// the leader learns about the divergence.
 const DIVERGENCE_LINGER: Duration = Duration::from_secs(1);
-/// A snapshot is taken after this many bytes of log entries, however few they are.
+/// A snapshot is taken after this many bytes have been appended to the log, regardless of the number of
+/// entries.
 const SNAPSHOT_AFTER_BYTES: u64 = 64 * 1024 * 1024;
 
 /// Runs until `stop` is cancelled or the node fails. A failed node is stopped, so that clients move to other members,
@@ -42,7 +45,7 @@ pub(super) async fn monitor(
     stop: CancellationToken,
 ) {
     let error = tokio::select! {
-        // `stop` first: a regular shutdown also stops Raft, and that is not a failure.
+        // Check `stop` first: a normal shutdown also stops Raft, which must not be reported as a failure.
         biased;
         () = stop.cancelled() => return,
         Err(error) = bootstrap => error,
@@ -56,7 +59,7 @@ pub(super) async fn monitor(
         () = warn_of_slowness(&ctx) => return,
         () = limit_log_size(&ctx) => return,
     };
-    tracing::error!(node = ctx.id, %error, "this node stops");
+    tracing::error!(node = ctx.id, %error, "stopping this Raft node after a fatal error");
     stop.cancel();
     ctx.engine.shutdown().await;
     failed.send_replace(Some(error));
@@ -64,48 +67,51 @@ pub(super) async fn monitor(
 
 /// Waits until Raft stops, as it does after a disk error.
 async fn raft_failure(ctx: &NodeContext) -> NodeError {
-    // This channel closes with Raft, and wakes less often than `metrics`.
+    // The `server_metrics` channel closes when Raft stops, and changes less often than `metrics`.
     let mut role = ctx.raft.server_metrics();
     while role.changed().await.is_ok() {}
     match &ctx.raft.metrics().borrow_watched().running_state {
         Err(fatal) => NodeError::from_fatal(fatal, ctx.log.failure()),
-        Ok(()) => NodeError::stopped("Raft has ended"),
+        Ok(()) => NodeError::stopped("the Raft task exited"),
     }
 }
 
-/// Waits until this node has seen a Raft leader with another history.
+/// Waits until a Raft leader's log contradicts this node's committed entries, and records that on disk.
 async fn divergence(ctx: &NodeContext) -> NodeError {
     let seen = ctx.diverged.wait().await.clone();
-    // Without heartbeats it would soon ask for votes.
+    // Disable elections. This node now rejects heartbeats, so it would otherwise soon start one.
     ctx.raft.runtime_config().elect(false);
-    // At the next start the leader may be gone, and this node could be elected with its history.
+    // Persist the divergence. Otherwise this node would forget it in a restart and, if the leader is gone by
+    // then, could be elected with its conflicting log.
     if let Err(error) = ctx.log.note_divergence().await {
-        tracing::error!(%error, "cannot record that this data directory has another history");
+        tracing::error!(%error, "cannot record on disk that this node's log has diverged from the Raft leader's");
     }
     sleep(DIVERGENCE_LINGER).await;
     NodeError::Diverged { seen }
 }
 
 /// Waits until one member reports that this node was removed or has lost data, or until a majority of the other
-/// members rejects it permanently.
+/// members reject this node permanently.
 async fn rejection(ctx: &NodeContext) -> NodeError {
     let mut logged = Vec::new();
     loop {
-        sleep(about(CHECK_INTERVAL)).await;
+        sleep(align_nearest(CHECK_INTERVAL)).await;
         let clients = ctx.peers.clients();
         let mut rejections: Vec<(NodeId, HandshakeError)> = clients
             .iter()
-            // A removed member is not trusted: its key may have been stolen, and it could stop every node in turn.
+            // Ignore rejections from removed members. Their TLS keys may have been stolen, and an attacker
+            // could use forged rejections to stop every node in turn.
             .filter(|(id, _)| !ctx.was_removed(*id))
             .filter_map(|(id, client)| Some((*id, client.refused()?)))
-            // A different node at a member's old address does not speak for that member.
+            // Ignore a rejection from a different node that now listens at a member's old address.
             .filter(|(_, refused)| refused.is_permanent() && !matches!(refused, HandshakeError::Node { .. }))
             .collect();
         for (by, refused) in &rejections {
             if let HandshakeError::Removed { free, .. } = refused {
-                // A removal is final. Persist it: the members that know of it may be gone at the next start.
+                // A removal is final, so persist it. By the time this node restarts, the members that know
+                // about the removal may be gone.
                 if let Err(error) = ctx.log.note_removal(*free).await {
-                    tracing::error!(%error, "cannot record that this node was removed");
+                    tracing::error!(%error, "cannot record on disk that this node was removed from the group");
                 }
                 return NodeError::Removed { by: *by, refused: refused.clone() };
             }
@@ -115,13 +121,13 @@ async fn rejection(ctx: &NodeContext) -> NodeError {
                 // Persist the loss. The other members know how many WAL commits this node once had, but they keep that
                 // only in memory, and forget it when they restart.
                 if let Err(error) = ctx.log.note_loss(*commits).await {
-                    tracing::error!(%error, "cannot record that this data directory is an older copy");
+                    tracing::error!(%error, "cannot record on disk that this data directory is outdated: do not reuse the directory");
                 }
                 return NodeError::Refused { by: *by, refused: refused.clone() };
             }
         }
-        // Only refusals by current members count, and the majority is of all of them, contacted or not. While this
-        // node knows no members yet, every peer counts.
+        // Count only rejections from current members, and require a majority of all other members, including
+        // those that were not contacted. If this node does not know the membership yet, count every peer.
         let mut others: Vec<NodeId> = ctx.members().iter().map(|member| member.id).collect();
         if others.is_empty() {
             others.extend(clients.iter().map(|(id, _)| *id));
@@ -129,7 +135,7 @@ async fn rejection(ctx: &NodeContext) -> NodeError {
         others.retain(|id| *id != ctx.id);
         rejections.retain(|(id, _)| others.contains(id));
         for (by, refused) in rejections.iter().filter(|rejection| !logged.contains(*rejection)) {
-            tracing::error!(by, %refused, "a member refuses this node");
+            tracing::error!(by, %refused, "another member rejected this node");
         }
         if rejections.len() * 2 > others.len() {
             let (by, refused) = rejections.swap_remove(0);
@@ -139,8 +145,8 @@ async fn rejection(ctx: &NodeContext) -> NodeError {
     }
 }
 
-/// Contacts the other members in turn, so that [`rejection`] learns of a removal: the Raft leader just stops contacting
-/// a removed member. Never returns.
+/// Contacts the other members in turn, so that [`rejection`] finds out if this node was removed. The Raft
+/// leader does not notify a removed member; it just stops contacting it. Never returns.
 async fn probe_members(ctx: &NodeContext) {
     let mut last = ctx.id;
     loop {
@@ -153,13 +159,15 @@ async fn probe_members(ctx: &NodeContext) {
                 ctx.peers.boots().record_commits(*id, status.commits);
             }
         }
-        sleep(about(PROBE_INTERVAL)).await;
+        sleep(align_nearest(PROBE_INTERVAL)).await;
     }
 }
 
-/// The other members according to the log, and the listed nodes whose ids this group has used and not removed. No other
-/// node may be probed: it may belong to another group, and would record this node's data directory as the owner of
-/// this node's id there.
+/// Returns the other members that are safe to probe. These are the members in the log's membership. A node
+/// from the configured list is also included if this group has used its id and has not removed it.
+///
+/// Any other listed node may belong to a different group. A probe would make that group record this node's
+/// data directory for this node's id, and then reject its own member with the same id.
 fn other_members(ctx: &NodeContext) -> BTreeMap<NodeId, String> {
     let (_, used) = ctx.replica.used_ids();
     let mut all = ctx.peers.list().clone();
@@ -169,14 +177,17 @@ fn other_members(ctx: &NodeContext) -> BTreeMap<NodeId, String> {
     all
 }
 
-/// Keeps transferring the Raft leadership away while a disk write neither finishes nor fails. A leader can reach a
-/// quorum without its own disk, so it would stay, buffer every entry in memory and take no snapshot. Never returns.
+/// Keeps trying to transfer the Raft leadership while a disk write hangs. Never returns.
+///
+/// A leader can reach a quorum without its own disk. It would therefore remain the leader, buffer every entry
+/// in memory and never take a snapshot.
 async fn step_down_while_disk_hangs(ctx: &NodeContext) {
     loop {
-        sleep(about(CHECK_INTERVAL)).await;
+        sleep(align_nearest(CHECK_INTERVAL)).await;
         let Some(seconds) = disk_hangs_for(ctx).map(|time| time.as_secs()) else { continue };
-        tracing::error!(seconds, "a disk write hangs: this node cannot store log entries");
-        // If the others' disks hang too, they cannot vote, and a transfer would only stop the renewals.
+        tracing::error!(seconds, "a disk write is hanging: this node cannot store log entries");
+        // Transfer only if the followers have committed entries without this node's disk. If their disks hang
+        // too, they cannot vote, and a transfer would only stop session renewals.
         let committed = ctx.raft.metrics().borrow_watched().cluster_committed.map(|id| id.index);
         if committed > leader::matched(ctx, ctx.id) {
             leader::start_transfer(ctx).await;
@@ -185,27 +196,28 @@ async fn step_down_while_disk_hangs(ctx: &NodeContext) {
     }
 }
 
-/// How long the current write has taken, if that is too long for a disk that works.
+/// Returns how long the current disk write has been running, if that is at least [`DISK_TIMEOUT`].
 pub(super) fn disk_hangs_for(ctx: &NodeContext) -> Option<Duration> {
     let time = Instant::now().saturating_duration_since(ctx.log.writes_since()?);
     (time >= DISK_TIMEOUT).then_some(time)
 }
 
-/// Logs when the disk or a link has become slower than the timings expect. Never returns.
+/// Logs a warning when the disk or the network is too slow for the configured timings. Never returns.
 async fn warn_of_slowness(ctx: &NodeContext) {
     let RaftTiming { heartbeat, election_min, .. } = ctx.timing;
-    // The candidate and then its voters flush within one election timeout.
+    // An election needs two consecutive fsyncs within one election timeout: first the candidate's, then its
+    // voters'.
     let limit = election_min / 2;
     let slow_disk = |flush| {
         tracing::warn!(
-            "a flush of the disk takes {flush:?}, and the timings expect at most {limit:?}: a change of the Raft \
-             leader will be slow, and end leaderships; use a faster disk, or {SLOWER_PROFILE}"
+            "the disk is slow: an fsync takes {flush:?}, but the profile expects at most {limit:?}, so a Raft failover \
+             will be slow enough to depose the application's leaders; use a faster disk, or {SLOWER_PROFILE}"
         );
     };
     let slow_link = |round_trip| {
         tracing::warn!(
-            "the round trip to node {} takes {round_trip:?}, and the timings expect at most {heartbeat:?}: \
-             leaderships may end needlessly; {SLOWER_PROFILE}",
+            "the round trip to node {} takes {round_trip:?}, but the profile expects at most {heartbeat:?}, so \
+             healthy leaders may lose their leadership; {SLOWER_PROFILE}",
             ctx.longest_round_trip().0
         );
     };
@@ -215,12 +227,12 @@ async fn warn_of_slowness(ctx: &NodeContext) {
     );
 }
 
-/// Triggers a snapshot, and with it a log purge, when large entries take too much memory. Usually the number of entries
-/// triggers one first. Never returns.
+/// Triggers a snapshot when large log entries use too much memory. The snapshot allows those entries to be
+/// purged. Usually `snapshot_every` triggers a snapshot first. Never returns.
 async fn limit_log_size(ctx: &NodeContext) {
     let mut last = ctx.log.appended();
     loop {
-        sleep(about(CHECK_INTERVAL)).await;
+        sleep(align_nearest(CHECK_INTERVAL)).await;
         if ctx.log.appended() - last > SNAPSHOT_AFTER_BYTES {
             last = ctx.log.appended();
             ctx.raft.trigger().snapshot().await.ok();

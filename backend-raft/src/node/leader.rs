@@ -1,10 +1,11 @@
-//! Duties of the Raft leader. It first commits an entry, the *barrier*, and then serves clients until it is deposed or
-//! loses contact with a quorum. While it serves, it expires sessions and tracks which followers are up.
+//! Duties of the Raft leader. A new leader first commits one log entry, the *barrier*, and then serves
+//! clients until it is deposed or loses contact with a quorum. While serving, it expires sessions and tracks
+//! which followers are up.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{about, at_most};
+use election_core::backend::{align_down, align_nearest};
 use election_embedded::server::expire_sessions;
 use election_embedded::state_machine::{Command, SessionId};
 use futures::future::{BoxFuture, join};
@@ -22,8 +23,8 @@ use crate::types::{CommittedLeaderId, NodeId};
 
 pub(super) const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Serves whenever this node is the Raft leader, until `stop` is cancelled. Before it serves, it raises the group's
-/// epoch (the high bits of fencing tokens) to `epoch`, if it is lower.
+/// Serves clients whenever this node is the Raft leader, until `stop` is cancelled. Before serving, raises
+/// the group's epoch (the high bits of fencing tokens) to `epoch` if the group's epoch is lower.
 pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationToken) {
     let raft = &ctx.raft;
     let node = ctx.id;
@@ -33,8 +34,10 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
         loop {
             let leader = wait_for(&ctx, || leader_id(raft)).await;
             if !barrier(&ctx, epoch).await || leader_id(raft) != Some(leader) {
-                // A new leader is acknowledged within a round trip. One that has stopped serving may fail for long:
-                // after a transfer, it keeps its role until it hears from its successor, or the transfer expires.
+                // If this node has just been elected, retry quickly: a quorum acknowledges a new leader
+                // within a round trip. If it has already served in this term, retry slowly, because
+                // committing the initial log entry (the barrier) can keep failing. After a transfer, for
+                // example, the node stays leader until it hears from its successor or the transfer expires.
                 let has_stopped = served == Some(leader) && leader_id(raft) == served;
                 sleep(if has_stopped { ctx.timing.heartbeat } else { Duration::from_millis(1) }).await;
                 continue;
@@ -62,8 +65,10 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
     stop_serving(&ctx);
 }
 
-/// A leader without a quorum sends its heartbeats only half of the time. In the pauses, the followers that it still
-/// reaches can help to elect another. Never returns.
+/// Periodically pauses heartbeats while this node is a Raft leader without a quorum. Never returns.
+///
+/// Followers refuse to vote while they receive heartbeats. Heartbeats are therefore paused half of the time,
+/// so that the followers that still hear this leader can vote for a new one.
 async fn pause_heartbeats_without_quorum(ctx: &NodeContext) {
     let period = ctx.timing.election_max * 2;
     let lacks_quorum = || leader_id(&ctx.raft).is_some() && !has_quorum(ctx);
@@ -87,14 +92,15 @@ fn stop_serving(ctx: &NodeContext) {
     ctx.replica.stop_leading();
 }
 
-/// Commits an entry as the current leader. After that, every earlier entry is either applied or lost for good. Returns
-/// whether it succeeded.
+/// Commits a log entry as the current leader, and returns whether that succeeded. Afterwards, every earlier
+/// entry is either applied or permanently discarded.
 ///
 /// A quorum confirmation would not be enough. This node may have served before in the same term, stopped for lack of
 /// a quorum, and left an uncommitted proposal to expire a session. If sessions got a fresh TTL before that proposal is
 /// decided, one of them could be renewed and then expire anyway.
 ///
-/// In a group that was formed anew, the entry raises the epoch before any token is issued.
+/// If the group was recreated with a higher `epoch` setting, the entry also stores that epoch, which forms
+/// the high bits of fencing tokens, before any token is issued.
 async fn barrier(ctx: &NodeContext, epoch: u64) -> bool {
     // A new leader rejects writes until a quorum has acknowledged it.
     if ctx.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_err() {
@@ -106,7 +112,7 @@ async fn barrier(ctx: &NodeContext, epoch: u64) -> bool {
     ctx.raft.write_blank().await.is_ok()
 }
 
-/// This node's term and id, if it is the Raft leader.
+/// Returns this node's term and id, if this node is the Raft leader.
 fn leader_id(raft: &Raft) -> Option<CommittedLeaderId> {
     let leads = raft.server_metrics().borrow_watched().state == ServerState::Leader;
     leads.then(|| raft.as_leader().ok()).flatten().map(|leader| leader.to_committed_leader_id())
@@ -121,16 +127,18 @@ async fn wait_for<T>(ctx: &NodeContext, condition: impl Fn() -> Option<T>) -> T 
             return value;
         }
         // After Raft has stopped, `changed` fails immediately: sleep, or this loop would spin.
-        if let Ok(Err(_)) = timeout(at_most(ctx.timing.heartbeat), role.changed()).await {
+        if let Ok(Err(_)) = timeout(align_down(ctx.timing.heartbeat), role.changed()).await {
             sleep(ctx.timing.heartbeat).await;
         }
     }
 }
 
-/// Whether a quorum has acknowledged this leader within the election timeout. If not, another may have been elected.
+/// Returns whether a quorum has acknowledged this leader within the election timeout. If not, another leader
+/// may have been elected.
 ///
-/// An acknowledgement counts from when its heartbeat was sent, and the next heartbeat waits for it. So on a slow link,
-/// the latest is up to two round trips old.
+/// An acknowledgement is timestamped with the send time of its heartbeat, and the next heartbeat is sent only
+/// after the acknowledgement arrives. On a slow link the latest timestamp can therefore be two round trips
+/// old, so the time limit is extended accordingly.
 pub(super) fn has_quorum(ctx: &NodeContext) -> bool {
     let (is_alone, age) = {
         let metrics = ctx.raft.metrics();
@@ -152,12 +160,13 @@ async fn propose_expiry(raft: &Raft, leader: CommittedLeaderId, sessions: Vec<Se
     sent.is_ok() && matches!(result.await, Ok(Ok(_)))
 }
 
-/// How long a member may be silent before it counts as down: long enough for late heartbeats on a busy machine.
+/// Returns how long a member may be silent before it is considered down. This allows for late heartbeats on a
+/// busy machine.
 pub(super) fn liveness_timeout(ctx: &NodeContext) -> Duration {
     Duration::from_secs(2).max(ctx.timing.election_max * 2)
 }
 
-/// Whether this node, as Raft leader, has heard from a member within the [`liveness_timeout`].
+/// Returns whether this node, as Raft leader, has heard from member `id` within the [`liveness_timeout`].
 pub(super) fn is_up(ctx: &NodeContext, id: NodeId) -> bool {
     let metrics = ctx.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -165,14 +174,14 @@ pub(super) fn is_up(ctx: &NodeContext, id: NodeId) -> bool {
     id == ctx.id || heard.is_some_and(|heard| heard.elapsed() < liveness_timeout(ctx))
 }
 
-/// The index up to which a member has the log on its disk, if this node is the Raft leader.
+/// Returns the match index of member `id` (the last log index on its disk), if this node is the Raft leader.
 pub(super) fn matched(ctx: &NodeContext, id: NodeId) -> Option<u64> {
     let metrics = ctx.raft.metrics();
     metrics.borrow_watched().replication.as_ref()?.get(&id)?.map(|id| id.index)
 }
 
-/// Logs when a follower goes down or comes back. `unreachable` outlives the term, so that a follower reported down in
-/// an earlier term is still reported when it recovers. Never returns.
+/// Logs when a follower goes down or comes back. The caller keeps `unreachable` across terms, so that a
+/// follower's recovery is logged even if its failure was logged in an earlier term. Never returns.
 async fn track_followers(ctx: &NodeContext, unreachable: &mut Vec<NodeId>) {
     let mut reported = Vec::new();
     // The followers need time to answer a new leader.
@@ -181,20 +190,22 @@ async fn track_followers(ctx: &NodeContext, unreachable: &mut Vec<NodeId>) {
         let members: Vec<NodeId> = ctx.latest_membership().nodes().map(|(id, _)| *id).collect();
         let down: Vec<NodeId> = members.iter().copied().filter(|id| !is_up(ctx, *id)).collect();
         for node in down.iter().filter(|id| !reported.contains(*id)) {
-            tracing::warn!(node, "a member does not answer the Raft leader");
+            tracing::warn!(node, "a member is not responding to the Raft leader");
         }
         for node in unreachable.iter().filter(|id| !down.contains(id) && members.contains(id)) {
-            tracing::info!(node, "a member answers the Raft leader again");
+            tracing::info!(node, "a member is responding to the Raft leader again");
         }
         metrics::set(metrics::UNREACHABLE_MEMBERS, down.len() as u64);
         reported.clone_from(&down);
         *unreachable = down;
-        sleep(about(LIVENESS_INTERVAL)).await;
+        sleep(align_nearest(LIVENESS_INTERVAL)).await;
     }
 }
 
-/// Transfers the Raft leadership, if this node has it, and waits for the new leader. This spares the group an election
-/// timeout; sessions and elections are not affected. Boxed, because it has several callers.
+/// Transfers the Raft leadership, if this node has it, and waits for the new leader. A transfer saves the
+/// group from waiting for an election timeout, and does not affect the clients' sessions or leaderships.
+///
+/// The future is boxed because it has several callers.
 pub(super) fn transfer_leadership(ctx: &NodeContext) -> BoxFuture<'_, ()> {
     Box::pin(async move {
         let Some(target) = start_transfer(ctx).await else { return };
@@ -206,7 +217,7 @@ pub(super) fn transfer_leadership(ctx: &NodeContext) -> BoxFuture<'_, ()> {
             }
             role.changed().await.ok()?;
         };
-        // For this long no follower's election timer fires, so only the target starts an election.
+        // No follower's election timer fires within `election_max`, so only the target can start an election.
         if let Ok(Some(leader)) = timeout(ctx.timing.election_max, new_leader()).await {
             tracing::info!(leader, "the Raft leadership was transferred");
             return;
@@ -235,7 +246,8 @@ fn transfer_target(ctx: &NodeContext) -> Option<NodeId> {
     }
     let voters: Vec<NodeId> = metrics.membership_config.membership().voter_ids().collect();
     let others = metrics.replication.as_ref()?.iter().filter(|(id, _)| **id != ctx.id && voters.contains(id));
-    // Ties go to the voter heard from most recently: in an idle group, a dead member has the whole log too.
+    // Break ties by the most recent heartbeat reply, because in an idle group a dead member also has the
+    // whole log.
     let heard = |id: &NodeId| metrics.heartbeat.as_ref()?.get(id)?.as_ref().map(|at| **at);
     others.max_by_key(|(id, matched)| (**matched, heard(id))).map(|(id, _)| *id)
 }

@@ -1,20 +1,21 @@
-//! Membership changes, on the Raft leader: one at a time, in idempotent steps.
+//! Membership changes. The Raft leader runs one change at a time, in idempotent steps.
 //!
-//! | step of an addition | if the leader or the requester dies after it |
+//! | step of adding a member | if the leader or the requester dies after this step |
 //! | --- | --- |
 //! | enroll: the member registry binds the new id to the node's data directory | a repeated request continues |
 //! | the node becomes a learner and catches up | it stays a learner; a repeated request continues |
 //! | joint consensus of the old and the new voters | the next leader completes the change |
 //! | the new voters alone | done |
 //!
-//! A removal is the last two steps. A replacement adds the new node and removes the old one in the same joint
-//! consensus, so that a dead member never counts against a larger majority.
+//! A removal consists of the last two steps. A replacement adds the new node and removes the old node in the
+//! same joint consensus. Adding first would raise the quorum size while the dead member still counts as a
+//! voter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Mutex, about};
+use election_core::backend::{Mutex, align_nearest};
 use election_core::clock::Instant;
 use election_embedded::network::{Failure, MembershipChange};
 use election_embedded::state_machine::{Command, Incarnation, Member, Outcome};
@@ -32,13 +33,14 @@ use super::leader;
 use crate::raft_network::fetch_status;
 use crate::types::NodeId;
 
-/// A larger group makes every commit slower, for no useful gain in fault tolerance.
+/// Maximum group size. A larger group makes every commit slower, for no useful gain in fault tolerance.
 const MAX_MEMBERS: usize = 9;
 const NEW_NODE_TIMEOUT: Duration = Duration::from_secs(10);
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a learner may make no progress.
+/// How long a learner may make no progress before the change fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
-/// A learner that lags by this much would hold up the group as a voter.
+/// A learner that needs this long for one catch-up round (see `wait_caught_up`) is not promoted to voter,
+/// because it would delay commits.
 const LONGEST_ROUND: Duration = Duration::from_secs(3);
 const RECONCILE_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -80,7 +82,9 @@ impl MembershipChanger {
                 MembershipChange::Add { node, .. } => format!("node {node} is being added"),
                 MembershipChange::Remove { node, .. } => format!("node {node} is being removed"),
             };
-            return not_now(format!("another change is under way ({what}): retry when it is done"));
+            return not_now(format!(
+                "another membership change is in progress ({what}): retry when it is done"
+            ));
         }
         let (sender, result) = watch::channel(None);
         *latest = Some((change.clone(), result.clone()));
@@ -98,19 +102,20 @@ impl MembershipChanger {
         Ok(result)
     }
 
-    /// While this node is the Raft leader, completes interrupted changes and enrolls members. Never returns.
+    /// While this node is the Raft leader, completes interrupted changes and records the members' data
+    /// directories in the member registry. Never returns.
     pub(super) async fn reconcile(self: Arc<Self>) {
         loop {
             if self.ctx.is_serving() {
                 self.complete_interrupted_change().await;
                 enroll_members(&self.ctx).await;
             }
-            sleep(about(RECONCILE_INTERVAL)).await;
+            sleep(align_nearest(RECONCILE_INTERVAL)).await;
         }
     }
 
     async fn complete_interrupted_change(&self) {
-        // A running change does this itself, as its first step.
+        // Skip this if a change is running: that change completes the interrupted one as its first step.
         if let Ok(_changing) = self.changing.try_lock() {
             leave_joint_consensus(&self.ctx).await;
         }
@@ -119,10 +124,10 @@ impl MembershipChanger {
 
 async fn execute(ctx: &NodeContext, change: &MembershipChange) -> Result<Vec<Member>, Failure> {
     ctx.reads.confirm().await?;
-    // Finish an interrupted change first: the request is validated against the members, and during a joint consensus
-    // there are two sets of them.
+    // Finish any interrupted change first. The request is validated against the current members, and a joint
+    // consensus has two sets of members.
     leave_joint_consensus(ctx).await;
-    // That step may have transferred the leadership.
+    // Confirm again, because `leave_joint_consensus` may have transferred the leadership.
     ctx.reads.confirm().await?;
     let steps = ChangeSteps { ctx, members: ctx.members() };
     match change {
@@ -142,8 +147,8 @@ struct ChangeSteps<'a> {
 }
 
 impl ChangeSteps<'_> {
-    /// Adds `node` as a voter. `incarnation` is given if the node itself asks to join, and `None` if an administrator
-    /// asks.
+    /// Adds `node` as a voter. `incarnation` is `Some` if the node itself asks to join, and `None` if an
+    /// administrator asks.
     async fn add(
         &self,
         node: NodeId,
@@ -154,14 +159,15 @@ impl ChangeSteps<'_> {
         let ctx = self.ctx;
         let existing = self.member(node);
         match (existing, incarnation) {
-            // Otherwise a member that lost its disk would be told that it has joined.
+            // An existing member asks to join. Check its data directory, or a member that has lost its disk
+            // would be told that it has joined.
             (Some(_), Some(incarnation)) => check_directory(ctx, node, incarnation).await?,
-            // The id is that of a member at another address, so it is probably mistyped. Going on would remove the
-            // member to be replaced, and add none.
+            // The id belongs to a member at a different address, so it is probably a typo. Continuing would
+            // remove the member named in `replaces` without adding a new member.
             (Some(Member { address: known, .. }), None) if known != address => {
                 let free = ctx.free_id();
                 return invalid(format!(
-                    "node {node} is a member already, at {known}: to add the node at {address}, start it as node {free}"
+                    "node {node} is already a member, at {known}: to add the node at {address}, start it with `node={free}`"
                 ));
             }
             _ => {}
@@ -174,8 +180,8 @@ impl ChangeSteps<'_> {
         if let (Some(unknown), None) = (replaces, old) {
             let ids = self.ids();
             return invalid(format!(
-                "node {unknown}, which is to be replaced, is not a member: the members are {ids}; to add a member, \
-                 name no node to replace"
+                "cannot replace node {unknown}, which is not a member (the members are {ids}): to add a member, do not \
+                 specify a node to replace"
             ));
         }
         if existing.is_none() {
@@ -199,7 +205,8 @@ impl ChangeSteps<'_> {
         let mut steps = vec![ChangeMembers::AddVoterIds(BTreeSet::from([node]))];
         steps.extend(old.filter(|_| !replaces_self).map(|old| self.removal(old)));
         commit(ctx, ChangeMembers::Batch(steps)).await?;
-        // The only voter can step down only now that there is a second one.
+        // If this node was the only voter and is being replaced, it could not step down until the new node
+        // became a voter.
         if replaces_self { step_down(ctx).await } else { Ok(()) }
     }
 
@@ -231,7 +238,7 @@ impl ChangeSteps<'_> {
         comma_separated(self.members.iter().map(|member| member.id))
     }
 
-    /// The step that removes a voter or a learner.
+    /// Returns the openraft change that removes `id`, which may be a voter or a learner.
     fn removal(&self, id: NodeId) -> ChangeMembers<NodeId, BasicNode> {
         match self.member(id) {
             Some(member) if member.votes => ChangeMembers::RemoveVoters([id].into()),
@@ -243,48 +250,51 @@ impl ChangeSteps<'_> {
     fn check_new_node(&self, node: NodeId, address: &str, replaces: Option<NodeId>) -> Result<(), Failure> {
         let free = self.ctx.free_id();
         if node == 0 || node > i64::MAX as u64 {
-            return invalid(format!("{node} cannot be an id: use {free}"));
+            return invalid(format!("{node} is not a valid node id: use {free}"));
         }
         if self.ctx.was_removed(node) {
             return invalid(format!(
-                "the id {node} belonged to a member that was removed, and no id is ever used twice: start the new \
-                 node as node {free}, with an empty data directory"
+                "the id {node} belonged to a member that was removed, and ids cannot be reused: start the new node \
+                 with `node={free}` and an empty data directory"
             ));
         }
         if address.len() > 300 || !address.contains(':') {
-            return invalid(format!("the address of node {node} is {address:?}: give host:port"));
+            return invalid(format!("the address of node {node} is {address:?}: expected `host:port`"));
         }
         let at_address = self.members.iter().find(|other| other.address == address);
         if let Some(Member { id, .. }) = at_address.filter(|other| Some(other.id) != replaces) {
             return invalid(format!(
-                "node {id} is the member at {address}: replace it, or give another address"
+                "{address} is already the address of node {id}: replace that member, or use a different address"
             ));
         }
         if self.members.len() >= MAX_MEMBERS + usize::from(replaces.is_some()) {
             return invalid(format!(
-                "the group has {} members, the limit is {MAX_MEMBERS}",
+                "cannot add a member: the group has {} members, and the limit is {MAX_MEMBERS}",
                 self.members.len()
             ));
         }
         Ok(())
     }
 
-    /// Fails while the data directory of some member is not in the registry. A new node has seen no peer yet, so it
-    /// depends on the registry: without an entry, it would accept a member that has lost its disk and forgotten its
-    /// votes. The replaced member is exempt, because it leaves in the step that makes the new node a voter.
+    /// Fails if some member is missing from the member registry, the replicated record of which data
+    /// directory each member uses.
+    ///
+    /// A new node has never seen its peers, so it relies on the registry to verify them. Without an entry, it
+    /// would accept a member that has lost its disk and forgotten its votes. The `replaced` member is exempt,
+    /// because it is removed in the same step that makes the new node a voter.
     async fn check_all_enrolled(&self, replaced: Option<NodeId>) -> Result<(), Failure> {
         enroll_members(self.ctx).await;
         let mut ids = self.members.iter().map(|member| member.id);
         match ids.find(|id| Some(*id) != replaced && self.ctx.replica.incarnation(*id).is_none()) {
             None => Ok(()),
             Some(unknown) => not_now(format!(
-                "the group does not know yet which data directory node {unknown} has: start node {unknown} first, or \
-                 retry if it is only slow; if it is gone for good, remove it, or replace it by the new node"
+                "cannot add a member until the group has recorded which data directory node {unknown} uses: start node {unknown} \
+                 first, or retry if it is only slow; if it is permanently lost, remove it or replace it with the new node"
             )),
         }
     }
 
-    /// Fails unless a majority of the voters after the change is up.
+    /// Checks that the group keeps a quorum: a majority of the voters that result from the change must be up.
     async fn check_majority_remains(
         &self,
         new: Option<NodeId>,
@@ -295,10 +305,11 @@ impl ChangeSteps<'_> {
         voters.extend(self.voters().filter(|id| Some(*id) != old).chain(new));
         if voters.is_empty() {
             return invalid(
-                "it is the last member: to end the group, stop it and remove its data directory".into(),
+                "cannot remove the last member: to delete the group, stop the member and remove its data directory".into(),
             );
         }
-        // A member whose disk hangs still answers heartbeats.
+        // Also require the member's log to be up to date, because a member with a hung disk still answers
+        // heartbeats.
         let last = self.ctx.raft.metrics().borrow_watched().last_log_index;
         let keeps_up =
             |id| leader::is_up(self.ctx, id) && (Some(id) == new || leader::matched(self.ctx, id) >= last);
@@ -316,9 +327,9 @@ impl ChangeSteps<'_> {
                 let voters = comma_separated(voters);
                 let down = comma_separated(down);
                 return not_now(format!(
-                    "of the members that would remain ({voters}) only {up} would be up, which is not a majority: start \
-                     node {down}, or retry if it is only slow; if it is gone for good, remove or replace it first; \
-                     with force the group would be unavailable until then"
+                    "after this change, only {up} of the voters ({voters}) would be up, which is not a majority: start \
+                     node {down}, or retry if it is only slow; if it is permanently lost, remove or replace it first \
+                     (forcing the change would make the group unavailable until a majority is up)"
                 ));
             }
             sleep(leader::LIVENESS_INTERVAL).await;
@@ -330,21 +341,24 @@ impl ChangeSteps<'_> {
 async fn enroll_new_node(ctx: &NodeContext, node: NodeId, address: &str) -> Result<(), Failure> {
     let client = ctx.peers.anonymous_client(node, address);
     let status = fetch_status(&client, NEW_NODE_TIMEOUT).await.or_else(|error| {
-        not_now(format!("node {node} does not answer at {address} ({error}): start it there, with join=yes"))
+        not_now(format!(
+            "node {node} is not responding at {address} ({error}): start it there with `join=yes`"
+        ))
     })?;
     let enrolled = ctx.replica.incarnation(node) == Some(status.incarnation);
     if !status.pristine && !enrolled {
         return invalid(format!(
-            "node {node} at {address} has data from an earlier membership or another group: give it an empty data \
-             directory"
+            "node {node} at {address} has data from an earlier membership or another group: restart it with an empty \
+             data directory"
         ));
     }
     if !status.joins && !enrolled {
         return invalid(format!(
-            "node {node} at {address} was not started to join a group: give it join=yes"
+            "node {node} at {address} was not started to join a group: restart it with `join=yes`"
         ));
     }
-    // This check comes last because it also records the incarnation, which must not happen for a refused node.
+    // This check comes last because it also records the id of the node's data directory, which must not
+    // happen for a refused node.
     check_directory(ctx, node, status.incarnation).await?;
     match ctx.engine.try_write(Command::Enroll { node, incarnation: status.incarnation }).await?.1 {
         Outcome::Enrolled => {
@@ -352,7 +366,7 @@ async fn enroll_new_node(ctx: &NodeContext, node: NodeId, address: &str) -> Resu
             Ok(())
         }
         Outcome::Refused(refusal) => {
-            invalid(format!("node {node} cannot be a member: {refusal} ({} is free)", ctx.free_id()))
+            invalid(format!("cannot add node {node}: {refusal} (use the id {} instead)", ctx.free_id()))
         }
         _ => Err(Failure::OutcomeUnknown),
     }
@@ -367,19 +381,20 @@ async fn enroll_members(ctx: &NodeContext) {
         let incarnation = if node == ctx.id {
             ctx.boot.incarnation
         } else {
-            // The status can be trusted: the handshake fails unless the member has the incarnation first seen for it.
+            // The status can be trusted: the handshake fails unless the member still has the data directory
+            // with which this node first saw it.
             let Ok(status) = fetch_status(&ctx.peers.client(node, &address), MEMBER_TIMEOUT).await else {
                 continue;
             };
             status.incarnation
         };
         if let Err(error) = ctx.engine.try_write(Command::Enroll { node, incarnation }).await {
-            tracing::debug!(%error, node, "cannot enroll a member yet");
+            tracing::debug!(%error, node, "cannot record a member's data directory yet");
         }
     }
 }
 
-/// Fails if `node` is known with another data directory.
+/// Fails if the group knows `node` with a different data directory.
 async fn check_directory(ctx: &NodeContext, node: NodeId, incarnation: Incarnation) -> Result<(), Failure> {
     let same = match node == ctx.id {
         true => ctx.boot.incarnation == incarnation,
@@ -388,17 +403,20 @@ async fn check_directory(ctx: &NodeContext, node: NodeId, incarnation: Incarnati
     if same {
         return Ok(());
     }
-    // `node` may not be in the registry yet, and then `free_id` could suggest that very id.
+    // `node` may not be in the registry yet, in which case `free_id` could suggest `node` itself.
     let free = ctx.free_id().max(node.saturating_add(1));
     invalid(format!(
-        "node {node} was seen before with another data directory, and no id is ever used twice: start it as node {free}"
+        "node {node} was seen before with another data directory, and ids cannot be reused: start it with `node={free}`"
     ))
 }
 
-/// Waits until a learner has caught up (Raft thesis, 4.2.1). In each round the learner must reach what was the leader's
-/// last index when the round began. It has caught up once a round takes at most one election timeout, or is no shorter
-/// than the one before: on a slow disk or link, that is as close as it gets. A limit on its lag in entries would not
-/// work: the leader's view of a distant node is always a round trip old.
+/// Waits until a learner has caught up (Raft thesis, 4.2.1).
+///
+/// In each round, the learner must reach the index that was the leader's last when the round began. The
+/// learner has caught up once a round takes at most one election timeout. A slow disk or link may never allow
+/// that, so the learner also counts as caught up once the rounds stop getting shorter and are below
+/// [`LONGEST_ROUND`]. A limit on the lag in entries would not work, because the leader's view of a distant
+/// node is always one round trip old.
 async fn wait_caught_up(ctx: &NodeContext, node: NodeId, address: &str) -> Result<(), Failure> {
     let mut metrics = ctx.raft.metrics();
     let mut progress = None;
@@ -413,7 +431,7 @@ async fn wait_caught_up(ctx: &NodeContext, node: NodeId, address: &str) -> Resul
         };
         let now = Instant::now();
         let (goal, started) = *round.get_or_insert((last, now));
-        // A dead learner keeps its match index, so liveness is checked too.
+        // The leader remembers the match index even of a dead learner, so also check that the learner is up.
         if matched >= goal && leader::is_up(ctx, node) {
             let took = now.saturating_duration_since(started);
             if took <= ctx.timing.election_max || (last_round..LONGEST_ROUND).contains(&took) {
@@ -427,8 +445,8 @@ async fn wait_caught_up(ctx: &NodeContext, node: NodeId, address: &str) -> Resul
         }
         if now > progress_at + STALL_TIMEOUT {
             return not_now(format!(
-                "node {node} at {address} is a learner, and has made no progress for {STALL_TIMEOUT:?}: check its log, \
-                 then retry"
+                "the new node {node} at {address} has made no progress catching up for {STALL_TIMEOUT:?}: check its \
+                 log output, then retry"
             ));
         }
         if let Ok(Err(stopped)) = timeout(Duration::from_millis(100), metrics.changed()).await {
@@ -437,8 +455,8 @@ async fn wait_caught_up(ctx: &NodeContext, node: NodeId, address: &str) -> Resul
     }
 }
 
-/// Completes a change whose joint consensus is committed; until then the group needs both majorities. The caller must
-/// hold [`MembershipChanger::changing`].
+/// Completes a membership change whose joint consensus is committed. Until the change is complete, the group
+/// needs a majority of both the old and the new voters. The caller must hold [`MembershipChanger::changing`].
 async fn leave_joint_consensus(ctx: &NodeContext) {
     let latest = ctx.latest_membership();
     let committed =
@@ -463,7 +481,8 @@ async fn step_down(ctx: &NodeContext) -> Result<(), Failure> {
     Err(not_leader(ctx))
 }
 
-/// Has openraft commit a change. Boxed, because the future is large and has several callers.
+/// Commits a membership change through openraft. The future is boxed because it is large and has several
+/// callers.
 fn commit(ctx: &NodeContext, change: ChangeMembers<NodeId, BasicNode>) -> BoxFuture<'_, Result<(), Failure>> {
     Box::pin(async move {
         match ctx.raft.change_membership(change, false).await {
@@ -474,7 +493,7 @@ fn commit(ctx: &NodeContext, change: ChangeMembers<NodeId, BasicNode>) -> BoxFut
                     Err(Failure::NotLeader { leader: forward.leader_id })
                 }
                 ClientWriteError::ChangeMembershipError(ChangeMembershipError::InProgress(_)) => {
-                    not_now("another change is under way: retry when it is done".into())
+                    not_now("another membership change is in progress: retry when it is done".into())
                 }
                 ClientWriteError::LogEntryDiscarded(_) => Err(Failure::OutcomeUnknown),
                 other => not_now(other.to_string()),

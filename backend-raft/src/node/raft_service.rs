@@ -30,8 +30,8 @@ use crate::raft_network::snapshot_receiver::SnapshotReceiver;
 use crate::store::LogStore;
 use crate::types::{NodeId, Snapshot, TypeConfig};
 
-/// How long a handshake waits for the connecting member to be called back. It must be below the two seconds that the
-/// handshake may take.
+/// How long a handshake waits for the callback that verifies the connecting member (see `verify_member`).
+/// This must be less than the handshake timeout of two seconds.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct RaftService {
@@ -83,8 +83,8 @@ impl RaftService {
         })
     }
 
-    /// Serves a request on a member's connection: a status, a read index or a Raft RPC. These never queue behind
-    /// clients' requests. For any other request a member connects as a client.
+    /// Serves a request on a member's connection: a status, a read index or a Raft RPC. These requests never
+    /// queue behind client requests. To make any other request, a member connects as a client.
     async fn serve_member(&self, id: NodeId, boot: BootInfo, request: Request) -> Result<Response, Failure> {
         // Since its handshake, the member may have been removed, or superseded by another process.
         self.check_not_removed(id, boot.incarnation).map_err(Failure::Removed)?;
@@ -99,7 +99,9 @@ impl RaftService {
                 let response = self.serve_raft(id, raft_messages::decode(&message)?).await?;
                 raft_messages::encode(&response).map(Response::Peer)
             }
-            _ => Err(Failure::Forbidden { why: "not a request between members".into() }),
+            _ => Err(Failure::Forbidden {
+                why: "client requests are not allowed on a member's connection".into(),
+            }),
         }
     }
 
@@ -160,8 +162,9 @@ impl RaftService {
         }
     }
 
-    /// Returns the refusal of a vote or a pre-vote, if this node still relies on its leader. That does not stop a
-    /// `transfer`, for which the leader itself has asked.
+    /// Returns a rejection for a vote or pre-vote request if this node still has a live leader. A request
+    /// that is part of a leadership `transfer` is never rejected here, because the leader itself asked for
+    /// the election.
     async fn refuse_vote(
         &self,
         candidate: NodeId,
@@ -181,8 +184,10 @@ impl RaftService {
         if Instant::now() < self.may_vote_from { Err(Failure::VotingSuspended) } else { Ok(()) }
     }
 
-    /// Rejects a removed id. Only the removed incarnation is told of the removal, because that stops it permanently:
-    /// a group that was formed anew may have given the id to a different node.
+    /// Rejects a peer whose id was removed from the group. The `Removed` error stops the peer permanently, so
+    /// that error is returned only if the peer has the removed member's data directory (`incarnation`). A
+    /// peer with a different directory may be an unrelated node that has the same id in a newly bootstrapped
+    /// group.
     fn check_not_removed(&self, id: NodeId, incarnation: Incarnation) -> Result<(), HandshakeError> {
         if !self.ctx.was_removed(id) {
             Ok(())
@@ -193,8 +198,9 @@ impl RaftService {
         }
     }
 
-    /// Verifies an incoming connection from member `id`. An unknown process is called back at the member's address: a
-    /// second process, running on a copy of the data directory, cannot answer there.
+    /// Verifies an incoming connection from member `id`. If the connecting process is not known yet, this
+    /// node calls back to the member's address and checks that the same process answers. This detects a
+    /// second process that runs on a copy of the data directory.
     async fn verify_member(&self, id: NodeId, boot: &BootInfo) -> Result<(), HandshakeError> {
         let ctx = &self.ctx;
         if id == ctx.id {
@@ -214,7 +220,8 @@ impl RaftService {
             move |error: CallError| HandshakeError::Unreachable { id, address, why: error.to_string() }
         };
         let (client, boots, boot) = (ctx.peers.anonymous_client(id, &address), boots.clone(), *boot);
-        // On a slow link the call outlasts this handshake. It goes on, so that the member's next attempt succeeds.
+        // On a slow link the callback can outlast this handshake. Run it in its own task, so that it still
+        // completes and the member's next attempt succeeds.
         let callback = tokio::spawn(async move {
             let found = client.identify().await?;
             let is_same = found.nonce == boot.nonce;
@@ -229,7 +236,8 @@ impl RaftService {
     }
 }
 
-/// Verifies outgoing connections. No callback is needed: the process that answers at a member's address is that member.
+/// Returns the verifier for outgoing connections. These need no callback, because the process that answers at
+/// a member's address is that member by definition.
 pub(super) fn peer_verifier(replica: Replica, log: LogStore, boots: Arc<CopyDetector>) -> VerifyPeer {
     Arc::new(move |id, boot| {
         let replica = replica.clone();
@@ -251,7 +259,8 @@ async fn check_directory(
     match owns_directory(replica, log, id, incarnation).await {
         Ok(true) => Ok(()),
         Ok(false) => Err(HandshakeError::Incarnation { id }),
-        // Fail closed, or the vote of a different process could count.
+        // Reject the peer if the check cannot be made. Otherwise the vote of a process that is not the real
+        // member could count.
         Err(error) => Err(HandshakeError::Unavailable { why: error.to_string() }),
     }
 }
@@ -281,7 +290,9 @@ impl Handler for RaftService {
         match caller.sender {
             Sender::Member { id, boot } => Answer::Once(self.serve_member(id, boot, request).await),
             Sender::Client => {
-                // Not for in-process requests: the application beside this node is still served, so it stays ready.
+                // A remote readiness check fails if another member's log conflicts with this leader's. An
+                // in-process check ignores such a conflict, because the local application is still being
+                // served and should stay ready.
                 if matches!(request, Request::Confirm)
                     && let Err(failure) = status::check_no_member_diverged(&self.ctx)
                 {

@@ -1,9 +1,10 @@
-//! Replaces a Raft leader whose heartbeats pass, but that cannot be reached, or cannot get its entries to the others.
+//! Replaces a Raft leader whose heartbeats get through, but which accepts no connections from its followers
+//! or cannot replicate its log entries.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{about, log_due};
+use election_core::backend::{align_nearest, should_log};
 use election_core::clock::Instant;
 use election_embedded::Engine;
 use election_embedded::network::{NodeClient, Request, Response};
@@ -17,19 +18,21 @@ use super::leader;
 use crate::raft_messages::{self, RaftRequest, RaftResponse};
 use crate::types::NodeId;
 
-/// How often a follower checks its connection to the Raft leader, and the leader its progress.
+/// How often a follower checks its connection to the Raft leader, and how often the leader checks its commit
+/// index.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the Raft leader waits for a member to try whether it reaches another one.
+/// How long the Raft leader waits for a member to test its connection to another member.
 const REACH_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the Raft leader must have committed nothing before it blames broken connections. One that was reset is
-/// replaced sooner.
+/// How long the commit index must be stuck before the Raft leader blames broken connections. A connection
+/// that was merely reset is re-established sooner than this.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Does the follower's part and the leader's. Never returns.
+/// Runs both sides of the check: as a follower, keeps a connection open to the Raft leader; as the leader,
+/// transfers the leadership if it is unreachable or cannot replicate. Never returns.
 pub(super) async fn run(ctx: Arc<NodeContext>) {
     let follow = async {
         loop {
-            sleep(about(CHECK_INTERVAL)).await;
+            sleep(align_nearest(CHECK_INTERVAL)).await;
             if let Some(client) = ctx.engine.leader().and_then(|leader| ctx.other_voter(leader)) {
                 client.ensure_connected().await;
             }
@@ -51,15 +54,16 @@ pub(super) async fn run(ctx: Arc<NodeContext>) {
     }
 }
 
-/// Completes when this node, as Raft leader, commits nothing because the connections for its entries keep breaking, and
-/// the others could elect a leader. Keeps [`NodeContext::cannot_commit_since`] up to date.
+/// Completes when this node, as Raft leader, cannot commit because its replication connections keep breaking,
+/// and enough followers are up to elect a new leader. Also keeps [`NodeContext::cannot_commit_since`] up to
+/// date.
 ///
-/// Slow disks and slow links break no connection. They are no reason to step down: the next leader would have them too,
-/// and this one can still renew sessions.
+/// Slow disks and slow links do not break connections, and are no reason to step down: the next leader would
+/// be just as slow, and this leader can still renew sessions.
 async fn entries_do_not_arrive(ctx: &NodeContext) {
     let mut before = None;
     loop {
-        sleep(about(CHECK_INTERVAL)).await;
+        sleep(align_nearest(CHECK_INTERVAL)).await;
         let stuck_at = {
             let metrics = ctx.raft.metrics();
             let now = metrics.borrow_watched();
@@ -83,13 +87,13 @@ async fn entries_do_not_arrive(ctx: &NodeContext) {
             continue;
         }
         let can_elect = is_majority(others.iter().filter(|id| leader::is_up(ctx, **id)).count(), &others);
-        if can_elect || log_due("raft entries do not arrive") {
+        if can_elect || should_log("raft entries do not arrive") {
             let outcome =
-                if can_elect { "so it steps down" } else { "and too few of them are up to replace it" };
+                if can_elect { "so it steps down" } else { "and too few followers are up to replace it" };
             tracing::warn!(
                 ?members,
-                "the Raft leader's heartbeats reach the others, but its entries do not, {outcome}: check the MTU of \
-                 the network between them"
+                "the Raft leader reaches its followers with heartbeats but not with log entries, {outcome}: check the MTU of \
+                 the network between the members"
             );
         }
         if can_elect {
@@ -99,7 +103,7 @@ async fn entries_do_not_arrive(ctx: &NodeContext) {
     }
 }
 
-/// Asks the member behind `client` whether it reaches member `to`.
+/// Asks the member that `client` is connected to whether it can reach member `to`.
 async fn ask(client: NodeClient, from: NodeId, to: NodeId) -> Option<bool> {
     let request = raft_messages::encode(&RaftRequest::Reaches { from, to }).ok()?;
     let Response::Peer(response) = client.call(Request::Peer(request), REACH_TIMEOUT).await.ok()? else {
@@ -108,7 +112,7 @@ async fn ask(client: NodeClient, from: NodeId, to: NodeId) -> Option<bool> {
     Some(matches!(raft_messages::decode(&response).ok()?, RaftResponse::Reaches(true)))
 }
 
-/// Whether a large message passes to member `to`, and back.
+/// Returns whether this node can send a large message to member `to` and receive the echo.
 pub(super) async fn reaches(ctx: &NodeContext, to: NodeId) -> bool {
     let Some(client) = ctx.other_voter(to) else { return false };
     echoes(&client).await

@@ -1,9 +1,9 @@
-//! What a node reports about itself: its status, whether a quorum backs it, and its gauges.
+//! A node's status report, readiness check and gauges.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::about;
+use election_core::backend::align_nearest;
 use election_core::clock::Instant;
 use election_embedded::network::{Failure, Request, Response, Status};
 use openraft::async_runtime::WatchReceiver;
@@ -20,7 +20,8 @@ use crate::types::LogId;
 
 /// The pause between attempts to get a read index, for example during an election.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
-/// How long a node is not ready as Raft leader after it has stepped down because its entries did not arrive.
+/// How long a node stays suspect after it has stepped down because it could not replicate its entries. If the
+/// node is the Raft leader again during this time, readiness checks fail.
 const SUSPECT_FOR: Duration = Duration::from_secs(30);
 const GAUGE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -28,7 +29,7 @@ fn index(id: Option<LogId>) -> u64 {
     id.map_or(0, |id| id.index)
 }
 
-/// The node's own view of itself and the group. It may be stale.
+/// Returns this node's local view of itself and the group, which may be stale.
 pub(super) fn local(ctx: &NodeContext) -> Status {
     let metrics = ctx.raft.metrics();
     let metrics = metrics.borrow_watched();
@@ -54,13 +55,14 @@ pub(super) fn local(ctx: &NodeContext) -> Status {
     }
 }
 
-/// The readiness check, on any member: a linearizable read. A quorum confirms the Raft leader after the request has
-/// arrived, and this node applies everything committed by then. Returns the applied index.
+/// Runs the readiness check, which is a linearizable read and works on any member. A quorum must confirm the
+/// Raft leader after the request has arrived, and this node must apply everything committed by then. Returns
+/// the applied index.
 pub(super) async fn confirm(ctx: &NodeContext) -> Result<u64, Failure> {
     if let Some(seen) = ctx.diverged.get() {
         return Err(Failure::Unconfirmed { why: seen.clone() });
     }
-    // A confirmation needs no disk, so it would not show this.
+    // Check the disk separately: confirming the leader writes nothing, so it would succeed with a hung disk.
     if let Some(time) = disk_hangs_for(ctx) {
         let why = format!("a write to the disk of node {} has hung for {} s", ctx.id, time.as_secs());
         return Err(Failure::Unconfirmed { why });
@@ -70,7 +72,7 @@ pub(super) async fn confirm(ctx: &NodeContext) -> Result<u64, Failure> {
         let read_index = loop {
             match read_index(ctx).await {
                 Ok(index) => break index,
-                Err(error) => why = format!("no quorum confirms a Raft leader to node {}: {error}", ctx.id),
+                Err(error) => why = format!("node {} cannot confirm a Raft leader: {error}", ctx.id),
             }
             sleep(RETRY_INTERVAL).await;
         };
@@ -88,42 +90,45 @@ pub(super) async fn confirm(ctx: &NodeContext) -> Result<u64, Failure> {
     confirmed.unwrap_or(Err(Failure::Unconfirmed { why }))
 }
 
-/// Fails if this node is the Raft leader, and a member has told it that it has another history. That member has stopped,
-/// and would otherwise look like one that is merely down. Removing it ends the alarm.
+/// Fails if this node is the Raft leader and a member has reported that its log conflicts with this node's.
+/// That member has stopped, and without this check it would merely appear to be down. Removing the member
+/// clears the error.
 pub(super) fn check_no_member_diverged(ctx: &NodeContext) -> Result<(), Failure> {
     if ctx.raft.metrics().borrow_watched().current_leader != Some(ctx.id) {
         return Ok(());
     }
     let Some(id) = ctx.peers.diverged().into_iter().find(|id| !ctx.was_removed(*id)) else { return Ok(()) };
     let why = format!(
-        "node {id} has stopped, because it has committed entries that this Raft leader lacks: tokens may have gone \
-         back, and its log says what to do"
+        "node {id} has stopped because it has committed entries that this Raft leader lacks, so fencing tokens may have \
+         decreased: see that node's log output for recovery steps"
     );
     Err(Failure::Unconfirmed { why })
 }
 
 /// Gets a read index from the Raft leader, which may be this node.
 async fn read_index(ctx: &NodeContext) -> Result<u64, String> {
-    let leader = ctx.raft.metrics().borrow_watched().current_leader.ok_or("it knows no leader")?;
+    let leader = ctx.raft.metrics().borrow_watched().current_leader.ok_or("no leader is known")?;
     if leader == ctx.id {
         let confirmed = confirm_leader(ctx).await;
         return confirmed.map_err(|failure| match failure {
             Failure::Unconfirmed { why } => why,
-            _ => "it was the last leader, and has lost contact with the others".into(),
+            _ => "it was the last leader, but has lost contact with a quorum".into(),
         });
     }
     let client = ctx.peers.client(leader, &ctx.address_of(leader).unwrap_or_default());
     match client.call(Request::Confirm, ctx.quorum_timeout).await {
         Ok(Response::Confirmed(index)) => Ok(index),
-        Ok(other) => Err(format!("node {leader} gave an unexpected answer {other:?}")),
-        Err(error) => Err(format!("its last known leader, node {leader}, gives no read index ({error})")),
+        Ok(other) => Err(format!("unexpected response from node {leader}: {other:?}")),
+        Err(error) => Err(format!("node {leader} did not confirm that it is still the leader ({error})")),
     }
 }
 
-/// Has a quorum confirm this node as Raft leader. Returns the applied index.
+/// Confirms with a quorum that this node is the Raft leader, and checks that it can commit. Returns the
+/// applied index.
 pub(super) async fn confirm_leader(ctx: &NodeContext) -> Result<u64, Failure> {
     ctx.reads.confirm().await?;
-    // Heartbeats confirm a leader also if no campaign can be committed.
+    // Heartbeats can confirm a leader that is unable to commit anything, so also check for a stuck commit
+    // index.
     let stuck = ctx.cannot_commit_since.lock().map(|since| Instant::now().saturating_duration_since(since));
     if let Some(time) = stuck.filter(|time| *time >= DISK_TIMEOUT) {
         let why = format!(
@@ -133,10 +138,11 @@ pub(super) async fn confirm_leader(ctx: &NodeContext) -> Result<u64, Failure> {
         );
         return Err(Failure::Unconfirmed { why });
     }
-    // If all members have that fault, they take turns, and none leads for long enough to fail the check above.
+    // Also fail after a recent step-down. If no member can replicate its entries, the members take turns as
+    // leader, and none leads long enough for the check above to detect the problem.
     if ctx.last_stepped_down.lock().is_some_and(|at| Instant::now() < at + SUSPECT_FOR) {
         let why = format!(
-            "the Raft leader, node {}, has recently stepped down because its entries did not reach the others: check \
+            "the Raft leader, node {}, recently stepped down because its log entries did not reach its followers: check \
              the network's MTU",
             ctx.id
         );
@@ -170,7 +176,7 @@ pub(super) async fn report_gauges(
         }
         set(metrics::CONNECTIONS, ctx.limiter.clients() as u64);
         set_raft_gauges(&ctx);
-        timeout(about(GAUGE_INTERVAL), stop.cancelled()).await.ok();
+        timeout(align_nearest(GAUGE_INTERVAL), stop.cancelled()).await.ok();
     }
     // The process may continue as a client, and must not keep reporting a leader.
     for gauge in [metrics::IS_LEADER, metrics::UNREACHABLE_MEMBERS, metrics::LEADER_ID] {

@@ -22,7 +22,8 @@ use crate::types::NodeId;
 pub(super) const RESTART_DELAY: Duration = Duration::from_secs(5);
 
 type Starting = BoxFuture<'static, Result<Node, NodeError>>;
-/// Starts the node. On a restart the argument is the number of WAL commits that the data directory had.
+/// Starts the node. On a restart, the argument is the number of commits in the write-ahead log when the node
+/// stopped. It is used to detect a data directory that was replaced by an older copy.
 type Starter = Box<dyn FnMut(Option<u64>) -> Starting + Send>;
 /// The service of the running node; `None` while it is down.
 type CurrentService = watch::Receiver<Option<Arc<RaftService>>>;
@@ -65,12 +66,12 @@ impl Supervisor {
         Ok(Self { service, failure, stop: stop.drop_guard(), task })
     }
 
-    /// A handle for in-process requests that stays valid across restarts.
+    /// Returns a handle for in-process requests, which stays valid across restarts.
     pub(crate) fn local(&self) -> Arc<dyn LocalNode> {
         Arc::new(SupervisedNode(self.service.clone()))
     }
 
-    /// Receives the error after which the node is no longer restarted.
+    /// Returns a channel that receives the error if the node fails permanently and will not be restarted.
     pub(crate) fn failure(&self) -> watch::Receiver<Option<NodeError>> {
         self.failure.clone()
     }
@@ -97,7 +98,7 @@ async fn supervise(
             Some(Err(error)) => error,
             Some(Ok(node)) => {
                 if commits.is_some() {
-                    tracing::info!("the member of this process was restarted");
+                    tracing::info!("restarted this process's Raft member");
                 }
                 publish.send_if_modified(|current| current.replace(node.service.clone()).is_none());
                 let failure = stop.run_until_cancelled(node.failed()).await;
@@ -110,14 +111,14 @@ async fn supervise(
             }
         };
         if error.is_permanent() {
-            tracing::error!(%error, "the member has failed permanently: this process goes on as a client");
+            tracing::error!(%error, "the Raft member has failed permanently: this process continues as a client");
             failed.send_replace(Some(error));
             return;
         }
         tracing::warn!(
             name: "raft.member_stopped",
             %error,
-            "the member of this process has failed: restarting it in {RESTART_DELAY:?}"
+            "this process's Raft member has failed: restarting it in {RESTART_DELAY:?}"
         );
         if stop.run_until_cancelled(tokio::time::sleep(RESTART_DELAY)).await.is_none() {
             return;

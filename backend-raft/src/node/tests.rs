@@ -43,7 +43,7 @@ async fn eventually<F: Future<Output = bool>>(condition: impl Fn() -> F) {
     tokio::time::timeout(TIMEOUT, polling).await.unwrap();
 }
 
-/// A group of one in a new directory, ready to serve.
+/// Starts a single-member group in a new directory, and waits until it serves clients.
 async fn single_node() -> (tempfile::TempDir, Node) {
     let dir = tempfile::tempdir().unwrap();
     let (store, _disk) = Disk::open(dir.path());
@@ -51,14 +51,14 @@ async fn single_node() -> (tempfile::TempDir, Node) {
     (dir, node)
 }
 
-/// A group of one on `store`, ready to serve.
+/// Starts a single-member group on `store`, and waits until it serves clients.
 async fn start_serving(store: Store, dir: &std::path::Path) -> Node {
     let node = start_on(store, dir, Profile::Fast).await;
     eventually(|| async { node.service.is_serving() }).await;
     node
 }
 
-/// A group of one on `store`, which may not serve yet.
+/// Starts a single-member group on `store`, without waiting until it serves clients.
 async fn start_on(store: Store, dir: &std::path::Path, profile: Profile) -> Node {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -166,11 +166,11 @@ async fn three_nodes(dir: &std::path::Path) -> (Vec<Node>, Vec<Disk>) {
             .push(async move { Node::run(config, &own, &Security::Plaintext, listener.into(), store).await });
         disks.push(disk);
     }
-    // Concurrently, because each probes the others for their member list.
+    // Start the nodes concurrently, because each node probes the others for their member lists.
     (try_join_all(nodes).await.unwrap(), disks)
 }
 
-/// Waits for a node that serves, and returns its place.
+/// Waits until a node serves as Raft leader, and returns its index in `nodes`.
 async fn serving(nodes: &[Node], other_than: Option<usize>) -> usize {
     let serves = |place: &usize| Some(*place) != other_than && nodes[*place].service.is_serving();
     let found = async {
@@ -254,7 +254,7 @@ async fn a_name_that_resolves_to_loopback_fails_the_start() {
     config.cluster = "test".into();
     let own = NodeConfig::new(1, dir.path());
     let error = Node::start(config, own, Security::Plaintext).await.err().unwrap();
-    assert!(error.to_string().contains(&format!("give listen=0.0.0.0:{port}")), "{error}");
+    assert!(error.to_string().contains(&format!("set `listen=0.0.0.0:{port}`")), "{error}");
 }
 
 #[cfg(target_os = "linux")]
@@ -329,7 +329,8 @@ async fn a_session_that_is_not_renewed_expires_and_one_that_is_does_not() {
     node.shutdown().await;
 }
 
-/// Otherwise machines that have each tried the README's worker would each lead, although their URLs list them all.
+/// Otherwise, machines that had each run a single-member group would all keep leading, even after their URLs
+/// were changed to list all of them.
 #[tokio::test]
 async fn the_directory_of_a_group_of_one_is_refused_with_a_longer_list() {
     let (dir, node) = single_node().await;
@@ -340,12 +341,13 @@ async fn the_directory_of_a_group_of_one_is_refused_with_a_longer_list() {
     let (own, store) = (NodeConfig::new(1, dir.path()), reopen(dir.path()).await);
     let started = Node::run(&config, &own, &Security::Plaintext, listener.into(), store).await;
     let error = started.err().expect("it would lead alone");
-    assert!(error.is_permanent() && error.to_string().contains("group of one"), "{error}");
-    // With its own list it works as before.
+    assert!(error.is_permanent() && error.to_string().contains("single-member group"), "{error}");
+    // With the original single-member list, the node still starts.
     start_serving(reopen(dir.path()).await, dir.path()).await.shutdown().await;
 }
 
-/// The node has forgotten when it last heard from the leader, which may still rely on it.
+/// A restarted node has forgotten when it last heard from the leader, which may still rely on its
+/// acknowledgement.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_does_not_vote_right_after_a_restart() {
     let (dir, node) = single_node().await;

@@ -13,10 +13,11 @@ type Append = AppendEntriesRequest<TypeConfig>;
 
 /// Holds an empty request back for up to `max_delay`, and drops it if the next request supersedes it.
 ///
-/// openraft emits an empty request as soon as the commit index moves, and sends one request at a time. The next entries
-/// would wait for its reply, and every entry would cost two round trips per follower. Nothing waits for a follower to
-/// learn the commit index, which any later message carries (Raft paper, 5.3). The missing reply is harmless: the reply
-/// to the next request confirms at least the same log prefix.
+/// openraft emits an empty request as soon as the commit index moves, and sends one request at a time.
+/// Without this delay, the next entries would wait for the reply to the empty request, and every entry would
+/// cost two round trips per follower. Nothing waits for a follower to learn the commit index, which any later
+/// message carries (Raft paper, 5.3). A dropped request gets no reply, which is harmless: the reply to the
+/// next request confirms at least the same log prefix.
 ///
 /// The first request is never held back: it probes the follower's log.
 pub(super) fn coalesce<S>(requests: S, max_delay: Duration) -> BoxStream<'static, Append>

@@ -6,19 +6,20 @@ use election_embedded::network::Failure;
 use crate::raft_messages::SnapshotChunk;
 use crate::types::{NodeId, SnapshotMeta, Vote};
 
-/// The sender chooses the size and the chunks are buffered in memory, so there must be a limit.
+/// Maximum snapshot size. The chunks are buffered in memory, so the sender must not be able to send an
+/// unlimited amount.
 const MAX_SNAPSHOT_BYTES: usize = 1024 * 1024 * 1024;
 
 /// Buffers one snapshot at a time. A new transfer replaces an unfinished one, whose sender was deposed or has died.
 #[derive(Default)]
 pub(crate) struct SnapshotReceiver {
-    /// Identifies the transfer, because a chunk of an abandoned one can still arrive.
+    /// Identifies the current transfer, because a chunk of an abandoned transfer can still arrive.
     transfer: Option<(NodeId, Vote, SnapshotMeta)>,
     buffer: BytesMut,
 }
 
 impl SnapshotReceiver {
-    /// Adds a chunk. Returns the whole snapshot after the last one.
+    /// Adds a chunk, and returns the whole snapshot if this was the last chunk.
     pub(crate) fn receive(&mut self, from: NodeId, chunk: &SnapshotChunk) -> Result<Option<Bytes>, Failure> {
         let transfer = Some((from, chunk.vote, chunk.meta.clone()));
         if chunk.offset == 0 {
@@ -32,7 +33,7 @@ impl SnapshotReceiver {
                 *self = Self::default();
             }
             let why = format!(
-                "snapshot chunk at offset {} after {received} bytes: chunks must arrive in order, up to \
+                "unexpected snapshot chunk at offset {} after {received} bytes: chunks must arrive in order, up to \
                  {MAX_SNAPSHOT_BYTES} bytes in total",
                 chunk.offset
             );

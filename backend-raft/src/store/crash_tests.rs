@@ -242,8 +242,8 @@ async fn a_disk_that_is_full_from_any_step_on_loses_nothing_acknowledged() {
     }
 }
 
-/// The disk after the script, for three endings: killed, power lost (and with it the commit marker), and stopped
-/// cleanly.
+/// Runs the script, and returns the disk as it would be after three endings: a kill, a power loss (which also
+/// loses the commit marker), and a clean stop.
 async fn endings() -> [(SimulatedDisk, &'static str); 3] {
     let killed = SimulatedDisk::default();
     let mut store = open(&killed).unwrap();
@@ -255,7 +255,7 @@ async fn endings() -> [(SimulatedDisk, &'static str); 3] {
     let image = killed.killed();
     drop(store);
     let without_marker = image.killed();
-    without_marker.vanish(super::wal::MARKER);
+    without_marker.delete(super::wal::MARKER);
     [(image, "killed"), (without_marker, POWER_LOST), (killed.killed(), "ended")]
 }
 
@@ -267,7 +267,7 @@ async fn a_missing_file_is_reported() {
     for (disk, how) in endings().await.into_iter().filter(|(_, how)| *how != POWER_LOST) {
         for name in [super::wal::LOG, super::snapshot::SNAPSHOT] {
             let damaged = disk.killed();
-            damaged.vanish(name);
+            damaged.delete(name);
             let error =
                 open(&damaged).err().unwrap_or_else(|| panic!("{how}: nobody misses {name}")).to_string();
             assert!(error.contains(name) && error.contains("under a new id"), "{error}");
@@ -299,7 +299,7 @@ async fn no_byte_rots_unseen() {
                     let rotten = disk.killed();
                     // Only bytes that have reached the disk can rot.
                     rotten.open(&name).unwrap().sync().unwrap();
-                    rotten.rot(&name, at, change);
+                    rotten.corrupt(&name, at, change);
                     match open(&rotten) {
                         Ok(mut store) => {
                             let found = read(&mut store).await;

@@ -80,38 +80,38 @@ impl LogStore {
         self.memory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of WAL commits (fsynced batches; not Raft commits) since this data directory was created. It only
-    /// grows, so a lower number reveals an older copy of the directory.
+    /// Returns the number of WAL commits (fsynced batches, not Raft commits) since this data directory was
+    /// created. The number only grows, so a lower number reveals an older copy of the directory.
     pub(crate) fn commits(&self) -> u64 {
         self.lock().commits
     }
 
-    /// Approximate bytes of entries appended since the store was opened.
+    /// Returns the approximate size in bytes of the entries appended since the store was opened.
     pub(crate) fn appended(&self) -> u64 {
         self.lock().appended
     }
 
-    /// When the current write started, if there is one.
+    /// Returns when the current disk write started, if a write is in progress.
     pub(crate) fn writes_since(&self) -> Option<Instant> {
         self.lock().writes_since
     }
 
-    /// How long a write takes, judged by the last ones.
+    /// Returns the estimated duration of a write and its fsync: the shortest of the last three writes.
     pub(crate) fn flush_time(&self) -> Duration {
         self.lock().flush_time.get()
     }
 
-    /// The write error that stopped the log or the snapshot file, if any.
+    /// Returns the write error that stopped the log or the snapshot file, if any.
     pub(crate) fn failure(&self) -> Option<&Failure> {
         self.failure.get()
     }
 
-    /// The size of the log file.
+    /// Returns the size of the log file.
     pub(crate) fn bytes_on_disk(&self) -> io::Result<u64> {
         Ok(self.directory.len(wal::LOG)?.unwrap_or(0))
     }
 
-    /// Whether nothing was ever voted or logged.
+    /// Returns whether no vote and no log entry has ever been stored.
     pub(crate) fn is_pristine(&self) -> bool {
         self.lock().contents.is_pristine()
     }
@@ -122,7 +122,8 @@ impl LogStore {
         self.write(Change::Removed(free)).await
     }
 
-    /// `Some` if this member was removed from the group. The value is the id to suggest for rejoining.
+    /// Returns `Some` if this member was removed from the group. The value is the id to suggest for
+    /// rejoining.
     pub(crate) fn removal(&self) -> Option<NodeId> {
         self.lock().contents.removed
     }
@@ -133,19 +134,21 @@ impl LogStore {
         self.write(Change::Lost(commits)).await
     }
 
-    /// Durably records that the group has another history than this log. From then on, opening the directory fails.
+    /// Durably records that this log has diverged from the group's log. From then on, opening the directory
+    /// fails.
     pub(crate) async fn note_divergence(&self) -> io::Result<()> {
         self.write(Change::Lost(0)).await
     }
 
-    /// Whether the log has an entry with the same id as `entry`, but with another content.
+    /// Returns whether the log has an entry with the same id as `entry`, but different content.
     pub(crate) fn has_other_entry_with_id_of(&self, entry: &Entry) -> bool {
         let contents = &self.lock().contents;
         let own = contents.entries.get(contents.position(entry.log_id.index));
         own.is_some_and(|own| own.log_id == entry.log_id && own != entry)
     }
 
-    /// Whether `incarnation` matches the first one seen for `peer`. The first one is recorded durably.
+    /// Returns whether `incarnation` is the first incarnation (data directory id) seen for `peer`. If `peer`
+    /// is new, records `incarnation` durably.
     pub(crate) async fn check_incarnation(&self, peer: NodeId, incarnation: Incarnation) -> io::Result<bool> {
         let (done, checked) = oneshot::channel();
         self.submit(Job::CheckIncarnation { peer, incarnation, done })?;
@@ -165,7 +168,8 @@ impl LogStore {
         self.lock().contents.apply(change)
     }
 
-    /// The entries in `range`, up to and including the one with which their total size reaches `limit` bytes.
+    /// Returns the entries in `range`, stopping after the entry that brings their total size to `limit`
+    /// bytes.
     fn read(&self, range: &impl RangeBounds<u64>, limit: usize) -> Vec<Entry> {
         let start = match range.start_bound() {
             Bound::Included(index) => *index,
@@ -185,7 +189,7 @@ impl LogStore {
 }
 
 fn ended() -> io::Error {
-    io::Error::other("the thread that writes the log has ended")
+    io::Error::other("the log writer thread has exited")
 }
 
 impl RaftLogReader<TypeConfig> for LogStore {
@@ -244,15 +248,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }
                 memory.contents.apply(change.clone())?;
             }
-            // Write Raft's commit index along with the entries. It only tells a restarted member how far it may apply
-            // without hearing from a leader, so it is not worth its own fsync.
+            // Write Raft's commit index along with the entries. The stored index only lets a restarted member
+            // apply entries before hearing from a leader, so the index is not worth an fsync of its own.
             changes.extend(memory.contents.committed.map(Change::Committed));
         }
         self.submit(Job::Write { changes, done: Box::new(|result| flushed.io_completed(result)) })
     }
 
-    /// Waits until the truncation, and so every earlier append, is on disk. Otherwise openraft could take the late
-    /// flush of a truncated entry for that of a new entry with the same index.
+    /// Waits until the truncation, and therefore every earlier append, is on disk. Otherwise openraft could
+    /// mistake the late flush of a truncated entry for the flush of a new entry with the same index.
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         self.write(Change::Truncate(last.map_or(0, |id| id.index + 1))).await
     }
@@ -304,7 +308,8 @@ impl Writer {
         }
         if !waiting.is_empty() {
             let result = self.write(changes, waiting.len());
-            // Newest first: its completion implies the earlier ones, so openraft wakes only once.
+            // Notify the newest waiter first. openraft then knows that all earlier writes are durable too,
+            // and so wakes only once.
             for done in waiting.into_iter().rev() {
                 done(result.clone().map_err(to_io));
             }
@@ -320,7 +325,8 @@ impl Writer {
 
     /// Writes `changes` as one WAL commit. `jobs` is the batch size, for metrics. An error stops the log.
     fn write(&mut self, changes: Vec<Change>, jobs: usize) -> Result<(), Failure> {
-        // Write nothing after a failure: an acknowledged commit must never follow a lost one.
+        // Write nothing after a failure. The failed WAL commit may be lost, and no later commit may be
+        // acknowledged on top of that gap.
         if let Some(failure) = self.failure.get() {
             return Err(failure.clone());
         }
@@ -330,7 +336,7 @@ impl Writer {
         let took = Instant::now().saturating_duration_since(begun);
         metrics::fsync(took, jobs);
         if let Err(error) = committed {
-            tracing::error!(%error, "cannot write the Raft log: this node stops");
+            tracing::error!(%error, "cannot write the Raft log: stopping this node");
             return Err(self.failure.get_or_init(|| (error.kind(), error.to_string())).clone());
         }
         let newest = self.wal.newest();

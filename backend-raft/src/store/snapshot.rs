@@ -1,4 +1,4 @@
-//! The newest snapshot, in a file of its own.
+//! [`SnapshotFile`]: stores the newest snapshot.
 
 use std::io;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -10,7 +10,7 @@ use super::checksum;
 use super::error::{Failure, StoreError};
 use crate::types::{LogId, SnapshotMeta};
 
-/// The newest snapshot.
+/// The name of the snapshot file.
 pub(super) const SNAPSHOT: &str = "snapshot";
 /// The temporary file for a new snapshot.
 const UNFINISHED: &str = "snapshot.new";
@@ -24,7 +24,7 @@ pub(crate) struct SnapshotFile {
     /// The last log id in the snapshot on disk. Never locked during I/O, because the thread that answers heartbeats
     /// reads it.
     newest: Mutex<Option<LogId>>,
-    /// The first write error. Shared with the log, which writes nothing more once it is set.
+    /// The first write error. It is shared with the log, which stops writing once this is set.
     failure: Arc<OnceLock<Failure>>,
 }
 
@@ -35,7 +35,7 @@ impl SnapshotFile {
         failure: Arc<OnceLock<Failure>>,
     ) -> Result<Self, StoreError> {
         let path = directory.path().join(SNAPSHOT);
-        // Left by a crash in the middle of a write, or by a full disk.
+        // Remove a temporary file left behind by a crash or a full disk.
         directory.remove(UNFINISHED).map_err(|error| StoreError::io(&path, error))?;
         let file = Self { directory, writing: Mutex::default(), newest: Mutex::default(), failure };
         let found = file.load().map_err(|error| StoreError::io(&path, error))?;
@@ -47,22 +47,23 @@ impl SnapshotFile {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner) = newest;
     }
 
-    /// The last log id in the snapshot on disk.
+    /// Returns the last log id in the snapshot on disk.
     pub(crate) fn newest(&self) -> Option<LogId> {
         *self.newest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The size of the file, or 0 if there is none.
+    /// Returns the size of the snapshot file, or 0 if there is none.
     pub(crate) fn bytes_on_disk(&self) -> io::Result<u64> {
         Ok(self.directory.len(SNAPSHOT)?.unwrap_or(0))
     }
 
-    /// Durably replaces the snapshot. Skips one that is not newer: snapshots at the same log id are equal, and openraft
-    /// installs the stored one again at every start.
+    /// Durably replaces the stored snapshot if `snapshot` is newer. A snapshot with the same log id has the
+    /// same content, so it is skipped. That case is common: openraft reinstalls the stored snapshot at every
+    /// start.
     pub(crate) fn save(&self, meta: &SnapshotMeta, snapshot: &Bytes) -> io::Result<()> {
         let saved = self.replace(meta, snapshot);
         if let Err(error) = &saved {
-            tracing::error!(%error, "cannot write a snapshot: this node stops");
+            tracing::error!(%error, "cannot write a snapshot: stopping this node");
             self.failure.get_or_init(|| (error.kind(), error.to_string()));
         }
         saved
@@ -79,7 +80,7 @@ impl SnapshotFile {
         self.directory.rename(UNFINISHED, SNAPSHOT)?;
         // The rename is durable only after the directory is synced.
         self.directory.sync()?;
-        tracing::info!(bytes = bytes.len(), upto = ?meta.last_log_id.map(|id| id.index), "a snapshot is on disk");
+        tracing::info!(bytes = bytes.len(), upto = ?meta.last_log_id.map(|id| id.index), "saved a snapshot to disk");
         self.set_newest(meta.last_log_id);
         Ok(())
     }

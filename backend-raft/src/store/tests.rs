@@ -251,7 +251,7 @@ fn a_directory_of_another_format_is_refused_and_left_unchanged() {
             std::fs::write(file, bytes).unwrap();
         }
         let error = Store::open(dir.path(), "test", 1).map(|_| ()).unwrap_err().to_string();
-        assert!(error.contains(&format!("has format {format}, this version reads format 3: run")), "{error}");
+        assert!(error.contains(&format!("format {format}, but this version reads format 3: run")), "{error}");
         for file in &files {
             assert_eq!(std::fs::read(file).unwrap(), bytes);
         }

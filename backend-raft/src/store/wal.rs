@@ -2,16 +2,18 @@
 //!
 //! ```text
 //! file           "ELRL"  u32 format  Head  commit*  zeros
-//! Head, commit   u32 length, then a record (see `record`)
+//! Head, commit   u32 length, then a record (see `checksum`)
 //! ```
 //!
 //! A *commit* here (elsewhere "WAL commit") is a numbered batch of changes, made durable by one write and one fsync. It
 //! is unrelated to Raft's commit index. When purged entries make up more than half of the file, the live ones are
 //! written to a new file, which replaces the old one by rename.
 //!
-//! A crash can tear the last commit, which is harmless because it was never acknowledged. But if an acknowledged commit
-//! is unreadable, the member must not continue. Two things reveal that: a later commit in the file, and the commit
-//! marker, a separate file that is written (without sync) after each fsync and so is never ahead of the log.
+//! A crash can tear the last commit, which is harmless because that commit was never acknowledged. But if an
+//! acknowledged commit is unreadable, the member must not continue. Recovery detects this case in two ways:
+//! it finds a later commit in the file, or the *commit marker* is ahead of the log. The marker is a separate
+//! file that holds the last commit's number. It is written (without sync) after each fsync, so it is never
+//! ahead of an intact log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -28,16 +30,16 @@ use super::error::StoreError;
 use super::snapshot::SNAPSHOT;
 use crate::types::{Entry, LogId, NodeId, Vote};
 
-/// The file of the log.
+/// The name of the log file.
 pub(super) const LOG: &str = "log";
 /// The temporary file for a rewritten log.
 const UNFINISHED: &str = "log.new";
-/// The commit marker.
+/// The name of the commit marker file, which holds the number of the last acknowledged commit.
 pub(super) const MARKER: &str = "acknowledged";
 
 const MAGIC: &[u8; 4] = b"ELRL";
-/// The format of the data directory; any other is refused. A release that raises it must also read that of the release
-/// before.
+/// The format version of the data directory. Any other version is rejected. A release that raises the version
+/// must still be able to read the previous release's format.
 pub(crate) const FORMAT: u32 = 3;
 /// The size of a record's length prefix. A length of zero ends the log.
 const LENGTH: usize = 4;
@@ -56,8 +58,8 @@ pub(crate) struct Identity {
 #[derive(Serialize, Deserialize)]
 struct Head {
     identity: Identity,
-    /// A random prefix of every commit. Clients never learn it, so recovery cannot mistake a candidate's value for a
-    /// commit.
+    /// A random prefix of every commit, by which recovery finds commits in a damaged file. Clients never
+    /// learn it, so a candidate's value stored in the log cannot imitate a commit.
     secret: u128,
     /// The number of the last commit in the file that this file replaced, or 0. Numbering continues from there.
     before: u64,
@@ -79,8 +81,8 @@ pub(crate) enum Change {
     Peer(NodeId, Incarnation),
     /// This member was removed from the group. The value is an unused member id, to suggest for rejoining.
     Removed(NodeId),
-    /// Another member found that this many acknowledged commits are missing here. With 0, none is missing here, but the
-    /// group has lost entries that are committed here.
+    /// Another member detected that this directory lacks this many acknowledged commits. The value 0 means
+    /// the opposite: this directory holds committed entries that the rest of the group has lost.
     Lost(u64),
 }
 
@@ -98,7 +100,7 @@ pub(super) struct Contents {
     bytes: usize,
 }
 
-/// Approximate size of an entry on disk.
+/// Returns the approximate size of an entry on disk.
 pub(super) fn size(entry: &Entry) -> usize {
     let command =
         if let openraft::EntryPayload::Normal(command) = &entry.payload { command.size() } else { 256 };
@@ -110,12 +112,12 @@ impl Contents {
         self.entries.back().map(RaftEntry::log_id).or(self.purged)
     }
 
-    /// Whether nothing was ever voted or logged.
+    /// Returns whether no vote and no log entry has ever been stored.
     pub(super) fn is_pristine(&self) -> bool {
         self.vote.is_none() && self.last().is_none()
     }
 
-    /// The position in `entries` of the entry at `index`, clamped to the ends.
+    /// Returns the position in `entries` of the entry with log index `index`, clamped to `0..=entries.len()`.
     pub(super) fn position(&self, index: u64) -> usize {
         let first = self.entries.front().map_or(index, |first| first.index());
         usize::try_from(index.saturating_sub(first)).unwrap_or(usize::MAX).min(self.entries.len())
@@ -129,7 +131,7 @@ impl Contents {
                 let id = entry.log_id();
                 let last = self.last();
                 if last.is_some_and(|last| id.index != last.index + 1 || id < last) {
-                    let why = format!("log entry {id} follows {last:?}");
+                    let why = format!("log entry {id} cannot follow entry {last:?}");
                     return Err(io::Error::new(io::ErrorKind::InvalidData, why));
                 }
                 self.bytes += size(&entry);
@@ -153,7 +155,7 @@ impl Contents {
         Ok(())
     }
 
-    /// The shortest sequence of changes that rebuilds this state.
+    /// Returns the shortest sequence of changes that rebuilds this state.
     fn changes(&self) -> impl Iterator<Item = Change> {
         let marks = [
             self.vote.map(Change::Vote),
@@ -170,7 +172,7 @@ impl Contents {
 /// The log on disk.
 pub(super) struct Wal {
     directory: Arc<dyn Directory>,
-    /// `None` while the file is replaced, and after that has failed.
+    /// `None` while the file is being rewritten, and after a failed rewrite.
     file: Option<Box<dyn DataFile>>,
     marker: Box<dyn DataFile>,
     head: Head,
@@ -193,15 +195,16 @@ impl Wal {
         let io = |error| StoreError::io(&path, error);
         let damaged = |why: &str| StoreError::Damaged { path: path.clone(), why: why.into() };
         let log = directory.read(LOG).map_err(io)?;
-        // Before anything is changed.
+        // Check the format before modifying anything, so that a directory of another version is left
+        // untouched.
         if let Some(bytes) = &log {
             let format = bytes.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk::<4>());
-            let found = u32::from_be_bytes(*format.ok_or_else(|| damaged("it does not begin as a log"))?);
+            let found = u32::from_be_bytes(*format.ok_or_else(|| damaged("it has no Raft log header"))?);
             if found != FORMAT {
                 return Err(StoreError::Format { path: directory.path().into(), found, expected: FORMAT });
             }
         }
-        // Left by a crash in the middle of a write, or by a full disk.
+        // Remove a temporary file left behind by a crash or a full disk.
         directory.remove(UNFINISHED).map_err(io)?;
         // Ignore a damaged marker: it is not synced, so it may be torn.
         let marker = directory.read(MARKER).map_err(io)?;
@@ -216,7 +219,7 @@ impl Wal {
         };
         let mut used = MAGIC.len() + 4;
         let (head, length) =
-            read::<Head>(&bytes[used..]).ok_or_else(|| damaged("its head cannot be read"))?;
+            read::<Head>(&bytes[used..]).ok_or_else(|| damaged("its header is unreadable"))?;
         used += length;
         let Identity { cluster: found, node: id, .. } = &head.identity;
         if found != cluster {
@@ -241,8 +244,8 @@ impl Wal {
         }
         let files = || Ok((directory.open(LOG)?, directory.open(MARKER)?));
         let (file, marker) = files().map_err(io)?;
-        // A process that was killed may have left writes and renames unsynced. Raft will acknowledge what was read here
-        // without writing it again.
+        // Sync now, because a process that was killed may have left writes and renames unsynced. Raft treats
+        // what was read here as durable, and acknowledges it without writing it again.
         file.sync().and_then(|()| directory.sync()).map_err(io)?;
         Ok(Self {
             directory: directory.clone(),
@@ -301,7 +304,7 @@ impl Wal {
         &self.contents
     }
 
-    /// The number of the newest commit.
+    /// Returns the number of the newest commit.
     pub(super) fn newest(&self) -> u64 {
         self.newest
     }
@@ -310,11 +313,12 @@ impl Wal {
     pub(super) fn commit(&mut self, changes: Vec<Change>) -> io::Result<()> {
         let mut bytes = frame(&(self.head.secret, self.newest + 1, &changes))?;
         let end = self.used + bytes.len();
-        // Write zeros after the commit, so that recovery stops there and not in the remains of an earlier torn commit.
-        // Grow the file in large steps, so that most fsyncs need not update its length.
+        // Write zeros after the commit to mark the end of the log. Otherwise recovery would read on into the
+        // remains of an earlier torn commit. Grow the file in large steps, so that most fsyncs need not
+        // update its length.
         let room = if end + LENGTH > self.length { self.directory.growth() } else { LENGTH };
         bytes.resize(bytes.len() + room, 0);
-        let file = self.file.as_ref().ok_or_else(|| io::Error::other("the log could not be rewritten"))?;
+        let file = self.file.as_ref().ok_or_else(|| io::Error::other("an earlier log rewrite failed"))?;
         file.write(self.used, &bytes)?;
         self.length = self.length.max(self.used + bytes.len());
         file.sync()?;
@@ -362,9 +366,9 @@ fn read_commit(bytes: &[u8], secret: u128) -> Option<(u64, Vec<Change>, usize)> 
     (found == secret).then_some((number, changes, length))
 }
 
-/// Scans `bytes` for intact commits, and returns the highest number, or 0.
+/// Scans `bytes` for intact commits, and returns the highest commit number, or 0 if there is none.
 fn highest(bytes: &[u8], secret: u128) -> io::Result<u64> {
-    // The secret follows the length and the checksum.
+    // Find commits by searching for the secret, which follows the length and the checksum in every commit.
     let encoded = &checksum::encode(&secret)?[checksum::CHECKSUM..];
     let offsets = bytes.windows(encoded.len()).skip(LENGTH + checksum::CHECKSUM).enumerate();
     let begins = offsets.filter(|(_, found)| *found == encoded);

@@ -157,7 +157,7 @@ async fn certificates_for_another_identity_are_refused() {
     let error = Coordinator::connect(config).await.unwrap_err();
     assert_error(&error, ErrorKind::PermissionDenied, "not valid for name \"node-");
 
-    cluster.node(1).logs("the certificate shown to the node is for ").await;
+    cluster.node(1).logs("rejects this process's certificate, which is for ").await;
     monitored.assert_held(&cluster).await;
     cluster.terminate(2);
     cluster.restart(2);
@@ -185,8 +185,8 @@ async fn garbage_closes_the_connection() {
     // Instead of a request: the final message gives the reason.
     for (garbage, why) in [
         (&[0, 0, 0, 2, 0xff, 0xff][..], "malformed message"),
-        (&[0, 0x7f, 0xff, 0xff], "a message of more than 131072 bytes"),
-        (&[0xff, 0xff, 0xff, 0xff], "a message of more than 131072 bytes"),
+        (&[0, 0x7f, 0xff, 0xff], "is larger than 131072 bytes"),
+        (&[0xff, 0xff, 0xff, 0xff], "is larger than 131072 bytes"),
     ] {
         let mut stream = accepted(&cluster, &client).await;
         stream.write_all(garbage).await.unwrap();
@@ -206,7 +206,7 @@ async fn garbage_closes_the_connection() {
     assert!(matches!(answer, raw_client::Down::Reply), "{answer:?}");
 
     let node = cluster.node(1);
-    node.logs("a connection was refused or ended").await;
+    node.logs("an incoming connection was rejected or failed").await;
     monitored.assert_held(&cluster).await;
 }
 
@@ -266,7 +266,7 @@ async fn a_client_is_relayed_only_to_another_member() {
     for to in [0, 1, 4] {
         let refused = relay(to).await.unwrap_err();
         assert!(
-            matches!(&refused, Refused::Unable { why } if why.contains("no other member")),
+            matches!(&refused, Refused::Unable { why } if why.contains("not another member")),
             "{refused:?}"
         );
     }

@@ -30,7 +30,7 @@ async fn a_checkpoint_survives_snapshots_and_restarts_and_may_be_stale_in_a_new_
         other.save_checkpoint("more entries").await.unwrap();
     }
     cluster.start_node(lagging);
-    cluster.node(lagging).logs("a snapshot is on disk").await;
+    cluster.node(lagging).logs("saved a snapshot to disk").await;
 
     (1..=3).for_each(|id| cluster.kill(id));
     (1..=3).for_each(|id| cluster.start_node(id));

@@ -88,10 +88,10 @@ async fn an_administrator_sees_and_changes_a_group() {
     cluster.ended(5);
 
     // Permanent failures and usage errors.
-    assert!(says(1, &["add", url, &member]).contains("no id is ever used twice"));
-    assert!(says(1, &["status", "raft://"]).contains("no server is given"));
-    assert!(says(1, &["status", &cluster.url(1, &cluster.data(1))]).contains("no node and no data"));
-    assert!(says(2, &["add", url, "h4:7001"]).contains("give id@host:port, as in 4@h4:7001"));
+    assert!(says(1, &["add", url, &member]).contains("ids cannot be reused"));
+    assert!(says(1, &["status", "raft://"]).contains("no server is specified"));
+    assert!(says(1, &["status", &cluster.url(1, &cluster.data(1))]).contains("are only for"));
+    assert!(says(2, &["add", url, "h4:7001"]).contains("expected `id@host:port`"));
     assert!(says(2, &["change", url]).contains("unrecognized subcommand"));
     assert!(says(0, &["--help"]).contains("Exit codes: 0 success"));
     assert!(says(0, &["run", "--help"]).contains("together they form the group"));
@@ -104,7 +104,7 @@ async fn an_administrator_sees_and_changes_a_group() {
     let other = (1..=3).find(|id| *id != leader).unwrap();
     cluster.kill(leader);
     cluster.kill(other);
-    assert!(says(3, &["status", &format!("{url}?timeout=1s")]).contains("the group does not work"));
+    assert!(says(3, &["status", &format!("{url}?timeout=1s")]).contains("the group is unhealthy"));
 }
 
 /// A partitioned member still responds and has applied all that it knows of, so its own report proves nothing.
@@ -129,13 +129,13 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     // The test can still reach all three.
     let cut = NetworkFault::begin(Rule::around(&hosts[0], &hosts, Packets::Dropped)).unwrap();
     let said = says(3, &["status", url, "--member", "1"]);
-    assert!(said.contains("no quorum has confirmed a leader to it within 2s"), "{said}");
+    assert!(said.contains("confirmed the group's leader to this member within 2s"), "{said}");
     wait_until_ready("2").await;
 
     // Two of three still respond, but cannot reach each other.
     group.pause(2).unwrap();
     let said = says(3, &["status", url]);
-    assert!(said.contains("the group does not work: no quorum confirms a Raft leader"), "{said}");
+    assert!(said.contains("the group is unhealthy: no quorum confirms a Raft leader"), "{said}");
     group.resume(2).unwrap();
     assert!(cut.end().unwrap() > 0);
     wait_until_ready("1").await;
@@ -225,8 +225,11 @@ async fn a_forced_removal_blocks_the_group_until_it_has_a_quorum() {
     let which = &gone.to_string();
 
     let refused = says(3, &["remove", url, which]);
-    assert!(refused.contains("only 1 would be up, which is not a majority"), "{refused}");
-    assert!(refused.contains(&format!("start node {down}")) && refused.contains("with force"), "{refused}");
+    assert!(
+        refused.contains("would be up, which is not a majority") && refused.contains("only 1 of"),
+        "{refused}"
+    );
+    assert!(refused.contains(&format!("start node {down}")) && refused.contains("forcing"), "{refused}");
     let serves = |patience: &str| run(&["queue", &format!("{url}?timeout={patience}"), "e"]).status.success();
     assert!(serves("60s"), "what was refused has changed nothing");
 

@@ -55,7 +55,9 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group() {
     // As first applied, and after the second pod's volume was lost.
     let ids = text(&map["data"]["ids"]);
     let [profile, cluster] = ["profile", "cluster"].map(|key| text(&map["data"][key]));
-    for (ids, expected) in [(ids, [Join::Form; 3]), ("1 4 3", [Join::Form, Join::Ask, Join::Form])] {
+    for (ids, expected) in
+        [(ids, [Join::Bootstrap; 3]), ("1 4 3", [Join::Bootstrap, Join::Request, Join::Bootstrap])]
+    {
         let group = [("cluster", cluster), ("profile", profile)];
         let config_map = [&[("raft.sh", script), ("ids", ids)], &group[..]].concat();
         let numbers: Vec<u64> = ids.split(' ').map(|id| id.parse().unwrap()).collect();

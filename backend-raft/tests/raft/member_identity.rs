@@ -80,8 +80,8 @@ async fn invalid_membership_changes_are_refused_with_advice() {
         )
     };
     fails(&cluster, &url(4, "join=yes&cluster=other"), "belongs to cluster \"election\", not \"other\"");
-    fails(&cluster, &url(4, ""), "node 4 is not a member of it");
-    fails(&cluster, &url(4, "join=yes&replaces=9"), "node 9, which is to be replaced, is not a member");
+    fails(&cluster, &url(4, ""), "node 4 is not a member of the");
+    fails(&cluster, &url(4, "join=yes&replaces=9"), "cannot replace node 9, which is not a member");
 
     // A node with the data of another group.
     let data = cluster.dir.path().join("alone");
@@ -89,18 +89,18 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     let mut own = cluster.start_url(&format!("raft://5@{alone}?{rest}"), "alone.log");
     own.ready();
     let error = soon("refused", admin.add_member(5, &alone, None)).await.unwrap_err();
-    assert_error(&error, ErrorKind::InvalidConfig, "give it an empty data directory");
+    assert_error(&error, ErrorKind::InvalidConfig, "an empty data directory");
     own.kill();
     // Either its own data or the group reveals the conflict.
     let url = format!("raft://{list},5@{alone}?{rest}&join=yes");
-    fails(&cluster, &url, "give it an empty data directory");
+    fails(&cluster, &url, "an empty data directory");
 
     // An address with no node, and one with another member.
     let error = soon("refused", admin.add_member(6, &alone, None)).await.unwrap_err();
-    assert_error(&error, ErrorKind::Unavailable, "node 6 does not answer at");
+    assert_error(&error, ErrorKind::Unavailable, "node 6 is not responding at");
     let taken = cluster.members[0].clone();
     let error = soon("refused", admin.add_member(6, &taken, None)).await.unwrap_err();
-    assert!(error.to_string().contains("node 1 is the member at"), "{error}");
+    assert!(error.to_string().contains("the address of node 1:"), "{error}");
 
     // One change at a time. This one lasts, because the learner is paused.
     let address = cluster.join(7, "join=wait");
@@ -117,7 +117,7 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     // The follower is a member already, so this request changes nothing if it is not refused.
     let refused = soon("an answer", admin.add_member(follower, &known, None)).await;
     if let Err(error) = refused {
-        assert_error(&error, ErrorKind::Unavailable, "another change is under way (node 7 is being added)");
+        assert_error(&error, ErrorKind::Unavailable, "change is in progress (node 7 is being added)");
         cluster.resume(7);
     }
     // If the learner had caught up before the pause, the change did not wait for it.
@@ -149,11 +149,11 @@ fn two_lists_that_share_a_member_form_no_group_and_say_so() {
     while std::net::TcpStream::connect(&cluster.members[0]).is_err() {
         std::thread::sleep(Duration::from_millis(5));
     }
-    fails(&cluster, &url, "was started with another list of members");
+    fails(&cluster, &url, "was started with a different member list");
     [2, 3].into_iter().for_each(|id| cluster.start_node(id));
     cluster.node(2).ready();
     // Once the group exists, the id belongs to another address.
-    fails(&cluster, &url, "give all members the same list");
+    fails(&cluster, &url, "same list on all members");
 }
 
 /// Both processes would hold one member's vote and log, so each could be elected in the same term with the third
@@ -251,11 +251,11 @@ async fn a_member_stops_under_a_leader_with_another_history() {
         cluster.start_node(ahead);
         cluster.exits_with(ahead, "the group has lost committed entries");
         let status = says(3, &["status", &url]);
-        assert!(status.contains(&format!("node {ahead} has stopped, because it has committed")), "{status}");
+        assert!(status.contains(&format!("node {ahead} has stopped because it has committed")), "{status}");
 
         // It remembers that, also when no leader is there to contradict it.
         cluster.running().into_iter().for_each(|id| cluster.kill(id));
-        fails(&cluster, &cluster.url(ahead, &cluster.data(ahead)), "and a higher epoch");
+        fails(&cluster, &cluster.url(ahead, &cluster.data(ahead)), "a higher `epoch`");
     }
 }
 

@@ -80,7 +80,7 @@ async fn change_members_under_load(mut cluster: Cluster) {
     assert_eq!((ids(&replaced).len(), ids(&replaced).contains(&one)), (4, false), "{replaced:?}");
     assert_eq!(replaced, again);
     let log = cluster.exits_with(one, "this node was removed from the group");
-    assert!(log.contains("it must join as node 6, with an empty data directory"), "{log}");
+    assert!(log.contains("let it join as node 6 with an empty data directory"), "{log}");
     contenders.wait_for_progress().await;
 
     // Remove a member twice, and then an id that was never a member.
@@ -153,7 +153,7 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     // The three removed founders still have their disks, and would be a quorum of the membership that they remember.
     (1..=3).for_each(|id| cluster.start_node(id));
     for id in [1, 2, 3] {
-        cluster.exits_with(id, "was removed from the group, as node");
+        cluster.exits_with(id, "removed from the group, according to node");
     }
 }
 
@@ -275,7 +275,7 @@ async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
             }
         });
         let error = error.await.to_string();
-        assert!(error.contains("formed anew") && error.contains("epoch=1"), "{error}");
+        assert!(error.contains("went backwards") && error.contains("epoch=1"), "{error}");
     }
     // The observer must end with an error, and not report the new group's leaders as if the group were the same.
     let error = soon("the end", async {

@@ -110,7 +110,7 @@ async fn a_member_is_scraped_and_a_takeover_is_read_from_its_log() {
         "this node is the Raft leader".to_owned(),
         "why=\"expired\"".to_owned(),
         format!("leader=\"second\" token={token}"),
-        "a snapshot is on disk".to_owned(),
+        "saved a snapshot to disk".to_owned(),
     ];
     let mut rest = log.as_str();
     for step in story {

@@ -71,7 +71,7 @@ async fn members_and_clients_wait_until_their_clocks_are_set() {
         cluster.authority().issue(name, &[name], LATER);
     }
     (1..=3).for_each(|id| cluster.start_node(id));
-    cluster.node(1).logs("is the clock of this machine set?").await;
+    cluster.node(1).logs("check this machine's clock").await;
     let mut config = secured(cluster.client_config().with_ttl(TTL), &files);
     config.session.timeout = Duration::from_secs(2);
     let client = soon("connected", Coordinator::connect(config)).await.unwrap();
@@ -85,5 +85,7 @@ async fn a_member_whose_address_has_changed_says_where_the_others_expect_it() {
     let (old, new) = (cluster.members[2].clone(), cluster.free_address());
     let moved = cluster.url(3, &cluster.data(3)).replace(&old, &new);
     let process = cluster.start_url(&moved, "moved.log");
-    process.logs(&format!("its own list has node 3 at {new}, and the others expect it at {old}")).await;
+    process
+        .logs(&format!("its own list has node 3 at {new}, but the other members expect it at {old}"))
+        .await;
 }

@@ -58,7 +58,7 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
             soon("refused", not_admin.remove(&election, &record)).await.unwrap_err(),
             soon("refused", not_admin.end_session(record.session)).await.unwrap_err(),
         ] {
-            assert_error(&error, ErrorKind::PermissionDenied, "an administrator's, or a member's, is needed");
+            assert_error(&error, ErrorKind::PermissionDenied, "or a member's certificate is required");
         }
     }
     leadership.check().unwrap();
@@ -86,7 +86,7 @@ async fn a_certificate_for_another_cluster_of_the_same_authority_is_refused() {
     config.cluster = "billing".into();
     // `client_config` made a certificate for the cluster `election`.
     let error = Coordinator::connect(config.clone()).await.unwrap_err();
-    let says = "test.client.election, and this process needs NAME.client.billing";
+    let says = "test.client.election, but this process needs NAME.client.billing";
     assert_error(&error, ErrorKind::InvalidConfig, says);
     let config = secured(config, &cluster.authority().client("test", "billing"));
     let client = soon("a client", Coordinator::connect(config)).await.unwrap();
@@ -102,9 +102,9 @@ fn a_node_with_an_unusable_certificate_does_not_start() {
     for (i, (files, says)) in [
         (
             authority.node(2, "election"),
-            "its names are node-2.election, and this process needs node-1.election",
+            "its names are node-2.election, but this process needs node-1.election",
         ),
-        (authority.client("x", "election"), "its names are x.client.election, and this process needs node-1"),
+        (authority.client("x", "election"), "its names are x.client.election, but this process needs node-1"),
         (authority.issue("old", &["node-1.election"], EXPIRED), "expired"),
         (good.trusting(&other), "UnknownIssuer"),
         (Files { key: dir.path().join("no.key"), ..good.clone() }, "no.key: cannot be read"),
@@ -130,7 +130,7 @@ async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
     let mut secure = Cluster::start_secure("profile=wan");
     let plain = config_of(secure.members.clone());
     let error = Coordinator::connect(plain).await.unwrap_err();
-    assert_error(&error, ErrorKind::InvalidConfig, "the node accepts TLS only: give rafts://");
+    assert_error(&error, ErrorKind::InvalidConfig, "the node accepts TLS only: use `rafts://`");
     secure
         .node(1)
         .logs("the peer does not use TLS, but this node requires it (rafts://, paxos+tls://)")
@@ -139,7 +139,7 @@ async fn a_mismatch_of_plaintext_and_tls_is_explained_on_both_sides() {
     let mut plain = Cluster::start("profile=wan");
     let files = secure.authority().client("test", "election");
     let error = Coordinator::connect(secured(plain.client_config(), &files)).await.unwrap_err();
-    assert_error(&error, ErrorKind::InvalidConfig, "the node answers without TLS: start it with rafts://");
+    assert_error(&error, ErrorKind::InvalidConfig, "the node answers without TLS: start it with `rafts://`");
     plain.node(1).logs("the peer uses TLS, but this node was started without it (raft://, paxos://)").await;
 }
 
@@ -151,8 +151,8 @@ async fn plaintext_beyond_loopback_needs_an_opt_in_and_logs_a_warning() {
     let url = format!("raft://{member}?node=1&data={}&listen=0.0.0.0:{port}", data.display());
     let mut refused = cluster.start_url(&url, "refused.log");
     assert!(!refused.wait().success());
-    refused.logs("is not a loopback address, and raft:// does not encrypt: give rafts://").await;
+    refused.logs("is not a loopback address, and `raft://` does not encrypt traffic: use `rafts://").await;
     let loud = cluster.start_url(&format!("{url}&plaintext=yes"), "loud.log");
-    loud.logs("PLAINTEXT: nothing between this process and the group is encrypted").await;
+    loud.logs("PLAINTEXT: traffic between this process and the group is not encrypted").await;
     loud.ready();
 }

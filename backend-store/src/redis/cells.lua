@@ -1,4 +1,5 @@
--- Every request. KEYS[1] is the hash, in which the field KEY has a cell's value and #KEY its version.
+-- Handles every request. KEYS[1] is the hash. Its field KEY holds a cell's value, and #KEY holds the cell's
+-- version.
 local root, operation, generation, key = KEYS[1], ARGV[1], ARGV[2], ARGV[3]
 
 local function field(info, name)
@@ -7,7 +8,8 @@ local function field(info, name)
 end
 
 local function write(...)
-  -- A full server lets a script go on once it has deleted. The leader may be the process that makes room.
+  -- A server that is out of memory lets a script write once the script has run a delete, so start with a
+  -- no-op delete. Elections must keep working, because the leader may be the process that frees memory.
   redis.call('HDEL', root, '')
   redis.call('HSET', root, ...)
 end
@@ -20,17 +22,18 @@ end
 if field(replication, 'role') ~= 'master' then
   return redis.error_reply('READONLY this server is a replica')
 end
--- A backup with `redis-cli --rdb` is listed too, with port 0.
+-- A backup with `redis-cli --rdb` is also listed as a replica, but with port 0.
 local has_replicas = string.find(replication, ',port=[1-9]') and 1 or 0
 
--- The name goes with the hash, in a flush or an eviction.
+-- The random name disappears together with the hash, which reveals a flush or an eviction.
 local name = redis.call('HGET', root, '@name')
 if not name and operation == 'open' then
-  -- With the time, so that a repetition of this request cannot bring a name back.
+  -- Append the server's time, so that a duplicate of this request cannot recreate an earlier name.
   name = key .. (field(server, 'server_time_usec') or '')
   write('@name', name)
 end
--- Part of the stored format: builds that name a generation differently would each elect a leader.
+-- This formula is part of the stored format: versions that computed different generations would each elect a
+-- leader.
 local current = name and string.sub(redis.sha1hex(run .. history .. root .. name), 1, 16)
 if operation == 'open' then
   return { current, name }
@@ -38,7 +41,8 @@ elseif current ~= string.sub(generation, 1, 16) then
   return redis.error_reply('GENERATION the server may have lost data: a restart, a flush, a failover, or redis-cli --rdb (use BGSAVE instead)')
 end
 
--- A user without the right to publish is no error. One without a right to the hash lacks the name, and cannot sign.
+-- Publishes a signed change notification. A missing permission to publish is not an error. A user without
+-- access to the hash cannot read the name, and so cannot forge the signature.
 local function hint(message)
   local signature = redis.sha1hex(name .. generation .. redis.sha1hex(message))
   redis.pcall('PUBLISH', root .. ':' .. generation, signature .. ' ' .. message)
@@ -54,13 +58,14 @@ elseif operation == 'swap' then
     return 0
   end
   write('#' .. key, version, key, value)
-  -- Renewals would wake every process. All get each hint, so only a small value comes with it.
+  -- Notify only about elections, because session renewals would wake every process. Every process receives
+  -- each notification, so include the value only if it is small.
   if string.sub(key, 1, 9) == 'election.' then
     hint(key .. ' ' .. version .. (#value <= 2048 and ' ' .. expected .. ' ' .. value or ''))
   end
   return 1
 elseif operation == 'list' then
-  -- Not HSCAN, for which Redis 7 copies every value.
+  -- Avoid HSCAN, because Redis 7 copies every value for it.
   local cells = {}
   for _, cell in ipairs(redis.call('HKEYS', root)) do
     local version = string.find(cell, '^%a') and redis.call('HGET', root, '#' .. cell)

@@ -40,34 +40,37 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
 /// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
 ///
 /// # Connecting
-/// The coordinator has one connection, and briefly opens a
-/// second to [check the address](Config::check_address).
+/// The coordinator uses one connection, and briefly opens a second connection to
+/// [check the address](Config::check_address).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
     /// The primary as `host:port`, or the path of its Unix socket.
     pub server: String,
-    /// The user of an ACL.
+    /// The name of the ACL user.
     pub user: Option<String>,
-    /// Its password, or that of `requirepass`. It is read again for each connection.
+    /// The user's password, or the server's `requirepass` password. It is read again for each connection.
     pub password: Option<Credential>,
     /// The number of the database.
     pub db: u64,
-    /// `None` is plain text. Without a `ca`, the system's authorities are trusted.
+    /// The TLS settings, or `None` for a plaintext connection. Without a `ca`, the system's CAs are trusted.
     pub tls: Option<TlsOptions>,
-    /// The key of the hash that holds all elections: 1 to 128 of `A-Z a-z 0-9 . _ - : / { }`.
+    /// The key of the hash that holds all elections: 1 to 128 characters from `A-Z a-z 0-9 . _ - : / { }`.
     pub root: String,
-    /// Your promise that the old primary is stopped before a replica is promoted. Without it, a server that has replicas
-    /// is refused: an old primary that still runs goes on confirming its leader's renewals. Sentinel does not keep it.
+    /// Set this to promise that your failover stops the old primary before it promotes a replica. Sentinel
+    /// does not keep this promise. Without this setting, a server that has replicas is refused, because an
+    /// old primary that still runs would keep confirming its leader's renewals.
     pub fenced_failover: bool,
     /// The TTL, and the other settings that all backends have.
     pub session: SessionOptions,
-    /// As [`crate::Config::poll`]. A handover does not wait for it.
+    /// See [`crate::Config::poll`]. On Redis, a handover does not wait for the next poll.
     pub poll: Option<Duration>,
-    /// As [`crate::Config::max_ttl`]: the time without a leader after a restart, and the same in all candidates.
+    /// See [`crate::Config::max_ttl`]. This is the time without a leader after the server restarts, and must
+    /// be the same for all candidates.
     pub max_ttl: Duration,
-    /// Whether to open a short-lived connection three times per `max_ttl`, to notice that the address now leads to another
-    /// server. Without this check, a leader on the old server leads beside its successor for as long as that server runs.
+    /// Whether to open a short-lived connection three times per `max_ttl`, to detect that the address now
+    /// leads to another server. Without this check, a leader on the old server keeps leading alongside its
+    /// successor for as long as the old server runs.
     pub check_address: bool,
 }
 
@@ -124,26 +127,27 @@ impl Config {
             [server] => config.server.clone_from(server),
             _ => {
                 return Err(Error::invalid_config(
-                    "several servers are given: give only the primary. Sentinel and Cluster are not supported",
+                    "several servers are specified: specify only the primary. Sentinel and Cluster are not supported",
                 ));
             }
         }
         let path = url.path().trim_end_matches('/');
         config.db = match (path, url.take("db")?) {
             ("", db) => db.unwrap_or(0),
-            // Not quoted: if the URL lacks its '@', this is a part of the password.
+            // Do not quote the path: if the URL lacks its '@', the path may be part of the password.
             (path, None) => path.parse().map_err(|_| Error::invalid_config(
-                "the URL's path is not the number of a database: give /0, the hash's key as ?root=NAME, or a \
-                     socket as redis://%2Frun%2Fredis.sock",
+                "the URL's path is not the number of a database: write a database as `/0`, the hash's key as `?root=NAME`, \
+                     and a socket as `redis://%2Frun%2Fredis.sock`",
             ))?,
-            _ => return Err(Error::invalid_config("both the path and db name a database: give one of them")),
+            _ => return Err(Error::invalid_config("both the path and `db` specify a database: remove one")),
         };
         url.read("root", &mut config.root)?;
         url.read("fenced_failover", &mut config.fenced_failover)?;
         url.read("max_ttl", &mut config.max_ttl)?;
         url.read("check_address", &mut config.check_address)?;
         url.read_session(&mut config.session)?;
-        // The application's own client may need it in the same URL.
+        // Accept and ignore `protocol`, so that the application can use the same URL for its own Redis
+        // client.
         url.take::<String>("protocol")?;
         url.defer(config.validate());
         Ok(config)
@@ -156,13 +160,16 @@ impl Config {
     pub fn validate(&self) -> Result<()> {
         if self.address()?.host.starts_with('/') && self.tls.is_some() {
             return Err(Error::invalid_config(
-                "a Unix socket has no TLS: give redis:// instead of rediss://",
+                "a Unix socket does not support TLS: use redis:// instead of rediss://",
             ));
         }
         self.tls.iter().try_for_each(TlsOptions::validate_identity)?;
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:/{}".contains(&byte);
         if !(1..=128).contains(&self.root.len()) || !self.root.bytes().all(is_allowed) {
-            let why = format!("root is {:?}: give 1 to 128 of A-Z a-z 0-9 . _ - : / {{ }}", self.root);
+            let why = format!(
+                "root is {:?}: expected 1 to 128 characters from A-Z a-z 0-9 . _ - : / {{ }}",
+                self.root
+            );
             return Err(Error::invalid_config(why));
         }
         validate(&self.session, self.poll)?;
@@ -185,7 +192,8 @@ impl Settings for Config {
         let login = self.user.iter().fold(login, RedisConnectionInfo::set_username);
         let has_user = self.user.is_some();
         let credentials = Credentials::new(self.password.as_ref(), self.tls.as_ref(), move |secrets| {
-            // Without a password, the client would not name the user.
+            // Default to an empty password, because the client does not send the user name without a
+            // password.
             let password =
                 secrets.password.as_ref().map(|it| it.text()).transpose()?.or(has_user.then_some(""));
             let tls = has_tls.then(|| tls::client(secrets)).transpose()?.map(|tls| Arc::new(tls).into());

@@ -1,11 +1,12 @@
-//! HTTP and signatures for object_store. Its own would turn on a provider for rustls, which is the application's choice.
+//! An HTTP client and request signing for object_store. Its built-in client would enable a rustls crypto
+//! provider, and that choice belongs to the application.
 
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use election_core::BoxError;
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use hmac::{Hmac, KeyInit};
 use http_body_util::{BodyExt, Limited};
 use hyper_rustls::HttpsConnector;
@@ -32,7 +33,8 @@ impl HttpConnector for Connector {
     }
 }
 
-/// The way to one host: the store, or the service that issues credentials. Only its first request tells which.
+/// An HTTP client for one host: either the store, or the service that issues credentials. The client is
+/// created lazily, because the host is unknown until the first request.
 #[derive(Debug)]
 struct Route {
     tls: Option<ClientConfig>,
@@ -54,7 +56,7 @@ impl HttpService for Route {
                 tcp.enforce_http(false);
                 return pool(HttpsConnector::from((tcp, tls)));
             };
-            if log_due("s3: proxy") {
+            if should_log("s3: proxy") {
                 tracing::info!(proxy = %proxy.uri(), "connecting through HTTPS_PROXY");
             }
             let tunnel = proxy
@@ -88,7 +90,9 @@ impl<C: Connect + Clone + std::fmt::Debug + Send + Sync + 'static> HttpService f
                 response => break response.map_err(failed)?,
             }
         };
-        // A gateway's page may have an ETag, and would pass for a confirmed write or an empty listing.
+        // Detect a page that a gateway has sent in place of the store's response. Such a page may have an
+        // ETag, and would be mistaken for a confirmed write or an empty listing. So a successful response
+        // must have an empty body if its type is HTML, or if it answers a conditional write.
         let is_html =
             response.headers().get("content-type").is_some_and(|it| it.as_bytes().starts_with(b"text/html"));
         let is_swap = ["if-match", "if-none-match"].iter().any(|name| request.headers().contains_key(*name));
@@ -97,7 +101,7 @@ impl<C: Connect + Clone + std::fmt::Debug + Send + Sync + 'static> HttpService f
             return match Limited::new(body, 0).collect().await {
                 Ok(_) => Ok(HttpResponse::from_parts(head, Vec::new().into())),
                 Err(_) => Err(failed(
-                    "the answer is a page, and not the store's: check the endpoint and its gateway",
+                    "the response is a web page, not an answer from the store: check the endpoint and its gateway",
                 )),
             };
         }

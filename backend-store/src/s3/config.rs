@@ -29,9 +29,9 @@ const SYNTAX: Syntax = Syntax::new("s3", &["s3"]).with_login().with_default_port
 /// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 30 s, a timeout of 10 s |
 /// | `poll=1s` | [`poll`](Self::poll) | a tenth of the TTL |
 ///
-/// Without a key, the credentials are those that object_store finds: `$AWS_ACCESS_KEY_ID`, `$AWS_SECRET_ACCESS_KEY` and
-/// `$AWS_SESSION_TOKEN`; a web identity; or the role of the container or the instance. `~/.aws` is not read,
-/// and a container's token must be in a file.
+/// If no access key is set, object_store looks for credentials: `$AWS_ACCESS_KEY_ID`,
+/// `$AWS_SECRET_ACCESS_KEY` and `$AWS_SESSION_TOKEN`; a web identity; or the role of the container or the
+/// instance. `~/.aws` is not read, and a container's authorisation token must be in a file.
 ///
 /// Connections with TLS go through `$HTTPS_PROXY`, which must begin with `http://`, unless `$NO_PROXY` lists the host.
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ const SYNTAX: Syntax = Syntax::new("s3", &["s3"]).with_login().with_default_port
 pub struct Config {
     /// The name of the bucket, which must exist.
     pub bucket: String,
-    /// The elections are in `PREFIX/election/`.
+    /// The key prefix. The elections are stored under `PREFIX/election/`.
     pub prefix: String,
     /// The store's address, with `https://` or `http://`.
     pub endpoint: Option<String>,
@@ -47,9 +47,9 @@ pub struct Config {
     pub region: Option<String>,
     /// The id of an access key.
     pub access_key: Option<String>,
-    /// Its secret. It is read again after a request has failed.
+    /// The secret of the access key. It is read again after a request has failed.
     pub secret_key: Option<Credential>,
-    /// For an endpoint with `https://`. `ca` may be left out.
+    /// The TLS settings for an `https://` endpoint. `ca` is optional.
     pub tls: Option<TlsOptions>,
     /// The TTL, and the other settings that all backends have.
     pub session: SessionOptions,
@@ -113,19 +113,19 @@ impl Config {
     /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig), naming the setting and its limit.
     pub fn validate(&self) -> Result<()> {
         if !is_name(&self.bucket) {
-            // Not quoted: if the URL lacks its '@', this has the secret.
+            // Do not quote the bucket: if the URL lacks its '@', the name contains the secret key.
             return Err(Error::invalid_config(
-                "the bucket is missing or invalid: give s3://BUCKET/PREFIX, and a server as ?endpoint=http://HOST:PORT",
+                "the bucket is missing or invalid: use s3://BUCKET/PREFIX, and specify a server with ?endpoint=http://HOST:PORT",
             ));
         }
         if let Some(region) = self.region.as_ref().filter(|region| !is_name(region)) {
             return Err(Error::invalid_config(format!(
-                "region is {region:?}: give a name such as eu-west-1"
+                "region is {region:?}: expected a name such as `eu-west-1`"
             )));
         }
         if self.access_key.is_some() != self.secret_key.is_some() {
             return Err(Error::invalid_config(
-                "give both the access key and its secret, as in s3://KEY:SECRET@BUCKET, or neither",
+                "specify both the access key and its secret, as in s3://KEY:SECRET@BUCKET, or neither",
             ));
         }
         self.path()?;
@@ -137,7 +137,7 @@ impl Config {
     pub(super) fn path(&self) -> Result<Path> {
         Path::parse(&self.prefix).map_err(|_| {
             Error::invalid_config(format!(
-                "prefix is {:?}: give a path without '//', '.' and '..'",
+                "prefix is {:?}: expected a path without '//', '.' or '..'",
                 self.prefix
             ))
         })
@@ -148,7 +148,7 @@ pub(super) fn is_name(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
-/// Checks an endpoint, and returns whether it lacks TLS.
+/// Validates an endpoint, and returns whether it uses plain HTTP.
 pub(super) fn is_plain(endpoint: &str) -> Result<bool> {
     let is_valid = |rest: &str| {
         let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
@@ -157,9 +157,9 @@ pub(super) fn is_plain(endpoint: &str) -> Result<bool> {
     };
     match endpoint.split_once("://") {
         Some((scheme @ ("http" | "https"), rest)) if is_valid(rest) => Ok(scheme == "http"),
-        // Not quoted, because it may have a login.
+        // Do not quote the endpoint, because it may contain a password.
         _ => Err(Error::invalid_config(
-            "endpoint or AWS_ENDPOINT_URL is invalid: give https://HOST or http://HOST:PORT",
+            "endpoint or AWS_ENDPOINT_URL is invalid: expected https://HOST or http://HOST:PORT",
         )),
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use std::{env, fs};
 
 use async_trait::async_trait;
-use election_core::backend::{ErrorExt, Mutex, Secrets, log_due};
+use election_core::backend::{ErrorExt, Mutex, Secrets, should_log};
 use election_core::{Error, Result};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key, AwsCredential, AwsCredentialProvider};
 use object_store::{CredentialProvider, RetryConfig};
@@ -19,11 +19,13 @@ use crate::tls;
 impl Config {
     pub(super) fn builder(&self, secrets: &Secrets) -> Result<AmazonS3Builder> {
         let mut builder = AmazonS3Builder::new();
-        // Not `from_env`: an empty variable is not set, and in this order AWS_ENDPOINT_URL overrides AWS_ENDPOINT.
+        // Unlike `from_env`, treat an empty variable as unset, and apply the variables in sorted order, so
+        // that AWS_ENDPOINT_URL overrides AWS_ENDPOINT.
         let names: BTreeSet<_> = env::vars_os().filter_map(|(name, _)| name.into_string().ok()).collect();
         for name in names.into_iter().filter(|name| name.starts_with("AWS_")) {
             match (name.to_ascii_lowercase().parse(), variable(&name)) {
-                // A session token belongs to its own key.
+                // The environment's session token belongs to the environment's key, not to the configured
+                // key.
                 (Ok(Key::Token), _) if self.access_key.is_some() => {}
                 (Ok(Key::Endpoint | Key::S3Endpoint), _)
                     if is_true("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS") => {}
@@ -49,7 +51,7 @@ impl Config {
         check_route(setting, endpoint.as_deref(), &self.bucket)?;
         if is_plain && self.tls.is_some() {
             return Err(Error::invalid_config(
-                "ca, cert and key are for TLS: give an endpoint with https://",
+                "`ca`, `cert` and `key` require TLS: use an endpoint with https://",
             ));
         }
         let needs_tls = !is_plain || setting(Key::WebIdentityTokenFile).is_some();
@@ -60,10 +62,12 @@ impl Config {
     }
 }
 
-/// Refuses credentials that object_store would pass over for the instance's role, or would panic on.
+/// Rejects credential settings that object_store mishandles. It panics on some, and silently ignores others
+/// and uses the instance's role instead.
 fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
-    const EXPORT: &str = "for a short run, use `eval \"$(aws configure export-credentials --format env)\"`";
-    // The first of each selects it. The second alone, such as AWS_ROLE_ARN, may be the application's own.
+    const EXPORT: &str = "if the process is short-lived, first run `eval \"$(aws configure export-credentials --format env)\"`";
+    // The variables of each credential source. Only the first variable selects the source: the second alone,
+    // such as AWS_ROLE_ARN, may have been set for the application's own use.
     const SOURCES: [&[Key]; 4] = [
         &[Key::AccessKeyId, Key::SecretAccessKey],
         &[Key::WebIdentityTokenFile, Key::RoleArn],
@@ -86,9 +90,13 @@ fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
     let why = if let Some(key) = headers.into_iter().find(is_malformed) {
         format!("{} has a line break: remove it", name(&key))
     } else if variable("AWS_PROFILE").is_some() && !has(&Key::AccessKeyId) {
-        format!("AWS_PROFILE is set, but profiles are not read: unset it, or {EXPORT}")
+        format!("AWS_PROFILE is set, but profiles are not read: unset AWS_PROFILE, or {EXPORT}")
     } else if let Some(missing) = source.iter().find(|key| !has(key)) {
-        format!("{} is not enough: unset it, or also set {}", name(&source[0]), name(missing))
+        format!(
+            "the credentials are incomplete: either unset {}, or also set {}",
+            name(&source[0]),
+            name(missing)
+        )
     } else if source.is_empty() && is_true("AWS_EC2_METADATA_DISABLED") {
         format!("there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or {EXPORT}")
     } else {
@@ -97,18 +105,18 @@ fn check_credentials(setting: impl Fn(Key) -> Option<String>) -> Result<()> {
     Err(Error::invalid_config(why))
 }
 
-/// Refuses variables with which requests would go elsewhere than was meant.
+/// Rejects variables that would send requests somewhere other than intended.
 fn check_route(setting: impl Fn(Key) -> Option<String>, endpoint: Option<&str>, bucket: &str) -> Result<()> {
     let is_on = |value: String| ["1", "true", "on", "yes", "y"].contains(&&*value.to_ascii_lowercase());
     let why = if let Some(region) = setting(Key::Region).filter(|region| !config::is_name(region)) {
-        format!("AWS_REGION or AWS_DEFAULT_REGION is {region:?}: give a name such as eu-west-1")
+        format!("AWS_REGION or AWS_DEFAULT_REGION is {region:?}: expected a name such as `eu-west-1`")
     } else if variable("AWS_PROXY_URL").is_some_and(|proxy| Some(proxy) != variable("HTTPS_PROXY")) {
-        "AWS_PROXY_URL is not read: set HTTPS_PROXY to the same".into()
+        "AWS_PROXY_URL is not read: set HTTPS_PROXY to the same value".into()
     } else if setting(Key::VirtualHostedStyleRequest).is_some_and(is_on)
         && endpoint.is_some_and(|endpoint| !endpoint.contains(&format!("://{bucket}.")))
     {
         format!(
-            "AWS_VIRTUAL_HOSTED_STYLE_REQUEST needs the bucket in the endpoint: give https://{bucket}.HOST"
+            "AWS_VIRTUAL_HOSTED_STYLE_REQUEST needs the bucket in the endpoint: use https://{bucket}.HOST"
         )
     } else {
         return Ok(());
@@ -124,7 +132,9 @@ pub(super) fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Falls back on the last credential while that is valid. object_store refreshes one five minutes early, and fails if that does.
+/// A provider that falls back on the last credential while that credential is still valid. object_store
+/// refreshes a credential five minutes before it expires, and would otherwise fail the request if the refresh
+/// fails.
 #[derive(Debug)]
 pub(super) struct LastCredential {
     source: AwsCredentialProvider,
@@ -143,19 +153,21 @@ impl CredentialProvider for LastCredential {
 
     async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
         let (source, last) = (self.source.clone(), self.last.lock().clone());
-        // The store would reject an expired one for good, although the next refresh may succeed.
+        // Use the previous credential for at most four minutes, because it may expire after that. The
+        // store would then reject the request with a non-retryable error, although a later refresh
+        // might succeed.
         let fresh =
             match last.filter(|(_, fetched)| fetched.elapsed() < Duration::from_secs(4 * 60)) {
                 None => source.get_credential().await?,
                 Some((last, _)) => {
-                    // A slow refresh goes on, and serves a later request.
+                    // Spawn the refresh, so that a slow refresh continues and benefits a later request.
                     let refresh = tokio::spawn(timeout(Duration::from_secs(30), async move {
                         source.get_credential().await
                     }));
                     let Ok(Ok(Ok(Ok(fresh)))) = timeout(Duration::from_millis(500), refresh).await else {
-                        if log_due("s3: refresh") {
+                        if should_log("s3: refresh") {
                             tracing::warn!(
-                                "the role's credentials were not refreshed: the last ones stay in use"
+                                "cannot refresh the AWS role's credentials: continuing with the previous ones"
                             );
                         }
                         return Ok(last);

@@ -1,4 +1,5 @@
-//! What stands between a process and its bucket. MinIO itself is in `tests/`.
+//! Tests with gateways and credential services between a process and its bucket. Tests on MinIO are in
+//! `tests/`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,7 +15,7 @@ use super::environment::LastCredential;
 use crate::config::Settings;
 use crate::{Store, Version};
 
-/// Opens a store behind a gateway that gives this answer to everything.
+/// Opens a store behind a gateway that sends this response to every request.
 async fn behind(status: &str, content_type: &str, body: &str) -> Box<dyn Store> {
     let length = body.len();
     let answer = format!(
@@ -40,7 +41,7 @@ async fn a_gateways_page_is_neither_an_absent_cell_nor_a_confirmed_write() {
         let store = behind(status, "text/html", "<html>hunter2</html>").await;
         let error = store.get("k").await.expect_err("SAFETY BROKEN");
         assert!(error.0.is_retryable() && !error.to_string().contains("hunter2"), "{error}");
-        // The log relies on that to leave out repetitions.
+        // A repeated failure must have the same message, so that the log can rate-limit it.
         assert_eq!(store.get("k").await.unwrap_err().to_string(), error.to_string());
         assert!(store.list().await.is_err() && store.delete("k").await.is_err(), "{status}");
         for expected in [None, Some(&Version::new("v").with_detail("v"))] {

@@ -1,4 +1,4 @@
-//! What `check` and `connect` make of adapters that break the contract.
+//! Tests that `check` and `connect` detect adapters that break the contract of `Store`.
 
 use async_trait::async_trait;
 use election_core::{Candidate, Coordinator};
@@ -11,7 +11,7 @@ use crate::{Cell, Config, Store, StoreError, Version, check};
 enum Flaw {
     None,
     IgnoresVersions,
-    /// It refuses a write while another is under way, as if that were all that a condition asks.
+    /// Rejects a write while another write is in progress, but never compares versions.
     OnlyLocks,
     IgnoresAbsence,
     RejectsCreation,
@@ -21,11 +21,11 @@ enum Flaw {
     CutsValues,
     ListsOnePage,
     ListsOtherVersions,
-    /// While there is a cell "cut off".
+    /// Returns an empty listing while a cell named "cut off" exists.
     ListsNothing,
     MayNotDelete,
     Panics,
-    /// Once there is a cell "cut off", a gateway confirms every write with one version.
+    /// Once a cell named "cut off" exists, a gateway confirms every write with the same version.
     HasGateway,
 }
 
@@ -121,8 +121,8 @@ async fn connect_refuses_a_store_that_cannot_elect() {
     for (flaw, why) in [
         (Flaw::IgnoresVersions, "two writes from one version"),
         (Flaw::ComparesAndThenWrites, "two writes from one version"),
-        (Flaw::OnlyLocks, "expected an earlier version"),
-        (Flaw::IgnoresAbsence, "expected no cell"),
+        (Flaw::OnlyLocks, "(an outdated version) was false"),
+        (Flaw::IgnoresAbsence, "(no such key) was false"),
         (Flaw::RejectsCreation, "rejects conditional writes"),
         (Flaw::RejectsUpdates, "rejects conditional writes"),
         (Flaw::ListsOtherVersions, "listing"),

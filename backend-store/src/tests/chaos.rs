@@ -1,4 +1,4 @@
-//! Safety under faults without any rest, while the store forgets and processes come and go.
+//! Tests safety under continuous faults, while the store loses data and processes start and stop.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -65,7 +65,7 @@ async fn run(seed: u64) -> usize {
     under_faults
 }
 
-/// Runs one process after another.
+/// Simulates a host that runs one process after another, each for a random lifetime.
 async fn host(link: Arc<Link>, mut random: SmallRng, history: Arc<Mutex<History>>) {
     loop {
         let lifetime = TTL.mul_f64(20.0 * random.random::<f64>().powi(2));

@@ -1,4 +1,5 @@
-//! Every conformance law, on many seeds. Faults are spaced out, because most laws require that nothing is lost by them.
+//! Runs every conformance test with many seeds. Faults are spaced out, because most of the tests require that
+//! the faults cost no session or leadership.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -20,7 +21,7 @@ fn on_many_seeds(_: Needs, law: Law) {
     for seed in seeds() {
         paused(async {
             let world = World::of_seed(seed);
-            // The laws expect a store that is in use.
+            // The conformance tests expect a store that has been used before, so run one election first.
             let first = world.process().await;
             first.campaign("first").await.unwrap().unwrap().resign().await.unwrap();
             first.coordinator.close().await.unwrap();
@@ -32,7 +33,7 @@ fn on_many_seeds(_: Needs, law: Law) {
 struct Faulty {
     world: World,
     seed: AtomicU64,
-    /// What a store that forgets has after a restart.
+    /// The cells that a store that loses data reverts to after a restart.
     snapshot: Mutex<Cells>,
 }
 
@@ -82,8 +83,8 @@ impl Fixture for Faulty {
         TTL
     }
 
-    /// With a poll, and the timeouts of lost requests.
-    fn takeover_bound(&self) -> Duration {
+    /// Allows for one poll, and for the timeouts of lost requests, in addition to the TTL.
+    fn failover_bound(&self) -> Duration {
         TTL * 3 / 2
     }
 
@@ -100,13 +101,15 @@ impl Fixture for Faulty {
     }
 
     async fn delete_last_record(&self, election: &ElectionName) -> bool {
-        // A candidate whose answer was lost does not wait yet, and would rightly join again.
+        // Let the join finish. A candidate that has not received the response to its join would rightly join
+        // again.
         sleep(TTL / 4).await;
         self.edit(election, |cell| drop(cell.queue.pop()));
         true
     }
 
-    /// Writes an empty cell. After a deletion, any late swap would succeed on this store.
+    /// Writes an empty cell instead of deleting it. On this store, any delayed swap would succeed after a
+    /// deletion.
     async fn remove_election(&self, election: &ElectionName) {
         self.edit(election, |cell| *cell = ElectionCell::default());
     }
@@ -142,7 +145,8 @@ impl election_conformance::Process for Process {
         self.sever();
     }
 
-    /// Its owner deletes the cell, since a renewal would bring it back.
+    /// Marks the session as ended, and waits for its owner to delete the cell. Deleting the cell here would
+    /// not work, because the next renewal would recreate it.
     async fn expire(&self) {
         while self.coordinator.session_id().is_none() {
             sleep(TTL / 100).await;

@@ -1,4 +1,4 @@
-//! For each rule of PROTOCOL.md, the schedule that needs it.
+//! For each rule in `PROTOCOL.md`, a scenario that would go wrong without the rule.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -29,7 +29,7 @@ fn assert_follows(next: &Leadership, old: &Leadership) {
     assert!(old.check().is_err() && next.token() > old.token(), "SAFETY BROKEN: {next:?} beside {old:?}");
 }
 
-/// Cuts a leader off at the moment when its deadline is furthest away.
+/// Partitions a leader from the store right after a renewal, when its deadline is furthest away.
 async fn cut_after_a_renewal(process: &Process, leader: &Leadership) {
     let until = leader.valid_until();
     while leader.valid_until() == until {
@@ -38,7 +38,8 @@ async fn cut_after_a_renewal(process: &Process, leader: &Leadership) {
     process.link.is_up.send_replace(false);
 }
 
-/// Gives the requests that begin with `name` these faults in turn, and the last one from then on.
+/// Injects `faults`, one by one, into the requests that begin with `name`. The last fault applies to all
+/// later ones.
 fn inject<const N: usize>(process: &Process, name: &'static str, faults: [Fault; N]) {
     let mut next = faults.into_iter();
     process.link.set_faults(move |request| {
@@ -67,7 +68,8 @@ async fn a_session_that_was_renewed_unseen_is_not_ended() {
     let leader = wins(first.campaign("e")).await;
     let waiting = second.campaign("e");
     inject(&second, "list", [Fault::Refused]);
-    // Its own session ends in time, because it could not learn of its turn.
+    // The waiting candidate's own session eventually ends, because without listings it could not learn of its
+    // turn.
     let lost = timeout(TTL * 4, waiting).await.unwrap().unwrap();
     assert_eq!(lost.expect_err("SAFETY BROKEN: a live leader was replaced").kind(), ErrorKind::SessionLost);
     leader.check().unwrap();
@@ -243,7 +245,8 @@ async fn a_generation_opens_only_when_its_predecessors_leader_has_stopped() {
         cut_after_a_renewal(&first, &old).await;
         world.0.lock().forget(snapshot);
 
-        // Its own TTL says nothing about the old leader's.
+        // The new process has a shorter TTL than the old leader, so waiting for its own TTL would not be
+        // enough.
         let link = world.link();
         let mut config = link.config();
         config.session.ttl = TTL / 4;
@@ -292,7 +295,7 @@ async fn another_max_ttl_is_refused_until_the_cell_is_deleted() {
     let error = Coordinator::connect(Paused(config(TTL / 2))).await.unwrap_err();
     assert!(error.to_string().contains("ttl is 4s, and max_ttl is 2s"), "{error}");
 
-    // An observer neither sets the limit nor shortens the wait.
+    // An observer neither stores its `max_ttl` nor shortens the wait.
     let began = Instant::now();
     let observer = world.process().await;
     observer.coordinator.candidates("e").await.unwrap();

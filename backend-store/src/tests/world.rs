@@ -1,4 +1,4 @@
-//! [`World`]: a store in memory that is as bad as the contract allows, and the processes that use it.
+//! [`World`]: an in-memory store that behaves as badly as the contract allows, and the processes that use it.
 //!
 //! A version is a hash of the value, and a swap succeeds on a cell that has been deleted.
 
@@ -26,7 +26,8 @@ use crate::{Cell, Change, Config, Driver, Store, StoreError, Version};
 
 pub(super) const TTL: Duration = Duration::from_secs(4);
 
-/// `STORE_SEEDS` seeds, from `STORE_SEED` on. They choose the store and its faults. The driver's jitter stays random.
+/// Returns `STORE_SEEDS` seeds, starting at `STORE_SEED`. A seed determines the kind of store and its faults,
+/// but not the backend's jitter, which stays random.
 pub(super) fn seeds() -> Range<u64> {
     let number =
         |name, default| std::env::var(name).map_or(default, |value| value.parse().expect("a number"));
@@ -38,7 +39,7 @@ pub(super) fn paused<T>(test: impl Future<Output = T>) -> T {
     Builder::new_current_thread().enable_time().start_paused(true).build().unwrap().block_on(test)
 }
 
-/// Settings for the test's own runtime and clock.
+/// Settings that run the backend on the test's own runtime and paused clock.
 pub(super) struct Paused(pub(super) Config);
 
 impl BackendConfig for Paused {
@@ -78,7 +79,7 @@ pub(super) struct State {
 impl State {
     pub(super) fn put(&mut self, key: &str, value: Vec<u8>) -> Version {
         let mut hasher = DefaultHasher::new();
-        // The start has the nonce, and hashing megabytes is slow.
+        // Hash only the start of the value, which contains the nonce. Hashing megabytes would be slow.
         value[..value.len().min(256)].hash(&mut hasher);
         let version = Version::new(hasher.finish());
         let mut change = Change::new(key, Some(version.clone()));
@@ -154,24 +155,24 @@ impl Process {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Fault {
     None,
-    /// It takes this long to arrive, and its answer that long.
+    /// The request is delayed by the first duration, and its response by the second.
     Slow(Duration, Duration),
-    /// It fails at once, and arrives after this time all the same.
+    /// The request fails immediately, but still reaches the store after this delay.
     Late(Duration),
-    /// It arrives twice, this far apart, and gets the second answer.
+    /// The request reaches the store twice, this far apart. The client gets the second response.
     Twice(Duration),
     Refused,
-    /// It never arrives, and there is no error.
+    /// The request never reaches the store, and the client gets no error.
     Lost,
-    /// It arrives, and there is neither an answer nor an error.
+    /// The request reaches the store, but the client gets neither a response nor an error.
     Unanswered,
 }
 
 /// Chooses the fault for a request such as `swap election.e`.
 type Faults = Box<dyn FnMut(&str) -> Fault + Send>;
 
-/// Returns faults that delay an answer by up to `delay`, for one request in five, and at most one in each `rest`. After
-/// one that costs a timeout, it rests ten times as long.
+/// Returns a generator that injects a random fault into one request in five. Delays are at most `delay`.
+/// After each fault there is none for `rest`, or for ten times as long if the fault causes a timeout.
 pub(super) fn random_faults(seed: u64, delay: Duration, rest: Duration) -> impl FnMut(&str) -> Fault + Send {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut next = Instant::now();
@@ -179,7 +180,7 @@ pub(super) fn random_faults(seed: u64, delay: Duration, rest: Duration) -> impl 
         if Instant::now() < next || random.random_ratio(4, 5) {
             return Fault::None;
         }
-        // Short ones are the likeliest to meet the request's repetition.
+        // Favour short delays, which are the most likely to race with the retry of the request.
         let mut up_to = |limit: Duration| limit.mul_f64(random.random::<f64>().powi(4));
         let slow = Fault::Slow(up_to(delay), up_to(delay));
         let (late, twice) = (Fault::Late(up_to(TTL * 2)), Fault::Twice(up_to(delay)));
@@ -205,7 +206,7 @@ pub(super) fn random_faults(seed: u64, delay: Duration, rest: Duration) -> impl 
 /// The network between one process and the store.
 pub(super) struct Link {
     pub(super) world: World,
-    /// While it is down, requests and answers are held back.
+    /// While the link is down, requests and responses are held back.
     pub(super) is_up: watch::Sender<bool>,
     faults: Mutex<Faults>,
     pub(super) requests: Mutex<usize>,
@@ -253,7 +254,7 @@ impl Link {
             _ => (Duration::ZERO, Duration::ZERO),
         };
         let (link, (sender, answer)) = (self.clone(), oneshot::channel());
-        // A request cannot be called back.
+        // Spawn a task, because a request that has been sent cannot be cancelled.
         tokio::spawn(async move {
             let serve = || {
                 let mut state = link.world.0.lock();

@@ -121,7 +121,7 @@ async fn tls_checks_the_certificates_of_both_sides(options: RedisOptions) -> Res
 
     let anonymous = with_ca(&url, &ours);
     let error = lead_once(&format!("{anonymous}&timeout=1s")).await.unwrap_err();
-    assert!(error.to_string().contains("give cert and key"), "{error}");
+    assert!(error.to_string().contains("set `cert` and `key`"), "{error}");
     server.run("CONFIG SET tls-auth-clients no").await?;
     lead_once(&anonymous).await
 }

@@ -75,7 +75,7 @@ async fn a_stale_dns_answer_does_not_depose_a_leader_that_never_saw_the_old_serv
     let address = Proxy::to(&new.authority()).await?;
     let leader = lead(&connect(&new.url(&address.endpoint(), ROOT, short_ttl())).await?).await?;
     address.redirect(&old.authority()).await?;
-    testkit::log::line(&["also leads to an earlier server"]).await?;
+    testkit::log::line(&["also leads to a previous server"]).await?;
     renewed(&leader).await
 }
 

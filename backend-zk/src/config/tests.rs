@@ -42,7 +42,7 @@ fn a_margin_too_large_for_the_timeout_is_rejected() {
 fn roots_are_absolute_paths_outside_the_reserved_one() {
     for root in ["election", "/", "/a/", "/a//b", "/a/../b", "", "/zookeeper", "/zookeeper/x", "/a\u{1}"] {
         let error = Config { root: root.into(), ..Config::default() }.validate().unwrap_err();
-        assert!(error.to_string().contains("root is"), "{error}");
+        assert!(error.to_string().contains("`root` is"), "{error}");
     }
     for root in ["/election", "/a/b", "/zookeepers"] {
         Config { root: root.into(), ..Config::default() }.validate().unwrap();
@@ -74,17 +74,17 @@ fn url_errors_name_the_problem_and_hide_the_password() {
     for (url, says) in [
         ("zk://h1:port", "has an invalid port"),
         ("zk://h1:0", "has an invalid port"),
-        ("zk://u:hush@h1/path", "give ?root=/path/election"),
+        ("zk://u:hush@h1/path", "use `?root=/path/election`"),
         ("http://u:hush@h1", "does not begin with zk://"),
         ("zks://u:hush@h1", "ca is missing"),
-        ("zk://u:hush@h1?ca=ca.pem", "give zks://"),
+        ("zk://u:hush@h1?ca=ca.pem", "use zks://"),
         ("zk://h1?password=hush", "has no user"),
         ("zk://u:hush@h1?lifetime=5s", "unknown parameter \"lifetime\""),
         ("zk://u@h1?pasword=hush", "unknown parameter \"pasword\""),
         ("zk://u:hush@h1?ttl=5", "ttl is \"5\""),
         ("zk://u:hush@h1?ttl=5x", "ttl is \"5x\""),
         ("zk://u:hush@h1?ttl=1ms", "ttl is 1ms"),
-        ("zk://u:hush@h1?root=election", "root is \"election\""),
+        ("zk://u:hush@h1?root=election", "`root` is \"election\""),
         ("zk://u:hush@h1?drift=x", "drift is \"x\""),
         ("zk://hush@h1", "no password"),
         ("zk://u:hush?@h1", "write %3F"),
@@ -112,7 +112,7 @@ fn debug_output_hides_the_password() {
 async fn servers_are_needed_to_connect_but_not_to_parse() {
     let error = election_core::Coordinator::connect("zk://".parse::<Config>().unwrap()).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidConfig);
-    assert!(error.to_string().contains("no server is given"), "{error}");
+    assert!(error.to_string().contains("no server is specified"), "{error}");
 }
 
 #[test]
@@ -125,12 +125,12 @@ fn a_map_is_deserialised_like_a_url() {
     assert_eq!(format!("{read:?}"), format!("{parsed:?}"));
 }
 
-/// The callback's clients might connect in plain text.
+/// The callback's clients might connect in plain text, although the URL asks for TLS.
 #[test]
 fn tls_is_not_silently_ignored_with_the_applications_clients() {
     let config: Config = "zks://h1?ca=ca.pem".parse().unwrap();
     let error = config.with_clients(|_| async { Err(zk::Error::NoHosts) }).validate().unwrap_err();
-    assert!(error.to_string().contains("tls does not apply"), "{error}");
+    assert!(error.to_string().contains("`tls` does not apply"), "{error}");
 }
 
 #[cfg(target_os = "linux")]

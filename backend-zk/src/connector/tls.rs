@@ -1,4 +1,4 @@
-//! What a [`Connector`] does only with the feature `tls-aws-lc-rs`.
+//! TLS support for [`Connector`], compiled only with the `tls-aws-lc-rs` feature.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -18,10 +18,11 @@ impl Connector {
     /// Adds TLS, if it is configured, and updates the certificates that all clients share.
     pub(super) fn with_tls(self, secrets: &Secrets, shared: &OnceLock<zk::TlsDynamicCerts>) -> Result<Self> {
         let (Some(tls), Some(ca)) = (secrets.tls_client()?, &secrets.ca) else { return Ok(self) };
-        // The client cannot be given a provider. It would install one, or panic if two are compiled in.
+        // The ZooKeeper client cannot be passed a crypto provider. Without a default provider it would
+        // install one itself, or panic if two are compiled in.
         if CryptoProvider::get_default().is_none() {
             return Err(invalid(
-                "zks:// needs a default provider for rustls: add `rustls = \"0.23\"` to Cargo.toml, and call \
+                "`zks://` requires a default rustls crypto provider: add `rustls = \"0.23\"` to Cargo.toml, and call \
                  `rustls::crypto::aws_lc_rs::default_provider().install_default()` before connecting",
             ));
         }
@@ -38,7 +39,8 @@ impl Connector {
         Ok(Self { template, tls: Some(Arc::new(tls).into()), ..self })
     }
 
-    /// Makes a TLS handshake as the client does, which does not report why one failed.
+    /// Performs the same TLS handshake as the client, to diagnose a failure. The client does not report why
+    /// its handshake failed.
     pub(crate) async fn handshake(
         &self,
         server: &str,

@@ -105,7 +105,7 @@ async fn connect_fails_without_permission_to_renew() {
     let _owner = open(&url("bob:secret@")).await;
     for userinfo in ["", "bob:wrong@"] {
         let error = within("the refusal", try_open(&url(userinfo))).await.unwrap_err();
-        assert_error(&error, ErrorKind::PermissionDenied, "the root belongs to other credentials");
+        assert_error(&error, ErrorKind::PermissionDenied, "access to the root znode is denied");
     }
 }
 
@@ -285,7 +285,7 @@ async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
     let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
     let url = format!("zk://{}?ttl=12s&margin=400ms", zk.authority());
     let error = within("the refusal", try_open(&url)).await.unwrap_err();
-    assert_error(&error, ErrorKind::InvalidConfig, "granted a timeout of 2s instead of 12s");
+    assert_error(&error, ErrorKind::InvalidConfig, "granted a session timeout of 2s instead of 12s");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -90,7 +90,7 @@ async fn a_root_that_cannot_be_created_is_reported() {
     let admin = Client::connect(&zk.authority()).await.unwrap();
     admin.set_acl("/", &[Acl::new(Permission::READ, AuthId::anyone())], None).await.unwrap();
     let error = try_open(&format!("zk://{}?root=/jobs", zk.authority())).await.unwrap_err();
-    assert_error(&error, ErrorKind::PermissionDenied, "the root /jobs does not exist");
+    assert_error(&error, ErrorKind::PermissionDenied, "the root znode /jobs does not exist");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -29,7 +29,7 @@ async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
 
     let waiting = successor(&elector, "a");
     records(&admin, "kazoo", 3).await;
-    log::line(&["WARN", "/election/kazoo", "another recipe"]).await.unwrap();
+    log::line(&["WARN", "/election/kazoo", "another ZooKeeper recipe"]).await.unwrap();
     log::line(&["waiting for the candidate ahead", "/election/kazoo", "__lock__"]).await.unwrap();
     assert!(!waiting.is_finished(), "SAFETY BROKEN: two leaders");
     assert!(next_leader(&mut elector.observe()).await.id.contains("__lock__"));
@@ -49,7 +49,7 @@ async fn another_recipe_that_joins_while_we_lead_is_logged() {
     let admin = zk.admin().await.unwrap();
     let kazoo = join_as_kazoo(&admin, "joined").await;
     let name = kazoo.rsplit_once('/').unwrap().1;
-    log::line(&["WARN", "/election/joined", "another recipe", name]).await.unwrap();
+    log::line(&["WARN", "/election/joined", "another ZooKeeper recipe", name]).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

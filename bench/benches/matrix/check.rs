@@ -1,4 +1,5 @@
-//! `Leadership::check()`, which a leader calls before every action. Its baseline is one clock read.
+//! The cost of `Leadership::check()`, which a leader calls before every action. The baseline is one clock
+//! read.
 
 use std::{hint::black_box, time::Duration};
 

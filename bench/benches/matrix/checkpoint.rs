@@ -1,4 +1,5 @@
-//! One leader's saves of the checkpoint, one after the other, beside bare conditional writes.
+//! The latency of a leader's sequential checkpoint saves. The baseline is a conditional write without an
+//! election.
 
 use bench::{
     baseline::CURSOR,
@@ -23,7 +24,7 @@ pub(crate) fn checkpoint(suite: &mut Suite) {
         };
         suite.measure(&figure, lead, async |leadership, iters| {
             let leadership = leadership.handle();
-            // Spawned, like a worker.
+            // Save from a spawned task, as a worker would.
             let saves = tokio::spawn(async move {
                 let start = clock::now_ns();
                 for _ in 0..iters {

@@ -35,7 +35,8 @@ pub(crate) fn cycle(suite: &mut Suite) {
                     }
                 }
                 Backend::Etcd | Backend::Zk | Backend::Postgres => {
-                    // The cost of the backend's own create request, without the library.
+                    // Also compare with the exact create request that the backend sends, but without the
+                    // library.
                     suite.compare_with(Some(format!("asking-{setting}")), raw(), async move |raw, iters| {
                         raw.rounds(Create::Asking, candidates, iters).await
                     });

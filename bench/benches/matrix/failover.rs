@@ -1,7 +1,8 @@
 //! The time from a failure of the leader's process until another process leads.
 //!
 //! One iteration is one failover, after which the process is replaced. The faults are spread evenly over the
-//! renewal interval and the servers' expiry scan. Under a supervisor the TTL plays no part.
+//! renewal interval and the servers' expiry scan. If `elect` supervises the leader, the failover does not
+//! wait for the TTL.
 
 use bench::competitor::HashicorpRaft;
 use bench::environment::{Setting, settings};
@@ -13,7 +14,8 @@ use testkit::{Backend, Tuning};
 
 const ELECT: &str = env!("CARGO_BIN_EXE_bench-elect");
 
-/// Only on the largest number of servers, because the 99th percentile takes a hundred failovers.
+/// Measures the failover of a leader that `elect` supervises. It runs only on the largest cluster size,
+/// because the 99th percentile needs a hundred failovers.
 pub(crate) fn supervised(suite: &mut Suite) {
     let most = suite.servers().into_iter().max();
     for setting in settings(most.as_slice()).into_iter().filter(|setting| setting.backend != Backend::Memory)
@@ -25,9 +27,9 @@ pub(crate) fn supervised(suite: &mut Suite) {
             if setting.polls() {
                 figure.samples = 10;
             }
-            // Of the other libraries, only an advisory lock does not wait for a TTL after a crash.
+            // Compare only with the advisory lock, because all other libraries wait for a TTL after a crash.
             if setting.backend == Backend::Postgres {
-                peers::compare(suite, &environment, Fault::Crash, Until::Heard);
+                peers::compare(suite, &environment, Fault::Crash, Until::Reported);
             }
             suite.measure_each(
                 &figure,
@@ -44,9 +46,11 @@ pub(crate) fn failover(suite: &mut Suite) {
             if fault == Fault::CrashWithConsensusLeader && !setting.is_embedded() {
                 continue;
             }
-            let apart = fault == Fault::Cut && setting.is_embedded();
-            let Some(setting) = (if apart { setting.apart() } else { Some(setting) }) else { continue };
-            // Fresh servers for each fault, so that one cannot affect the next.
+            let isolated = fault == Fault::Cut && setting.is_embedded();
+            let Some(setting) = (if isolated { setting.in_namespaces() } else { Some(setting) }) else {
+                continue;
+            };
+            // Use fresh servers for each fault, so that one fault cannot affect the next.
             let environment = suite.environment(setting, false);
             let mut figure = Figure::new(setting, fault);
             (figure.is_slow, figure.has_cost) = (true, false);
@@ -55,7 +59,7 @@ pub(crate) fn failover(suite: &mut Suite) {
                 figure.samples = 15;
                 compare_with_hashicorp(suite, setting);
             }
-            peers::compare(suite, &environment, fault, Until::Led);
+            peers::compare(suite, &environment, fault, Until::Elected);
             suite.measure_each(
                 &figure,
                 async || Candidates::start(environment.get().await?, fault).await,
@@ -65,7 +69,8 @@ pub(crate) fn failover(suite: &mut Suite) {
     }
 }
 
-/// For a slow figure, whose samples have one iteration.
+/// Compares the next figure with hashicorp/raft. Each sample is one failover, so the figure must have
+/// `is_slow` set.
 fn compare_with_hashicorp(suite: &mut Suite, setting: Setting) {
     if HashicorpRaft::is_available() {
         let name = HashicorpRaft::subject(setting);
@@ -80,7 +85,8 @@ fn compare_with_hashicorp(suite: &mut Suite, setting: Setting) {
     }
 }
 
-/// Every backend, with default settings and tuned. A Raft group survives a member only if it has three or more.
+/// Returns each backend with default and with tuned timeouts. An embedded group gets at least three members,
+/// because a smaller group cannot survive the loss of a member.
 fn matrix(suite: &Suite) -> Vec<Setting> {
     let mut matrix = Vec::new();
     for mut setting in settings(&suite.servers()) {

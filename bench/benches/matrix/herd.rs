@@ -11,11 +11,12 @@ use bench::handover::{Pair, wait_for_queue};
 use bench::suite::{Figure, Suite};
 use tokio::time::sleep;
 
-/// The pause between two handovers, so that the old leader's write to rejoin the queue does not overlap the next one.
+/// The pause between handovers, so that the old leader's request to rejoin the queue does not overlap the
+/// next handover.
 const REST: Duration = Duration::from_millis(10);
 
 pub(crate) fn herd(suite: &mut Suite) {
-    // With polling, this would only measure the poll interval.
+    // Skip backends that poll, where this benchmark would only measure the poll interval.
     for setting in settings(&suite.servers()).into_iter().filter(|setting| !setting.polls()) {
         let environment = suite.environment(setting, true);
         for &queue in suite.cases(&[10, 100, 1000]) {
@@ -36,13 +37,14 @@ pub(crate) fn herd(suite: &mut Suite) {
 
 /// Starts a leader and `queue` waiting candidates.
 async fn gather(environment: &Environment, queue: usize) -> Result<Pair> {
-    // A separate election, because the previous case may still be withdrawing its candidates.
+    // Use a separate election for each case, because the previous case may still be withdrawing its
+    // candidates.
     let election = format!("herd-{queue}");
     let (local, remote) = (environment.local().await?, environment.remote().await?);
     let mut herd = Pair::start([local.elector(&election)?, remote.elector(&election)?]).await?;
     for _ in 1..queue {
-        // Stagger the campaigns: etcd scans the queue to find each predecessor, and on a slow machine the last of a
-        // thousand would time out.
+        // Stagger the campaigns. etcd scans the queue to find each candidate's predecessor, so on a slow
+        // machine the last of a thousand simultaneous campaigns would time out.
         sleep(Duration::from_millis(1)).await;
         herd.queue_again();
     }

@@ -1,4 +1,4 @@
-//! What a process spends while nothing happens, with default settings: wake-ups, processor time and memory.
+//! The idle cost of a process with default settings: wake-ups, CPU time and memory.
 
 use std::{process::Command, time::Duration};
 
@@ -15,9 +15,10 @@ const DRIVER: &str = env!("CARGO_BIN_EXE_driver");
 const MEMBER: &str = "member under elect run";
 
 pub(crate) fn idle(suite: &mut Suite) {
-    // The time for the start's work to end, and the seconds of each sample. Five hold a renewal on every backend but S3.
+    // `settle` is the wait for start-up work to finish, and `samples` has the length of each sample, both in
+    // seconds. Five seconds include a renewal on every backend except S3, whose samples are doubled below.
     let (settle, samples) = if suite.is_smoke() { (0, vec![1]) } else { (5, vec![5; 3]) };
-    // More servers change nothing for a client.
+    // Measure only one cluster size, because a client's idle cost does not depend on the number of servers.
     let servers = Vec::from_iter(suite.servers().pop());
     for setting in settings(&servers) {
         let is_skipped = setting.backend == Backend::Memory
@@ -30,7 +31,7 @@ pub(crate) fn idle(suite: &mut Suite) {
     }
 }
 
-/// Runs all cases at once: they hardly use the processors.
+/// Measures all cases concurrently. Idle processes use too little CPU time to disturb each other.
 async fn measure(setting: Setting, settle: Duration, samples: &[u64]) -> Result<Vec<(Figure, Idle)>> {
     let environment = Environment::start(setting, DRIVER.as_ref()).await?;
     let mut subjects = under_elect(&environment, env!("CARGO_BIN_EXE_bench-elect"), "idle").await?;
@@ -53,10 +54,11 @@ async fn measure(setting: Setting, settle: Duration, samples: &[u64]) -> Result<
     Ok(cases.into_iter().filter_map(figure).collect())
 }
 
-/// Of the members of a group, the one with the most processor time counts.
+/// Returns the measurement of the process that used the most CPU time in `case`, such as a group's busiest
+/// member.
 fn busiest(subjects: &[Subject], case: &str) -> Option<Idle> {
     let all = subjects.iter().filter(|subject| subject.case == case).map(|subject| &subject.idle);
-    all.max_by_key(|idle| idle.processor()).cloned()
+    all.max_by_key(|idle| idle.cpu_time()).cloned()
 }
 
 /// A process that is measured.
@@ -73,7 +75,8 @@ impl Subject {
     }
 }
 
-/// A leader and a standby. In an embedded group: its members, which share an election, and a client that leads another.
+/// Starts a leader and a standby under `elect run`. For an embedded group, starts the members, which campaign
+/// in one election, and a client that leads another election.
 async fn under_elect(environment: &Environment, elect: &str, election: &str) -> Result<Vec<Subject>> {
     let start = |case, member: Option<usize>, election: &str| {
         let url = member.and_then(|i| environment.member_url(i)).map_or_else(|| environment.url(), Ok)?;
@@ -88,7 +91,7 @@ async fn under_elect(environment: &Environment, elect: &str, election: &str) -> 
         queued(environment, "members", setting.servers).await?;
     }
     let mut leader = start("leads under elect run", None, election)?;
-    ensure!(leader.process.read(READY_WITHIN).await? == "leads", "{elect} has not run the command");
+    ensure!(leader.process.read(READY_WITHIN).await? == "leads", "{elect} did not run its command");
     subjects.push(leader);
     if !setting.is_embedded() {
         subjects.push(start("waits under elect run", None, election)?);
@@ -97,7 +100,7 @@ async fn under_elect(environment: &Environment, elect: &str, election: &str) -> 
     Ok(subjects)
 }
 
-/// A leader and a standby that use the library.
+/// Starts a leader and a standby that use the library directly, without `elect`.
 async fn with_library(environment: &Environment) -> Result<Vec<Subject>> {
     let (url, backend) = (environment.url()?, environment.setting().backend.name());
     let mut subjects = Vec::new();
@@ -111,9 +114,10 @@ async fn with_library(environment: &Environment) -> Result<Vec<Subject>> {
     Ok(subjects)
 }
 
-/// Waits until the election has `count` candidates. Its session is closed, so that it adds nothing to a member's work.
+/// Waits until the election has `count` candidates. The polling client is then closed, so that it adds no
+/// load to the members that are being measured.
 async fn queued(environment: &Environment, election: &str, count: usize) -> Result<()> {
     let coordinator = election::connect(&environment.url()?).await?;
     bench::handover::wait_for_queue(&coordinator, election, count).await?;
-    coordinator.close().await.context("closing the session that looked")
+    coordinator.close().await.context("cannot close the client that listed the candidates")
 }

@@ -1,4 +1,5 @@
-//! The large matrix: more faults, sizes and operations, measured beside baselines and other libraries.
+//! The large benchmark matrix: more faults, sizes and operations, compared with baselines and other
+//! libraries.
 
 mod check;
 mod checkpoint;

@@ -12,14 +12,15 @@ use futures::StreamExt;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
-/// Long enough for the next candidate to join the queue.
+/// The pause before each handover, which is long enough for the next candidate to join the queue.
 const QUEUED_FOR: Duration = Duration::from_millis(30);
 
-/// The timeout for observers. If a leader loses its session early, some observers never see it.
+/// The timeout for observers. It is needed because some observers never see a leader that loses its session
+/// early.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn observe(suite: &mut Suite) {
-    // With polling, this would only measure the poll interval.
+    // Skip backends that poll, where this benchmark would only measure the poll interval.
     for setting in settings(&suite.servers()).into_iter().filter(|setting| !setting.polls()) {
         let environment = suite.environment(setting, true);
         for &observers in suite.cases(&[1, 100, 1000]) {
@@ -37,7 +38,7 @@ pub(crate) fn observe(suite: &mut Suite) {
     }
 }
 
-/// What an observer saw, and when.
+/// The leader that an observer saw, and the time at which it did.
 struct Seen {
     token: FencingToken,
     at: u64,
@@ -53,7 +54,7 @@ struct Observers {
     pair: Pair,
     count: usize,
     seen: UnboundedReceiver<Seen>,
-    /// The session that observes.
+    /// Keeps the observers' session open.
     _coordinator: Coordinator,
     _observers: JoinSet<Result<()>>,
 }
@@ -73,7 +74,7 @@ impl Observers {
         Ok(all)
     }
 
-    /// One handover.
+    /// Runs one handover, and waits until every observer has seen the new leader.
     async fn change(&mut self) -> Result<Latency> {
         let handover = self.pair.hand_over(QUEUED_FOR).await?;
         let (mut left, mut first, mut last) = (self.count, u64::MAX, 0);

@@ -1,5 +1,5 @@
-//! Baselines of the machine: a durable append, a loopback round trip, and a commit on three logs. The baselines of etcd
-//! and ZooKeeper are measured with each bench, on that bench's servers.
+//! Baselines of the machine: a durable append, a loopback round trip, and a commit on three logs. The
+//! baselines of the servers are measured within each benchmark, on that benchmark's servers.
 
 use bench::baseline::{Loopback, RawDisk};
 use bench::suite::{Figure, Suite};
@@ -9,8 +9,8 @@ pub(crate) fn raw(suite: &mut Suite) {
     for (members, case) in [(1, "append and fdatasync"), (3, "committed by two of three")] {
         let figure = Figure::new("disk", case);
         let disk = async || {
-            let folder = WorkDir::new("raw-")?;
-            Ok((RawDisk::new(folder.path(), members)?, folder))
+            let dir = WorkDir::new("raw-")?;
+            Ok((RawDisk::new(dir.path(), members)?, dir))
         };
         suite.measure(&figure, disk, async |(disk, _), iters| disk.commits(iters));
     }

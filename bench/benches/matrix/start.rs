@@ -1,5 +1,8 @@
-//! The time from process start to leadership. An embedded group is formed anew each time. Also the time from the
-//! restart of a majority of its members to a new leadership.
+//! The time from the start of a process until it leads. An embedded group is bootstrapped anew for each
+//! sample.
+//!
+//! For an embedded group, a second case measures the time from restarting a majority of the members until one
+//! leads.
 
 use std::{path::Path, time::Duration};
 
@@ -20,7 +23,7 @@ pub(crate) fn start(suite: &mut Suite) {
             continue;
         }
         let mut figure = Figure::new(setting, "process to leader");
-        // On Paxos each takes seconds, and they hardly differ.
+        // Paxos gets fewer samples, because each takes seconds and they hardly differ.
         figure.samples = if setting.backend == Backend::Paxos { 10 } else { 20 };
         figure.is_slow = setting.is_embedded();
         let environment = suite.environment(setting, false);
@@ -61,7 +64,8 @@ impl Members {
         Ok(Self { drivers, restarts: 0 })
     }
 
-    /// Kills a majority, and times from its new start until one of them has won a new election.
+    /// Kills and restarts a majority. Returns the time from the restart until the first member has won a new
+    /// election.
     async fn restart(&mut self, environment: &Environment) -> Result<Duration> {
         environment.consensus_leader().await?;
         let majority = self.drivers.len() / 2 + 1;
@@ -91,7 +95,8 @@ async fn start_in(environment: &Environment, processes: usize) -> Result<Duratio
     start_all(environment.driver(), (0..processes).map(|i| environment.candidate(i, "start")).collect()).await
 }
 
-/// Starts one process per argument list, all at once, and times the first one's campaign.
+/// Starts one process per argument list, all at once. Returns the time until the first process has won its
+/// election.
 async fn start_all(program: &Path, args: Vec<Vec<String>>) -> Result<Duration> {
     let start = clock::now_ns();
     let drivers = args.iter().map(|args| Driver::start(program, args));

@@ -1,4 +1,5 @@
-//! The time without a leader when the leadership is transferred to the last of five candidates, beside a plain handover.
+//! The time without a leader during a transfer to the last of five candidates, compared with a plain
+//! handover.
 
 use std::time::Duration;
 
@@ -45,10 +46,10 @@ pub(crate) fn transfer(suite: &mut Suite) {
     }
 }
 
-/// Workers, each on its own session, whose work stops at once.
+/// Workers with separate sessions, whose work returns as soon as it is cancelled.
 struct Workers {
     operator: Coordinator,
-    /// When any work started or stopped, in turn.
+    /// The timestamps at which the workers' work started and stopped. Starts and stops alternate.
     times: mpsc::UnboundedReceiver<u64>,
     _tasks: JoinSet<election::Result<()>>,
 }
@@ -77,7 +78,8 @@ impl Workers {
         Ok(Self { operator, times, _tasks: tasks })
     }
 
-    /// Returns the time from the end of the old leader's work to the start of the new one's.
+    /// Runs one transfer, and returns the time from the end of the old leader's work to the start of the new
+    /// leader's.
     async fn transfer(&mut self) -> Result<Duration> {
         let last = loop {
             sleep(REST).await;
@@ -88,7 +90,7 @@ impl Workers {
         self.operator.transfer("transfer", Some(&last.id), Duration::from_secs(30)).await?;
         let stopped = self.times.recv().await.context("the workers have ended")?;
         let started = self.times.recv().await.context("the workers have ended")?;
-        ensure!(self.times.is_empty(), "another candidate has led in between");
+        ensure!(self.times.is_empty(), "an unexpected candidate led during the transfer");
         Ok(Duration::from_nanos(started.saturating_sub(stopped)))
     }
 }

@@ -41,7 +41,7 @@ pub(crate) fn many(suite: &mut Suite) {
     }
 }
 
-/// A process with one session.
+/// Many elections that share one session.
 struct Elections {
     electors: Vec<Arc<dyn Elector>>,
     _coordinator: Coordinator,
@@ -63,7 +63,7 @@ impl Elections {
         Ok(won.try_collect().await?)
     }
 
-    /// Holds them all for a few renewals.
+    /// Wins all elections, measures the cost of holding them for one TTL, and resigns.
     async fn hold(&self, environment: &Environment) -> Result<Held> {
         // Let the background work of earlier resignations finish.
         tokio::time::sleep(environment.ttl() / 3).await;

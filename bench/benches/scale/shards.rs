@@ -1,7 +1,9 @@
-//! A shard group when its last member joins or crashes, beside as many plain handovers at once.
+//! The time that a shard group needs to rebalance when one member joins or crashes. It is compared with
+//! simultaneous plain handovers, one for each shard that moves.
 //!
-//! It has 1,000 shards and 10 members; on Kubernetes and S3, 64 and 4. `BENCH_SHARDS=10000,50` measures another size instead.
-//! Each member has a session of its own. All are in this process, and so share the library's thread, except one that crashes.
+//! The group has 1,000 shards and 10 members, or 64 shards and 4 members on Kubernetes and S3. Set
+//! `BENCH_SHARDS=10000,50` to measure another size. Each member has its own session. The member that crashes
+//! is a child process. All other members run in this process, and so share the library's thread.
 
 use std::{env, future::pending, process::Command, rc::Rc, time::Duration};
 
@@ -24,12 +26,14 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The first argument of this program as the member that crashes. The URL and the group's name follow.
+/// The first argument that makes this binary run as the member that crashes. The URL and the group's name
+/// follow.
 pub(crate) const MEMBER: &str = "--member";
 
 pub(crate) async fn be_member(url: &str, name: &str) -> Result<()> {
     bind_to_parent();
-    let group = ShardGroup::find(&election::connect(url).await?, name).await?.context("there is no group")?;
+    let group =
+        ShardGroup::find(&election::connect(url).await?, name).await?.context("no such shard group")?;
     let group = group.with_settling_time(Duration::ZERO);
     let work = |_, _| pending::<election::Result<()>>();
     Ok(group.candidate(Candidate::new("victim")?).spawn(work)?.join().await?)
@@ -40,7 +44,8 @@ pub(crate) fn shards(suite: &mut Suite, given: Option<Size>) {
         let size = match (setting.backend, given, suite.is_smoke()) {
             (Backend::Memory, ..) => continue,
             (_, Some(given), _) => given,
-            // The conformance laws and the chaos tests have groups on the others.
+            // A smoke run covers only Raft. The conformance and chaos tests run shard groups on the other
+            // backends.
             (Backend::Raft, _, true) => Size { shards: 12, members: 3, label: "" },
             (.., true) => continue,
             (Backend::Kubernetes | Backend::S3, ..) => Size { shards: 64, members: 4, label: "" },
@@ -61,7 +66,8 @@ fn joins(suite: &mut Suite, setting: Setting, size: Size) {
     let start = async || Group::start(environment.get().await?, "move", size).await;
     suite.measure_each(&figure, start, async |group| Ok(group.join_and_leave().await?.mean_gap));
 
-    // Half the members with the same shares. If a member's costs depend only on its own shards, they are the same in both.
+    // Also measure a group with half the members and the same number of shards per member. If a member's cost
+    // depends only on its own shards, both groups have the same cost per member.
     let members = (size.members / 2).max(2);
     let small = Size { shards: members * size.moved(), members, label: " of a half" };
     for &size in suite.cases(&[size, small]) {
@@ -81,7 +87,7 @@ fn joins(suite: &mut Suite, setting: Setting, size: Size) {
 }
 
 fn crashes(suite: &mut Suite, setting: Setting, size: Size) {
-    // A test may run on a busy machine, which would lose short sessions.
+    // A smoke run may be on a busy machine, where sessions with a short TTL would expire.
     let setting = if suite.is_smoke() { setting.tuned(Tuning::Harsh) } else { setting };
     let environment = suite.environment(setting, false);
     compare_with_handovers(suite, &environment, size, first_to_last);
@@ -95,9 +101,9 @@ fn crashes(suite: &mut Suite, setting: Setting, size: Size) {
 #[display("{shards} on {members}")]
 pub(crate) struct Size {
     shards: u32,
-    /// Including the one that joins or crashes.
+    /// The number of members, including the member that joins or crashes.
     members: u32,
-    /// Keeps the figures apart from those of the usual size.
+    /// A suffix for the case name, which distinguishes this size from the default size.
     label: &'static str,
 }
 
@@ -106,11 +112,11 @@ impl Size {
         let numbers = given.split_once(',').and_then(|(a, b)| a.parse().ok().zip(b.parse().ok()));
         let size = numbers.map(|(shards, members)| Self { shards, members, label: " at scale" });
         size.filter(|size| (2..=size.shards).contains(&size.members)).with_context(|| {
-            format!("BENCH_SHARDS is {given:?}: give the shards and at least two members, as in 10000,50")
+            format!("invalid `BENCH_SHARDS` {given:?}: use `SHARDS,MEMBERS` with 2 to SHARDS members, as in `10000,50`")
         })
     }
 
-    /// Returns the last member's number of shards.
+    /// Returns the number of shards that move when the last member joins or crashes.
     fn moved(self) -> u32 {
         self.shards / self.members
     }
@@ -121,7 +127,8 @@ impl Size {
     }
 }
 
-/// Compares the next figure with as many simultaneous handovers as shards move. `nanos` makes one time of them.
+/// Compares the next figure with simultaneous plain handovers, one for each shard that moves. `nanos` reduces
+/// those handovers to a single duration in nanoseconds.
 fn compare_with_handovers(
     suite: &mut Suite,
     environment: &Rc<LazyEnvironment>,
@@ -147,7 +154,7 @@ fn first_to_last(handovers: &[Handover]) -> u64 {
     last.zip(first).map_or(0, |(last, first)| last.saturating_sub(first))
 }
 
-/// Plain elections between two sessions.
+/// Plain elections for the comparison, each handed back and forth between the same two sessions.
 struct Pairs {
     coordinator: Coordinator,
     names: Vec<String>,
@@ -178,19 +185,19 @@ impl Pairs {
     }
 }
 
-/// What the work in this process has reported.
+/// The shard ownership that the members in this process have reported.
 #[derive(Default)]
 struct Owners {
-    /// How many shards each member works on.
+    /// The number of shards that each member owns.
     shares: Vec<u32>,
     /// When each shard's work last stopped.
     stopped: Vec<u64>,
-    /// For each start of a shard's work, the time since then.
+    /// For each start of a shard's work, the nanoseconds since that shard's work last stopped.
     gaps: Vec<u64>,
     last_start: u64,
 }
 
-/// One shard's work, until it is dropped.
+/// A guard that records in `Owners` that a member works on a shard, until the guard is dropped.
 struct Working {
     owners: watch::Sender<Owners>,
     member: usize,
@@ -218,27 +225,27 @@ impl Drop for Working {
 }
 
 struct Join {
-    /// From the start of a member that settles at once, until the group is balanced.
+    /// The time from the start of the new member, which has no settling time, until the group is balanced.
     took: Duration,
     /// How long a shard that moved had no owner, on average.
     mean_gap: Duration,
 }
 
-/// A balanced group without its last member.
+/// A balanced shard group of all members but the last, which joins or crashes during the benchmark.
 struct Group {
     size: Size,
     /// Each member's handle.
     handles: Vec<ShardGroup>,
     owners: watch::Sender<Owners>,
     founders: JoinSet<()>,
-    /// The footprint when the members had their sessions, but had not joined.
+    /// The footprint after the members opened their sessions, but before they joined the group.
     unjoined: Footprint,
     crashes: u32,
 }
 
 impl Group {
     async fn start(environment: &Environment, event: &str, size: Size) -> Result<Self> {
-        // Starts an embedded group.
+        // On an embedded backend, this call starts the Raft or Paxos group.
         environment.local().await?;
         let name = format!("{event}-{}", size.shards);
         let mut handles = Vec::new();
@@ -256,7 +263,7 @@ impl Group {
         let mut group = Self { size, handles, owners, founders, unjoined: Footprint::now()?, crashes: 0 };
         for member in 0..group.last() {
             let founder = group.member(member, Duration::from_secs(3), pending::<()>());
-            group.founders.spawn(async { eprintln!("a member has ended: {:?}", founder.await) });
+            group.founders.spawn(async { eprintln!("a member exited unexpectedly: {:?}", founder.await) });
         }
         group.balanced(size.members - 1, size.shards).await?;
         Ok(group)
@@ -292,7 +299,8 @@ impl Group {
         }
     }
 
-    /// Waits until this process works on at least `shards` shards, and its members have their shares of a group of `members`.
+    /// Waits until this process owns at least `shards` shards, and every member but the last owns its fair
+    /// share for a group of `members` members.
     async fn balanced(&self, members: u32, shards: u32) -> Result<()> {
         let fair = self.size.shards / members..=self.size.shards.div_ceil(members);
         self.wait_for(|shares| {
@@ -305,7 +313,7 @@ impl Group {
     async fn wait_for(&self, is_done: impl Fn(&[u32]) -> bool) -> Result<()> {
         let mut owners = self.owners.subscribe();
         let done = timeout(READY_WITHIN, owners.wait_for(|owners| is_done(&owners.shares))).await.map(drop);
-        done.with_context(|| format!("TIMING: the members' shares are still {:?}", owners.borrow().shares))
+        done.with_context(|| format!("TIMING: still unbalanced, with shares {:?}", owners.borrow().shares))
     }
 
     async fn join_and_leave(&self) -> Result<Join> {
@@ -340,7 +348,7 @@ impl Group {
         self.balanced(members, 0).await?;
         let is_owned = || async { Ok(group.owners().await?.iter().all(Option::is_some).then_some(())) };
         until("an owner of each shard", READY_WITHIN, is_owned).await?;
-        // Spreads the crashes over the time between two renewals.
+        // Spread the crashes over the renewal interval.
         self.crashes += 1;
         sleep((environment.ttl() / 3).mul_f64((f64::from(self.crashes) * GOLDEN).fract())).await;
         let killed = clock::now_ns();

@@ -18,11 +18,11 @@ use tokio::time::sleep;
 use super::{Create, Raw};
 use crate::clock;
 
-/// About as long as a log entry of an election.
+/// A dummy log entry, about as long as the entries that an election writes.
 const ENTRY: [u8; 200] = [7; 200];
 
-/// A log without a protocol: append and sync here, the same on the other members over loopback, and a write is
-/// committed once a majority has it.
+/// A replicated log without a consensus protocol. The leader sends each entry to its followers over loopback,
+/// and every member appends and syncs the entry. A write is committed once a majority has synced it.
 #[derive(Debug)]
 pub struct RawDisk {
     log: Log,
@@ -32,18 +32,19 @@ pub struct RawDisk {
 }
 
 impl RawDisk {
-    /// Opens one log per member in `folder`. Each follower runs on its own thread until this is dropped.
+    /// Opens one log per member in `dir`. Each follower runs on its own thread until the `RawDisk` is
+    /// dropped.
     ///
     /// # Errors
     /// If a file or a socket cannot be opened.
-    pub fn new(folder: &Path, members: usize) -> Result<Self> {
+    pub fn new(dir: &Path, members: usize) -> Result<Self> {
         let (sender, acks) = channel();
-        let follower = |i| follower(Log::open(folder, i)?, sender.clone());
+        let follower = |i| follower(Log::open(dir, i)?, sender.clone());
         let followers = (1..members).map(follower).collect::<Result<_>>()?;
-        Ok(Self { log: Log::open(folder, 0)?, followers, acks, written: 0 })
+        Ok(Self { log: Log::open(dir, 0)?, followers, acks, written: 0 })
     }
 
-    /// How long `count` committed writes take, one after the other.
+    /// Returns the time to commit `count` writes sequentially.
     ///
     /// # Errors
     /// When the disk or a follower fails.
@@ -77,8 +78,8 @@ impl RawDisk {
 
 #[async_trait]
 impl Raw for RawDisk {
-    /// A round is two commits: the create and the delete. Concurrent candidates share them, and reads need no disk, so
-    /// neither `create` nor `candidates` matters.
+    /// Times two commits per round: the create and the delete. Concurrent candidates would share these
+    /// commits, and reads need no disk, so neither `create` nor `candidates` matters.
     async fn rounds(&mut self, _create: Create, _candidates: usize, iters: u64) -> Result<Duration> {
         self.commits(2 * iters)
     }
@@ -87,7 +88,7 @@ impl Raw for RawDisk {
         self.commits(iters)
     }
 
-    /// A member learns of a change by applying it, so a notification costs one commit.
+    /// Times one commit per notification, because a member learns of a change by applying it.
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration> {
         let mut sum = Duration::ZERO;
         for _ in 0..iters {
@@ -108,8 +109,8 @@ struct Log {
 impl Log {
     const LENGTH: u64 = 256 * 1024;
 
-    fn open(folder: &Path, member: usize) -> Result<Self> {
-        let path = folder.join(format!("raw-log-{member}"));
+    fn open(dir: &Path, member: usize) -> Result<Self> {
+        let path = dir.join(format!("raw-log-{member}"));
         let file = File::create(&path).with_context(|| format!("creating {}", path.display()))?;
         file.write_all_at(&vec![0; usize::try_from(Self::LENGTH)?], 0)?;
         file.sync_all()?;
@@ -127,7 +128,7 @@ impl Log {
     }
 }
 
-/// A member that appends, syncs and acknowledges what it is sent.
+/// Starts a follower that appends, syncs and acknowledges each entry. Returns the leader's connection to it.
 fn follower(mut log: Log, acks: Sender<u64>) -> Result<TcpStream> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let leader = TcpStream::connect(listener.local_addr()?)?;
@@ -158,11 +159,10 @@ mod tests {
     #[test]
     fn a_committed_write_is_on_a_majority() {
         for members in [1, 3] {
-            let folder = testkit::WorkDir::new("raw-").unwrap();
-            let mut disk = RawDisk::new(folder.path(), members).unwrap();
+            let dir = testkit::WorkDir::new("raw-").unwrap();
+            let mut disk = RawDisk::new(dir.path(), members).unwrap();
             disk.commits(20).unwrap();
-            let logs =
-                (0..members).map(|i| std::fs::read(folder.path().join(format!("raw-log-{i}"))).unwrap());
+            let logs = (0..members).map(|i| std::fs::read(dir.path().join(format!("raw-log-{i}"))).unwrap());
             let whole =
                 logs.filter(|log| log.iter().filter(|byte| **byte == ENTRY[0]).count() == 20 * 200).count();
             assert!(whole > members / 2, "{whole} of {members}");

@@ -14,14 +14,15 @@ use tokio::time::sleep;
 use super::{CURSOR, Create, Raw};
 use crate::{clock, throughput::time_tasks};
 
-/// Longer than any benchmark: the lease only makes the records like those of candidates.
+/// A lease TTL that outlasts any benchmark. The lease exists only to make the keys resemble those of
+/// candidates.
 const LEASE_SECONDS: i64 = 24 * 60 * 60;
 
-/// A client that writes, one that watches, and a lease for the records.
+/// The etcd baseline: a client that writes, a client that watches, and a lease for the keys.
 pub(crate) struct RawEtcd {
     writer: Client,
     lease: i64,
-    /// Watch events with their arrival times, received on a separate task like a waiting campaign.
+    /// Watch events with their arrival times. A separate task receives the events, as in a waiting campaign.
     events: UnboundedReceiver<(EventType, u64)>,
     /// Keeps the watch open.
     _watching: Client,
@@ -76,7 +77,7 @@ impl Raw for RawEtcd {
             let unchanged = Compare::mod_revision("raw/cursor", CompareOp::Equal, revision);
             let put = TxnOp::put("raw/cursor", CURSOR, None);
             let answer = client.txn(Txn::new().when([unchanged]).and_then([put])).await?;
-            ensure!(answer.succeeded(), "the key has another writer");
+            ensure!(answer.succeeded(), "the conditional write failed: another client modified the key");
             revision = answer.header().context("no header")?.revision();
         }
         Ok(clock::since(start))
@@ -111,7 +112,7 @@ async fn create(client: &Client, key: &str, lease: i64, create: Create) -> Resul
         Create::Asking => vec![put, ask],
     };
     let answer = client.kv_client().txn(Txn::new().when([absent]).and_then(write)).await?;
-    ensure!(answer.succeeded(), "{key} was there already");
+    ensure!(answer.succeeded(), "cannot create `{key}`: the key already exists");
     Ok(())
 }
 

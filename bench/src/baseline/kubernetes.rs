@@ -1,4 +1,5 @@
-//! The Kubernetes baseline: updates of a Lease, each conditional on the version that the last one returned.
+//! The Kubernetes baseline: updates of a Lease, each conditional on the version that the previous update
+//! returned.
 
 use std::time::Duration;
 
@@ -33,11 +34,11 @@ impl RawKubernetes {
     }
 }
 
-/// Sets the holder, or clears it if there is one: an update that changes nothing would commit nothing.
+/// Toggles the Lease's holder. The API server would not commit an update that changes nothing.
 async fn write(api: &Api<Lease>, lease: &mut Lease) -> Result<()> {
     let holder = &mut lease.spec.get_or_insert_default().holder_identity;
     *holder = holder.is_none().then(|| "bench".to_owned());
-    // Like the backend, leave this bookkeeping to the server.
+    // Like the backend, omit `managedFields`, which the API server maintains itself.
     lease.metadata.managed_fields = None;
     *lease = api.replace(&lease.name_any(), &Default::default(), lease).await?;
     Ok(())
@@ -45,7 +46,7 @@ async fn write(api: &Api<Lease>, lease: &mut Lease) -> Result<()> {
 
 #[async_trait]
 impl Raw for RawKubernetes {
-    /// The answer to an update always shows the whole election, so both kinds of `Create` are the same.
+    /// Ignores `_create`, because the response to an update always contains the whole election.
     async fn rounds(&mut self, _create: Create, candidates: usize, iters: u64) -> Result<Duration> {
         self.create_up_to(candidates).await?;
         let start = clock::now_ns();
@@ -74,7 +75,7 @@ impl Raw for RawKubernetes {
         Ok(clock::since(start))
     }
 
-    /// One committed write, until its answer. Its event reaches a watcher at about the same time.
+    /// Times each write until its response. A watcher receives the write's event at about the same time.
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration> {
         self.create_up_to(1).await?;
         let mut sum = Duration::ZERO;

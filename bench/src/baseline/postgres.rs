@@ -22,7 +22,7 @@ const IS_FIRST: &str =
     "RETURNING NOT EXISTS (SELECT FROM raw r WHERE r.election = raw.election AND r.token < raw.token)";
 const DELETE: &str = "DELETE FROM raw WHERE session = 1 AND serial = $1";
 
-/// A client that writes and one that listens.
+/// The PostgreSQL baseline: a client that writes, and a client that listens for notifications.
 pub(crate) struct RawPostgres {
     writer: Arc<Client>,
     plain: Statement,
@@ -90,13 +90,13 @@ impl Raw for RawPostgres {
         let start = clock::now_ns();
         for version in 0..i64::try_from(iters)? {
             let rows = self.writer.execute(&update, &[&version, &CURSOR.as_bytes()]).await?;
-            ensure!(rows == 1, "the row has another writer");
+            ensure!(rows == 1, "the conditional write failed: another client modified the row");
         }
         Ok(clock::since(start))
     }
 
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration> {
-        // Another baseline on the same server may have notified meanwhile.
+        // Discard notifications that another baseline on the same server has sent since the last call.
         while self.arrivals.try_recv().is_ok() {}
         let mut sum = Duration::ZERO;
         for _ in 0..iters {
@@ -104,7 +104,7 @@ impl Raw for RawPostgres {
             sleep(rest).await;
             let start = clock::now_ns();
             self.writer.execute(&self.delete_and_notify, &[&0_i64]).await?;
-            let arrival = self.arrivals.recv().await.context("the listening connection has ended")?;
+            let arrival = self.arrivals.recv().await.context("the `LISTEN` connection was closed")?;
             sum += Duration::from_nanos(arrival.saturating_sub(start));
         }
         Ok(sum)

@@ -14,7 +14,8 @@ use tokio::{sync::mpsc, time::sleep};
 use super::{CURSOR, Create, Raw};
 use crate::{clock, throughput::time_tasks};
 
-/// The channel is named after the key. An absent key has the empty value.
+/// A compare-and-swap that publishes the new value on a channel named after the key. An absent key counts as
+/// empty.
 static SWAP: LazyLock<Script> = LazyLock::new(|| {
     Script::new(
         "if (redis.call('GET', KEYS[1]) or '') ~= ARGV[1] then return 0 end
@@ -24,10 +25,10 @@ static SWAP: LazyLock<Script> = LazyLock::new(|| {
     )
 });
 
-/// The only key with a subscriber.
+/// The key that `pushes` writes. No other key's channel has a subscriber.
 const PUSHED: &str = "raw-pushed";
 
-/// A client that writes and one that subscribes.
+/// The Redis baseline: a client that writes, and a client that subscribes.
 pub(crate) struct RawRedis {
     writer: MultiplexedConnection,
     _subscriber: MultiplexedConnection,
@@ -54,13 +55,13 @@ impl RawRedis {
 
 async fn swap(writer: &mut MultiplexedConnection, key: &str, expected: &str, value: &str) -> Result<()> {
     let is_swapped: bool = SWAP.key(key).arg(expected).arg(value).invoke_async(writer).await?;
-    ensure!(is_swapped, "{key} has another writer");
+    ensure!(is_swapped, "compare-and-swap failed: another client modified `{key}`");
     Ok(())
 }
 
 #[async_trait]
 impl Raw for RawRedis {
-    /// A swap shows that there was no other record, so both kinds of `Create` are the same.
+    /// Ignores `_create`, because a successful swap already proves that no other record existed.
     async fn rounds(&mut self, _create: Create, candidates: usize, iters: u64) -> Result<Duration> {
         let tasks = (0..candidates).map(|i| {
             let (mut writer, key) = (self.writer.clone(), format!("raw-{i}"));

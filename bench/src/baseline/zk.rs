@@ -10,7 +10,7 @@ use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, MultiWriteResult
 use super::{CURSOR, Create, Raw};
 use crate::{clock, throughput::time_tasks};
 
-/// A client that writes and one that watches.
+/// The ZooKeeper baseline: a client that writes, and a client that watches.
 pub(crate) struct RawZk {
     writer: Client,
     watcher: Client,
@@ -60,7 +60,8 @@ impl Raw for RawZk {
             self.watcher.sync(&path).await?;
             let (_, gone) = self.watcher.check_and_watch_stat(&path).await?;
             let client = self.writer.clone();
-            // Spawned, like a campaign and a resignation.
+            // The wait and the delete run in spawned tasks, like the campaign and the resignation of a
+            // handover.
             let arrival = tokio::spawn(async move {
                 gone.changed().await;
                 clock::now_ns()
@@ -83,8 +84,8 @@ async fn plain(client: &Client) -> Result<String> {
     Ok(format!("/raw/n-{sequence}"))
 }
 
-/// Creates a record as the backend does: the transaction also writes to the parent, whose returned stat has the number
-/// of children.
+/// Creates a znode as the backend does. The transaction also writes to the parent, because the parent's stat
+/// in the response contains the number of children.
 async fn asking(client: &Client) -> Result<String> {
     let mut write = client.new_multi_writer();
     write.add_create("/raw/n-", b"", &CREATE)?;

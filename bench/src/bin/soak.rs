@@ -1,4 +1,4 @@
-//! `soak --backend B --minutes N`: see [`bench::soak`]. `cargo xtask soak` builds and runs it.
+//! The soak test's binary, which `cargo xtask soak` builds and runs. See [`bench::soak`].
 
 use std::process::ExitCode;
 

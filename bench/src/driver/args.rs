@@ -1,4 +1,4 @@
-//! The command line.
+//! The driver's command-line arguments.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -7,44 +7,46 @@ use anyhow::{Result, ensure};
 use clap::{Parser, ValueEnum};
 use testkit::Backend;
 
-/// Drives one process of a backend: JSON events on the standard output, commands on the standard input.
+/// Runs one process of a backend, which reads commands from standard input and writes JSON events to standard
+/// output.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "driver")]
 pub struct Args {
-    /// The backend. With raft and paxos, the process is a member of a group or a client of one.
+    /// The backend. With raft and paxos, the process is either a member or a client of the group.
     pub backend: Backend,
-    /// What to do with it.
+    /// The workload to run.
     pub verb: Verb,
-    /// The servers (for raft: the members), as `host:port,host:port`. For s3, a MinIO with the bucket and the
-    /// key of `testkit::minio`; any other needs `--url`.
+    /// The servers or group members, as `host:port,host:port`. For s3, this must be a MinIO server with the
+    /// bucket and credentials of `testkit::minio`. Use `--url` for any other S3 service.
     #[arg(long, value_delimiter = ',')]
     pub endpoints: Vec<String>,
-    /// The URL to connect to, instead of one made of the other arguments.
+    /// The URL to connect to. By default, the URL is built from the other arguments.
     #[arg(long, env = "DRIVER_URL", hide_env_values = true)]
     #[arg(conflicts_with_all = ["endpoints", "ttl_ms", "data_dir", "tls_dir"])]
     pub url: Option<String>,
-    /// The election; `cycle` and `idle` append `-0`, `-1`, …. For `shards`, the group.
+    /// The election's name, to which `cycle` and `idle` append `-0`, `-1`, …. For `shards`, the shard group's
+    /// name.
     #[arg(long)]
     pub election: String,
-    /// The session's TTL in milliseconds; the backend's default if not given.
+    /// The session's TTL in milliseconds. If omitted, the backend's default applies.
     #[arg(long)]
     pub ttl_ms: Option<u64>,
-    /// How many candidates (cycle, herd).
+    /// The number of candidates, for `cycle` and `herd`.
     #[arg(long, default_value_t = 1)]
     pub candidates: usize,
-    /// How long to measure (cycle).
+    /// The length of the measurement in seconds, for `cycle`.
     #[arg(long, default_value_t = 5.0)]
     pub seconds: f64,
-    /// How long to run before measuring (cycle).
+    /// The length of the warm-up in seconds, for `cycle`.
     #[arg(long, default_value_t = 1.0)]
     pub warmup: f64,
-    /// The candidate's id; for a raft member, its index in the endpoints, from 0.
+    /// The candidate's id. For a raft or paxos member, this must be its zero-based index in `--endpoints`.
     #[arg(long, default_value = "0")]
     pub id: String,
-    /// How many observers. Defaults to 1 for the verb `observer`, and to 0 for `candidate`.
+    /// The number of observers. Defaults to 1 for the verb `observer`, and to 0 for `candidate`.
     #[arg(long)]
     pub observers: Option<usize>,
-    /// How many elections (idle) or shards (shards).
+    /// The number of elections for `idle`, or the number of shards for `shards`.
     #[arg(long, default_value_t = 1)]
     pub elections: usize,
     /// This raft member's data directory, kept across restarts. Without it the process is a client of the group.
@@ -53,11 +55,12 @@ pub struct Args {
     /// Makes the process a member of a paxos group. Without it the process is a client.
     #[arg(long)]
     pub member: bool,
-    /// The directory with `ca.pem` and either a member's `node-N.pem` and `node-N.key` (N is its index plus 1) or a
-    /// client's `client.pem` and `client.key`. Without it the process uses plaintext.
+    /// The directory with `ca.pem` and either a member's `node-N.pem` and `node-N.key` (N is `--id` plus 1)
+    /// or a client's `client.pem` and `client.key`. Without this option, the process uses plaintext.
     #[arg(long)]
     pub tls_dir: Option<PathBuf>,
-    /// The kubeconfig with the credentials and the namespace (kubernetes). Without it, the usual one is used.
+    /// The kubeconfig with the credentials and the namespace, for kubernetes. If omitted, the default is
+    /// used.
     #[arg(long)]
     pub kubeconfig: Option<PathBuf>,
 }
@@ -73,7 +76,7 @@ pub enum Verb {
     Observer,
     /// Candidates queue in one election, then lead one after the other.
     Herd,
-    /// Holds many elections.
+    /// Wins many elections on one session, and holds them.
     Idle,
     /// One member of a shard group.
     Shards,
@@ -87,27 +90,26 @@ impl Args {
     pub fn validate(&self) -> Result<()> {
         ensure!(
             !self.backend.is_embedded() || matches!(self.verb, Verb::Candidate | Verb::Shards),
-            "{} has the verbs shards and candidate only (and `cycle C S W` on a candidate's input)",
+            "{} supports the verbs `shards` and `candidate` only: to measure cycles, send `cycle C S W` to a candidate",
             self.backend
         );
         let has_servers = self.url.is_some() || !self.endpoints.is_empty();
-        ensure!(self.backend == Backend::Memory || has_servers, "--endpoints is missing");
-        ensure!(self.candidates > 0, "--candidates is 0: give at least 1");
+        ensure!(self.backend == Backend::Memory || has_servers, "`--endpoints` or `--url` is required");
+        ensure!(self.candidates > 0, "`--candidates` must be at least 1");
         seconds("--seconds", self.seconds)?;
         seconds("--warmup", self.warmup)?;
         Ok(())
     }
 
-    /// The session's TTL, if given.
-    #[must_use]
+    /// Returns the session's TTL, if `--ttl-ms` was set.
     pub fn ttl(&self) -> Option<Duration> {
         self.ttl_ms.map(Duration::from_millis)
     }
 }
 
-/// A duration from a number of seconds, fractions allowed.
+/// Converts a possibly fractional number of seconds to a duration. `what` names the argument in the error.
 pub(super) fn seconds(what: &str, value: f64) -> Result<Duration> {
-    ensure!((0.0..=86_400.0).contains(&value), "{what} is {value}: give 0 to 86400 seconds");
+    ensure!((0.0..=86_400.0).contains(&value), "`{what}` must be 0 to 86400 seconds, but is {value} seconds");
     Ok(Duration::from_secs_f64(value))
 }
 
@@ -128,7 +130,7 @@ mod tests {
     #[test]
     fn invalid_arguments_are_rejected_with_a_reason() {
         for (line, expected) in [
-            ("driver raft cycle --endpoints h:1 --election e --data-dir d", "candidate only"),
+            ("driver raft cycle --endpoints h:1 --election e --data-dir d", "`candidate` only"),
             ("driver zk cycle --election e", "--endpoints"),
             ("driver memory herd --election e --candidates 0", "at least 1"),
             ("driver memory cycle --election e --seconds -1", "unexpected argument"),

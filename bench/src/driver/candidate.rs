@@ -1,4 +1,5 @@
-//! The verb `candidate`: one candidate controlled by commands. With Raft it can also be a member of the group.
+//! The verb `candidate`: one candidate that is controlled by commands. With Raft or Paxos, the process can
+//! also be a member of the group.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -58,7 +59,7 @@ enum State {
 }
 
 impl State {
-    /// Waits until the leadership is lost; forever if there is none.
+    /// Waits until the leadership is lost. Never returns if the candidate is not leading.
     async fn lost(&self) -> Loss {
         match self {
             Self::Leading(leadership) => leadership.cancelled().await,
@@ -135,8 +136,8 @@ impl Controller {
                     self.state = State::Campaigning(tokio::spawn(campaign));
                 }
                 State::Resigning(_) => self.backlog.push_back(Command::Campaign(val)),
-                State::Campaigning(_) => self.output.error("campaign: it campaigns already"),
-                State::Leading(_) => self.output.error("campaign: it leads already"),
+                State::Campaigning(_) => self.output.error("cannot campaign: already campaigning"),
+                State::Leading(_) => self.output.error("cannot campaign: already the leader"),
             },
             (Command::Resign, _) => self.resign(),
             (Command::Cycle { candidates, measure, warmup }, Some(connected)) => {
@@ -165,7 +166,7 @@ impl Controller {
             }
             other => {
                 self.state = other;
-                self.output.error("resign: it does not lead");
+                self.output.error("cannot resign: the candidate is not the leader");
             }
         }
     }
@@ -187,8 +188,9 @@ impl Controller {
                 match (outcome, state) {
                     (Err(error), State::Resigning(ended)) if error.kind() == ErrorKind::NotLeader => {
                         let loss = match ended.check() {
-                            // The leadership was still valid when we resigned, yet its record was gone: another client
-                            // had deleted it, and we had not noticed.
+                            // The leadership was still valid locally when `resign` was called, but its record
+                            // was gone. Another client had deleted the record, and this process had not yet
+                            // noticed.
                             Ok(_) | Err(Loss::Resigned | Loss::Closed) => Loss::Deposed,
                             Err(loss) => loss,
                         };
@@ -213,7 +215,7 @@ impl Controller {
         }
     }
 
-    /// Runs the deferred commands. Any that must still wait go back into the backlog.
+    /// Runs the deferred commands. A command that still cannot run goes back into the backlog.
     fn catch_up(&mut self) {
         for _ in 0..self.backlog.len() {
             if let Some(command) = self.backlog.pop_front() {
@@ -223,7 +225,7 @@ impl Controller {
     }
 }
 
-/// Campaigns until elected. After a transient error (a server restart, an expired session) it rejoins the queue.
+/// Campaigns until elected. Retries after a transient error, such as a server restart or an expired session.
 async fn campaign(
     elector: Arc<dyn Elector>,
     id: String,

@@ -12,10 +12,10 @@ use testkit::{Backend, Tuning};
 use super::args::Args;
 use crate::clock;
 
-/// Generous, because members start one after another and servers may still be starting.
+/// How long to retry connecting. It is long because the servers, or the other members, may still be starting.
 const CONNECT_WITHIN: Duration = Duration::from_secs(60);
 
-/// The TTL of the profile `fast` of `election_raft`.
+/// The session TTL of the `fast` profile in `election_raft`.
 const FAST_PROFILE_TTL: Duration = Duration::from_millis(600);
 
 /// Connects, retrying transient errors.
@@ -39,7 +39,7 @@ pub(super) async fn connect(args: &Args) -> Result<Coordinator> {
     }
 }
 
-/// The URL of the backend's coordinator.
+/// Builds the backend's URL from the command-line arguments.
 fn url(args: &Args) -> Result<String> {
     let endpoints = args.endpoints.join(",");
     let ttl = args.ttl_ms.map_or_else(String::new, |ms| format!("?ttl={ms}ms"));
@@ -61,25 +61,25 @@ fn url(args: &Args) -> Result<String> {
             )
         }
         #[cfg(not(feature = "s3"))]
-        Backend::S3 => anyhow::bail!("the feature \"s3\" is off"),
+        Backend::S3 => anyhow::bail!("the feature `s3` is disabled"),
         Backend::Raft | Backend::Paxos => group_url(args)?,
         Backend::Memory => unreachable!("memory has no URL"),
     })
 }
 
-/// The URL of the member at index `--id` of the endpoints, or of a client.
+/// Builds the URL of a Raft or Paxos member (the endpoint at index `--id`), or the URL of a client.
 fn group_url(args: &Args) -> Result<String> {
     let (endpoints, is_paxos) = (args.endpoints.join(","), args.backend == Backend::Paxos);
     let data = match &args.data_dir {
-        Some(folder) if !is_paxos => Some(format!("data={}&", encoded(folder)?)),
+        Some(dir) if !is_paxos => Some(format!("data={}&", encoded(dir)?)),
         _ => (is_paxos && args.member).then(String::new),
     };
     let (name, member) = match data {
         Some(data) => {
             let index: usize =
-                args.id.parse().context("--id of a member is its index in --endpoints, from 0")?;
+                args.id.parse().context("a member's `--id` must be its zero-based index in `--endpoints`")?;
             let members = args.endpoints.len();
-            ensure!(index < members, "--id is {index}, but there are {members} endpoints");
+            ensure!(index < members, "`--id` is {index}, but must be below the endpoint count, {members}");
             let node = index + 1;
             (format!("node-{node}"), format!("node={node}&{data}"))
         }
@@ -96,7 +96,8 @@ fn group_url(args: &Args) -> Result<String> {
         None => format!("{}://{endpoints}?{member}plaintext=yes", args.backend),
     };
     if let Some(ttl) = args.ttl() {
-        // A shorter session would not survive a failover of the group with that profile's timeouts.
+        // The TTL must outlast a Raft election. If it is below the TTL of the `fast` profile, shorten the
+        // group's timeouts so that elections finish sooner.
         let tuning = if ttl < FAST_PROFILE_TTL { Tuning::Fast } else { Tuning::Usual };
         let (key, timing) = if is_paxos {
             ("heartbeat", tuning.paxos_heartbeat())

@@ -17,7 +17,8 @@ pub(super) async fn run(coordinator: &Coordinator, args: &Args, output: &Output)
     cycle(coordinator, &args.election, args.candidates, measure, warmup, output).await
 }
 
-/// Runs candidate i in the election `NAME-i`, and emits their measurements.
+/// Runs `candidates` concurrent candidates, each in its own election `{election}-{i}`, and emits a `result`
+/// event.
 pub(super) async fn cycle(
     coordinator: &Coordinator,
     election: &str,
@@ -66,10 +67,11 @@ impl Samples {
     }
 }
 
-/// Cycles until the window has closed; only cycles wholly inside it count.
+/// Campaigns and resigns repeatedly until the window ends. Only cycles entirely inside the window are
+/// counted.
 ///
-/// A cycle that fails with a retryable error (a session lost on an overloaded machine) is reported on standard error
-/// and not counted, but its time is lost.
+/// A cycle may fail with a retryable error, for example if an overloaded machine loses its session. Such a
+/// cycle is reported on standard error and not counted, and the window is not extended to make up for it.
 async fn candidate(i: usize, elector: Arc<dyn Elector>, window: Window) -> election::Result<Samples> {
     let candidate = Candidate::new(format!("c{i}"))?;
     let mut samples = Samples::default();
@@ -81,7 +83,7 @@ async fn candidate(i: usize, elector: Arc<dyn Elector>, window: Window) -> elect
                 return if error.is_retryable() { Ok(samples) } else { Err(error) };
             }
             Err(error) if error.is_retryable() || error.kind() == ErrorKind::NotLeader => {
-                eprintln!("driver: {error}; cycling on");
+                eprintln!("driver: {error}; continuing with the next cycle");
                 continue;
             }
             Err(error) => return Err(error),

@@ -9,7 +9,7 @@ use serde::Serialize;
 #[derive(Debug, Serialize)]
 #[serde(tag = "ev", rename_all = "lowercase")]
 pub(super) enum Event<'a> {
-    /// Connected. A candidate and a member of a shard group add their id and the time.
+    /// The driver has connected. The verbs `candidate` and `shards` include their id and a timestamp.
     Ready {
         #[serde(skip_serializing_if = "Option::is_none")]
         id: Option<&'a str>,
@@ -22,7 +22,7 @@ pub(super) enum Event<'a> {
         val: &'a str,
         t: u64,
         token: u64,
-        /// Only from the verb `shards`.
+        /// The shard's number. Only the verb `shards` sets this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         shard: Option<u32>,
     },
@@ -31,7 +31,7 @@ pub(super) enum Event<'a> {
         id: &'a str,
         t0: u64,
         t: u64,
-        /// The error, if the service did not confirm. The leadership has ended regardless.
+        /// The error, if the service did not confirm the resignation. The leadership has ended regardless.
         #[serde(skip_serializing_if = "Option::is_none")]
         err: Option<String>,
     },
@@ -40,32 +40,33 @@ pub(super) enum Event<'a> {
         ok: bool,
         /// The token of the current or last leadership; 0 if there was none.
         token: u64,
-        /// How long the leadership is valid without another renewal; 0 if it is not.
+        /// How long the leadership remains valid without another renewal, or 0 if the check failed.
         valid_for_ns: u64,
         t: u64,
     },
-    /// Leadership was lost, not resigned: `SessionExpired`, `Deposed`, `Unproven` or `Closed`. A shard that is given up
-    /// on purpose is `Closed`, and one that the watchdog ends is `Stalled`.
+    /// The leadership ended without a `resign` command. The `reason` is `SessionExpired`, `Deposed`,
+    /// `Unproven` (no renewal was confirmed in time) or `Closed`. For a shard, `Closed` means a voluntary
+    /// release, and `Stalled` means that the watchdog expired.
     Lost {
         id: &'a str,
         reason: String,
         token: u64,
         t: u64,
-        /// Only from the verb `shards`.
+        /// The shard's number. Only the verb `shards` sets this field.
         #[serde(skip_serializing_if = "Option::is_none")]
         shard: Option<u32>,
     },
-    /// All observers have seen a leadership, at these times.
+    /// All observers have seen the leader with the value `val`. `t` holds one timestamp per observer.
     Notice {
         val: &'a str,
         t: &'a [u64],
     },
-    /// The elections are held; winning them took `acquire_ns`.
+    /// The verb `idle` has won all of its elections, which took `acquire_ns`.
     Held {
         elections: usize,
         acquire_ns: u64,
     },
-    /// How often the member in this process has flushed its log to disk since it started.
+    /// The number of times that the Raft member in this process has flushed its log to disk.
     Flushes {
         count: u64,
     },
@@ -75,13 +76,13 @@ pub(super) enum Event<'a> {
     },
 }
 
-/// The numbers of a `result` event.
+/// The measurements in a `result` event.
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub(super) enum Measured<'a> {
-    /// From `cycle`: the cycles that lay wholly inside the measurement window.
+    /// From `cycle`: the durations of the cycles that were entirely inside the measurement window.
     Cycles { candidates: usize, elapsed_ns: u64, cycles: usize, campaign_ns: &'a [u64], resign_ns: &'a [u64] },
-    /// From `herd`: each resignation to the next leader, and the first resignation to the last leader.
+    /// From `herd`: the latency of each handover, and the time from the first resignation until the last win.
     Handovers { handover_ns: &'a [u64], total_ns: u64 },
 }
 
@@ -90,14 +91,14 @@ pub(super) enum Measured<'a> {
 pub(super) struct Output(Arc<Mutex<io::Stdout>>);
 
 impl Output {
-    /// The standard output of this process.
+    /// Returns a writer for this process's standard output.
     pub(super) fn stdout() -> Self {
         Self(Arc::new(Mutex::new(io::stdout())))
     }
 
     /// Writes the event. Exits the process if standard output is closed.
     pub(super) fn emit(&self, event: &Event<'_>) {
-        let mut line = serde_json::to_vec(event).expect("an event is numbers and strings");
+        let mut line = serde_json::to_vec(event).expect("an event contains only numbers and strings");
         line.push(b'\n');
         let mut writer = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if writer.write_all(&line).and_then(|()| writer.flush()).is_err() {

@@ -17,7 +17,7 @@ use crate::clock;
 /// The fixed part of the wait in [`queued`].
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// When one candidate led.
+/// The timestamps at which one candidate won and began to resign.
 struct Turn {
     won: u64,
     resigned: u64,
@@ -55,7 +55,7 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// One candidate. Resigns as soon as it leads and the start signal has been given.
+/// Runs one candidate, which resigns as soon as it leads and the start signal has been sent.
 async fn candidate(
     i: usize,
     elector: Arc<dyn Elector>,
@@ -64,16 +64,17 @@ async fn candidate(
 ) -> Result<()> {
     let leadership = elector.campaign(Candidate::new(format!("c{i}"))?).await?;
     let won = clock::now_ns();
-    start.wait_for(|started| *started).await.context("the herd was not started")?;
+    start.wait_for(|started| *started).await.context("the `herd` run ended before its start signal")?;
     let resigned = clock::now_ns();
     leadership.resign().await?;
-    turns.send(Turn { won, resigned }).context("the herd was stopped")
+    turns.send(Turn { won, resigned }).context("the `herd` run ended before this candidate had resigned")
 }
 
 /// Waits until every candidate is in the queue.
 ///
-/// Nothing signals that a campaign has joined the queue. So this wins another election on the same session, with a
-/// campaign that starts after theirs, then waits long enough for any join that it overtook to be written.
+/// A campaign does not signal when it has joined the queue. So this function wins a separate probe election
+/// on the same session, with a campaign that starts after all the others. The probe may overtake some of
+/// their requests, so the function then sleeps long enough for those requests to be committed.
 async fn queued(coordinator: &Coordinator, args: &Args) -> Result<()> {
     tokio::task::yield_now().await;
     let probe = coordinator.elector(&format!("{}-probe", args.election))?;

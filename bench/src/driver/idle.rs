@@ -10,7 +10,7 @@ use super::input::Input;
 use crate::clock;
 use crate::environment::CONCURRENCY;
 
-/// Runs the verb until a line comes or the input ends.
+/// Runs the verb until any line arrives on standard input, or the input ends.
 pub(super) async fn run(
     coordinator: &Coordinator,
     args: &Args,
@@ -25,7 +25,8 @@ pub(super) async fn run(
     let held: Vec<Leadership> = campaigns.buffer_unordered(CONCURRENCY).try_collect().await?;
     let acquire_ns = clock::now_ns() - start;
     output.emit(&Event::Held { elections: held.len(), acquire_ns });
-    // All share one session, so watching one is enough. A watcher for each would distort the memory measurement.
+    // All leaderships share one session, so it is enough to watch the first. Watching each of them would
+    // distort the memory measurement.
     let lost = async {
         match held.first() {
             Some(first) => first.cancelled().await,
@@ -34,9 +35,9 @@ pub(super) async fn run(
     };
     tokio::select! {
         _ = input.line() => {}
-        loss = lost => return Err(anyhow!(loss)).context("an election was lost while idle"),
+        loss = lost => return Err(anyhow!(loss)).context("a leadership was lost while idle"),
     }
     held.iter()
         .try_for_each(|leadership| leadership.check().map(drop))
-        .context("an election was lost while idle")
+        .context("a leadership was lost while idle")
 }

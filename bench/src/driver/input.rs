@@ -11,7 +11,8 @@ use super::args::seconds;
 
 /// The lines of the standard input.
 ///
-/// A plain thread reads them: a blocking read must not hold up the runtime, nor its shutdown.
+/// A dedicated thread reads the lines, because a blocking read must not stall the runtime or delay its
+/// shutdown.
 #[derive(Debug)]
 pub(super) struct Input(UnboundedReceiver<String>);
 
@@ -34,7 +35,7 @@ impl Input {
         Self(receiver)
     }
 
-    /// The next line; `None` at the end of the input.
+    /// Returns the next line, or `None` at the end of the input.
     ///
     /// # Cancel safety
     /// Cancel safe: no line is lost.
@@ -42,7 +43,7 @@ impl Input {
         self.0.recv().await
     }
 
-    /// Waits for the end of the input; forever if the input is `/dev/null`.
+    /// Waits for the end of the input. Never returns if the input is `/dev/null`.
     pub(super) async fn end(&mut self) {
         while self.line().await.is_some() {}
         if std::fs::read_link("/proc/self/fd/0").is_ok_and(|path| path.as_os_str() == "/dev/null") {
@@ -54,7 +55,7 @@ impl Input {
 /// A command to a candidate.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Command {
-    /// Enter the election with this value.
+    /// Campaign with this value.
     Campaign(String),
     /// Resign.
     Resign,
@@ -62,7 +63,7 @@ pub(super) enum Command {
     Check,
     /// Emit `check` events at this interval; zero stops them.
     Sample(Duration),
-    /// Run the `cycle` measurement through this process.
+    /// Run the `cycle` measurement on this process's coordinator.
     Cycle {
         /// The number of candidates.
         candidates: usize,
@@ -89,22 +90,22 @@ impl Command {
             "quit" => Self::Quit,
             "flushes" => Self::Flushes,
             "sample" => match numbers()[..] {
-                [Some(millis)] => Self::Sample(seconds("sample", millis / 1e3).context("in milliseconds")?),
-                _ => bail!("sample wants one number, MS: {line:?}"),
+                [Some(millis)] => Self::Sample(seconds("sample", millis / 1e3).context("invalid interval")?),
+                _ => bail!("invalid command {line:?}: expected `sample MILLISECONDS`"),
             },
             "cycle" => match numbers()[..] {
                 [Some(candidates), Some(measure), Some(warmup)] => {
                     ensure!(
                         (1.0..=100_000.0).contains(&candidates),
-                        "cycle wants 1 to 100000 candidates: {line:?}"
+                        "invalid command {line:?}: the number of candidates must be 1 to 100000"
                     );
                     let (measure, warmup) = (seconds("cycle", measure)?, seconds("cycle", warmup)?);
                     Self::Cycle { candidates: candidates as usize, measure, warmup }
                 }
-                _ => bail!("cycle wants three numbers, C S W: {line:?}"),
+                _ => bail!("invalid command {line:?}: expected `cycle CANDIDATES SECONDS WARMUP_SECONDS`"),
             },
             _ => bail!(
-                "unknown command {line:?}: give campaign VAL, resign, check, sample MS, cycle C S W, flushes or quit"
+                "unknown command {line:?}: use `campaign VAL`, `resign`, `check`, `sample MS`, `cycle C S W`, `flushes` or `quit`"
             ),
         })
     }

@@ -1,4 +1,5 @@
-//! The verb `observer`: independent observers of one election, and the time at which each saw a new leader.
+//! The verb `observer`: runs independent observers of one election, and reports when each of them sees a new
+//! leader.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -33,8 +34,8 @@ pub(super) async fn run(
 pub(super) struct Observers(JoinSet<Result<()>>);
 
 impl Observers {
-    /// Starts `count` observers. With `announce`, emits `ready` once all have the current state, and before any
-    /// `notice`.
+    /// Starts `count` observers. If `announce` is set, a `ready` event is emitted once every observer has
+    /// received the election's current state, and no `notice` event is emitted before it.
     pub(super) fn start(elector: &Arc<dyn Elector>, count: usize, announce: bool, output: &Output) -> Self {
         let collector = Arc::new(Collector {
             count,
@@ -48,7 +49,7 @@ impl Observers {
         Self((0..count).map(observe).collect())
     }
 
-    /// No observers.
+    /// Returns an empty set.
     pub(super) fn none() -> Self {
         Self(JoinSet::new())
     }
@@ -56,7 +57,7 @@ impl Observers {
     /// Waits for an observer to end, and returns the reason.
     pub(super) async fn failure(&mut self) -> anyhow::Error {
         match self.0.join_next().await {
-            Some(Ok(Ok(()))) => anyhow::anyhow!("an observation ended by itself"),
+            Some(Ok(Ok(()))) => anyhow::anyhow!("an observer ended unexpectedly"),
             Some(Ok(Err(error))) => error,
             Some(Err(panic)) => panic.into(),
             None => std::future::pending().await,
@@ -82,7 +83,7 @@ async fn observe(i: usize, elector: Arc<dyn Elector>, collector: Arc<Collector>)
     bail!("the stream of observer {i} ended")
 }
 
-/// Collects the observers' sightings, and emits a `notice` once all have seen a leader.
+/// Records when each observer sees a leader, and emits a `notice` event once all of them have seen it.
 struct Collector {
     count: usize,
     output: Output,
@@ -97,13 +98,13 @@ struct Notices {
     pending: BTreeMap<FencingToken, Pending>,
     /// The newest leadership that all observers have seen.
     done: Option<FencingToken>,
-    /// Complete notices that are waiting for `ready`.
+    /// Notices about leaders that all observers have seen, held back until the `ready` event is emitted.
     held_back: Vec<Pending>,
 }
 
 struct Pending {
     value: Bytes,
-    /// Zero for an observer that has not seen it.
+    /// The time at which each observer saw this leader, or zero if it has not seen the leader yet.
     t: Vec<u64>,
     seen: usize,
 }
@@ -131,7 +132,7 @@ impl Collector {
         if pending.seen < count {
             return;
         }
-        // Older notices will never complete: some observer skipped those leaders, which is allowed.
+        // An observer may skip leaders. Every observer has now passed the older ones, so drop their notices.
         let newer = notices.pending.split_off(&FencingToken::new(token.get() + 1));
         let complete = std::mem::replace(&mut notices.pending, newer).remove(&token);
         notices.done = Some(token);

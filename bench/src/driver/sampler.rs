@@ -21,7 +21,8 @@ impl SharedHandle {
     /// Emits a `check` event.
     pub(super) fn check(&self, output: &Output) {
         let current = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        // Read the clock before the check, so that a pause in between cannot date a success too late.
+        // Read the clock before the check. Otherwise, if the process were paused between the two, a
+        // successful check could get a timestamp after the end of the leadership.
         let t = clock::now_ns();
         let ok = current.as_ref().is_some_and(|leadership| leadership.check().is_ok());
         let token = current.as_ref().map_or(0, |leadership| leadership.token().get());
@@ -36,14 +37,15 @@ impl SharedHandle {
     }
 }
 
-/// Checks at a fixed interval on its own thread, independently of the async runtime.
+/// Emits `check` events at a fixed interval. It has its own thread, so it does not depend on the async
+/// runtime.
 #[derive(Default)]
 pub(super) struct Sampler {
     thread: Option<(Thread, Arc<Mutex<Duration>>)>,
 }
 
 impl Sampler {
-    /// Starts sampling, or changes its pace; zero stops it.
+    /// Starts sampling at the interval `pace`, or changes the interval. An interval of zero stops sampling.
     pub(super) fn every(&mut self, pace: Duration, current: &SharedHandle, output: &Output) {
         if let Some((thread, shared)) = &self.thread {
             *shared.lock().unwrap_or_else(PoisonError::into_inner) = pace;

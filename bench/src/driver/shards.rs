@@ -1,4 +1,5 @@
-//! The verb `shards`: one member of a shard group, with the library's default settings. Its value is its id.
+//! The verb `shards`: one member of a shard group, with the library's default settings. The member uses its
+//! id as its candidate value.
 
 use anyhow::{Context, Result};
 use election::shards::ShardGroup;
@@ -9,14 +10,14 @@ use super::event::{Event, Output};
 use super::input::{Command, Input};
 use crate::clock;
 
-/// Runs the verb until `quit` or the end of the input, and then hands over its shards.
+/// Runs the member until `quit` or the end of the input, and then hands over the member's shards.
 pub(super) async fn run(
     coordinator: Coordinator,
     args: &Args,
     mut input: Input,
     output: &Output,
 ) -> Result<()> {
-    let shards = args.elections.try_into().context("--elections is too large")?;
+    let shards = args.elections.try_into().context("`--elections` (the number of shards) is too large")?;
     let group = ShardGroup::new(&coordinator, &args.election, shards)?;
     let candidate = Candidate::new(&args.id)?.with_value(args.id.clone())?;
     output.emit(&Event::Ready { id: Some(&args.id), t: Some(clock::now_ns()) });
@@ -24,7 +25,7 @@ pub(super) async fn run(
         while let Some(line) = input.line().await
             && !matches!(Command::parse(&line), Ok(Command::Quit))
         {
-            output.error(format!("unknown command {line:?}: the verb shards has only quit"));
+            output.error(format!("unknown command {line:?}: the verb `shards` accepts only `quit`"));
         }
     };
     let (id, output) = (args.id.clone(), output.clone());
@@ -38,7 +39,8 @@ pub(super) async fn run(
 }
 
 async fn own(id: String, shard: u32, leadership: LeadershipHandle, output: Output) -> Result<()> {
-    // Read before the check, so that the time is within the leadership even if the process is paused here.
+    // Read the clock before the check, so that the timestamp is within the leadership even if the process
+    // pauses here.
     let t = clock::now_ns();
     let token = leadership.check()?.get();
     output.emit(&Event::Leader { id: &id, val: &id, t, token, shard: Some(shard) });
@@ -47,7 +49,8 @@ async fn own(id: String, shard: u32, leadership: LeadershipHandle, output: Outpu
     Ok(())
 }
 
-/// Emits `lost` when dropped, because a loss drops the work. A shard that is given up is resigned only after that.
+/// A guard that emits `lost` on drop, because the worker drops a shard's future when the shard is lost. When
+/// a shard is released voluntarily, the worker resigns only after this guard has been dropped.
 struct Owned {
     id: String,
     shard: u32,

@@ -1,4 +1,4 @@
-//! [`ApiServers`]: Kubernetes as a bench runs it.
+//! [`ApiServers`]: the Kubernetes API servers of a benchmark.
 
 use std::path::{Path, PathBuf};
 
@@ -7,14 +7,14 @@ use testkit::kubernetes::{Access, Kubernetes, KubernetesOptions};
 
 use super::{counters, setting::Setting};
 
-/// API servers with one etcd member each, and a namespace on them.
+/// Kubernetes API servers, each paired with one etcd member, and a namespace for the benchmark.
 pub(super) struct ApiServers {
     pub(super) servers: Kubernetes,
-    /// The administrator's, at the API server beside the etcd member that leads.
+    /// Administrator access through the API server that is paired with the etcd leader.
     pub(super) access: Access,
-    /// The index of that server.
+    /// The index of the API server that is paired with the etcd leader.
     pub(super) leader: usize,
-    /// Their settings, for the report.
+    /// A description of the servers' settings, for the report.
     pub(super) flags: String,
     kubeconfig: PathBuf,
 }
@@ -33,13 +33,14 @@ impl ApiServers {
         &self.kubeconfig
     }
 
-    /// The processes of the API servers and of etcd.
+    /// Returns the process ids of the API servers and the etcd members.
     pub(super) fn pids(&self) -> Vec<u32> {
         let (servers, etcd) = (&self.servers, self.servers.etcd());
         (0..servers.nodes()).flat_map(|i| [servers.node(i).id(), etcd.node(i).id()]).flatten().collect()
     }
 
-    /// The requests for Leases that the API servers have answered, and etcd's fsyncs.
+    /// Returns the number of Lease requests that the API servers have answered, and the number of etcd's
+    /// fsyncs.
     pub(super) async fn counters(&self) -> Result<(Option<f64>, Option<f64>)> {
         let mut requests = 0.0;
         for i in 0..self.servers.nodes() {

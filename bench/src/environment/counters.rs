@@ -1,4 +1,5 @@
-//! [`Counters`]: requests, fsyncs and CPU time. The difference of two readings is the cost of a bench.
+//! [`Counters`]: requests, fsyncs and CPU time. The difference between two readings is the cost of a
+//! benchmark.
 
 use std::{
     fs,
@@ -13,14 +14,16 @@ use testkit::{
     zk::Zk,
 };
 
-/// Totals since the servers started. What a backend does not count is `None`, not zero.
+/// Totals since the servers started. A counter that a backend does not provide is `None`, not zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
 pub struct Counters {
-    /// Client messages that reached a server: unary requests and stream messages (watches, keep-alives, pings). For an
-    /// embedded group, log entries; on PostgreSQL, calls of the schema's functions, of which a request has one; on Redis,
-    /// scripts.
+    /// Client messages that reached a server: unary requests and stream messages (watches, keep-alives,
+    /// pings).
+    ///
+    /// An embedded group counts log entries instead. PostgreSQL counts calls of the schema's functions (one
+    /// per request), and Redis counts script executions.
     pub requests: Option<f64>,
-    /// Flushes of a write-ahead log to its disk, over all servers.
+    /// The number of write-ahead log fsyncs, summed over all servers.
     pub fsyncs: Option<f64>,
     /// CPU seconds of all server processes, or of an embedded group's other members.
     pub server_cpu_s: Option<f64>,
@@ -55,7 +58,7 @@ impl Counters {
         }
     }
 
-    /// Only the CPU times, of these server processes and of this one.
+    /// Reads the CPU times of the processes `servers` and of this process. The other counters are `None`.
     pub(super) fn of_processes(servers: &[u32]) -> Self {
         let of_servers = || servers.iter().filter_map(|pid| cpu_seconds(*pid, true)).sum();
         Self {
@@ -77,7 +80,7 @@ impl Counters {
     }
 }
 
-/// Requests and fsyncs, from `/metrics` of every server.
+/// Returns the numbers of requests and fsyncs, summed over the `/metrics` of all etcd servers.
 pub(super) async fn of_etcd(etcd: &Etcd) -> Result<(Option<f64>, Option<f64>)> {
     let (mut requests, mut fsyncs) = (0.0, 0.0);
     for i in 0..etcd.nodes() {
@@ -87,7 +90,7 @@ pub(super) async fn of_etcd(etcd: &Etcd) -> Result<(Option<f64>, Option<f64>)> {
     Ok((Some(requests), Some(fsyncs)))
 }
 
-/// Requests and fsyncs, from `mntr` of every server.
+/// Returns the numbers of requests and fsyncs, summed over the `mntr` output of all ZooKeeper servers.
 pub(super) async fn of_zk(zk: &Zk) -> Result<(Option<f64>, Option<f64>)> {
     let (mut requests, mut fsyncs) = (0.0, 0.0);
     for i in 0..zk.nodes() {
@@ -95,7 +98,7 @@ pub(super) async fn of_zk(zk: &Zk) -> Result<(Option<f64>, Option<f64>)> {
         let count = |name: &str| {
             let line = answer.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('\t'));
             let value = line.and_then(|value| value.trim().parse::<f64>().ok());
-            value.with_context(|| format!("mntr has no {name}"))
+            value.with_context(|| format!("ZooKeeper's `mntr` output has no `{name}`"))
         };
         requests += count("zk_packets_received")?;
         fsyncs += count("zk_cnt_fsynctime")?;
@@ -103,10 +106,11 @@ pub(super) async fn of_zk(zk: &Zk) -> Result<(Option<f64>, Option<f64>)> {
     Ok((Some(requests), Some(fsyncs)))
 }
 
-/// Starts servers that count their statements.
+/// Starts PostgreSQL with `pg_stat_statements`, which counts the statements.
 pub(super) async fn start_postgres(options: PostgresOptions) -> Result<Postgres> {
     let options = options.setting("shared_preload_libraries = 'pg_stat_statements'");
-    // A request is a `CALL` with literals, which would get a row of its own. The query inside it is counted instead.
+    // Each request is a `CALL` with literal arguments, so each would get its own row in `pg_stat_statements`.
+    // Count the query inside the procedure instead.
     let options = options.setting("pg_stat_statements.track_utility = off");
     let postgres = Postgres::start_with(options.setting("pg_stat_statements.track = all")).await?;
     postgres.sql(postgres.primary(), "CREATE EXTENSION pg_stat_statements").await?;
@@ -125,10 +129,12 @@ pub(super) async fn requests_of_redis(redis: &testkit::redis::Redis) -> Result<f
     Ok(scripts.filter_map(|line| line.split(['=', ',']).nth(1)?.parse::<f64>().ok()).sum())
 }
 
-/// User and kernel CPU seconds of a process, over all its threads, and optionally of its children that have ended.
+/// Returns the user and kernel CPU seconds of all threads of a process. `with_children` adds its exited
+/// children.
 fn cpu_seconds(pid: u32, with_children: bool) -> Option<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The name, in parentheses, may contain spaces. The third field is the first one after it.
+    // The second field is the process name in parentheses, which may contain spaces. So `fields[0]` is field
+    // 3.
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let times = fields.get(11..if with_children { 15 } else { 13 })?;
     let ticks: f64 = times.iter().map(|ticks| ticks.parse::<f64>().ok()).sum::<Option<_>>()?;

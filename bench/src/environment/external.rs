@@ -10,7 +10,8 @@ use testkit::Backend;
 
 use crate::PREFIX;
 
-/// A longer TTL would exceed the time for which the failover benchmark waits for a successor.
+/// The longest supported TTL. With a longer TTL, the failover benchmark would stop waiting before a successor
+/// leads.
 const MAX_TTL: Duration = Duration::from_secs(30);
 
 /// A session in the user's cluster. Not `Debug`, because the URL may contain a password.
@@ -18,7 +19,7 @@ pub(super) struct External {
     pub(super) backend: Backend,
     pub(super) url: String,
     pub(super) coordinator: Coordinator,
-    /// Keeps a second benchmark run out of the same elections.
+    /// A leadership that serves as a lock, so that two benchmark runs cannot use the same elections at once.
     pub(super) lock: Leadership,
 }
 
@@ -32,11 +33,13 @@ impl External {
         let (url, remains) = isolate(backend, url)?;
         crate::install_tls_provider();
         let (coordinator, election) = (election::connect(&url).await?, format!("{PREFIX}.lock"));
-        // `connect` tolerates an unreachable service, but a request reports the cause.
+        // `election::connect` succeeds even if the service is unreachable. In that case the following request
+        // fails, with an error that names the cause.
         if !coordinator.candidates(&election).await?.is_empty() {
             eprintln!("\nWaiting for an earlier benchmark run to finish, or for its session to expire");
         }
-        // Printed first, so that an interrupted run shows it too. `cargo xtask compare` repeats it at the end.
+        // Print this before the benchmarks, in case they are interrupted. `cargo xtask compare` repeats it at
+        // the end.
         eprintln!("\nRemains after the run: {remains}");
         let lock = coordinator.elector(&election)?.campaign(Candidate::new("bench")?).await?;
         let ttl = lock.timing().ttl;
@@ -59,18 +62,19 @@ impl External {
     }
 }
 
-/// Returns a URL with which the benchmarks cannot affect applications, and a description of what they leave.
+/// Returns a URL with which the benchmarks cannot affect applications, and a description of the data left
+/// behind.
 ///
 /// Reserved election names are not always enough. The first client of a root or schema stores its own
 /// `max_ttl` (Redis, PostgreSQL) or ACL (ZooKeeper) for all later clients, and on Redis and S3 every client
 /// polls every election under its root. The benchmarks get a separate root in those cases.
 fn isolate(backend: Backend, url: &str) -> Result<(String, String)> {
-    // `election::connect` reports malformed parameters, and takes care not to quote a password.
+    // Skip malformed parameters here. `election::connect` reports them later, without revealing a password.
     let query: HashMap<_, _> = parameters(url.split_once('?').unwrap_or_default().1).flatten().collect();
     for name in ["node", "label", "session_file"] {
         ensure!(
             !query.contains_key(name),
-            "`{name}` belongs to one process of your application: use a client's URL, without `{name}`"
+            "the URL parameter `{name}` is specific to one process of your application: remove it"
         );
     }
     // If a parameter is repeated, the last value applies.
@@ -82,8 +86,8 @@ fn isolate(backend: Backend, url: &str) -> Result<(String, String)> {
             let parent = query.get("root").and_then(|root| root.rsplit_once('/')).unwrap_or_default().0;
             let root = format!("{parent}/{PREFIX}");
             let remains = format!(
-                "empty znodes if the run uses a login or TLS, or does not finish, and otherwise nothing; \
-                 in zkCli.sh, log in with `addauth digest USER:PASSWORD` if needed, and run `deleteall {root}`"
+                "nothing, or empty znodes if the run is interrupted or uses a login or TLS. To remove those znodes, \
+                 open zkCli.sh, log in with `addauth digest USER:PASSWORD` if needed, and run `deleteall {root}`"
             );
             (with("root", &root), remains)
         }
@@ -113,8 +117,10 @@ fn isolate(backend: Backend, url: &str) -> Result<(String, String)> {
     })
 }
 
-/// Removes the benchmarks' root, if an anonymous plaintext client can. The backend itself never deletes an
-/// election's znode. ZooKeeper refuses to delete a znode with children, so another run's candidates are safe.
+/// Removes the benchmarks' root znode and its children, unless the URL uses a login or TLS.
+///
+/// The backend itself never deletes an election's znode. ZooKeeper refuses to delete a znode with children,
+/// so the candidates of another benchmark run are not affected.
 #[cfg(feature = "zk")]
 async fn remove_znodes(config: election::zk::Config) -> Result<()> {
     use zookeeper_client::{Client, Error};

@@ -13,8 +13,8 @@ use testkit::{
 /// The delay in each direction. tokio's timer fires about 1 ms late, so a round trip takes 10 ms.
 const ONE_WAY: Duration = Duration::from_millis(4);
 
-/// The proxies of one cluster, and the ports that its servers listen on behind them. If it is not
-/// enabled, there are no proxies, and the servers advertise their real addresses.
+/// The delaying proxies of one cluster, and the ports that the servers listen on behind them. If `enabled` is
+/// false, there are no proxies, and the servers advertise their real addresses.
 pub(super) struct Latency {
     enabled: bool,
     proxies: Vec<Proxy>,
@@ -26,7 +26,8 @@ impl Latency {
         Self { enabled, proxies: Vec::new(), ports: Vec::new() }
     }
 
-    /// Returns addresses that reach `servers` with the delay.
+    /// Puts a delaying proxy in front of each server, and returns the proxies' addresses. If latency is
+    /// disabled, returns `servers` unchanged.
     pub(super) async fn advertise(&mut self, mut servers: Vec<String>) -> Result<Vec<String>> {
         for server in servers.iter_mut().filter(|_| self.enabled) {
             let proxy = Proxy::to(server).await?;
@@ -58,8 +59,9 @@ impl Latency {
         Ok(options.nodes(servers).flag(format!("--initial-cluster={}", cluster.join(","))))
     }
 
-    /// Does the same for a ZooKeeper ensemble. A server listens on the addresses in its own `server.N`
-    /// line, so only the other servers' configurations name the proxies.
+    /// Configures a ZooKeeper ensemble whose servers reach each other through the proxies. A server listens
+    /// on the addresses in its own `server.N` line. That line therefore has the real addresses in the
+    /// server's own configuration, and the proxies' addresses in all other configurations.
     pub(super) async fn zk(&mut self, mut options: ZkOptions, servers: usize) -> Result<ZkOptions> {
         // A standalone server must not have a `server.N` line.
         for i in (0..servers).filter(|_| servers > 1) {

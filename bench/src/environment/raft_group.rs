@@ -1,5 +1,7 @@
-//! [`Group`]: the Raft or Paxos group of a bench. Either the first member is embedded in this process and the others are
-//! `driver` processes, or all are `driver` processes, optionally on separate "hosts" (network namespaces).
+//! [`Group`]: the Raft or Paxos group of a benchmark.
+//!
+//! Either the first member is embedded in this process and the others are `driver` processes, or all members
+//! are `driver` processes. They can run on separate "hosts", which are network namespaces.
 
 use std::{collections::BTreeMap, path::Path, process::Command, sync::Arc, time::Duration};
 
@@ -18,7 +20,7 @@ use tokio::sync::Mutex;
 use super::{Setting, latency::Latency};
 use crate::{baseline::RawDisk, driver_process::Driver, fsync_counter};
 
-/// The addresses and folders of a group, and the members that run in processes of their own.
+/// The addresses and data directories of a group, and the members that run as separate processes.
 pub(super) struct Group {
     // Fields drop in order: the processes must end before their directories are removed.
     members: Mutex<BTreeMap<usize, Driver>>,
@@ -27,9 +29,9 @@ pub(super) struct Group {
     tuning: Option<Tuning>,
     hosts: Vec<Arc<Host>>,
     ports: Vec<Port>,
-    /// The advertised addresses: the ports, or proxies in front of them.
+    /// The advertised addresses, which are those of the delaying proxies if latency is enabled.
     pub(super) endpoints: Vec<String>,
-    folder: WorkDir,
+    dir: WorkDir,
     certificates: RaftCertificates,
     /// The network of the hosts, if the members are on separate hosts.
     net: Option<Net>,
@@ -38,7 +40,7 @@ pub(super) struct Group {
 impl Group {
     /// Reserves the addresses without starting any member.
     pub(super) async fn new(setting: Setting, latency: &mut Latency) -> Result<Self> {
-        let net = setting.apart.then(Net::new).transpose()?;
+        let net = setting.in_namespaces.then(Net::new).transpose()?;
         let hosts = match &net {
             Some(net) => net.hosts("member", setting.servers)?,
             None => vec![Host::loopback(); setting.servers],
@@ -54,7 +56,7 @@ impl Group {
             hosts,
             ports,
             endpoints,
-            folder: WorkDir::new("bench-raft-")?,
+            dir: WorkDir::new("bench-raft-")?,
             certificates: RaftCertificates::new(setting.servers)?,
             net,
         })
@@ -67,7 +69,7 @@ impl Group {
         Ok(())
     }
 
-    /// Takes the process of member `i`. Dropping it kills the member.
+    /// Removes and returns the process of member `i`. Dropping the result kills the member.
     pub(super) async fn take_member(&self, i: usize) -> Result<Driver> {
         self.members.lock().await.remove(&i).context("the member is not running")
     }
@@ -94,7 +96,7 @@ impl Group {
         Ok(())
     }
 
-    /// Waits for a Raft leader and returns its index, from 0.
+    /// Waits for a Raft leader and returns its zero-based index.
     pub(super) async fn leader(&self) -> Result<usize> {
         let leader = || async { Ok(self.progress().await?.0) };
         let id = until("a Raft leader", READY_WITHIN, leader).await?;
@@ -102,20 +104,20 @@ impl Group {
         Ok(usize::try_from(id)? - 1)
     }
 
-    /// The URL of a client of the group.
+    /// Returns the URL for a client of the group.
     pub(super) fn url(&self) -> String {
         format!("{}&{}", self.base(), self.certificates.query("client"))
     }
 
-    /// The URL of member `i`, counted from 0.
+    /// Returns the URL of the member with the zero-based index `i`.
     pub(super) fn member_url(&self, i: usize) -> String {
         format!("{}&{}", self.base(), self.member_query(i))
     }
 
-    /// The URL without a certificate.
+    /// Returns the part of the URL that members and clients share, without any certificate.
     fn base(&self) -> String {
         let scheme = if self.backend == Backend::Paxos { "paxos+tls" } else { "rafts" };
-        // Tests run on busy machines.
+        // Tests use a tuned setting and may run on a busy machine, so they get a longer request timeout.
         let timeout = if self.tuning.is_some() { "&timeout=30s" } else { "" };
         format!(
             "{scheme}://{}?{}&ttl={}ms{timeout}",
@@ -125,7 +127,7 @@ impl Group {
         )
     }
 
-    /// The parameter that sets the group's timing.
+    /// Returns the URL parameter that sets the group's heartbeat or timing profile.
     fn timing(&self) -> String {
         match (self.backend, self.tuning) {
             (_, None) => "profile=default".to_owned(),
@@ -134,7 +136,7 @@ impl Group {
         }
     }
 
-    /// The group's timing, as the backend reads it from the URL.
+    /// Describes the group's timing for the report, with the values that the backend parses from the URL.
     pub(super) fn describe(&self) -> Result<String> {
         let url = self.url();
         #[cfg(feature = "paxos")]
@@ -148,10 +150,10 @@ impl Group {
             Ok(format!("{} (heartbeat {heartbeat:?}, election timeout {min:?} to {max:?})", self.timing()))
         }
         #[cfg(not(feature = "raft"))]
-        anyhow::bail!("the feature \"raft\" is off: {url} has no group")
+        anyhow::bail!("cannot parse {url}: the feature `raft` is disabled")
     }
 
-    /// The parameters that make a process member `i`.
+    /// Returns the URL parameters that make a process member `i`.
     fn member_query(&self, i: usize) -> String {
         let data =
             if self.backend == Backend::Raft { format!("&data={}", self.data(i)) } else { String::new() };
@@ -166,27 +168,29 @@ impl Group {
 
     /// Drops all packets between member `i` and the others.
     pub(super) fn isolate(&self, i: usize) -> Result<NetworkFault> {
-        ensure!(self.net.is_some(), "members on loopback cannot be cut off");
+        ensure!(self.net.is_some(), "cannot partition a member: the group has no network namespaces");
         NetworkFault::begin(Rule::around(&self.hosts[i], &self.hosts, Packets::Dropped))
     }
 
-    /// The members that run in processes of their own.
+    /// Returns the process ids of the members that run as separate processes.
     pub(super) async fn pids(&self) -> Vec<u32> {
         self.members.lock().await.values().map(|member| member.id()).collect()
     }
 
-    /// How often all members have flushed their logs to disk.
+    /// Returns the number of log fsyncs, summed over all members.
     pub(super) async fn flushes(&self) -> Result<u64> {
         let mut flushes = fsync_counter::total();
         for member in self.members.lock().await.values_mut() {
             member.send("flushes")?;
-            flushes += member.event("flushes").await?["count"].as_u64().context("no count")?;
+            flushes += member.event("flushes").await?["count"]
+                .as_u64()
+                .context("`flushes` event without `count`")?;
         }
         Ok(flushes)
     }
 
-    /// The Raft leader's id, and the total number of committed entries. Boxed, so that the admin clients are
-    /// compiled once instead of in every benchmark.
+    /// Returns the Raft leader's id and the total number of committed entries. The future is boxed, so that
+    /// the admin clients are compiled once instead of in every benchmark.
     pub(super) fn progress(&self) -> BoxFuture<'_, Result<(Option<u64>, u64)>> {
         Box::pin(async {
             let status: election_embedded::GroupStatus = match self.backend {
@@ -198,13 +202,14 @@ impl Group {
                 Backend::Raft => self.url().parse::<election::raft::Config>()?.admin().await?.status().await,
                 backend => Err(anyhow::anyhow!("the feature `{backend}` is disabled"))?,
             };
-            // Callers stop a member next. That would cost the majority while a restarted member is still rejoining.
+            // Report no leader until every member is ready. Callers go on to stop a member, and the group
+            // would lose its majority if a restarted member were still rejoining.
             let all_ready = status.members.iter().all(|member| status.is_ready(member.id));
             Ok((status.leader.filter(|_| all_ready), status.committed))
         })
     }
 
-    /// The group's `driver` arguments of member `i`.
+    /// Returns the `driver` arguments that make a process member `i`.
     pub(super) fn member_args(&self, i: usize) -> Vec<String> {
         let tls = self.certificates.folder().display().to_string();
         let mut args = vec!["--endpoints".into(), self.endpoints.join(","), "--tls-dir".into(), tls];
@@ -215,13 +220,13 @@ impl Group {
         args
     }
 
-    /// The folder of the member `i`.
+    /// Returns the data directory of member `i`.
     fn data(&self, i: usize) -> String {
-        self.folder.path().join(i.to_string()).display().to_string()
+        self.dir.path().join(i.to_string()).display().to_string()
     }
 
-    /// The baseline: the minimum cost of a committed write on this disk.
+    /// Returns the baseline, which measures the minimum cost of a committed write on the group's disk.
     pub(super) fn raw(&self) -> Result<RawDisk> {
-        RawDisk::new(self.folder.path(), self.ports.len())
+        RawDisk::new(self.dir.path(), self.ports.len())
     }
 }

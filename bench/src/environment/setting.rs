@@ -1,4 +1,4 @@
-//! [`Setting`]: which backend, on how many servers, and how they are tuned.
+//! [`Setting`]: the backend of a benchmark, its number of servers and their timeouts.
 
 use std::{fmt, time::Duration};
 
@@ -13,13 +13,13 @@ use testkit::{
 pub struct Setting {
     /// The backend.
     pub backend: Backend,
-    /// How many servers (for Raft: members).
+    /// The number of servers, or of members in a Raft or Paxos group.
     pub servers: usize,
-    /// The servers' timeouts. Sessions use the shortest TTL that these allow. With `None`, the servers and this
-    /// library have their default settings.
+    /// The servers' timeouts. Sessions use the shortest TTL that these timeouts allow. With `None`, the
+    /// servers and this library use their default settings.
     pub tuning: Option<Tuning>,
-    /// Whether each server has a network namespace of its own (a "host"), so that it can be partitioned.
-    pub apart: bool,
+    /// Whether each server runs in its own network namespace (a "host"), so that it can be partitioned.
+    pub in_namespaces: bool,
     /// Whether the members of a Raft or Paxos group are dedicated servers, so that all candidates are clients.
     pub dedicated: bool,
     /// Whether every link has a round trip of 10 ms. Supported on etcd, ZooKeeper and Raft.
@@ -29,40 +29,37 @@ pub struct Setting {
 }
 
 impl Setting {
-    /// A setting for tests: default servers, and a short TTL.
-    #[must_use]
+    /// Returns a setting for tests, with default server timeouts and a short TTL.
     pub fn new(backend: Backend, servers: usize) -> Self {
         Self {
             backend,
             servers,
             tuning: Some(Tuning::Usual),
 
-            apart: false,
+            in_namespaces: false,
             dedicated: false,
             delayed: false,
             fixed_ttl: None,
         }
     }
 
-    /// Whether the servers are embedded in the candidates' processes.
-    #[must_use]
+    /// Returns whether the servers are embedded in the candidates' processes.
     pub fn is_embedded(self) -> bool {
         self.backend.is_embedded() && !self.dedicated
     }
 
-    /// Whether there is a raw limit to compare with: servers or a disk that can be measured without this library.
-    #[must_use]
+    /// Returns whether the backend has a baseline, which measures its servers or disk without this library.
     pub fn has_baseline(self) -> bool {
         !matches!(self.backend, Backend::Memory | Backend::Paxos | Backend::S3)
     }
 
-    /// Whether candidates learn of a change only by polling, ten times per TTL. A handover then takes seconds.
-    #[must_use]
+    /// Returns whether candidates learn of changes only by polling, ten times per TTL. A handover then takes
+    /// seconds.
     pub fn polls(self) -> bool {
         self.backend == Backend::S3
     }
 
-    /// The same with that tuning.
+    /// Returns this setting with the given tuning.
     #[must_use]
     pub fn tuned(self, tuning: Tuning) -> Self {
         Self { tuning: Some(tuning), ..self }
@@ -71,26 +68,26 @@ impl Setting {
     /// Uses a TTL long enough for a busy machine, for tests that do not wait for session expiry.
     #[must_use]
     pub fn with_long_ttl(self) -> Self {
-        // Five seconds are the longest that Paxos allows.
+        // Paxos allows a TTL of at most 5 s.
         let seconds = if self.backend == Backend::Paxos { 5 } else { 10 };
         Self { fixed_ttl: Some(Duration::from_secs(seconds)), ..self }
     }
 
-    /// The tuning of etcd's and ZooKeeper's servers.
+    /// Returns the tuning for etcd and ZooKeeper servers.
     pub(super) fn server_tuning(self) -> Tuning {
         self.tuning.unwrap_or(Tuning::Usual)
     }
 
-    /// The same with each member on its own host, so that a firewall can cut the links between members. `None` unless
-    /// the backend is embedded and network namespaces are available, which requires root.
+    /// Returns this setting with each member in its own network namespace, so that a firewall can partition
+    /// the members. Returns `None` unless the backend is embedded and namespaces are available, which
+    /// requires root.
     #[must_use]
-    pub fn apart(self) -> Option<Self> {
+    pub fn in_namespaces(self) -> Option<Self> {
         let possible = self.is_embedded() && need::has(Tool::Namespaces);
-        possible.then_some(Self { apart: true, ..self })
+        possible.then_some(Self { in_namespaces: true, ..self })
     }
 
-    /// The fixed TTL if there is one, otherwise the tuning's TTL or the backend's default.
-    #[must_use]
+    /// Returns the fixed TTL if one is set, and otherwise the tuning's TTL or the backend's default.
     pub fn ttl(self) -> Duration {
         self.fixed_ttl.unwrap_or_else(|| match (self.backend, self.tuning) {
             #[cfg(feature = "etcd")]
@@ -114,9 +111,10 @@ impl Setting {
         })
     }
 
-    /// Whether that many elections or waiting candidates are measured. On Kubernetes each held election costs a write per
-    /// renewal and a whole queue is one object, so larger cases would take minutes. So they would on S3.
-    #[must_use]
+    /// Returns whether this backend is measured with `count` elections or waiting candidates.
+    ///
+    /// Kubernetes and S3 are limited to 100, because larger cases would take minutes. On Kubernetes, each
+    /// held election costs one write per renewal, and a whole queue is stored in one object.
     pub fn is_measured_with(self, count: usize) -> bool {
         !matches!(self.backend, Backend::Kubernetes | Backend::S3) || count <= 100
     }
@@ -133,9 +131,8 @@ impl fmt::Display for Setting {
     }
 }
 
-/// Whether a backend's feature is enabled and its server installed. A missing server fails the run under CI; elsewhere
-/// the backend is skipped with a message.
-#[must_use]
+/// Returns whether a backend's feature is enabled and its server is installed. A missing server fails the run
+/// under CI. Elsewhere, the backend is skipped with a message.
 pub fn is_available(backend: Backend) -> bool {
     let is_built = match backend {
         Backend::Memory => true,
@@ -151,8 +148,7 @@ pub fn is_available(backend: Backend) -> bool {
     is_built && if backend == Backend::Zk { need::has(Tool::OldestZooKeeper) } else { backend.is_installed() }
 }
 
-/// Every backend that can run here, with default settings, on each of these numbers of servers.
-#[must_use]
+/// Returns a default setting for each available backend and each cluster size in `servers`.
 pub fn settings(servers: &[usize]) -> Vec<Setting> {
     let backends = Backend::value_variants().iter().copied().filter(|it| is_available(*it));
     let on = |backend| {

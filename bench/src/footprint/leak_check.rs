@@ -7,13 +7,17 @@ use testkit::Backend;
 
 use super::{Footprint, Round};
 
-/// The limit in bytes per held election. The in-memory backend's is higher, because its service is in this process.
+/// Returns the limit in bytes per held election. The in-memory backend's limit is higher, because its service
+/// also runs in this process.
 fn max_held(backend: Backend) -> f64 {
     if backend == Backend::Memory { 3072.0 } else { 2048.0 }
 }
 
-/// The limit in bytes on [`Rounds::growth`]. It allows for pools and caches that fill late, but is far below an hour's
-/// leak of one byte per election. In a four-round run, a Raft member's log tail and cache still grow by almost 1 MiB.
+/// Returns the limit in bytes on [`Rounds::growth`].
+///
+/// The limit leaves room for pools and caches that fill late in the run. A leak of even one byte per election
+/// would far exceed it within an hour. Raft's limit is higher, because a member's log tail and cache grow by
+/// almost 1 MiB in four rounds.
 fn max_growth(backend: Backend) -> f64 {
     if backend == Backend::Raft { 2048.0 * 1024.0 } else { 256.0 * 1024.0 }
 }
@@ -28,58 +32,57 @@ const MIN_ROUNDS: usize = 4;
 impl Rounds {
     /// Adds a round.
     pub fn add(&mut self, mut round: Round) {
-        // Exclude this list's own growth.
+        // Exclude the memory of this list, which would otherwise look like a leak.
         round.after.heap -= (self.0.capacity() * size_of::<Round>()) as i64;
         self.0.push(round);
     }
 
-    /// The number of rounds.
-    #[must_use]
+    /// Returns the number of rounds.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether there is none.
-    #[must_use]
+    /// Returns whether no round has been added.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether there are too few for a verdict.
-    #[must_use]
+    /// Returns whether there are too few rounds for a [verdict](Self::verdict).
     pub fn is_too_short(&self) -> bool {
         self.len() < MIN_ROUNDS
     }
 
-    /// The median over the rounds.
+    /// Returns the median of `what` over all rounds.
     fn median(&self, what: impl Fn(&Round) -> f64) -> f64 {
         median(&self.0, what)
     }
 
-    /// Bytes for each held election.
+    /// Returns the heap bytes per held election.
     pub(crate) fn bytes_held(&self) -> f64 {
         self.median(|round| each(round.rest, round.held, round.load.elections))
     }
 
-    /// Bytes per waiting candidate, including its task.
+    /// Returns the heap bytes per waiting candidate, including its task.
     pub(crate) fn bytes_waiting(&self) -> f64 {
         self.median(|round| each(round.held, round.waiting, round.load.waiters))
     }
 
-    /// Bytes per observer, including its task.
+    /// Returns the heap bytes per observer, including its task.
     pub(crate) fn bytes_observing(&self) -> f64 {
         self.median(|round| each(round.waiting, round.observing, round.load.observers))
     }
 
-    /// The rounds, in four parts.
+    /// Splits the rounds into four consecutive parts.
     fn quarters(&self) -> [&[Round]; 4] {
         let rounds = &self.0;
         [0, 1, 2, 3].map(|quarter| &rounds[rounds.len() * quarter / 4..rounds.len() * (quarter + 1) / 4])
     }
 
-    /// The growth of the idle heap from the first quarter to the last, estimated as three times the median step between
-    /// quarters. A leak grows in every step (a doubling `Vec` in at least two); a pool that fills late grows in only
-    /// one.
+    /// Estimates the growth of the idle heap, in bytes, from the first quarter of the run to the last.
+    ///
+    /// The heap changes three times from one quarter to the next, and the estimate is the median change
+    /// multiplied by three. A leak increases all three changes, or at least two if the leak is a `Vec` that
+    /// doubles. A pool that fills late increases only one change, so the median ignores it.
     pub(crate) fn growth(&self) -> f64 {
         let at_rest = self.quarters().map(|rounds| median(rounds, |round| round.after.heap as f64));
         let mut steps = [0, 1, 2].map(|quarter| at_rest[quarter + 1] - at_rest[quarter]);
@@ -87,12 +90,12 @@ impl Rounds {
         3.0 * steps[1]
     }
 
-    /// The last round in one line.
+    /// Formats the latest round as a progress line.
     pub(crate) fn last_line(&self) -> String {
         let Some(round) = self.0.last() else { return "no round yet".into() };
         let Footprint { heap, resident, tasks, files, threads } = round.after;
         format!(
-            "round {}: {:.0} B per held election, {:.0} B per waiter; at rest {tasks} tasks, {files} files, \
+            "round {}: {:.0} B per held election, {:.0} B per waiter; when idle: {tasks} tasks, {files} files, \
              {threads} threads, {:.2} MiB allocated, {:.1} MiB resident",
             self.len(),
             each(round.rest, round.held, round.load.elections),
@@ -102,8 +105,7 @@ impl Rounds {
         )
     }
 
-    /// A table of all measurements.
-    #[must_use]
+    /// Formats all measurements as a table.
     pub fn summary(&self) -> String {
         let mut text = String::new();
         let session = |what: fn(&Footprint) -> i64| {
@@ -118,7 +120,7 @@ impl Rounds {
         let _ = writeln!(text, "files per session           {}", session(|footprint| footprint.files));
         let _ = writeln!(text, "memory per session          {:.0} B", session(|footprint| footprint.heap));
         let held = |round: &Round| (round.held.tasks - round.rest.tasks) as f64;
-        let _ = writeln!(text, "tasks more while held       {}", self.median(held));
+        let _ = writeln!(text, "extra tasks while leading   {}", self.median(held));
         let _ = write!(text, "growth, first to last quarter  {:.1} KiB", self.growth() / 1024.0);
         text
     }
@@ -130,15 +132,15 @@ impl Rounds {
     pub fn verdict(&self, backend: Backend) -> Result<()> {
         ensure!(
             !self.is_too_short(),
-            "{} rounds are too few for a verdict: give it more minutes",
+            "{} rounds are too few to detect a leak: increase `--minutes`",
             self.len()
         );
         let (held, growth) = (self.bytes_held(), self.growth());
         let (max_held, max_growth) = (max_held(backend), max_growth(backend));
-        ensure!(held <= max_held, "{held:.0} B per held election: the limit is {max_held:.0}");
+        ensure!(held <= max_held, "{held:.0} B per held election exceeds the limit of {max_held:.0} B");
         ensure!(
             growth <= max_growth,
-            "the idle heap grows: by {:.0} KiB from the first quarter to the last, and the limit is {:.0}",
+            "the idle heap grows by {:.0} KiB from the first quarter of the run to the last, but the limit is {:.0} KiB",
             growth / 1024.0,
             max_growth / 1024.0
         );
@@ -149,9 +151,9 @@ impl Rounds {
         ] {
             // Use each quarter's minimum, because blocking threads and their files come and go.
             let least = self.quarters().map(|rounds| rounds.iter().map(|round| of(&round.after)).min());
-            ensure!(!least.is_sorted_by(|a, b| a < b), "{what} leak: the minimum per quarter was {least:?}");
+            ensure!(!least.is_sorted_by(|a, b| a < b), "{what} are leaking: minimum per quarter: {least:?}");
         }
-        println!("verdict: constant over {} rounds", self.len());
+        println!("verdict: no leak in {} rounds", self.len());
         Ok(())
     }
 }
@@ -179,7 +181,7 @@ mod tests {
         Footprint { heap, resident: 0, tasks, files: 9, threads: 3 }
     }
 
-    /// Rounds of 100 elections that use `held` bytes each. Every round leaks `leaked` bytes.
+    /// Builds rounds of 100 elections that use `held` bytes each. Every round leaks `leaked` bytes.
     fn equal(rounds: i64, held: i64, leaked: i64, tasks_leaked: i64) -> Rounds {
         let round = |i: i64| {
             let (rest, after) = (i * leaked, (i + 1) * leaked);
@@ -197,7 +199,7 @@ mod tests {
         Rounds((0..rounds).map(round).collect())
     }
 
-    /// Rounds of 1000 elections; `heap` gives the heap size after a number of elections.
+    /// Builds rounds of 1000 elections each. `heap` maps the number of elections so far to the heap size.
     fn holding(rounds: i64, heap: impl Fn(i64) -> i64) -> Rounds {
         let mut rounds = equal(rounds, 1500, 0, 0);
         (1..).zip(&mut rounds.0).for_each(|(i, round)| round.after.heap = heap(i * 1000));
@@ -234,7 +236,7 @@ mod tests {
     fn leaks_and_excess_are_found() {
         assert!(complaint(&equal(3, 1500, 0, 0)).contains("too few"));
         assert!(complaint(&equal(40, 2049, 0, 0)).contains("2049 B per held election"));
-        // A hundred bytes per election.
+        // A leak of 100 bytes per election.
         assert!(complaint(&equal(40, 1500, 10_000, 0)).contains("the idle heap grows"));
         assert!(complaint(&equal(400, 1500, 0, 1)).contains("tasks"));
     }
@@ -242,7 +244,8 @@ mod tests {
     #[test]
     fn the_smallest_leaks_are_found() {
         let grows = |rounds: &Rounds| complaint(rounds).contains("the idle heap grows");
-        // A hundred bytes per election, in the shortest run; one byte, in half an hour.
+        // A leak of 100 bytes per election is found in the shortest run, and a leak of one byte in half an
+        // hour.
         assert!(grows(&holding(MIN_ROUNDS as i64, |elections| 100 * elections)));
         assert!(grows(&holding(500, |elections| elections)));
         // A `Vec` that grows by eight bytes per election, with a power-of-two capacity.

@@ -1,4 +1,4 @@
-//! [`Idle`]: what a process has spent while nothing happened.
+//! [`Idle`]: the CPU time, wake-ups and memory of an idle process.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use testkit::process::Spent;
 
 use super::samples::{Sample, Samples};
 
-/// The measurement of one idle process. An iteration is a second, and its time is the processor time in it.
+/// The measurement of one idle process. Each second counts as one iteration, whose "time" is the CPU time
+/// used in that second.
 #[derive(Clone, Debug, Default)]
 pub struct Idle {
     pub(super) samples: Samples,
@@ -15,26 +16,26 @@ pub struct Idle {
     resident: u64,
 }
 
-/// What an idle process's record has besides its processor time.
+/// The costs of an idle process other than CPU time.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct IdleCost {
-    /// In a second.
+    /// Wake-ups per second.
     pub(super) wakeups: f64,
-    /// Bytes, without the program's code.
+    /// Resident memory in bytes, excluding the program's code.
     pub(super) resident: u64,
 }
 
 impl Idle {
-    /// Adds a sample of that many seconds, and the resident memory at its end.
+    /// Adds a sample that lasted `seconds`. `resident` is the resident memory at the end of the sample, in
+    /// bytes.
     pub fn add(&mut self, seconds: u64, spent: Spent, resident: u64) {
         self.samples.0.push(Sample { iters: seconds, time: spent.processor, ..Sample::default() });
         self.wakeups += spent.wakeups;
         self.resident = resident;
     }
 
-    /// The processor time of all samples.
-    #[must_use]
-    pub fn processor(&self) -> Duration {
+    /// Returns the total CPU time of all samples.
+    pub fn cpu_time(&self) -> Duration {
         self.samples.0.iter().map(|sample| sample.time).sum()
     }
 

@@ -26,25 +26,25 @@ use crate::{
 /// The definition of one measurement.
 #[derive(Clone, Debug)]
 pub struct Figure {
-    /// What is measured, e.g. `etcd-3`.
+    /// The backend or competitor that is measured, such as `etcd-3`.
     pub subject: String,
     /// The parameters, e.g. the number of candidates.
     pub case: String,
-    /// How many elections, or candidates, one iteration serves.
+    /// The number of elections or candidates that one iteration handles, for criterion's throughput.
     pub elements: u64,
-    /// How many samples are taken: at least 10.
+    /// The number of samples, which must be at least 10.
     pub samples: usize,
-    /// Whether an iteration mostly waits. Each sample is then one iteration.
+    /// Whether an iteration mostly waits for a timer. If so, each sample is a single iteration.
     pub is_slow: bool,
     /// The approximate total sampling time.
     pub time: Duration,
-    /// Whether the servers' counters are read around each sample. That can take longer than the sample.
+    /// Whether the servers' request, fsync and CPU counters are read before and after each sample. This is
+    /// optional, because reading them can take longer than the sample itself.
     pub has_cost: bool,
 }
 
 impl Figure {
-    /// A figure with criterion's minimum number of samples.
-    #[must_use]
+    /// Returns a figure with criterion's minimum number of samples.
     pub fn new(subject: impl ToString, case: impl ToString) -> Self {
         let (subject, case) = (subject.to_string(), case.to_string());
         Self {
@@ -71,15 +71,15 @@ pub(super) struct Record<'a> {
     fastest: f64,
     slowest: f64,
     samples: usize,
-    /// The total over all samples.
+    /// The number of iterations, summed over all samples.
     iterations: u64,
     /// The number of individually timed operations, and their 99th percentile.
     operations: usize,
     p99_ns: Option<f64>,
-    /// The baseline's time per iteration, and the ratio of ours to it.
+    /// The baseline's time per iteration, and this library's time divided by the baseline's.
     raw_ns: Option<f64>,
     times_raw: Option<f64>,
-    /// The first competitor, and the ratio of our time to its time.
+    /// The first competitor's name, and this library's time divided by that competitor's.
     competitor: Option<&'a str>,
     times_competitor: Option<f64>,
     /// Whether criterion ran with `--quick`.
@@ -106,19 +106,20 @@ pub(super) struct Cost {
 pub struct Held {
     /// The length of the measurement.
     pub seconds: f64,
-    /// The counters over that time.
+    /// The increase of the counters during the measurement.
     #[serde(flatten)]
     pub spent: Counters,
     /// Live heap bytes per election.
     pub bytes_each: f64,
-    /// Additional tasks.
+    /// The number of tasks that holding the elections added.
     pub tasks: i64,
-    /// Additional threads.
+    /// The number of threads that holding the elections added.
     pub threads: i64,
 }
 
 impl Held {
-    /// Measures for one TTL. `before` is the footprint of this process before it won the `count` elections.
+    /// Measures the idle cost for one TTL. `before` is this process's footprint before it won the `count`
+    /// elections.
     ///
     /// # Errors
     /// If the counters cannot be read.
@@ -137,7 +138,8 @@ impl Held {
 }
 
 impl<'a> Record<'a> {
-    /// `others` names the comparisons in the samples; `None` is the baseline.
+    /// Computes a figure's statistics. `others` names the comparisons in the samples, with `None` for the
+    /// baseline.
     pub(super) fn new(
         bench: &'a str,
         figure: &'a Figure,
@@ -148,7 +150,8 @@ impl<'a> Record<'a> {
         let (times, Figure { subject, case, elements, .. }) = (samples.times(), figure);
         let raw = others.iter().position(Option::is_none);
         let other = others.iter().position(Option::is_some);
-        // Timers do not follow the machine's speed, so pairing slow samples would only add noise.
+        // Fast samples are compared in pairs, which cancels out changes in the machine's speed. Slow samples
+        // wait for timers, so pairing them would only add noise. Compare their medians instead.
         let ratio = |i| {
             if figure.is_slow {
                 median(&times) / median(&samples.of_other(i).times())
@@ -181,12 +184,12 @@ impl<'a> Record<'a> {
         }
     }
 
-    /// Prints the record, and writes it beside criterion's output for the figure.
+    /// Prints the record, and writes it to `figure.json` in criterion's directory for the figure.
     pub(super) fn write(&self, home: &Path) -> Result<()> {
         println!("{self}");
         let path = path(home, self.bench, self.subject, self.case);
-        if let Some(folder) = path.parent() {
-            fs::create_dir_all(folder)?;
+        if let Some(dir) = path.parent() {
+            fs::create_dir_all(dir)?;
         }
         fs::write(&path, serde_json::to_vec_pretty(self)?)
             .with_context(|| format!("writing {}", path.display()))
@@ -198,14 +201,14 @@ impl fmt::Display for Record<'_> {
         let median = Duration::from_secs_f64(self.median / 1e9);
         write!(f, "{}/{}/{}: median {median:.2?}", self.bench, self.subject, self.case)?;
         if let Some(IdleCost { wakeups, resident }) = self.idle {
-            write!(f, " and {wakeups:.1} wake-ups a second, {} KiB", resident / 1024)?;
+            write!(f, " of CPU time and {wakeups:.1} wake-ups per second, {} KiB", resident / 1024)?;
         }
         let ratios = [self.times_raw.zip(Some("the baseline")), self.times_competitor.zip(self.competitor)];
         ratios.iter().flatten().try_for_each(|(ratio, other)| write!(f, ", {ratio:.2} × the time of {other}"))
     }
 }
 
-/// Whether a figure has a record.
+/// Returns whether a result is stored for `figure`.
 pub(super) fn exists(home: &Path, bench: &str, figure: &Figure) -> bool {
     path(home, bench, &figure.subject, &figure.case).is_file()
 }
@@ -268,9 +271,11 @@ fn line(path: &str) -> Option<String> {
     Some(fs::read_to_string(path).ok()?.lines().next()?.to_owned())
 }
 
-/// The number of busy cores over 300 ms. The load average would still include the previous bench.
+/// Measures the number of busy cores over 300 ms. The system's load average is not used, because it would
+/// still include the previous benchmark.
 fn busy(cores: usize) -> Option<f64> {
-    // cpu user nice system idle iowait irq softirq steal …, in ticks of all processors
+    // The first line of /proc/stat is `cpu user nice system idle iowait irq softirq steal …`, in ticks of all
+    // cores.
     let ticks = || -> Option<(u64, u64)> {
         let line = line("/proc/stat")?;
         let ticks: Vec<u64> = line.split_whitespace().skip(1).map_while(|ticks| ticks.parse().ok()).collect();
@@ -283,7 +288,7 @@ fn busy(cores: usize) -> Option<f64> {
     Some(cores as f64 * (1.0 - idle as f64 / all.max(1) as f64).max(0.0))
 }
 
-/// A program's standard output; `None` if it is missing or fails.
+/// Runs a program and returns its standard output, or `None` if the program is missing or fails.
 fn output(program: &str, args: &[&str]) -> Option<String> {
     let output = Command::new(program).args(args).output().ok().filter(|output| output.status.success())?;
     Some(String::from_utf8(output.stdout).ok()?.trim().to_owned())

@@ -7,47 +7,48 @@ use std::time::Duration;
 pub(super) struct Sample {
     pub(super) iters: u64,
     pub(super) time: Duration,
-    /// Single operations, where a bench times them.
+    /// The time of each operation, if the benchmark times them individually.
     pub(super) each: Vec<Duration>,
-    /// The time of the same number of iterations of each comparison, taken right afterwards.
+    /// Each comparison's time for the same number of iterations, measured right after this sample.
     pub(super) others: Vec<Duration>,
 }
 
-/// All samples of a figure, those of the warm-up first.
+/// All samples of a figure in order, starting with the warm-up samples.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Samples(pub(super) Vec<Sample>);
 
 impl Samples {
-    /// Drops the warm-up samples; criterion's result uses the last `count`.
+    /// Drops the warm-up samples by keeping only the last `count`, which are the samples that criterion
+    /// reports.
     pub(super) fn keep_last(&mut self, count: usize) {
         self.0.drain(..self.0.len().saturating_sub(count));
     }
 
-    /// Nanoseconds per iteration, the fastest first.
+    /// Returns each sample's nanoseconds per iteration, in ascending order.
     pub(super) fn times(&self) -> Vec<f64> {
         sorted(self.0.iter().map(|sample| nanos(sample.time) / sample.iters as f64))
     }
 
-    /// The 99th percentile of the single operations, in nanoseconds.
+    /// Returns the 99th percentile of the individually timed operations, in nanoseconds.
     pub(super) fn p99(&self) -> Option<f64> {
         let all = sorted(self.0.iter().flat_map(|sample| &sample.each).map(|took| nanos(*took)));
         all.get((all.len() * 99).div_ceil(100).checked_sub(1)?).copied()
     }
 
-    /// The samples of comparison `i`.
+    /// Returns the samples of comparison `i`.
     pub(super) fn of_other(&self, i: usize) -> Self {
         let other =
             |sample: &Sample| Sample { iters: sample.iters, time: sample.others[i], ..Sample::default() };
         Self(self.0.iter().map(other).collect())
     }
 
-    /// The median ratio of our time to that of comparison `i`.
+    /// Returns the median ratio of this library's time to the time of comparison `i`.
     pub(super) fn times_other(&self, i: usize) -> f64 {
         median(&sorted(self.0.iter().map(|sample| nanos(sample.time) / nanos(sample.others[i]))))
     }
 }
 
-/// The median of sorted values.
+/// Returns the median of `values`, which must be sorted.
 pub(super) fn median(values: &[f64]) -> f64 {
     match values.len() {
         0 => f64::NAN,
@@ -71,7 +72,8 @@ mod tests {
 
     #[test]
     fn warm_up_samples_are_excluded() {
-        // The warm-up doubles its iterations for one second, so it can end with more than a real sample has.
+        // Criterion's warm-up doubles its iteration count for one second, so its last sample can be larger
+        // than a real one.
         let samples = [(8, 720), (16, 1440), (10, 30), (10, 10), (10, 40), (10, 20)];
         let sample = |(iters, ours)| Sample {
             iters,

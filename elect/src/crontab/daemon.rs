@@ -1,4 +1,5 @@
-//! The process that runs a crontab. It starts and ends jobs as the file and the other hosts change, and shares out signals.
+//! The main loop of `elect crontab`. It starts and stops jobs as the file and the other hosts change, and
+//! distributes signals to the jobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,8 +38,8 @@ use crate::{
     options::Global,
     supervise::{
         children::Children,
-        folder::Folder,
         input::Input,
+        runtime_dir::RuntimeDir,
         session::{Session, SessionOptions},
         signals::{Received, Signals},
         supervisor::Supervisor,
@@ -46,30 +47,30 @@ use crate::{
     },
 };
 
-/// The bounds of the wait before a job whose scheduler or supervisor has failed is started again.
+/// Bounds of the backoff before restarting a job whose scheduler or supervisor has failed.
 const SHORTEST_PAUSE: Duration = Duration::from_secs(5);
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// How often the warnings about other versions of the file are repeated.
+/// How often to repeat the warnings about hosts with a different file.
 const REMIND_EVERY: Duration = Duration::from_secs(600);
 
-/// How many characters of a command each log line of its job repeats.
+/// Maximum number of characters of a job's command in each of the job's log lines.
 const COMMAND_IN_LOG: usize = 120;
 
-/// What this process holds open for a job that runs.
+/// Number of file descriptors that this process holds for each running job.
 const DESCRIPTORS_PER_RUN: usize = 10;
 
-/// Returns the exit code.
+/// Runs the crontab until a signal or a fatal error, and returns the exit code.
 pub(super) async fn run(source: &Source, options: &SessionOptions, global: &Global) -> Result<u8> {
-    // First of all: process 1 of a container ignores signals that it does not catch.
+    // Install the handlers first: PID 1 in a container ignores signals that it does not handle.
     let mut signals = Signals::catch_with_hangup()?;
     let lines = source.read()?;
     systemd::warn_of_kill_mode().await;
-    let folder = Folder::create()?;
-    let session = Session::new(options, global, &folder, None, true)?;
+    let dir = RuntimeDir::create()?;
+    let session = Session::new(options, global, &dir, None, true)?;
     ensure!(
         Children::are_listed(),
-        "the kernel lacks CONFIG_PROC_CHILDREN, which tells the jobs' processes apart: use `elect cron` for each job"
+        "cannot tell which job a process belongs to, because the kernel lacks `CONFIG_PROC_CHILDREN`: use `elect cron` for each job"
     );
     let mut daemon = Daemon {
         source,
@@ -83,8 +84,8 @@ pub(super) async fn run(source: &Source, options: &SessionOptions, global: &Glob
     daemon.load(lines)?;
     let code = daemon.serve(&mut signals).await;
     session.leave(&mut signals).await;
-    // It must go before a signal ends the process.
-    drop(folder);
+    // Remove the temporary directory now, because `finish` may terminate the process.
+    drop(dir);
     Ok(signals.finish(code?))
 }
 
@@ -92,25 +93,27 @@ struct Daemon<'a> {
     source: &'a Source,
     session: &'a Session<'a>,
     own: watch::Sender<Arc<Version>>,
-    /// The jobs of the last host that was seen leading. They continue through an outage and a change of leader.
+    /// The jobs in the crontab of the last host that was seen leading. These jobs keep running during an
+    /// outage or a change of leader.
     in_force: Jobs,
-    /// By election, for each of `jobs`.
+    /// The controls for each future in `jobs`, by election name.
     started: BTreeMap<String, Started>,
-    /// Each returns its election. None may be dropped, or wait for anything else: it supervises a command.
+    /// One future per job, which returns the job's election name. These futures supervise commands, so they
+    /// must be polled continuously and never dropped.
     jobs: FuturesUnordered<LocalBoxFuture<'a, String>>,
-    /// Those that were logged, and still hold.
+    /// Warnings that have been logged and still apply.
     warnings: BTreeSet<String>,
 }
 
 struct Started {
     line: Line,
-    /// Once this is false, the job returns when no run is under way.
+    /// Once this is false, the job's future returns as soon as no run is in progress.
     is_wanted: watch::Sender<bool>,
     signals: mpsc::UnboundedSender<Received>,
 }
 
 impl Daemon<'_> {
-    /// Returns after a signal or a fatal error, when all jobs have ended.
+    /// Runs the main loop. Returns after a signal or a fatal error, once all jobs have ended.
     async fn serve(&mut self, signals: &mut Signals) -> Result<u8> {
         let Self { source, session, .. } = *self;
         let (own, (hosts, mut changes)) = (self.own.subscribe(), watch::channel(Hosts::default()));
@@ -129,7 +132,7 @@ impl Daemon<'_> {
                 biased;
                 signal = signals.next() => match signal.signal() {
                     Some(Signal::HUP) => {
-                        // A slow disk must not hold up the supervisors.
+                        // Read on another thread, so that a slow disk cannot block the supervisors.
                         let source = source.clone();
                         reading.set(spawn_blocking(move || source.read()).fuse());
                     }
@@ -137,7 +140,7 @@ impl Daemon<'_> {
                     _ => {}
                 },
                 Ok(read) = &mut reading => if let Err(error) = read.and_then(|lines| self.load(lines)) {
-                    tracing::error!(event = "refused", "the jobs stay as they were: {error:#}");
+                    tracing::error!(event = "refused", "cannot reload the crontab, so the jobs are unchanged: {error:#}");
                 },
                 Err(error) = &mut member => break Err(error),
                 Ok(()) = changes.changed() => {}
@@ -145,13 +148,14 @@ impl Daemon<'_> {
                     self.warnings.clear();
                     remind_at = Instant::now() + REMIND_EVERY;
                 }
-                // It has no main child, so it only reaps.
+                // `reaper` has no main child, so this never completes. It only reaps orphans.
                 _ = reaper.main_ended() => {}
                 Some(election) = self.jobs.next() => drop(self.started.remove(&election)),
             }
             self.follow(&changes.borrow().clone());
         };
-        // This host starts no more ticks, so its file must not stay in force.
+        // Leave the election among the crontab's hosts. The leader's file decides which jobs run, so a host
+        // that is shutting down must not stay the leader.
         drop(member);
         self.stop(stop.as_ref().ok().copied().filter(|signal| signal.is_final()).unwrap_or(Received::TERM));
         while !self.jobs.is_empty() {
@@ -164,7 +168,7 @@ impl Daemon<'_> {
         stop.map(Received::exit_code)
     }
 
-    /// Takes a new version of the file.
+    /// Adopts a new version of the file.
     fn load(&self, lines: Vec<Line>) -> Result<()> {
         let (old, jobs) = (self.own.borrow().clone(), lines.len());
         let new = old.replaced_by(lines);
@@ -179,7 +183,7 @@ impl Daemon<'_> {
                 schedule = schedule.to_string(),
                 next,
                 command = line.command(),
-                "read a job"
+                "loaded a job from the crontab"
             );
         }
         for old in old.lines.values().filter(|old| !new.lines.contains_key(old.name())) {
@@ -187,22 +191,23 @@ impl Daemon<'_> {
                 event = "removed",
                 election = old.election(),
                 command = old.command(),
-                "the job is no longer in the file. If its command was edited, that is a new job, with a new record"
+                "the job is no longer in the crontab; if its command was edited, it now counts as a new job with no run history"
             );
         }
         let (needed, limit) = (limits::DESCRIPTORS + jobs * DESCRIPTORS_PER_RUN, limits::open_files());
         if needed > limit {
             tracing::warn!(
-                "to run all jobs at once takes {needed} open files, with a limit of {limit}: raise `ulimit -n` or systemd's \
-                 LimitNOFILE="
+                "running all jobs at once needs {needed} file descriptors, but the limit is {limit}: raise `ulimit -n` or \
+                 systemd's `LimitNOFILE=`"
             );
         }
-        tracing::info!(event = "loaded", file = ?self.source.path, jobs, "read the crontab");
+        tracing::info!(event = "loaded", file = ?self.source.path, jobs, "loaded the crontab");
         self.own.send_replace(Arc::new(new));
         Ok(())
     }
 
-    /// Ends and starts jobs. A job that has changed starts again when its run under way has ended.
+    /// Stops and starts jobs to match the leading host's file. A changed job restarts after its current run
+    /// has ended.
     fn follow(&mut self, hosts: &Hosts) {
         if let Some(jobs) = hosts.in_force() {
             self.in_force.clone_from(jobs);
@@ -212,7 +217,8 @@ impl Daemon<'_> {
         for job in self.started.values().filter(|job| !(own.has(&job.line) && is_in_force(&job.line))) {
             job.is_wanted.send_replace(false);
         }
-        // After a reload, the queue briefly shows this host with its previous file.
+        // Compare this host's file only with those of the other hosts. Just after a reload, this host's own
+        // entry in the queue still shows the previous file, which would cause a false warning.
         let others = hosts.0.iter().filter(|host| host.id != self.session.candidate.id().as_str());
         let warnings: BTreeSet<_> = others.filter_map(|host| own.warning(host)).collect();
         for warning in warnings.difference(&self.warnings) {
@@ -242,7 +248,8 @@ impl Daemon<'_> {
     }
 }
 
-/// Runs the ticks of a line while it is wanted. Returns its election.
+/// Runs a line's ticks while `is_wanted` is true, and restarts after errors. Returns the line's election
+/// name.
 async fn run_job(
     line: Line,
     hosts: &ElectionName,
@@ -260,7 +267,7 @@ async fn run_job(
         let pause = backoff.next_delay();
         tracing::error!(
             election = line.election(),
-            "this host leaves the job to the others for {pause:.0?}: {error:#}"
+            "this host cannot run the job, and leaves it to other hosts for {pause:.0?}: {error:#}"
         );
         if timeout(pause, is_wanted.wait_for(|is_wanted| !is_wanted)).await.is_ok() {
             break;
@@ -269,7 +276,7 @@ async fn run_job(
     line.election().to_owned()
 }
 
-/// Returns when the job is not wanted any more, or something has gone wrong.
+/// Runs a line's scheduler and supervisor, until the job is no longer wanted or an error occurs.
 async fn run_ticks(
     line: &Line,
     hosts: &ElectionName,
@@ -295,14 +302,15 @@ async fn run_ticks(
         let mut attempts = attempts;
         while *is_wanted.borrow() {
             let next = tokio::select! {
-                // A tick that is saved as started still runs: it may run at most once.
+                // Prefer a pending attempt. Its tick is already saved as started, and an at-most-once job
+                // would never repeat it.
                 biased;
                 next = Attempt::next(&mut attempts, session) => next,
                 _ = is_wanted.changed() => None,
             };
             let Some((attempt, grace)) = next else { break };
-            // A job has processes, threads and files only while it runs.
-            let mut supervisor = Supervisor::new(session, &line.job.program, Folder::create()?)?;
+            // Create a supervisor per run, so that an idle job holds no processes, threads or files.
+            let mut supervisor = Supervisor::new(session, &line.job.program, RuntimeDir::create()?)?;
             (supervisor.input, supervisor.names_output) = (Input::Text(line.input.clone()), true);
             let attempted = Box::pin(attempt.run(&line.job, &mut supervisor, grace, &mut *signals)).await;
             supervisor.close().await;

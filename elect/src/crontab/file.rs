@@ -1,4 +1,4 @@
-//! Reads a crontab. The format is that of Debian's cron, with `CRON_TZ`, `@every`, and options in comments.
+//! Parses a crontab. The format is that of Debian's cron, plus `CRON_TZ`, `@every`, and options in comments.
 
 #[cfg(test)]
 mod tests;
@@ -27,39 +27,40 @@ use crate::{
     supervise::{supervisor::Program, watchdog::Detached},
 };
 
-/// With two such names, an election's name has at most 128 bytes.
+/// Maximum length of a crontab's or job's name, so that `NAME.cron.JOB` fits an election name's 128 bytes.
 const MAX_NAME_BYTES: usize = 60;
 
-/// The list of the jobs must fit into a candidate's value, and their cutovers into a checkpoint.
+/// Maximum number of jobs in a crontab. The job list must fit into a candidate's value, and one timestamp per
+/// job must fit into a checkpoint.
 const MAX_JOBS: usize = 500;
 
-/// The variables and the command must fit into one order to a watchdog.
+/// The variables and the command must fit into one message to the watchdog.
 const MAX_VARIABLES_BYTES: usize = 32 * 1024;
 const MAX_COMMAND_BYTES: usize = 16 * 1024;
 
-/// Words of the shell that are no programs, and with which a line may begin.
+/// Shell keywords and builtins that may start a command, and that need not exist in `PATH`.
 const BUILT_IN: [&str; 22] = [
     "case", "cd", "command", "echo", "eval", "exec", "exit", "export", "for", "if", "kill", "printf", "set",
     "source", "test", "time", "trap", "ulimit", "umask", "unset", "until", "while",
 ];
 
-/// A crontab, and what the command line adds to it.
+/// A crontab file, and the settings that the command line adds to it.
 #[derive(Clone)]
 pub(super) struct Source {
     pub(super) path: PathBuf,
-    /// The election of its hosts.
+    /// The election in which the crontab's hosts campaign.
     pub(super) hosts: ElectionName,
     pub(super) time_zone: Option<String>,
     pub(super) defaults: JobOptions,
 }
 
-/// A line with a job.
+/// A crontab line that defines a job.
 #[derive(Debug, Clone)]
 pub(super) struct Line {
-    /// From 1.
+    /// The line number, starting at 1.
     pub(super) number: usize,
     pub(super) job: Job,
-    /// What follows the first `%`.
+    /// The command's standard input: the text after the first `%`.
     pub(super) input: String,
     is_named: bool,
 }
@@ -73,12 +74,13 @@ impl Line {
         self.election().rsplit('.').next().unwrap_or_default()
     }
 
-    /// The command as the shell receives it. It may contain secrets, so it must not be stored in the backend.
+    /// Returns the command as the shell receives it. It may contain secrets, so never store it in the
+    /// backend.
     pub(super) fn command(&self) -> &str {
         self.job.program.detached.as_ref().map_or("", |detached| &detached.line)
     }
 
-    /// Whether both do the same, wherever they stand.
+    /// Returns whether both lines define the same job, regardless of their line numbers.
     pub(super) fn is_like(&self, other: &Self) -> bool {
         (&self.job, &self.input) == (&other.job, &other.input)
     }
@@ -101,8 +103,8 @@ impl Comment {
         Self::try_parse_from(words).map_err(|error| {
             let remedy = match error.kind() {
                 ErrorKind::UnknownArgument => {
-                    ": write --name NAME, --time-zone ZONE, or an option of the jobs from `elect crontab --help`. The \
-                     others are for the whole process, on its command line"
+                    ": a comment accepts `--name NAME`, `--time-zone ZONE` and the job options in `elect crontab --help`; \
+                     pass other options on the command line"
                 }
                 _ => "",
             };
@@ -114,7 +116,9 @@ impl Comment {
 /// Parses the name of a crontab or a job.
 pub(super) fn name(text: &str) -> Result<String, String> {
     let is_valid = (1..=MAX_NAME_BYTES).contains(&text.len()) && text.chars().all(is_of_name);
-    is_valid.then(|| text.to_owned()).ok_or_else(|| format!("give 1 to {MAX_NAME_BYTES} of A-Z a-z 0-9 _ -"))
+    is_valid
+        .then(|| text.to_owned())
+        .ok_or_else(|| format!("expected 1 to {MAX_NAME_BYTES} characters from A-Z a-z 0-9 _ -"))
 }
 
 fn is_of_name(c: char) -> bool {
@@ -122,13 +126,14 @@ fn is_of_name(c: char) -> bool {
 }
 
 impl Source {
-    /// Logs what it cannot honour. The error names every line that is wrong.
+    /// Reads and parses the file, and logs warnings about unsupported features. The error lists every invalid
+    /// line.
     pub(super) fn read(&self) -> Result<Vec<Line>> {
         let path = self.path.display();
         let text = fs::read(&self.path).with_context(|| format!("cannot read {path}"))?;
         ensure!(
             !text.is_empty(),
-            "{path} is empty, as while it is written: for no jobs, leave a comment in it"
+            "{path} is empty, and may be in the middle of being written: to run no jobs, leave a comment in the file"
         );
         let Reader { lines, warnings, errors, .. } = self.parse(&text);
         for (number, warning) in warnings {
@@ -139,7 +144,7 @@ impl Source {
         ensure!(errors.is_empty(), "{}", errors.join("\n"));
         ensure!(
             lines.len() <= MAX_JOBS,
-            "{path} has {} jobs, the limit is {MAX_JOBS}: split it in two",
+            "{path} has {} jobs, but the limit is {MAX_JOBS}: split it into several crontabs",
             lines.len()
         );
         Ok(lines)
@@ -149,7 +154,7 @@ impl Source {
         let mut reader = Reader {
             source: self,
             number: 0,
-            // Not the shell of the person who has started `elect`.
+            // As in cron, do not inherit `SHELL` from the user who started `elect`.
             variables: [("SHELL".to_owned(), "/bin/sh".to_owned())].into(),
             comment: Vec::new(),
             lines: Vec::new(),
@@ -158,7 +163,8 @@ impl Source {
         };
         // A byte order mark would become part of the first variable's name.
         let text = text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(text);
-        // The empty line ends a comment that has no job.
+        // Append an empty line, so that an `# elect:` comment at the end of the file is reported as having no
+        // job.
         for line in text.split_inclusive(|byte| *byte == b'\n').chain([&b""[..]]) {
             reader.number += 1;
             if let Err(error) = reader.line(line) {
@@ -177,10 +183,10 @@ struct Reader<'a> {
     source: &'a Source,
     number: usize,
     variables: BTreeMap<String, String>,
-    /// The words of the `# elect:` lines directly above.
+    /// The words of the `# elect:` comments directly above the current line.
     comment: Vec<String>,
     lines: Vec<Line>,
-    /// Both with the number of their line.
+    /// Warnings and errors, each with its line number.
     warnings: Vec<(usize, String)>,
     errors: Vec<(usize, String)>,
 }
@@ -208,52 +214,52 @@ impl Reader<'_> {
         } else if !text.is_empty() {
             ensure!(
                 str::from_utf8(bytes).is_ok() && !text.contains('\0'),
-                "the line is not text in UTF-8: convert it with iconv"
+                "the line is not valid UTF-8 text: convert the file with `iconv`"
             );
-            let text = text
-                .strip_suffix('\n')
-                .context("the file may be cut off: end its last line with a newline")?;
+            let text = text.strip_suffix('\n').context(
+                "the last line has no newline, so the file may be cut off: end the line with a newline",
+            )?;
             let Some((name, value)) = assignment(text) else { return self.job(text, Comment::of(&comment)?) };
             self.assign(name, value)?;
         }
         if !comment.is_empty() {
             self.errors.push((
                 self.number - 1,
-                "these options belong to no job: put them directly above its line".into(),
+                "these `# elect:` options belong to no job: put them directly above a job's line".into(),
             ));
         }
         Ok(())
     }
 
     fn assign(&mut self, name: &str, value: &str) -> Result<()> {
-        // The value is not quoted here: it may be secret.
+        // Keep the value out of the error, because it may be a secret.
         let value = unquoted(value).with_context(|| {
-            format!("the value of {name} must end with the quote that begins it, and have no other")
+            format!("the value of `{name}` is badly quoted: it must end with its opening quote, and must not contain that quote")
         })?;
         match name {
             "CRON_TZ" if !value.is_empty() => drop(Schedule::cron("@daily", value)?),
             "SHELL" => ensure!(
                 self.is_program(value),
-                "SHELL is {value:?}: give the path of a program, without arguments"
+                "`SHELL` is {value:?}: set it to the path of a program, without arguments"
             ),
             "MAILTO" if !value.is_empty() => {
-                self.warn("MAILTO is ignored: the output goes to that of elect, and `elect status` tells of failures");
+                self.warn("`MAILTO` is ignored: job output goes to elect's output, and `elect status` reports failures");
             }
             "HOME" if !Path::new(value).is_dir() => {
-                self.warn("HOME is no folder: the jobs below fail until it is")
+                self.warn("`HOME` is not a directory: the jobs below will fail until it exists")
             }
             "PATH" if value.contains(['$', '~']) => {
-                self.warn("as under cron, $ and ~ are not expanded: write PATH out")
+                self.warn("as in cron, `$` and `~` are not expanded in `PATH`: write out the full paths")
             }
-            "RANDOM_DELAY" => self.warn("RANDOM_DELAY is ignored: begin the commands with a sleep"),
+            "RANDOM_DELAY" => self.warn("`RANDOM_DELAY` is ignored: start the commands with `sleep` instead"),
             "ELECT_URL" => self.warn(
-                "ELECT_URL is only passed to the commands: elect itself takes --url or its environment",
+                "`ELECT_URL` in a crontab only affects the commands: elect itself uses `--url` or its own environment",
             ),
             "TZ" if !self.time_zone().is_ok_and(|zone| zone == value) => {
-                self.warn("as under cron, TZ is only passed to the commands: for the schedules, set CRON_TZ above it");
+                self.warn("as in cron, `TZ` only affects the commands: to change the schedules' time zone, set `CRON_TZ` above the jobs");
             }
             "LOGNAME" => {
-                self.warn("as under cron, LOGNAME cannot be changed");
+                self.warn("as in cron, `LOGNAME` cannot be changed");
                 return Ok(());
             }
             _ => {}
@@ -262,7 +268,7 @@ impl Reader<'_> {
         let bytes = serde_json::to_vec(&self.variables)?.len();
         ensure!(
             bytes <= MAX_VARIABLES_BYTES,
-            "the variables have {bytes} bytes, the limit is {MAX_VARIABLES_BYTES}: set {name} in the environment of elect"
+            "the variables total {bytes} bytes, but the limit is {MAX_VARIABLES_BYTES}: set `{name}` in elect's environment instead"
         );
         Ok(())
     }
@@ -270,40 +276,40 @@ impl Reader<'_> {
     fn job(&mut self, text: &str, comment: Comment) -> Result<()> {
         let (expression, rest) = split_schedule(text);
         if expression == "@reboot" {
-            self.warn("@reboot is not run, since it is no tick that the machines share: leave it to cron or systemd");
+            self.warn("`@reboot` is ignored, because the machines do not boot at a common time: use cron or systemd for this line");
             return Ok(());
         }
         ensure!(
             !text.ends_with('\r'),
-            "the line ends with a carriage return: convert the file with dos2unix"
+            "the line ends with a carriage return: convert the file with `dos2unix`"
         );
         ensure!(
             !rest.is_empty() && !text.starts_with(char::is_alphabetic),
-            "the line is neither NAME=VALUE, nor five fields and a command, as in \"0 3 * * * make-report\""
+            "expected `NAME=VALUE`, or five fields and a command, as in `0 3 * * * make-report`"
         );
         let schedule = match comment.time_zone {
             Some(zone) => Schedule::cron(expression, &zone),
             None if expression.starts_with("@every") => expression.parse(),
             None => Schedule::cron(expression, &self.time_zone()?),
         };
-        // Under cron, 31 February is a way to switch a line off.
+        // Only warn, because cron users disable a line by giving it an impossible date, such as 31 February.
         if schedule.as_ref().is_err_and(|error| error.downcast_ref::<NeverFires>().is_some()) {
-            self.warn("the schedule never fires, so the line counts as removed");
+            self.warn("the schedule never fires, so the job is treated as removed from the crontab");
             return Ok(());
         }
         let (schedule, (command, input)) = (schedule?, split_input(rest));
         let bytes = json!(command).to_string().len();
         ensure!(
             bytes <= MAX_COMMAND_BYTES,
-            "the command has {bytes} bytes, the limit is {MAX_COMMAND_BYTES}: move it to a script"
+            "the command has {bytes} bytes, but the limit is {MAX_COMMAND_BYTES}: move it to a script"
         );
         self.check_first_word(&command)?;
         ensure!(
             command.split(" #").skip(1).all(|remark| options_in(remark.trim()).is_none()),
-            "these options would go to the shell: put them on a line of their own, above the job"
+            "`# elect:` options after a command would be passed to the shell: put them on their own line, above the job"
         );
         if command.trim_end_matches(['"', '\'']).ends_with('+') && !input.is_empty() {
-            self.warn("as under cron, a % ends the command: in the format of a date, write \\%");
+            self.warn("as in cron, `%` ends the command: in a date format, write `\\%`");
         }
         let is_named = comment.name.is_some();
         let name = comment.name.unwrap_or_else(|| with_checksum(&program_of(&command), rest.trim_end()));
@@ -322,11 +328,12 @@ impl Reader<'_> {
         let given =
             self.variables.get("CRON_TZ").filter(|zone| !zone.is_empty()).or(self.source.time_zone.as_ref());
         given.cloned().or_else(zone_of_machine).context(
-            "this machine's time zone has no IANA name: set CRON_TZ above the line, or give --time-zone, as in Europe/Berlin",
+            "this machine's time zone has no IANA name: set `CRON_TZ` above the line or pass `--time-zone`, such as Europe/Berlin",
         )
     }
 
-    /// Finds a sixth column, which the shell would take for the program.
+    /// Detects an extra column (a sixth schedule field or a user name), which the shell would run as the
+    /// program.
     fn check_first_word(&mut self, command: &str) -> Result<()> {
         let (word, rest) = split_words(command, 1);
         if rest.is_empty() || BUILT_IN.contains(&word) {
@@ -334,18 +341,20 @@ impl Reader<'_> {
         }
         ensure!(
             format!("* * * * {word}").parse::<Schedule>().is_err(),
-            "{word:?} would be a sixth field, and a crontab has five: for seconds, write \"@every 10s\""
+            "{word:?} looks like a sixth field, but a crontab schedule has five: for seconds, write `@every 10s`"
         );
         let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
         let is_user = users.lines().any(|line| line.split(':').next() == Some(word));
         let is_of_system =
             ["/etc/crontab", "/etc/cron.d"].iter().any(|path| self.source.path.starts_with(path));
-        let remedy = "all lines run as the user of elect, so remove a column of users";
+        let remedy = "all jobs run as the user who runs elect, so remove the user column";
         match (is_user, self.is_program(word)) {
-            (true, false) => bail!("{word:?} is a user, and no program: {remedy}"),
-            (true, true) if is_of_system => self.warn(format!("{word:?} is run as a program: {remedy}")),
+            (true, false) => bail!("{word:?} is a user, not a program: {remedy}"),
+            (true, true) if is_of_system => {
+                self.warn(format!("{word:?} is a user name, but will be run as a program: {remedy}"))
+            }
             (false, false) if word.chars().all(is_of_name) => {
-                self.warn(format!("{word:?} is not in PATH. If it is a user: {remedy}"));
+                self.warn(format!("{word:?} is not in `PATH`. If it is a user name: {remedy}"));
             }
             _ => {}
         }
@@ -354,15 +363,16 @@ impl Reader<'_> {
 
     fn is_program(&self, word: &str) -> bool {
         let path = self.variables.get("PATH").map(Into::into).or_else(|| env::var_os("PATH"));
-        env::split_paths(&path.unwrap_or("/usr/bin:/bin".into())).any(|folder| folder.join(word).is_file())
+        env::split_paths(&path.unwrap_or("/usr/bin:/bin".into())).any(|dir| dir.join(word).is_file())
     }
 
-    /// Gives lines with equal commands names of their own, which do not depend on their order.
+    /// Gives distinct names to unnamed lines with the same command. The names do not depend on the order of
+    /// the lines.
     fn tell_apart(&mut self) {
         for (index, twin) in self.twins(|line| !line.is_named) {
             let warning = format!(
-                "line {twin} has the same command, so an edit of the schedule or the variables may begin a new record: name the job, with \
-                 `# elect: --name NAME` above it"
+                "line {twin} has the same command, so elect tells the two jobs apart by their schedule and variables. Editing a \
+                 schedule or variable may then reset a job's run history: add `# elect: --name NAME` above this line"
             );
             self.warnings.push((self.lines[index].number, warning));
         }
@@ -387,13 +397,14 @@ impl Reader<'_> {
         }
         for (index, twin) in self.twins(|_| true) {
             let error = format!(
-                "line {twin} is the same job: give each a name of its own, with `# elect: --name NAME`"
+                "line {twin} is the same job as this line: give each line a different name with `# elect: --name NAME`"
             );
             self.errors.push((self.lines[index].number, error));
         }
     }
 
-    /// The index of each such line whose election another has too, and the number of that other.
+    /// Among the lines that satisfy `is_such`, finds each line that has the same election name as another.
+    /// Returns pairs of the line's index and the other line's number in the file.
     fn twins(&self, is_such: fn(&Line) -> bool) -> Vec<(usize, usize)> {
         let such = || self.lines.iter().enumerate().filter(|(_, line)| is_such(line));
         let twin = |(index, line): (usize, &Line)| {
@@ -405,14 +416,15 @@ impl Reader<'_> {
     }
 }
 
-/// What follows `elect:` in a comment. A slip in that word must not make the options a remark.
+/// Returns the text after `elect:` in a comment. Tolerates other capitalisation and a missing colon, so that
+/// a typo does not silently turn the options into an ordinary comment.
 fn options_in(remark: &str) -> Option<&str> {
     let (_, rest) = remark.split_at_checked(5).filter(|(word, _)| word.eq_ignore_ascii_case("elect"))?;
     let rest = rest.trim_start();
     rest.strip_prefix(':').or(rest.starts_with("--").then_some(rest))
 }
 
-/// The name and what follows the `=`, if the line sets a variable.
+/// Returns the name and the value, if the line sets a variable.
 fn assignment(line: &str) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
     let name = name.trim_ascii_end();
@@ -420,7 +432,8 @@ fn assignment(line: &str) -> Option<(&str, &str)> {
     (!name.is_empty()).then_some((name, value.trim_ascii()))
 }
 
-/// Cron removes the blanks before a closing quote, and then a second pair of quotes.
+/// Unquotes a value as cron does: removes the outer quotes, then any trailing blanks, and then a second pair
+/// of quotes if there is one. Returns `None` if the value is badly quoted.
 fn unquoted(value: &str) -> Option<&str> {
     if !value.starts_with(['"', '\'']) {
         return Some(value);
@@ -441,14 +454,15 @@ fn split_schedule(line: &str) -> (&str, &str) {
     }
 }
 
-/// The first words, and the rest.
+/// Splits `text` into its first `words` words and the rest.
 fn split_words(text: &str, words: usize) -> (&str, &str) {
     let rest = (0..words)
         .fold(text, |rest, _| rest.trim_start_matches(|c: char| !c.is_ascii_whitespace()).trim_ascii_start());
     (text[..text.len() - rest.len()].trim_ascii_end(), rest)
 }
 
-/// The command, and its standard input. That follows the first `%`, and has a newline for each later one.
+/// Splits `text` into the command and its standard input. The input follows the first `%`, and each later `%`
+/// becomes a newline.
 fn split_input(text: &str) -> (String, String) {
     let mut command = String::new();
     let mut chars = text.chars().peekable();
@@ -463,7 +477,8 @@ fn split_input(text: &str) -> (String, String) {
     (command, input)
 }
 
-/// The name of the program, as far as that can be told without a shell. It is part of the job's name, so it must not change.
+/// Guesses the name of the program that `command` runs. The result is part of a job's stored name, so it must
+/// stay the same across releases.
 fn program_of(command: &str) -> String {
     const STARTERS: [&str; 16] = [
         "bash", "bundle", "chronic", "env", "exec", "ionice", "nice", "node", "nohup", "perl", "php",
@@ -472,7 +487,7 @@ fn program_of(command: &str) -> String {
     const PRELUDES: [&str; 7] = [".", "[", "cd", "export", "set", "sleep", "test"];
     let mut steps = command.split(['&', ';', '|']).map(str::split_whitespace);
     let step = steps.find(|words| words.clone().next().is_some_and(|first| !PRELUDES.contains(&first)));
-    // What follows an assignment may be part of a secret.
+    // Stop at an assignment, because the words after it may be part of a secret.
     let words = step.into_iter().flatten().take_while(|word| !word.contains('='));
     let mut stems = words.filter_map(|word| Path::new(word).file_stem()?.to_str());
     let is_program =
@@ -490,7 +505,8 @@ fn with_checksum(name: &str, text: &str) -> String {
     format!("{name}-{:08x}", checksum(text))
 }
 
-/// As for the C library, a machine without a zone has UTC. All names of that are one, so that machines agree.
+/// Returns the machine's time zone. As in the C library, the default is UTC. All aliases of UTC are
+/// normalised to `UTC`, so that machines agree on the name.
 fn zone_of_machine() -> Option<String> {
     let has_none = || env::var_os("TZ").is_none_or(|zone| zone.is_empty());
     let zone = TimeZone::try_system().ok().or_else(|| has_none().then_some(TimeZone::UTC))?;

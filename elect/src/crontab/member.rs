@@ -1,8 +1,9 @@
-//! This host's part in the election of the hosts.
+//! This host's participation in the election among a crontab's hosts.
 //!
-//! A host rejoins the queue at the back when its file changes. So a host with the previous file keeps leading, and a
-//! new file comes into force when the last host with the previous file has reloaded or left. The leader stores the
-//! [cutovers], and cleans up after removed jobs.
+//! The leader's file decides which jobs run. When a host loads a changed file, it gives up its place and
+//! rejoins the election's queue at the back. Hosts with the old file are then ahead of it, so one of them
+//! leads. The new file therefore takes effect only when every such host has reloaded or left. The leader also
+//! stores the [cutovers] (the time when each job took effect), and cleans up after removed jobs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,7 @@ use election::{
 };
 use election_core::{
     Backoff,
-    backend::{ErrorExt, log_due},
+    backend::{ErrorExt, should_log},
 };
 use futures::{FutureExt, StreamExt, TryFutureExt, stream};
 use serde_json::json;
@@ -35,16 +36,16 @@ use crate::{
     cutovers,
 };
 
-/// How long the record of a job is kept after the last host has stopped listing it.
+/// How long a job's saved state is kept after the job has been removed from every host's crontab.
 const RETENTION: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// How often the leader looks for records to retire or remove.
+/// How often the leader cleans up the saved state of jobs that are no longer in its crontab.
 const CLEAN_UP_EVERY: Duration = Duration::from_secs(3600);
 
-/// How many records it works on at a time.
+/// Number of job records that the leader cleans up concurrently.
 const REQUESTS_AT_A_TIME: usize = 16;
 
-/// The file of this host.
+/// One version of this host's crontab file.
 #[derive(Default)]
 pub(super) struct Version {
     pub(super) lines: BTreeMap<String, Line>,
@@ -69,25 +70,25 @@ impl Version {
         Self { jobs, lines: lines.into_iter().map(|line| (line.name().to_owned(), line)).collect() }
     }
 
-    /// Whether it has a line that does the same.
+    /// Returns whether this version has a line that is equivalent to `line`.
     pub(super) fn has(&self, line: &Line) -> bool {
         self.lines.get(line.name()).is_some_and(|own| own.is_like(line))
     }
 
-    /// What the operator should know about another host, if anything.
+    /// Returns a warning if the other host's file differs from this version, or cannot be decoded.
     pub(super) fn warning(&self, Host { id, leads, jobs }: &Host) -> Option<String> {
         let Some(jobs) = jobs else {
             return Some(format!(
-                "{id:?} is not a host of a crontab, or runs a newer elect: no file is in force while it leads"
+                "candidate {id:?} is not a crontab host, or runs a newer version of elect: while it leads, no new crontab takes effect"
             ));
         };
         let differences = &contents(jobs) ^ &contents(&self.jobs);
         let names: BTreeSet<_> = differences.into_iter().map(|(name, ..)| name).collect();
-        let in_force = if *leads { ", and that file is in force" } else { "" };
+        let in_force = if *leads { ", which is in force because that host leads" } else { "" };
         (!names.is_empty()).then(|| {
             format!(
-                "{id:?} has another file{in_force}. These jobs differ: {}. Give all hosts the same file, options and time \
-                 zone, and give a different crontab a different NAME",
+                "host {id:?} has a different file{in_force}. These jobs differ from this host's crontab: {}. Use the same file, \
+                 options and time zone on all hosts. If the files are unrelated crontabs, give each its own NAME",
                 Vec::from_iter(names).join(", ")
             )
         })
@@ -97,21 +98,21 @@ impl Version {
     pub(super) fn publish(&self, candidate: &Candidate) -> Result<Candidate> {
         let (version, count) = (checksum(&json!(contents(&self.jobs)).to_string()), self.jobs.len());
         let value = format!("{MARK}version {version:08x}, jobs: {count}\n{}", json!(self.jobs));
-        // A priority would reorder the versions.
+        // Clear the priority: the queue must stay in the order in which the hosts loaded their files.
         candidate
             .clone()
             .with_priority(0)
             .with_value(value)
-            .context("the list of the jobs is too long: split the file in two")
+            .context("the job list is too long: split the file into several crontabs")
     }
 }
 
-/// The parts of the listings that are equal on hosts with the same file.
+/// Returns each job's name, schedule and checksum. Hosts with the same file get the same result.
 fn contents(jobs: &Jobs) -> BTreeSet<(&str, &str, u16)> {
     jobs.iter().map(|(name, job)| (name.as_str(), job.schedule.as_str(), job.checksum)).collect()
 }
 
-/// This process in the election of the hosts.
+/// This process as a candidate in the hosts' election.
 pub(super) struct Member<'a> {
     pub(super) coordinator: &'a Coordinator,
     pub(super) election: &'a ElectionName,
@@ -119,7 +120,8 @@ pub(super) struct Member<'a> {
 }
 
 impl Member<'_> {
-    /// Keeps `own` in the queue and `hosts` up to date. Fails only with errors that are not retryable.
+    /// Campaigns with the version in `own`, and keeps `hosts` up to date. Fails only with non-retryable
+    /// errors.
     pub(super) async fn run(
         &self,
         own: watch::Receiver<Arc<Version>>,
@@ -143,21 +145,23 @@ impl Member<'_> {
         }
     }
 
-    /// Puts `jobs` in force, and leads until this host is asked to step down.
+    /// Makes `jobs` the set of jobs that all hosts run, and leads until this host is asked to step down.
     async fn lead(&self, leadership: LeadershipHandle, jobs: &Jobs) -> election::Result<()> {
         let work = async {
             tracing::info!(
                 event = "in_force",
                 jobs = jobs.len(),
-                "this host leads, and puts its file in force"
+                "this host now leads, so its crontab decides which jobs run on all hosts"
             );
-            // Later saves change nothing, unless the service has lost the first.
+            // Periodically save the time when each job took effect. Only the first save changes anything,
+            // unless the coordination service loses that save.
             loop {
                 let mut backoff = Backoff::default();
                 while unless_retryable(cutovers::save(&leadership, jobs).await)?.is_none() {
                     sleep(backoff.next_delay()).await;
                 }
-                // The timeout also ends the wait for a removed job whose last run hangs.
+                // Clean up, then wait for the next round. The timeout also cancels a cleanup that is stuck
+                // waiting for a removed job's last run.
                 let _ = timeout(CLEAN_UP_EVERY, self.clean_up(jobs).then(|()| pending::<()>())).await;
             }
         };
@@ -170,15 +174,16 @@ impl Member<'_> {
     async fn observe(&self, hosts: &watch::Sender<Hosts>) -> Result<Infallible> {
         let mut queues = self.coordinator.observe_candidates(self.election.as_str());
         loop {
-            let queue = unless_retryable(queues.next().await.context("the watch of the hosts has ended")?)?;
+            let queue =
+                unless_retryable(queues.next().await.context("cannot track the crontab's hosts any more")?)?;
             let now = Hosts::of(queue.unwrap_or_default());
             hosts.send_if_modified(|hosts| mem::replace(hosts, now) != *hosts);
         }
     }
 
-    /// Cleans up the records of the jobs that are not `in_force`. What fails is left for the next time.
+    /// Cleans up the records of jobs that are not `in_force`. Failures are retried in the next round.
     async fn clean_up(&self, in_force: &Jobs) {
-        let failed = |error| tracing::warn!(%error, "cannot clean up the records of removed jobs");
+        let failed = |error| tracing::warn!(%error, "cannot clean up the saved state of removed jobs");
         let own = self.election.as_str();
         let read = tokio::try_join!(
             self.coordinator.elections(),
@@ -197,7 +202,9 @@ impl Member<'_> {
         stream::iter(jobs).for_each_concurrent(REQUESTS_AT_A_TIME, clean_up).await;
     }
 
-    /// Retires a job, or removes its record after the [`RETENTION`]. The backend keeps the election's fencing token.
+    /// Marks a job as no longer scheduled (retired), or removes its saved state after the [`RETENTION`]. The
+    /// removal does not reset the election's fencing token. `is_listed` says whether any host's crontab still
+    /// has the job.
     async fn clean_up_job(&self, election: &str, is_listed: bool) -> election::Result<()> {
         let clock = WallClock::system();
         let Some(state) = State::read(&self.coordinator.checkpoint(election).await?)? else { return Ok(()) };
@@ -207,15 +214,19 @@ impl Member<'_> {
                 tracing::info!(
                     event = "deleted",
                     election,
-                    "removed the record of a job that no host has had for 30 days"
+                    "deleted the run history of a job that has been in no host's crontab for 30 days"
                 );
             }
             Some(_) if !is_listed => {}
-            // While a host lists the job, retiring it again restarts the retention.
+            // While any host still lists the job, retire it again to restart the retention period.
             _ => {
                 schedule::retire(self.coordinator, election, self.candidate.clone(), &clock).await?;
                 if !state.is_retired {
-                    tracing::info!(event = "retired", election, "the file in force does not have this job");
+                    tracing::info!(
+                        event = "retired",
+                        election,
+                        "retired a job: it is not in the leading host's crontab, so it is no longer scheduled"
+                    );
                 }
             }
         }
@@ -223,12 +234,13 @@ impl Member<'_> {
     }
 }
 
-/// Logs an error after which the request, or else the campaign, is repeated.
+/// Logs a retryable or `NotLeader` error and returns `Ok(None)`, so that the caller repeats the request or
+/// the campaign.
 fn unless_retryable<T>(result: election::Result<T>) -> election::Result<Option<T>> {
     match result {
         Err(error) if error.is_retryable() || error.kind() == ErrorKind::NotLeader => {
-            if log_due(&error.reason()) {
-                tracing::warn!(%error, "a request of the crontab failed, retrying");
+            if should_log(&error.reason()) {
+                tracing::warn!(%error, "a request in the crontab's election failed, retrying");
             }
             Ok(None)
         }

@@ -1,4 +1,4 @@
-//! `elect serve` without names: it finds the scheduled jobs, as they come and go.
+//! Discovers scheduled jobs as they appear and disappear, for `elect serve` without election names.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::Result;
 use election::{Coordinator, ElectionName, schedule::report, shards::group_of};
-use election_core::backend::{ErrorExt, log_due};
+use election_core::backend::{ErrorExt, should_log};
 use futures::{
     StreamExt,
     future::{AbortHandle, abortable},
@@ -22,7 +22,8 @@ use tokio::{sync::watch, time::sleep};
 use super::{RETRY_AFTER, tracker::Tracker};
 use crate::{crontab_hosts, ticks::Ticks};
 
-/// A search reads every checkpoint, so it is this much rarer than `--refresh`.
+/// Number of `--refresh` intervals between searches. A search is expensive, because it reads every
+/// checkpoint.
 const REFRESHES_PER_SEARCH: u32 = 10;
 
 /// Keeps a tracker for each job, and for the hosts of each crontab, in `served`.
@@ -33,7 +34,7 @@ pub(super) async fn follow(
 ) -> Result<Infallible> {
     let track = async |tracker: Arc<Tracker>| {
         while let Err(error) = tracker.run(coordinator, refresh, pending()).await {
-            tracing::error!(election = tracker.election(), error = %format!("{error:#}"), "the election has failed");
+            tracing::error!(election = tracker.election(), error = %format!("{error:#}"), "cannot serve this election");
             sleep(RETRY_AFTER).await;
         }
     };
@@ -48,7 +49,7 @@ pub(super) async fn follow(
         };
         let found = match found {
             Err(error) if error.is_retryable() => {
-                if log_due(&error.reason()) {
+                if should_log(&error.reason()) {
                     tracing::warn!(%error, "cannot list the jobs, retrying");
                 }
                 continue;

@@ -1,10 +1,10 @@
-//! Accepts the connections of `elect serve`, so that strangers can neither use up the descriptors that the session needs,
-//! nor keep other clients out.
+//! Accepts connections for `elect serve`. Limits their number, so that untrusted clients can neither exhaust
+//! the file descriptors that the session needs nor lock out other clients.
 
 use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
 use axum::{Router, serve::Listener};
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use hyper::server::conn::http1;
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
@@ -19,15 +19,16 @@ use crate::limits;
 
 const MAX_CONNECTIONS: usize = 512;
 
-/// The most that is buffered for a connection, in each direction.
+/// Maximum buffer size per connection, in each direction.
 const MAX_BUFFER: usize = 64 * 1024;
 
 /// A connection is closed if it takes this long to send its next request.
 const REQUEST_WITHIN: Duration = Duration::from_secs(30);
 
-/// At the limit, a new connection closes the oldest one. Refusing the new one would let idle clients block the probes.
+/// Serves `routes`. At the connection limit, a new connection replaces the oldest. Refusing new connections
+/// instead would let idle clients block health probes.
 pub(super) async fn serve(mut listener: TcpListener, routes: Router) -> Infallible {
-    // A member of an embedded group uses up to half of the descriptors.
+    // Use at most a quarter of the descriptors, because an embedded Raft or Paxos member uses up to half.
     let limit = MAX_CONNECTIONS.min(limits::open_files() / 4);
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(REQUEST_WITHIN).max_buf_size(MAX_BUFFER);
@@ -39,7 +40,7 @@ pub(super) async fn serve(mut listener: TcpListener, routes: Router) -> Infallib
         if open.len() >= limit
             && let Some(oldest) = open.pop_front()
         {
-            if log_due("too many HTTP connections") {
+            if should_log("too many HTTP connections") {
                 tracing::warn!(
                     limit,
                     "too many HTTP connections: closing the oldest. The limit is a quarter of `ulimit -n`, and at \
@@ -51,7 +52,7 @@ pub(super) async fn serve(mut listener: TcpListener, routes: Router) -> Infallib
         }
         let service = TowerToHyperService::new(routes.clone());
         open.push_back(tokio::spawn(http.serve_connection(TokioIo::new(socket), service)));
-        // Lets it be answered before a flood pushes it out.
+        // Let the new connection be served before a flood of later connections evicts it.
         yield_now().await;
     }
 }

@@ -1,4 +1,4 @@
-//! The paths of `elect serve`.
+//! The HTTP routes of `elect serve`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,15 +26,15 @@ use tokio::sync::watch;
 use super::tracker::{Report, Tracker};
 use crate::{clock::Timestamp, state};
 
-/// The interval of the event `heartbeat`. The page gives up on a connection after three of them.
+/// Interval between `heartbeat` events. The page reconnects after three intervals without a heartbeat.
 const HEARTBEAT: Duration = Duration::from_secs(2);
 
 const NO_JOB: &str = "no scheduled job has been found";
 
-/// The page loads nothing and talks only to this server.
+/// The page's content security policy: it loads no external resources, and connects only to this server.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'; img-src data:";
 
-/// In the order of the command line. Only without names there do they change, or are there none.
+/// The served elections, in command-line order. If no names were given, the list can change and can be empty.
 type Served = watch::Receiver<Vec<Arc<Tracker>>>;
 
 type Trackers = State<Served>;
@@ -44,9 +44,9 @@ pub(super) fn routes(trackers: Served, recorder: PrometheusHandle) -> Router {
     describe_gauge!("elect_ready", "1 if this process is able to lead the election");
     describe_gauge!(
         "elect_candidates",
-        "The candidates, with the leader, or a shard group's members; NaN while unknown"
+        "Number of candidates including the leader, or number of members of a shard group; NaN while unknown"
     );
-    describe_counter!("elect_leaders_total", "The leaderships that this process has seen");
+    describe_counter!("elect_leaders_total", "Number of leaderships that this process has seen");
     let page = ([(header::CONTENT_SECURITY_POLICY, PAGE_POLICY)], Html(include_str!("page.html")));
     Router::new()
         .route("/", get(page))
@@ -59,7 +59,7 @@ pub(super) fn routes(trackers: Served, recorder: PrometheusHandle) -> Router {
         .with_state(trackers)
 }
 
-/// A cached answer would name an old leader.
+/// Disables caching, because a cached response could name a former leader.
 async fn uncached(mut response: Response) -> Response {
     response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
@@ -82,11 +82,13 @@ async fn leader_of(trackers: Trackers, Path(election): Path<String>) -> Response
         return leader(tracker);
     }
     let served: Vec<&str> = trackers.iter().map(|tracker| tracker.election()).collect();
-    let error = format!("the election {election:?} is not served here, only {}", served.join(", "));
+    let error =
+        format!("the election {election:?} is not served here; this process serves: {}", served.join(", "));
     (StatusCode::NOT_FOUND, Json(json!({ "error": error }))).into_response()
 }
 
-/// A failed election counts only if all have failed: a process that is not ready gets no requests for the others.
+/// Handles `/readyz`. Ignores failed elections unless all have failed, because an unready process would get
+/// no requests for its healthy elections either.
 async fn readiness(trackers: Trackers) -> (StatusCode, String) {
     let trackers = trackers.borrow();
     let all_failed = trackers.iter().all(|tracker| tracker.has_failed());
@@ -98,8 +100,8 @@ async fn readiness(trackers: Trackers) -> (StatusCode, String) {
     }
 }
 
-/// A heartbeat, the report of every election, and then each report that has changed. A slow client skips reports; none
-/// are queued for it. When the elections change, that begins again.
+/// Handles `/events`. Sends a heartbeat, a report for every election, and then each changed report. A slow
+/// client skips reports instead of queueing them. The sequence restarts when the set of elections changes.
 async fn events(State(served): Trackers) -> impl IntoResponse {
     let events = stream::repeat(served).take_while(|served| ready(served.has_changed().is_ok())).flat_map(
         |mut served| {
@@ -107,7 +109,7 @@ async fn events(State(served): Trackers) -> impl IntoResponse {
             events.take_until(async move { served.changed().await })
         },
     );
-    // The header keeps nginx from holding events back.
+    // This header stops nginx from buffering the events.
     ([("x-accel-buffering", "no")], Sse::new(events))
 }
 

@@ -1,10 +1,10 @@
-//! [`Tracker`]: what `elect serve` knows of one election.
+//! Tracks the state of one election for `elect serve`.
 
 use std::{collections::VecDeque, convert::Infallible, time::Duration};
 
 use anyhow::{Context, Result};
 use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, clock, schedule::Counts};
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::OptionFuture};
 use serde::Serialize;
 use tokio::{
@@ -20,16 +20,16 @@ use crate::{
     ticks::Ticks,
 };
 
-/// How many changes are remembered.
+/// Number of leader changes that are remembered.
 const CHANGES: usize = 20;
 
-/// After this process was paused for this long, its watch may have missed changes.
+/// If this process is paused for this long, its watch may have missed changes.
 const LONGEST_PAUSE: Duration = Duration::from_secs(3);
 
-/// How often this process notes that it is not paused.
+/// How often the watch loop wakes up to record that this process is not paused.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// The longest time between two reads of a checkpoint that has no schedule, unless `--refresh` is longer.
+/// Maximum interval between reads of a checkpoint that has no schedule, unless `--refresh` is longer.
 const WITHOUT_SCHEDULE: Duration = Duration::from_secs(60);
 
 pub(super) struct Tracker {
@@ -43,20 +43,23 @@ pub(super) struct Tracker {
 #[derive(Default)]
 struct Known {
     backend: Option<&'static str>,
-    /// The latest list of the queue.
+    /// The most recent candidate list.
     read: Queue,
-    /// When `read` becomes too old, unless the watch runs again. That clock also counts a pause of the machine.
+    /// The time at which `read` becomes stale. The watch loop keeps moving this time forward, so it passes only
+    /// if the process is paused. The clock keeps counting while the machine is suspended.
     read_expires: Option<clock::Instant>,
-    /// Whether the leader has been seen alive since the start or the last outage. Until then it is not reported.
+    /// Whether the leader has been seen alive since startup or the last outage. Until then, no leader is
+    /// reported.
     is_confirmed: bool,
     /// This process's latest leadership, which may have ended.
     own: Option<LeadershipHandle>,
-    /// Until when a client may act on an answer of `/leader`.
+    /// The time at which the last of the `/leader` responses sent so far expires.
     promised_until: Option<Instant>,
     stopping: bool,
-    /// Set from an error that is not retryable until a later run has confirmed a list and joined the queue.
+    /// Set by a non-retryable error. Cleared after a retry, once the leader has been seen alive and this
+    /// process, if it campaigns, is in the queue again.
     failed: bool,
-    /// The latest first.
+    /// Recent leader changes, newest first.
     changes: VecDeque<Change>,
     since: Option<Since>,
     ticks: Option<Ticks>,
@@ -65,7 +68,7 @@ struct Known {
     shares: Option<Shares>,
 }
 
-/// Everything that is known, as `/events` sends it.
+/// The full state of an election, as `/events` sends it.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Report {
     pub(super) election: String,
@@ -79,7 +82,7 @@ pub(super) struct Report {
     confirming: bool,
     /// Whether the state is unknown because of an error that is not retryable.
     failed: bool,
-    /// Since when the leader leads.
+    /// When the current leader was first seen.
     #[serde(skip_serializing_if = "Option::is_none")]
     since: Option<Since>,
     changes: VecDeque<Change>,
@@ -100,24 +103,24 @@ struct Change {
     state: State,
 }
 
-/// When this process first saw a leadership. The services do not record when one began.
+/// When this process first saw a leadership. The coordination services do not record when a leadership began.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 struct Since {
     at: Timestamp,
-    /// False if it began earlier: before this process started, or during an outage.
+    /// False if the leadership may have begun earlier: before this process started, or during an outage.
     exact: bool,
     #[serde(skip)]
     token: election::FencingToken,
 }
 
-/// The answer of `/leader`.
+/// The response body of `/leader`.
 #[derive(Debug, Serialize)]
 pub(super) struct Answer {
     election: String,
     #[serde(flatten)]
     state: State,
     pub(super) leading: bool,
-    /// For how long after its request a client may act as the leader.
+    /// How long a client may act as the leader, measured from when it sent the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     valid_for_ms: Option<u128>,
 }
@@ -135,7 +138,7 @@ impl Tracker {
         self.known.borrow().failed
     }
 
-    /// Follows the election and takes part in it, until `shutdown` or a failure of either.
+    /// Observes the election and campaigns in it, until `shutdown` completes or either activity fails.
     pub(super) async fn run(
         &self,
         coordinator: &Coordinator,
@@ -143,7 +146,8 @@ impl Tracker {
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<()> {
         self.update(|known| known.stopping = false);
-        // A failure stops the campaign as a shutdown does. Dropping it would resign while answers are still valid.
+        // After a failure, stop the campaign gracefully, as at shutdown. Dropping the campaign would resign
+        // while `/leader` responses are still valid.
         let failed = watch::Sender::new(false);
         let fail = |_: &anyhow::Error| {
             failed.send_replace(true);
@@ -163,7 +167,7 @@ impl Tracker {
         read.and(campaign)
     }
 
-    /// Watches the queue, and reads the ticks and the shares every `refresh`, until `stop`.
+    /// Watches the queue until `stop`. Also polls the job's progress and the shard owners every `refresh`.
     async fn follow(
         &self,
         coordinator: &Coordinator,
@@ -172,7 +176,8 @@ impl Tracker {
     ) -> Result<()> {
         self.update(|known| known.backend = Some(coordinator.backend_name()));
         tokio::select! {
-            // First, so that no list hides a failure of the campaign.
+            // Check `stop` first, so that a new candidate list cannot overwrite the record of a failed
+            // campaign.
             biased;
             () = stop => Ok(()),
             failed = self.watch_queue(coordinator) => failed.map(drop),
@@ -181,15 +186,18 @@ impl Tracker {
         }
     }
 
-    /// Only lists are reported: they are linearizable, so they cannot overtake each other as a list and an event could.
-    /// A new watch begins with a new list.
+    /// Keeps `Known::read` up to date.
+    ///
+    /// Reports only candidate lists, never leader events. Lists are linearizable, so they arrive in order,
+    /// whereas a list and an event could overtake each other. Restarting the watch produces a fresh list.
     async fn watch_queue(&self, coordinator: &Coordinator) -> Result<Infallible> {
         let mut states = state::follow(coordinator.elector(self.election())?);
         let watch = || coordinator.observe_candidates(self.election());
         let confirm = || coordinator.live_candidates(self.election()).boxed();
         let mut lists = watch();
         let mut confirmation = None;
-        // Set until the first list after a confirmation: an earlier one may have a leader that was then found dead.
+        // True from the check that the leader is alive until the next candidate list arrives. Only that new
+        // list counts as confirmed, because an earlier list may name a leader that the check found dead.
         let mut has_confirmed = false;
         let mut expires = clock::Instant::now() + LONGEST_PAUSE;
         loop {
@@ -198,12 +206,13 @@ impl Tracker {
                 false
             });
             let mut read = tokio::select! {
-                listed = lists.next() => match listed.context("the watch of the queue has ended")? {
+                listed = lists.next() => match listed.context("the watch on the candidates has ended")? {
                     Ok(candidates) => Some(Queue::from(candidates)),
                     Err(error) if error.is_retryable() => Some(Queue::default()),
                     Err(error) => return Err(error.into()),
                 },
-                // The observer may be the first to lose contact. It also times a leader that the service does not expire.
+                // The leader observer may notice a lost connection first. It also detects a dead leader on
+                // backends that do not expire sessions themselves.
                 state = states.try_next() => (state? == Some(State::Unknown)).then(|| {
                     lists = watch();
                     Queue::default()
@@ -227,7 +236,7 @@ impl Tracker {
             expires = now + LONGEST_PAUSE;
             let Some(read) = read else { continue };
             let is_reachable = read.state != State::Unknown;
-            // After a gap, the leader may have died unwatched.
+            // After a gap in the watch, confirm the leader again, because it may have died during the gap.
             let is_confirmed = is_reachable && (has_confirmed || self.known.borrow().is_confirmed);
             has_confirmed = false;
             confirmation =
@@ -241,7 +250,8 @@ impl Tracker {
         }
     }
 
-    /// A checkpoint cannot be watched. While it has no schedule, it is read ever more rarely, until the leader changes.
+    /// Polls the scheduled job's progress, because a checkpoint cannot be watched. If the checkpoint has no
+    /// schedule, the polling interval doubles up to a limit. A change of leader resets the interval.
     async fn read_ticks(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
         let token = |known: &Known| known.read.state.leader().map(|leader| leader.token);
         let mut changes = self.known.subscribe();
@@ -265,8 +275,9 @@ impl Tracker {
         }
     }
 
-    /// Looks for a shard group only while the election has no candidate and no job, so one in use costs no request. An
-    /// outage or a pause makes the queue unknown, and so discards the shares too.
+    /// Looks for a shard group with this name, but only while the election has no candidates and no job. An
+    /// election in use therefore costs no extra requests. After an outage or a pause, the candidates are
+    /// unknown, so the search stops and the known shard owners are discarded.
     async fn follow_group(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
         let mut changes = self.known.subscribe();
         loop {
@@ -280,8 +291,9 @@ impl Tracker {
         }
     }
 
-    /// The owners are listed: to watch them would take a watch for each shard. Unlike `read_ticks` this does not slow down
-    /// while it finds nothing, because no change of this election announces a new group.
+    /// Polls the shard owners, because watching them would need one watch per shard. Unlike `read_ticks`,
+    /// this does not back off while it finds nothing, because no event in this election announces a new
+    /// group.
     async fn read_shares(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
         let read = async || {
             let group = find_group(coordinator, self.election()).await?;
@@ -290,8 +302,8 @@ impl Tracker {
         };
         loop {
             let shares = read().await.unwrap_or_else(|error| {
-                if !error.is_retryable() && log_due("the shares cannot be read") {
-                    tracing::warn!(%error, "the shares in the shard group are not shown");
+                if !error.is_retryable() && should_log("the shares cannot be read") {
+                    tracing::warn!(%error, "cannot read the shard group, so its shard owners are not shown");
                 }
                 None
             });
@@ -300,7 +312,7 @@ impl Tracker {
         }
     }
 
-    /// Campaigns, if this process is a candidate. Returns after `shutdown`, when it has resigned.
+    /// Campaigns, if this process is a candidate. Returns after `shutdown`, once this process has resigned.
     async fn take_part(
         &self,
         coordinator: &Coordinator,
@@ -314,7 +326,7 @@ impl Tracker {
             stop.await;
             return Ok(());
         };
-        // The builder cannot take `stop` itself, which borrows.
+        // `stop` borrows `self`, so the builder cannot own it. Relay it through a channel.
         let (running, stopped) = oneshot::channel::<()>();
         let worker = coordinator.worker(self.election()).candidate(candidate).stop_on(stopped);
         tokio::select! {
@@ -326,13 +338,15 @@ impl Tracker {
 
     async fn lead(&self, leadership: LeadershipHandle) -> Result<(), Infallible> {
         self.update(|known| known.own = Some(leadership.clone()));
-        // A loss drops this future.
+        // Losing the leadership drops this future, so notify the subscribers on drop.
         let _ended = OnDrop(|| self.update(|_| {}));
         leadership.cancelled().await;
         if let Some(reason) = leadership.step_down_requested().now_or_never() {
             tracing::info!(event = "stopping", election = self.election(), %reason, "stepping down");
         }
-        // A shutdown, or stepping down. `answer` makes no more promises, and the next leader must not start before those made have run out.
+        // This process is shutting down or stepping down, so `answer` no longer reports it as leading. Delay
+        // the resignation until all earlier responses have expired, so that the next leader cannot overlap
+        // with them.
         let promised_until = self.known.borrow().promised_until;
         if let Some(until) = promised_until {
             tokio::time::sleep_until(until).await;
@@ -340,7 +354,8 @@ impl Tracker {
         Ok(())
     }
 
-    /// Answers `/leader`. This process then does not resign for as long as the answer says.
+    /// Builds the `/leader` response. This process will not resign until the response's `valid_for_ms` has
+    /// elapsed.
     pub(super) fn answer(&self) -> Answer {
         let mut state = State::Unknown;
         let mut valid_for = None;
@@ -360,7 +375,7 @@ impl Tracker {
         let (state, left) = known.state();
         let leader = state.leader();
         let since = known.since.filter(|since| leader.is_some_and(|leader| leader.token == since.token));
-        // If the read disagrees about the leader, its queue is out of date too.
+        // If the candidate list disagrees about the leader, its waiting candidates are out of date too.
         let read = known.fresh_read();
         let waiting = if state == read.state { read.waiting.clone() } else { Vec::new() };
         let blocked_by = read.blocked_by.clone().filter(|_| state == read.state);
@@ -383,7 +398,7 @@ impl Tracker {
         }
     }
 
-    /// Whether this process is in `queue`, or only observes.
+    /// Returns whether this process is in `queue`. Always true for a process that only observes.
     fn has_joined(&self, queue: &Queue) -> bool {
         self.candidate.as_ref().is_none_or(|own| {
             let leader = queue.state.leader().map(|leader| &leader.candidate);
@@ -391,7 +406,7 @@ impl Tracker {
         })
     }
 
-    /// Why this process could not lead now, if it were its turn.
+    /// Returns the reason why this process would be unable to lead now, or `None` if it is ready.
     pub(super) fn obstacle(&self) -> Option<&'static str> {
         let known = self.known.borrow();
         if known.failed {
@@ -403,13 +418,13 @@ impl Tracker {
         } else if known.fresh_read().state == State::Unknown {
             Some("the coordination service cannot be reached")
         } else if !self.has_joined(&known.read) {
-            Some("not in the queue: it is joining, or --health-cmd has failed")
+            Some("not a candidate: this process is still joining the election, or `--health-cmd` has failed")
         } else {
             None
         }
     }
 
-    /// Sends `()` whenever the report may have changed.
+    /// Returns a stream that yields whenever the report may have changed.
     pub(super) fn updates(&self) -> impl futures::Stream<Item = ()> + Send + use<> {
         let next =
             |mut known: watch::Receiver<Known>| async { known.changed().await.ok().map(|()| ((), known)) };
@@ -434,9 +449,10 @@ impl Known {
         }
     }
 
-    /// Who leads and, if this process does, the time until its deadline.
+    /// Returns the election's state and, if this process leads, the time until its deadline.
     ///
-    /// About its own leadership this process knows better than a read, which may be from before its start or its end.
+    /// The local leadership handle takes precedence over the candidate list, which may predate the start or
+    /// the end of that leadership.
     fn state(&self) -> (State, Option<Duration>) {
         if let Some(own) = &self.own
             && let Ok(deadline) = own.valid_until()
@@ -476,7 +492,9 @@ impl Known {
                 tracing::info!(election, leader = candidate.id, %token, "the election has a leader");
             }
             State::Vacant => tracing::info!(election, "the election has no leader"),
-            State::Group => tracing::info!(group = election, "the name is that of a shard group"),
+            State::Group => {
+                tracing::info!(group = election, "the name refers to a shard group, not an election")
+            }
             State::Unknown if self.stopping => {}
             State::Unknown => tracing::warn!(election, "the leader is unknown"),
         }

@@ -1,8 +1,10 @@
-//! How `elect checkpoint` inside COMMAND reaches its supervisor, which has the leadership.
+//! The socket through which `elect checkpoint`, inside COMMAND, reaches the supervisor that holds the
+//! leadership.
 //!
-//! The socket is abstract, so cleaning the temporary folder does not remove it. Every user of the machine can send to it,
-//! so a request begins with a secret from COMMAND's environment; and it takes datagrams, so a stranger holds nothing open.
-//! Every user can also take the name once the supervisor has died, so a reply begins with a second secret.
+//! The socket is in the abstract namespace, so cleaning the temporary directory does not remove it. However,
+//! every user of the machine can send to it. Each request therefore starts with a secret from COMMAND's
+//! environment, and the socket uses datagrams, so that other users cannot hold connections open. Any user can
+//! also bind the name after the supervisor has died, so each reply starts with a second secret.
 
 use std::{
     convert::Infallible,
@@ -25,10 +27,10 @@ use serde::{Deserialize, Serialize};
 use super::duty::Duty;
 use crate::exit;
 
-/// The variable that holds `NAME:SECRET:REPLY_SECRET`.
+/// The environment variable that holds `NAME:SECRET:REPLY_SECRET`.
 pub(crate) const VARIABLE: &str = "ELECT_CHECKPOINT_SOCKET";
 
-/// In JSON, a byte takes up to four.
+/// Size of the receive buffer. JSON encodes each byte of a checkpoint as up to four bytes.
 const LONGEST_DATAGRAM: usize = MAX_CHECKPOINT_BYTES * 8;
 
 /// How long the client waits for a supervisor that is paused or has died.
@@ -47,7 +49,7 @@ pub(crate) enum Reply {
     Failed { code: u8, message: String },
 }
 
-/// A [`Checkpoint`] that can be sent.
+/// A serialisable [`Checkpoint`].
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Loaded {
     pub(crate) value: Vec<u8>,
@@ -61,10 +63,10 @@ impl From<Checkpoint> for Loaded {
     }
 }
 
-/// The supervisor's end, for one run of COMMAND.
+/// The supervisor's end of the socket, for one run of COMMAND.
 pub(super) struct CheckpointSocket {
     requests: tokio::net::UnixDatagram,
-    /// The same socket: tokio's cannot send to an abstract address.
+    /// A clone of the same socket, because tokio's type cannot send to an abstract address.
     replies: UnixDatagram,
     name: String,
     secret: String,
@@ -79,7 +81,7 @@ impl CheckpointSocket {
         Ok(Self { requests, replies: socket, name, secret: random()?, reply_secret: random()? })
     }
 
-    /// The value of [`VARIABLE`].
+    /// Returns the value for [`VARIABLE`].
     pub(super) fn address(&self) -> String {
         format!("{}:{}:{}", self.name, self.secret, self.reply_secret)
     }
@@ -91,7 +93,7 @@ impl CheckpointSocket {
             let (length, client) = match self.requests.recv_from(&mut buffer).await {
                 Ok(received) => received,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot receive the requests of `elect checkpoint`");
+                    tracing::warn!(%error, "cannot receive requests from `elect checkpoint`");
                     return pending().await;
                 }
             };
@@ -110,7 +112,7 @@ impl CheckpointSocket {
             });
             if let Ok(reply) = serde_json::to_vec(&reply) {
                 let reply = [self.reply_secret.as_bytes(), &reply].concat();
-                // The client may have been killed.
+                // Ignore errors, because the client may have been killed.
                 let _ = self.replies.send_to_addr(&reply, &client.into());
             }
         }
@@ -120,11 +122,11 @@ impl CheckpointSocket {
 /// Sends a request to the supervisor at `address`, the value of [`VARIABLE`], and waits for its reply.
 pub(crate) fn ask(address: &str, request: &Request) -> Result<Reply> {
     let [name, secret, reply_secret] = address.split(':').collect::<Vec<_>>()[..] else {
-        bail!("{VARIABLE} was changed");
+        bail!("`{VARIABLE}` is malformed: pass on the value that `elect` set, unchanged");
     };
     let (socket, _) = bind().context("cannot open a Unix socket")?;
     socket.connect_addr(&SocketAddr::from_abstract_name(name)?).context(
-        "cannot reach the supervising `elect`: this run of COMMAND has ended, or is in another network namespace",
+        "cannot reach the supervising `elect`: this run of COMMAND has ended, or COMMAND is in another network namespace",
     )?;
     socket.set_write_timeout(Some(ANSWER_WITHIN))?;
     socket.set_read_timeout(Some(ANSWER_WITHIN))?;
@@ -132,16 +134,17 @@ pub(crate) fn ask(address: &str, request: &Request) -> Result<Reply> {
     let sent = socket.send(&[secret.as_bytes(), &serde_json::to_vec(request)?].concat());
     let length = sent.and_then(|_| socket.recv(&mut buffer)).map_err(|error| {
         election::Error::new(ErrorKind::Timeout, Operation::Checkpoint)
-            .with_message("the supervising `elect` does not answer: a save may or may not take effect")
+            .with_message("the supervising `elect` did not answer, so a save may or may not take effect")
             .with_source(error)
     })?;
     let reply = buffer[..length].strip_prefix(reply_secret.as_bytes()).context(
-        "the reply is not from the supervising `elect`: this run of COMMAND has ended, and another process has its socket",
+        "the reply is not from the supervising `elect`: this run of COMMAND has ended, and another process has bound the socket",
     )?;
     Ok(serde_json::from_slice(reply)?)
 }
 
-/// Tells the supervisor of this process that its deadline file is missing, by an empty datagram. Never blocks.
+/// Sends an empty datagram, which tells this process's supervisor that the deadline file is missing. Never
+/// blocks.
 pub(super) fn nudge() -> Result<()> {
     let address = env::var(VARIABLE)?;
     let name = SocketAddr::from_abstract_name(address.split(':').next().unwrap_or_default())?;
@@ -150,7 +153,7 @@ pub(super) fn nudge() -> Result<()> {
     Ok(socket.send_to_addr(&[], &name).map(drop)?)
 }
 
-/// Returns a socket and its name.
+/// Binds a socket to a random abstract name, and returns both.
 fn bind() -> io::Result<(UnixDatagram, String)> {
     let name = format!("elect-{}", random()?);
     Ok((UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(&name)?)?, name))

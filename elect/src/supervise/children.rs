@@ -1,4 +1,4 @@
-//! [`Children`]: the processes of a command, and the proof that none is left.
+//! Tracks the processes of a command, and proves that none is left.
 
 use std::{
     cell::{Cell, OnceCell, RefCell},
@@ -25,56 +25,64 @@ use tokio::{
 use super::procfs::{group_and_session, is_blocked};
 use crate::stderr;
 
-/// How soon SIGKILL is repeated, for processes that were forked meanwhile. The interval doubles up to `SLOW`.
+/// Initial interval for repeating SIGKILL, to catch newly forked processes. The interval doubles up to
+/// `SLOW`.
 const KILL_AGAIN: Duration = Duration::from_millis(1);
 
-/// How long processes may survive SIGKILL before that is logged. Also the longest wait for SIGCHLD, if the parent has
-/// left it blocked.
+/// How long processes may survive SIGKILL before a warning is logged. Also the polling interval if this
+/// process has inherited a signal mask that blocks SIGCHLD.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// `__WALL`: also children that `clone` created with another exit signal than SIGCHLD. `__WNOTHREAD`: only children of
-/// the calling thread.
+/// `__WALL | __WNOTHREAD`. `__WALL` includes children that `clone` created with an exit signal other than
+/// SIGCHLD. `__WNOTHREAD` restricts `wait` to the children of the calling thread.
 const OF_THIS_THREAD: WaitOptions = WaitOptions::from_bits_retain(0x4000_0000 | 0x2000_0000);
 
-/// This process as a subreaper: the kernel makes it the parent of every descendant that is orphaned. So no descendant
-/// can escape, not even with `setsid`, and when no child is left, no descendant is.
+/// Supervises the descendants of a command.
 ///
-/// Use it on the main thread, to which the kernel gives the orphans. Two kinds of children are not the command's, and are
-/// neither signalled nor awaited, nor are their descendants:
-/// - those of other threads, such as the credential plugin of a kubeconfig. The library that starts them also reaps them;
-/// - *bystanders*, which were there before the command. A shell leaves one for `> >(tee log)`.
+/// This process is a subreaper: the kernel makes it the parent of every orphaned descendant. No descendant
+/// can escape, not even with `setsid`, so once no child is left, no descendant is left either.
 ///
-/// For several commands at a time, each has a [sibling](Self::sibling), whose main child must be a subreaper too, and lead
-/// a session. Then an orphan comes here only from a main child that was killed. Its session tells whose it is. A daemon
-/// has left that, and counts as a process of every command that ran then.
+/// Use this type on the main thread, because the kernel reparents orphans to that thread. Two kinds of
+/// children do not belong to the command, so neither they nor their descendants are signalled or awaited:
+/// - children of other threads, such as a kubeconfig's credential plugin. The library that starts such a child
+///   also reaps it;
+/// - *bystanders*, which existed before the command. For example, a shell leaves one for `> >(tee log)`.
+///
+/// To run several commands at once, create a [sibling](Self::sibling) for each. Each sibling's main child
+/// (the process that it starts) must itself be a subreaper and a Unix session leader. An orphan then reaches
+/// this process only if that main child was killed, and the orphan's session id identifies its command. A
+/// daemon has left that session, so it is attributed to every command that was running at the time.
 pub(crate) struct Children {
     changed: unix::Signal,
-    /// How long to wait for `changed` before looking anyway.
+    /// How long to wait for `changed` (SIGCHLD) before polling anyway.
     patience: Duration,
     family: Rc<RefCell<Family>>,
-    /// The child that was last started here.
+    /// The child that `start` spawned most recently.
     main: Option<Rc<Main>>,
     /// The descendants that the last search found, except those that `/proc` hides.
     known: Vec<ProcessId>,
 }
 
-/// What siblings share, because each may reap any child.
+/// State that siblings share, because each sibling may reap any child.
 #[derive(Default)]
 struct Family {
-    /// Those of the siblings that exist.
+    /// The main children of the existing siblings.
     mains: Vec<Weak<Main>>,
-    /// Not reaped yet, so these pids are not reused.
+    /// Pids of the unrelated children that existed before any command. They have not been reaped yet, so the
+    /// kernel cannot reuse these pids.
     bystanders: Vec<u32>,
 }
 
 struct Main {
     pid: Pid,
-    /// How it ended, once it is reaped. Its pid may then be reused.
+    /// The exit status, once the child has been reaped. From then on, its pid may be reused.
     ended: OnceCell<WaitStatus>,
     is_resumed: Cell<bool>,
-    /// False once no child is in its session. Only then can another session get that id.
+    /// Whether any of our children is still in this child's Unix session. While that is true, the kernel
+    /// cannot reuse the session id.
     has_session: Cell<bool>,
-    /// The unreaped children from before its command. They may be a sibling's, so they are no bystanders.
+    /// Unreaped children that existed before this command started. Unlike `Family::bystanders`, they may
+    /// belong to another command.
     earlier: RefCell<Vec<u32>>,
 }
 
@@ -83,7 +91,7 @@ impl Family {
         self.mains.iter().filter_map(Weak::upgrade)
     }
 
-    /// Call it for each child that is reaped, since its pid may be reused.
+    /// Forgets `child`. Call this for each reaped child, because its pid may be reused.
     fn forget(&mut self, child: u32) {
         self.bystanders.retain(|other| *other != child);
         self.mains().for_each(|main| main.earlier.borrow_mut().retain(|other| *other != child));
@@ -104,11 +112,12 @@ impl Children {
         let own = fs::read_link("/proc/self").context("/proc is not mounted")?;
         ensure!(
             own.to_str() == Some(&process::id().to_string()),
-            "/proc belongs to another pid namespace: mount this one's, as `unshare --mount-proc` does"
+            "/proc belongs to another pid namespace: mount /proc for this namespace, as `unshare --mount-proc` does"
         );
-        set_child_subreaper(Some(getpid())).context("cannot become a subreaper")?;
-        // Unwinding would resign a leadership while COMMAND runs, and end a watchdog with a code that looks like
-        // COMMAND's.
+        set_child_subreaper(Some(getpid()))
+            .context("cannot become a subreaper to track orphaned processes")?;
+        // Abort on panic. Unwinding would resign the leadership while COMMAND still runs. In a watchdog, it
+        // would also produce an exit code that looks like COMMAND's.
         panic::set_hook(Box::new(|panic| {
             stderr::queue(format!("elect: {panic}\n"));
             stderr::flush(stderr::BEFORE_EXIT);
@@ -128,7 +137,8 @@ impl Children {
         })
     }
 
-    /// For another command. Two may run at a time only if the kernel [lists children](Self::are_listed).
+    /// Creates a `Children` for another command. Commands may run concurrently only if the kernel
+    /// [lists children](Self::are_listed) in `/proc`.
     pub(crate) fn sibling(&self) -> Result<Self> {
         Self::of(self.family.clone())
     }
@@ -137,7 +147,8 @@ impl Children {
         own_children().is_some()
     }
 
-    /// Notes that no child but the main one is the command's. Call it only before the command starts.
+    /// Records that the current children, except the main child, do not belong to the command. Call this only
+    /// before the command starts.
     pub(crate) fn note_bystanders(&mut self) {
         let mut children = own_children().unwrap_or_default();
         children.retain(|pid| Some(*pid) != self.main().map(number));
@@ -159,10 +170,11 @@ impl Children {
         Ok(())
     }
 
-    /// Starts the main child. An earlier one must have ended.
+    /// Starts the main child. The previous main child must have exited.
     pub(crate) fn start(&mut self, command: &mut Command) -> Result<()> {
-        let child =
-            command.spawn().context("cannot start a process: check `ulimit -u` and the pids limit")?;
+        let child = command
+            .spawn()
+            .context("cannot start a process: check `ulimit -u` and the cgroup's PID limit")?;
         let main = Main {
             pid: Pid::from_child(&child),
             ended: OnceCell::new(),
@@ -176,12 +188,12 @@ impl Children {
         Ok(())
     }
 
-    /// Sends SIGCONT to the present main child whenever it is stopped.
+    /// Makes `reap` send SIGCONT to the current main child whenever that child is stopped.
     pub(crate) fn keep_main_running(&mut self) {
         self.main.iter().for_each(|main| main.is_resumed.set(true));
     }
 
-    /// The main child, unless it has been reaped.
+    /// Returns the pid of the main child, unless it has been reaped.
     pub(crate) fn main(&self) -> Option<Pid> {
         self.main.as_ref().filter(|main| main.ended.get().is_none()).map(|main| main.pid)
     }
@@ -204,7 +216,8 @@ impl Children {
         }
     }
 
-    /// Waits until no child is left in the session that this process leads. A daemon has left it. Cancel safe.
+    /// Waits until no child is left in the session that this process leads. Daemons do not count, because
+    /// they have left the session. Cancel safe.
     pub(crate) async fn session_ended(&mut self) {
         let is_inside = |pid: &u32| getsid(Pid::from_raw(pid.cast_signed())) == Ok(getpid());
         while self.any_left() && self.roots().unwrap_or_default().iter().any(is_inside) {
@@ -229,10 +242,11 @@ impl Children {
             if warn_at.take_if(|at| Instant::now() >= *at).is_some() {
                 tracing::warn!(
                     ?left,
-                    "waiting for processes that survive SIGKILL: another user's, or blocked in I/O"
+                    "waiting for processes that survive SIGKILL: they belong to another user, or are blocked in I/O"
                 );
             }
-            // The children of a process that `/proc` hides are found only when it has died.
+            // Repeat, because the children of a process that `/proc` hides are found only after that process
+            // dies.
             self.change_within(interval).await;
             interval = SLOW.min(interval * 2);
         }
@@ -245,23 +259,24 @@ impl Children {
             if let Some(process) = Pid::from_raw(pid.cast_signed()).filter(|_| signalled.insert(pid)) {
                 let _ = kill_process(process, signal);
                 if signal == Signal::TERM {
-                    // A stopped process, as after Ctrl-Z, could not shut down.
+                    // Also resume the process: if it is stopped, as after Ctrl-Z, it cannot handle SIGTERM.
                     let _ = kill_process(process, Signal::CONT);
                 }
             }
         };
         let mut found = Vec::new();
         if signal == Signal::KILL {
-            // Those that we know come first: the search takes long on a machine with many processes.
-            // The pid of a process that is not our child may have been reused, so look again.
+            // Kill the known descendants first, because the search is slow on a machine with many processes.
+            // Compare each `ProcessId` first: if the process was not our child, it may have been reaped
+            // elsewhere, and an unrelated process may now have its pid.
             for process in self.known.iter().filter(|process| identify(process.pid) == Some(**process)) {
                 send(process.pid);
             }
             self.walk(HashMap::new(), |pid, _| send(pid));
             self.main().map(number).into_iter().chain(self.roots().unwrap_or_default()).for_each(&mut send);
         } else if Self::are_listed() {
-            // Other signals are sent only when the list is complete. It must not include what a process starts in order to
-            // shut down, such as the commands of a shell's `trap`.
+            // For other signals, list all processes before signalling any. Otherwise the list could include
+            // processes that were started to handle the signal, such as the commands of a shell's `trap`.
             self.walk(HashMap::new(), |pid, process| found.push((pid, process)));
         }
         if found.is_empty() {
@@ -275,10 +290,10 @@ impl Children {
         signalled.into_iter().collect()
     }
 
-    /// The pids of all descendants, parents first. Those that `/proc` hides have no identity.
+    /// Returns the pids of all descendants, parents first. Processes that `/proc` hides have no `ProcessId`.
     ///
-    /// With `hidepid`, it hides even a user's own process if that has a file capability, is setgid or is not dumpable.
-    /// Its parent's list of children still has it.
+    /// With `hidepid`, `/proc` hides even the user's own process if that process has a file capability, is
+    /// setgid or is not dumpable. Such a process still appears in its parent's list of children.
     fn descendants(&self) -> Vec<(u32, Option<ProcessId>)> {
         let mut by_parent = HashMap::<u32, Vec<ProcessId>>::new();
         for (process, parent) in numbered("/proc").filter_map(|pid| ProcessId::with_parent(pid).ok()) {
@@ -289,8 +304,8 @@ impl Children {
         found
     }
 
-    /// Visits the descendants that are in the kernel's lists of children or in `by_parent`, parents first. A process's
-    /// lists are read before its visit, which may end it.
+    /// Visits the descendants that are in the kernel's lists of children or in `by_parent`, parents first. A
+    /// process's children are read before the process is visited, because `visit` may kill it.
     fn walk(
         &self,
         mut by_parent: HashMap<u32, Vec<ProcessId>>,
@@ -302,7 +317,7 @@ impl Children {
         };
         let listed = |pid| (pid, identify(pid));
         let mut seen = HashSet::new();
-        // Twice, for processes that were orphaned during the first pass.
+        // Walk twice, to find processes that were orphaned during the first pass.
         for _ in 0..2 {
             let mut queue: VecDeque<_> = match self.roots() {
                 Some(roots) => roots.into_iter().map(listed).collect(),
@@ -321,14 +336,15 @@ impl Children {
         }
     }
 
-    /// The children that belong to the command. `None` if the kernel does not list them.
+    /// Returns the direct children that belong to the command, or `None` if the kernel does not list
+    /// children.
     fn roots(&self) -> Option<Vec<u32>> {
         let mut children = own_children()?;
         children.retain(|child| !self.is_other(*child));
         Some(children)
     }
 
-    /// Whether a child is known not to be this command's.
+    /// Returns whether `child` is known not to belong to this command.
     fn is_other(&self, child: u32) -> bool {
         let family = self.family.borrow();
         let is_own = |main: &Rc<Main>| self.main.as_ref().is_some_and(|own| Rc::ptr_eq(own, main));
@@ -342,8 +358,11 @@ impl Children {
             || family.bystanders.contains(&child)
     }
 
-    /// Reaps. Returns `false` only if the kernel says that no child is left but the others. Its list omits none: a child
-    /// leaves it only when this thread reaps it.
+    /// Reaps exited children, and returns whether any process of the command may be left.
+    ///
+    /// Returns `false` only if the kernel reports no children, or only children that do not belong to this
+    /// command. The kernel's list is complete, because a child leaves it only when this thread reaps that
+    /// child.
     pub(crate) fn any_left(&mut self) -> bool {
         let are_others =
             |children: Vec<u32>| !children.is_empty() && children.iter().all(|child| self.is_other(*child));
@@ -381,7 +400,7 @@ impl Children {
     }
 }
 
-/// The exit code that a shell would report.
+/// Returns the exit code that a shell would report for `status`.
 pub(crate) fn exit_code(status: WaitStatus) -> u8 {
     let code = status.exit_status().or(status.terminating_signal().map(|signal| 128 + signal));
     code.and_then(|code| code.try_into().ok()).unwrap_or(u8::MAX)
@@ -391,29 +410,30 @@ fn number(pid: Pid) -> u32 {
     pid.as_raw_pid().cast_unsigned()
 }
 
-/// False also if `/proc` hides it.
+/// Returns whether `pid` is in the session of `leader`. Returns `false` if `/proc` hides the process.
 fn is_in_session(pid: u32, leader: Pid) -> bool {
     group_and_session(pid).is_some_and(|(_, session)| session == number(leader))
 }
 
-/// `None` if there is no such process, or `/proc` hides it.
+/// Returns the identity of `pid`, or `None` if the process does not exist or `/proc` hides it.
 fn identify(pid: u32) -> Option<ProcessId> {
     ProcessId::with_parent(pid).ok().map(|(process, _)| process)
 }
 
-/// The children of the main thread.
+/// Returns the children of this process's main thread.
 fn own_children() -> Option<Vec<u32>> {
     children_of(process::id(), process::id())
 }
 
-/// `None` if the process is hidden, or the kernel lacks `CONFIG_PROC_CHILDREN`.
+/// Returns a thread's children, or `None` if the process is hidden or the kernel lacks
+/// `CONFIG_PROC_CHILDREN`.
 fn children_of(pid: u32, thread: u32) -> Option<Vec<u32>> {
     let list = fs::read_to_string(format!("/proc/{pid}/task/{thread}/children")).ok()?;
     list.split_whitespace().map(|child| child.parse().ok()).collect()
 }
 
-/// The entries of a folder whose names are numbers.
-fn numbered(folder: &str) -> impl Iterator<Item = u32> + use<> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+/// Returns the numeric entry names in a directory.
+fn numbered(dir: &str) -> impl Iterator<Item = u32> + use<> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }

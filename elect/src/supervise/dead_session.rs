@@ -24,46 +24,48 @@ use tokio::time::{Instant, sleep};
 
 use super::cgroup;
 
-/// How long a service may take to open its first session, before that is logged.
+/// How long a service may take to open its first session before a warning is logged.
 const APPEARS_WITHIN: Duration = Duration::from_secs(10);
 
-/// How long a session may be missing or unreachable, before that is logged.
+/// How long a session may be missing or unreachable before a warning is logged.
 const FOUND_WITHIN: Duration = Duration::from_secs(2);
 
-/// The same on Kubernetes, which has no trace of a session without candidates. The library ends such a session, and removes
-/// its file, after two thirds of the TTL.
+/// Replaces `FOUND_WITHIN` on Kubernetes, which stores nothing for a session without candidates. The library
+/// ends such a session, and removes its file, after two thirds of the TTL.
 const FOUND_ON_KUBERNETES_WITHIN: Duration = Duration::from_secs(12);
 
-/// How often a connection is used, so that no firewall drops it as idle.
+/// How often each connection is used, so that firewalls do not drop it as idle.
 const KEEP_ALIVE: Duration = Duration::from_secs(30);
 
-/// Describes [`Outcome::NotFound`].
+/// The message for [`Outcome::NotFound`].
 pub(crate) const NOT_FOUND: &str =
-    "no session: it has already ended, or the URL leads to another database or cluster";
+    "no session found: it has already ended, or the URL points to a different database or cluster";
 
-/// What shows that the owner of a session, and all that it started, are dead.
+/// Evidence that a session's owner and all its descendants are dead.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Proof<'a> {
-    /// Its cgroup is empty. That remains to be checked.
+    /// The owner's cgroup is empty. `check` verifies this.
     EmptyCgroup,
-    /// This process is a subreaper with no child left but these bystanders. That counts if the owner was its descendant,
-    /// and not theirs.
+    /// This process is a subreaper, and its only remaining children are the listed pids, which are unrelated to
+    /// the command. Every descendant outside their subtrees is therefore dead. That includes the session's
+    /// owner, if the owner was a descendant of this process but not of a listed pid.
     NoChildren(&'a [u32]),
-    /// Like `NoChildren`, in the watchdog of the given `elect run`, which has died. Valid only if that process was the
-    /// owner.
+    /// Like `NoChildren`, but this process is the watchdog of the given `elect run` process, which has died.
+    /// Valid only if that `elect run` owned the session.
     WatchdogOf(ProcessId),
 }
 
 impl Proof<'_> {
-    /// Returns why the proof does not cover `owner`.
+    /// Fails with the reason if this proof does not apply to `owner`.
     fn check(self, owner: &Owner, own: &Owner) -> Result<()> {
-        ensure!(owner.boot == own.boot, "the file is from an earlier boot or from another machine");
-        ensure!(owner.shares_pids_with(own), "the file was written in another pid namespace");
+        ensure!(owner.boot == own.boot, "the session file is from an earlier boot or from another machine");
+        ensure!(owner.shares_pids_with(own), "the session file was written in another pid namespace");
         let pid = owner.process.pid;
         match self {
             Self::EmptyCgroup => {
-                // Not a proof, but it catches a process that has changed its cgroup.
-                ensure!(!owner.process.exists(), "process {pid} still exists");
+                // The owner may have moved to another cgroup, so also check that its pid is gone. That check
+                // alone would not be enough, because the owner's descendants may still run.
+                ensure!(!owner.process.exists(), "the session's process {pid} still exists");
                 cgroup::check_empty(owner, own)?;
             }
             Self::NoChildren(bystanders) => {
@@ -71,10 +73,12 @@ impl Proof<'_> {
                 ensure!(
                     owner.ancestors.contains(&own.process)
                         && !line.any(|process| bystanders.contains(&process.pid)),
-                    "process {pid} was not started by this command"
+                    "the session's process {pid} was not started by this command, so it may be alive"
                 );
             }
-            Self::WatchdogOf(run) => ensure!(owner.process == run, "the file is that of process {pid}"),
+            Self::WatchdogOf(run) => {
+                ensure!(owner.process == run, "the session file belongs to another process, with pid {pid}")
+            }
         }
         Ok(())
     }
@@ -85,26 +89,28 @@ pub(crate) enum Outcome {
     Ended,
     /// The service at the file's own URL does not have the session. Most likely it has expired.
     NotFound,
-    /// There is no proof, or no URL that leads to the session. It expires with its TTL.
+    /// Either the owner may still be alive, or no URL reaches the session. The session expires after its TTL.
     Refused(anyhow::Error),
 }
 
 /// The session files that share one path, and the connections to their coordination services.
 pub(crate) struct SessionFiles {
     path: PathBuf,
-    /// For a file whose own URL is missing, or does not lead to its session.
+    /// Fallback URL, for a file that has no URL or whose URL does not reach its session.
     url: Option<String>,
-    /// This process. It is read beforehand, so that a takeover does not wait for that.
+    /// Describes this process, for comparison with a session's owner. It is read in advance, so that reading
+    /// it does not delay a failover.
     own: Owner,
-    /// By URL.
+    /// Open connections, by URL.
     revokers: RefCell<HashMap<String, Revoker>>,
-    /// For each writer of a file, the URL at which its session was found at the last check.
+    /// Maps the id of each coordinator that has written a session file to the URL at which the last check
+    /// found that coordinator's session.
     verified: RefCell<HashMap<u64, String>>,
-    /// Whether no session has appeared yet, and the log has not said so.
+    /// True until a session appears or the "no session" warning is logged.
     is_waiting: Cell<bool>,
 }
 
-/// What [`SessionFiles::watch`] knows of one writer.
+/// The state that [`SessionFiles::watch`] keeps for each writer of a session file.
 struct Watched {
     next_check: Instant,
     failing_since: Option<Instant>,
@@ -112,7 +118,7 @@ struct Watched {
 }
 
 impl SessionFiles {
-    /// `path` must be absolute.
+    /// Creates a handle for the session files at `path`, which must be absolute.
     pub(crate) fn new(path: PathBuf, url: Option<String>) -> Result<Self> {
         Ok(Self {
             path,
@@ -124,13 +130,15 @@ impl SessionFiles {
         })
     }
 
-    /// Runs beside the service. Keeps a connection ready for each session that `proof` will cover, and logs why a crash
-    /// would cost the TTL. Cancel safe.
+    /// Monitors the session files while the service runs. If `proof` applies to a session's owner, keeps a
+    /// connection open, so that the session can be ended quickly after a crash. Logs a warning if ending a
+    /// session would not be possible. Cancel safe.
     pub(crate) async fn watch(&self, proof: Proof<'_>) -> Infallible {
         let began = Instant::now();
         let mut warn_at = Some(began + APPEARS_WITHIN);
         let mut watched = HashMap::<u64, Watched>::new();
-        // The living processes that have had a session, and whether the log says that it was found.
+        // The keys are the live processes that have had a session. A value is true once the message "found the
+        // session" has been logged for that process.
         let mut processes = HashMap::<ProcessId, bool>::new();
         loop {
             let (mut covered, mut refusal) = (Vec::new(), None);
@@ -162,7 +170,8 @@ impl SessionFiles {
         }
     }
 
-    /// For a service that has crashed before [`watch`](Self::watch) would have warned.
+    /// Warns if no session has appeared. Needed when the service crashes so early that [`watch`](Self::watch)
+    /// has not logged this warning yet.
     pub(crate) fn warn_if_none_has_appeared(&self) {
         if self.is_waiting.get() && self.read().next().is_none() {
             self.warn_of_no_session(None);
@@ -175,9 +184,9 @@ impl SessionFiles {
             event = "no_session",
             file = ?self.path,
             ignored = refusal.map(|why| format!("{why:#}")),
-            "no session has appeared, and without one a crash costs the TTL: check that COMMAND connects with the crate \
-             `election`, runs as this user, gets the variable {}, and has no other session_file in its URL. For any other \
-             program, use `elect run`",
+            "no usable session file has appeared, so failover after a crash will wait for the TTL: check that COMMAND uses the `election` \
+             crate, runs as this user, receives the variable `{}`, and sets no other `session_file` in its URL. For \
+             programs that do not use the crate, use `elect run`",
             session_file::VARIABLE
         );
     }
@@ -189,7 +198,7 @@ impl SessionFiles {
                 let when = if ancestors.first() == Some(&self.own.process) {
                     "after a crash"
                 } else {
-                    "when COMMAND ends. If COMMAND outlives this process, put `elect revoke --` directly before its program"
+                    "only when COMMAND exits; if COMMAND outlives the service, put `elect revoke --` directly before the service"
                 };
                 tracing::info!(
                     event = "ready",
@@ -201,18 +210,23 @@ impl SessionFiles {
             *watched = Watched { next_check: began + KEEP_ALIVE, failing_since: None, has_warned: false };
             return;
         };
-        // From the end of the first failure, which may have raced with a clean exit.
+        // Measure from the end of the first failed check, because that check may have raced with a clean
+        // exit.
         let failed_for = watched.failing_since.get_or_insert_with(Instant::now).elapsed();
         watched.next_check = Instant::now() + KEEP_ALIVE.min(failed_for / 2);
         let is_kubernetes = self.urls(contents).any(|url| url.starts_with("kubernetes://"));
         let limit = if is_kubernetes { FOUND_ON_KUBERNETES_WITHIN } else { FOUND_WITHIN };
         if failed_for >= limit && !watched.has_warned {
             watched.has_warned = true;
-            tracing::warn!(event = "not_ready", pid = process.pid, "a crash would cost the TTL: {why:#}");
+            tracing::warn!(
+                event = "not_ready",
+                pid = process.pid,
+                "failover after a crash would wait for the TTL: {why:#}"
+            );
         }
     }
 
-    /// Fails unless the session is found now.
+    /// Fails unless the session currently exists in its coordination service.
     async fn check(&self, contents: &Contents) -> Result<()> {
         if let Some(url) = self.verified_url(contents)
             && !matches!(self.exists_at(&url, contents).await, Ok(true))
@@ -223,12 +237,13 @@ impl SessionFiles {
             Some(_) => Ok(()),
             None if contents.owner.process.exists() => Err(self.not_found(contents)),
             None => bail!(
-                "the process has ended, but COMMAND has not: put `elect revoke --` directly before its program"
+                "the service has exited, but its wrapper (COMMAND) is still running: put `elect revoke --` directly before the service"
             ),
         }
     }
 
-    /// For each file: checks the proof, waits for `linger`, ends the session and removes the file.
+    /// For each file: verifies that its owner is dead, waits for `linger`, ends the session and removes the
+    /// file.
     pub(crate) async fn end(&self, proof: Proof<'_>, linger: Duration) -> Vec<Result<Outcome>> {
         join_all(self.read().map(async |file| self.end_one(file?, proof, linger).await)).await
     }
@@ -255,7 +270,8 @@ impl SessionFiles {
         Ok(outcome)
     }
 
-    /// Like [`end`](Self::end), for a supervisor whose exit code is its command's: the outcomes are only logged.
+    /// Like [`end`](Self::end), but only logs the outcomes, for a supervisor that exits with its command's
+    /// code.
     pub(crate) async fn end_and_log(&self, proof: Proof<'_>, linger: Duration) {
         for outcome in self.end(proof, linger).await {
             match outcome {
@@ -264,7 +280,7 @@ impl SessionFiles {
                 }
                 Ok(Outcome::NotFound) => tracing::info!("{NOT_FOUND}"),
                 Ok(Outcome::Refused(why)) | Err(why) => {
-                    tracing::warn!("the session is left to expire: {why:#}")
+                    tracing::warn!("the session is left to expire after its TTL: {why:#}")
                 }
             }
         }
@@ -287,8 +303,8 @@ impl SessionFiles {
         self.verified.borrow().get(&contents.writer).cloned()
     }
 
-    /// Returns the URL that leads to the session. Even the file's own may not: the service can have changed its settings
-    /// after it has parsed them, or have other variables than we do.
+    /// Returns the URL at which the session exists. Even the URL in the file may be wrong: the service may
+    /// have changed its settings after parsing the URL, or may have different environment variables.
     async fn find(&self, contents: &Contents) -> Result<Option<String>> {
         if let Some(url) = self.verified_url(contents) {
             return Ok(Some(url));
@@ -310,37 +326,46 @@ impl SessionFiles {
     async fn exists_at(&self, url: &str, contents: &Contents) -> Result<bool> {
         let exists = async { self.revoker(url, contents).await?.exists(&contents.session).await }.await;
         if exists.as_ref().is_err_and(|error| !error.is_retryable()) {
-            // It may have failed for good, as after its cluster was replaced.
+            // Drop the connection, which may have failed permanently, for example because the cluster was
+            // replaced.
             self.revokers.borrow_mut().remove(url);
         }
-        exists.context(if url == contents.url { "with the service's URL" } else { "with ELECT_URL" })
+        exists.context(if url == contents.url {
+            "cannot look up the session at the service's URL"
+        } else {
+            "cannot look up the session at `ELECT_URL`"
+        })
     }
 
     async fn revoker(&self, url: &str, contents: &Contents) -> election::Result<Revoker> {
         if let Some(revoker) = self.revokers.borrow().get(url) {
             return Ok(revoker.clone());
         }
-        // If the directory has gone, only relative paths in the URL fail, with an error that names them.
+        // Ignore errors. If the directory is gone, only relative paths in the URL fail, with an error that
+        // names them.
         let _ = env::set_current_dir(&contents.directory);
         let revoker = election::revoker(url).await?;
         Ok(self.revokers.borrow_mut().entry(url.to_owned()).or_insert(revoker).clone())
     }
 
     fn not_found(&self, contents: &Contents) -> anyhow::Error {
-        const UNLESS: &str = "unless it has ended or has no candidate, ";
+        const UNLESS: &str = "this is expected if the session has ended or has no candidates; otherwise ";
         let (why, unless) = match (&self.url, contents.url.is_empty()) {
-            (None, true) => ("the service has connected without a URL, as through a client of its own", ""),
-            (None, false) => ("the session is not found at the service's URL", UNLESS),
-            (Some(_), _) => ("the session is not found at ELECT_URL", UNLESS),
+            (None, true) => {
+                ("the service has connected without a URL, for example through its own client", "")
+            }
+            (None, false) => ("the session was not found at the service's URL", UNLESS),
+            (Some(_), _) => ("the session was not found at `ELECT_URL`", UNLESS),
         };
         anyhow!(
-            "{why}: {unless}set ELECT_URL to the service's database or cluster, as in postgres://app@db/app or kubernetes://, \
-             with the same schema, namespace or root"
+            "{why}: {unless}set `ELECT_URL` to the service's database or cluster, such as postgres://app@db/app or \
+             kubernetes://, with the same schema, namespace or root"
         )
     }
 }
 
-/// A session file as it was before the proof. A new process may replace it at any time.
+/// A snapshot of a session file. It is taken before verifying that the owner is dead, because a new process
+/// may replace the file at any time.
 struct Stored {
     path: PathBuf,
     metadata: fs::Metadata,
@@ -348,9 +373,10 @@ struct Stored {
 }
 
 impl Stored {
-    /// `None` if there is no file: its process has closed the session, or never opened one.
+    /// Reads the file. Returns `None` if it does not exist: its process has closed the session, or never
+    /// opened one.
     fn read(path: &Path) -> Result<Option<Self>> {
-        // A named pipe must not block us.
+        // `NONBLOCK` prevents a named pipe at this path from blocking the open.
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         let file = match rustix::fs::open(path, flags, Mode::empty()) {
             Err(Errno::NOENT) => return Ok(None),
@@ -364,10 +390,11 @@ impl Stored {
     }
 
     fn check(&self, proof: Proof<'_>, own: &Owner) -> Result<()> {
-        // Its writer chooses the session, the process to prove dead, and the key files that we would use.
+        // Trust only our own user: the file names the session to end, the process to prove dead, and the key
+        // files that we would use.
         ensure!(
             self.metadata.uid() == geteuid().as_raw() && self.metadata.mode() & 0o022 == 0,
-            "another user can write the file: run as the service's user"
+            "another user can write the session file: run `elect revoke` as the service's user"
         );
         proof.check(&self.contents.owner, own)
     }

@@ -1,4 +1,5 @@
-//! The file from which COMMAND learns whether it still leads: one line, the deadline in nanoseconds of `CLOCK_BOOTTIME`.
+//! The file that tells COMMAND whether it still leads. Its only line is the leadership's deadline, in
+//! nanoseconds of `CLOCK_BOOTTIME`.
 
 use std::{
     fs::{self, Permissions},
@@ -13,56 +14,59 @@ use election::clock::Instant;
 
 use super::checkpoint_socket;
 
-/// The variable that holds the file's path.
+/// The environment variable that holds the file's path.
 pub(crate) const VARIABLE: &str = "ELECT_DEADLINE_FILE";
 
-/// How soon a write that has failed, or a read of a missing file, is repeated.
+/// Delay before retrying a failed write, or a read of a missing file.
 pub(super) const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// The name of the file's own folder once the leadership has ended.
+/// The name that the file's directory is renamed to when the leadership ends.
 const ENDED: &str = "ended";
 
-/// Each run of COMMAND has another path, so a check that has failed never succeeds again.
-pub(super) fn path(temporary_folder: &Path, run: u64) -> PathBuf {
-    temporary_folder.join(format!("leading-{run}/deadline"))
+/// Returns the file's path. Each run of COMMAND has a different path, so a later leadership cannot make the
+/// checks of an earlier run succeed again.
+pub(super) fn path(temporary_dir: &Path, run: u64) -> PathBuf {
+    temporary_dir.join(format!("leading-{run}/deadline"))
 }
 
-/// The folder that holds only this file.
-pub(super) fn own_folder(path: &Path) -> &Path {
+/// Returns the directory that contains only the deadline file.
+pub(super) fn own_dir(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
 
-/// The folder that [`path`] was given.
-pub(super) fn temporary_folder(path: &Path) -> &Path {
-    own_folder(own_folder(path))
+/// Returns the temporary directory that was passed to [`path`].
+pub(super) fn temporary_dir(path: &Path) -> &Path {
+    own_dir(own_dir(path))
 }
 
-/// Makes every later check fail. It moves the file's own folder away, so a write in progress cannot bring it back.
+/// Makes every later check fail. Renames the file's directory, so that a write in progress cannot recreate
+/// the file.
 pub(super) fn remove(path: &Path) {
-    let _ = fs::rename(own_folder(path), temporary_folder(path).join(ENDED));
+    let _ = fs::rename(own_dir(path), temporary_dir(path).join(ENDED));
 }
 
-/// Clears away what [`remove`] has left, before the next run.
-pub(super) fn forget_ended(temporary_folder: &Path) {
-    let _ = fs::remove_dir_all(temporary_folder.join(ENDED));
+/// Deletes the directory that [`remove`] has renamed. Call this before the next run.
+pub(super) fn forget_ended(temporary_dir: &Path) {
+    let _ = fs::remove_dir_all(temporary_dir.join(ENDED));
 }
 
 pub(super) fn write(path: &Path, deadline: Instant) -> io::Result<()> {
     let next = path.with_extension("next");
     fs::write(&next, format!("{}\n", deadline.as_nanos()))?;
-    // COMMAND may run as another user.
+    // Make the file world-readable, because COMMAND may run as another user.
     fs::set_permissions(&next, Permissions::from_mode(0o644))?;
     fs::rename(next, path)
 }
 
-/// If the file was cleaned away, asks the supervisor for it, and waits a moment.
+/// Reads the deadline. If a cleanup job has deleted the file, asks the supervisor to restore it and waits
+/// briefly.
 pub(crate) fn read(path: &Path) -> io::Result<Instant> {
-    let has_ended = || temporary_folder(path).join(ENDED).exists();
+    let has_ended = || temporary_dir(path).join(ENDED).exists();
     for _ in 0..10 {
         if path.exists() || has_ended() {
             break;
         }
-        // If this fails, the file comes back with the next renewal.
+        // Ignore errors: the supervisor also restores the file at the next renewal.
         let _ = checkpoint_socket::nudge();
         thread::sleep(RETRY_AFTER);
     }

@@ -1,9 +1,11 @@
-//! [`Drain`]: the time for which `elect cron` keeps a stop signal from COMMAND, so that it can finish its tick.
+//! Draining: `elect cron` holds a stop signal back for a while, so that COMMAND can finish its tick.
 //!
-//! The sender may have signalled COMMAND too: `timeout` signals the process group, and systemd the cgroup. Exit code 0 may
-//! then mean half done. `elect cron` cannot tell that from a signal to itself, and the watchdog has left the group. So an
-//! idle process, `elect _witness`, stays beside COMMAND. Having one thread, it also knows of such a signal by the time that
-//! COMMAND has ended, whereas a thread of `elect cron` may still be in the handler.
+//! The sender may have signalled COMMAND too: `timeout` signals the process group, and systemd signals the
+//! cgroup. In that case, exit code 0 may mean that the work is half done. `elect cron` cannot tell whether a
+//! signal went to the whole group or only to itself, and the watchdog has left the group. So an idle
+//! *witness* process, `elect _witness`, runs alongside COMMAND and reports the signals that it receives. The
+//! witness has a single thread, so it has seen such a signal by the time COMMAND exits, whereas a thread of
+//! `elect cron` may still be in the signal handler.
 
 use std::{
     future::pending,
@@ -35,22 +37,25 @@ use super::{
 };
 use crate::{exit, options::Global};
 
-/// Without an answer, a signal to `elect cron` is taken to have reached COMMAND.
+/// How long to wait for the witness. Without an answer, a signal to `elect cron` is assumed to have reached
+/// COMMAND.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 
-/// For one run of COMMAND.
+/// The drain state for one run of COMMAND.
 pub(super) struct Drain {
-    /// Zero once no signal is to be held back any more.
+    /// The drain time. Zero once signals should no longer be held back.
     time: Duration,
     witness: Option<UnixStream>,
-    /// Until when a SIGTERM is held back.
+    /// When the SIGTERM that is being held back must be forwarded.
     held_until: Option<Instant>,
 }
 
 impl Drain {
-    /// Starts the witness, unless `time` is `None`. It ends when this is dropped, and is reaped like any child.
+    /// Starts the witness, unless `time` is `None`. The witness exits when the `Drain` is dropped, and is
+    /// reaped like any other child.
     ///
-    /// A [detached](super::watchdog::Detached) COMMAND is not in this process's group, so neither is its witness.
+    /// A [detached](super::watchdog::Detached) COMMAND is outside this process group, so its witness leaves
+    /// the group too.
     pub(super) fn new(
         time: Option<Duration>,
         is_detached: bool,
@@ -71,7 +76,7 @@ impl Drain {
         };
         let witness = time.is_some().then(start).transpose();
         let witness = witness.unwrap_or_else(|error| {
-            tracing::warn!(%error, "this run has no drain time: check `ulimit -u` and the pids limit");
+            tracing::warn!(%error, "cannot start a helper process, so this run ignores `--drain`: check `ulimit -u` and the PID limit");
             None
         });
         Self { time: time.filter(|_| witness.is_some()).unwrap_or_default(), witness, held_until: None }
@@ -91,7 +96,7 @@ impl Drain {
         true
     }
 
-    /// Waits until the signal must be passed on. Cancel safe.
+    /// Waits until the held-back signal must be forwarded. Cancel safe.
     pub(super) async fn expired(&mut self) {
         let Some(held_until) = self.held_until else { return pending().await };
         until(held_until).await;
@@ -104,14 +109,15 @@ impl Drain {
         self.held_until.take().is_some()
     }
 
-    /// Tells the witness that later signals do not count. It does not wait.
+    /// Tells the witness to ignore any later signals. Does not wait for its answer.
     pub(super) async fn command_ended(&mut self) {
         if let Some(witness) = &mut self.witness {
             let _ = witness.shutdown().await;
         }
     }
 
-    /// Corrects which signal has reached COMMAND, by what the witness has seen.
+    /// Asks the witness process whether a stop signal also reached COMMAND, and records the answer in
+    /// `ended`.
     pub(super) async fn correct(mut self, ended: &mut Ended) {
         self.command_ended().await;
         let Some(mut witness) = self.witness else { return };
@@ -122,8 +128,8 @@ impl Drain {
                 ended.signal = Some(signal);
                 if !signal.is_interrupt() {
                     tracing::warn!(
-                        "the signal went to the command too, so its tick has not finished: signal only elect, as \
-                         KillMode=mixed and `timeout --foreground` do"
+                        "the stop signal also reached the command, so its tick counts as interrupted: send the signal to elect only, \
+                         for example with `KillMode=mixed` or `timeout --foreground`"
                     );
                 }
             }
@@ -135,12 +141,12 @@ impl Drain {
 
 #[derive(Debug, Args)]
 pub(crate) struct Witness {
-    /// Only for `ps`.
+    /// The parent's pid. It is unused, but shows in `ps`.
     _parent: u32,
 }
 
 impl Witness {
-    /// At the end of its input it writes, in JSON, the signal that has told it to stop, if any.
+    /// Waits for the end of standard input, then prints the stop signal that it received, if any, as JSON.
     pub(crate) async fn execute(self) -> Result<u8> {
         let mut signals = Signals::catch()?;
         io::copy(&mut io::stdin(), &mut io::sink())?;

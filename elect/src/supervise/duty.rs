@@ -1,12 +1,13 @@
-//! [`Duty`]: what differs between a COMMAND of `elect run` and one of `elect cron`.
+//! The differences between running COMMAND for `elect run` and for `elect cron`.
 
 use election::{Checkpoint, LeadershipHandle, Result, schedule};
 
-/// What COMMAND runs for.
+/// What a run of COMMAND is for: a whole leadership, or one tick.
 #[derive(Clone, Copy)]
 pub(crate) enum Duty<'a> {
     Leadership(&'a LeadershipHandle),
-    /// One attempt at a tick. The checkpoint is the schedule's, and COMMAND gets the cursor in it.
+    /// One attempt at a tick. The scheduler owns the checkpoint, so COMMAND loads and saves only the cursor
+    /// in it.
     Tick(&'a schedule::Run),
 }
 
@@ -18,7 +19,7 @@ impl<'a> Duty<'a> {
         }
     }
 
-    /// COMMAND's variables that are not known until it starts.
+    /// Returns the environment variables for COMMAND that are not known until it starts.
     pub(super) fn variables(self) -> Vec<(String, String)> {
         let mut variables = vec![("ELECT_TOKEN".to_owned(), self.leadership().token().get().to_string())];
         if let Self::Tick(run) = self {

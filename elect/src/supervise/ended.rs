@@ -1,4 +1,4 @@
-//! [`Ended`]: how a run of COMMAND has ended.
+//! The outcome of a run of COMMAND.
 
 use std::fmt;
 
@@ -6,24 +6,26 @@ use election::StepDown;
 
 use super::signals::Received;
 
-/// How a run has ended.
+/// How a run of COMMAND ended.
 #[derive(Debug, Default)]
 pub(crate) struct Ended {
-    /// COMMAND's exit code; `None` if it was stopped by force.
+    /// COMMAND's exit code, or `None` if it was stopped by force.
     pub(crate) code: Option<u8>,
-    /// Whether `code` is that of a watchdog which could not start COMMAND.
+    /// Whether the watchdog could not start COMMAND. `code` is then the watchdog's own exit code.
     pub(crate) could_not_start: bool,
-    /// Why the supervisor has asked COMMAND to end, if it has.
+    /// Why the supervisor asked COMMAND to exit, if it did.
     pub(crate) asked: Option<Reason>,
-    /// The signal by which this process was told to stop meanwhile. COMMAND has got it too.
+    /// A stop signal that this process received during the run, and that also reached COMMAND.
     pub(crate) signal: Option<Received>,
-    /// One that COMMAND has not got, because it had ended before, or did within the drain time.
+    /// A stop signal that did not reach COMMAND, because COMMAND had already exited, or exited within the
+    /// drain time.
     pub(crate) late_signal: Option<Received>,
-    /// Whether the end was seen only after the deadline, when `elect check` may already have failed.
+    /// Whether the supervisor noticed COMMAND's exit only after the leadership's deadline. If so, COMMAND may
+    /// have exited early because `elect check` failed.
     pub(crate) is_past_deadline: bool,
 }
 
-/// Why the supervisor asks COMMAND to end.
+/// Why the supervisor asks COMMAND to exit.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Reason {
     StepDown(StepDown),

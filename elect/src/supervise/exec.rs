@@ -1,6 +1,7 @@
-//! `elect _exec`: becomes COMMAND, after asking the kernel to kill it when its parent dies.
+//! `elect _exec`: sets the parent-death signal to SIGKILL, and then executes COMMAND.
 //!
-//! That request must be made in the child. Between `fork` and `exec` it would need `unsafe`.
+//! Only the child can set that signal. Doing so between `fork` and `exec` would need `unsafe`, hence this
+//! subcommand.
 
 use std::{
     ffi::OsString,
@@ -23,7 +24,8 @@ pub(crate) struct Exec {
 }
 
 impl Exec {
-    /// Returns what starts `command`. Spawn it on the main thread: the kernel kills it when the spawning thread ends.
+    /// Returns a `Command` that runs `command` through `elect _exec`. Spawn it on the main thread, because
+    /// the kernel kills the child when the spawning thread exits.
     pub(crate) fn command(command: &[OsString], global: &Global) -> Command {
         let mut exec = own_program("_exec", global);
         exec.arg("--").args(command);
@@ -33,7 +35,7 @@ impl Exec {
     pub(crate) fn execute(self, global: &Global) -> Result<u8> {
         set_parent_process_death_signal(Some(Signal::KILL))?;
         ensure!(parent_id() == self.parent, "the supervisor of the command has died");
-        let (program, arguments) = self.command.split_first().context("no command is given")?;
+        let (program, arguments) = self.command.split_first().context("no command was specified")?;
         let error = Command::new(program).args(arguments).exec();
         let code = if error.kind() == ErrorKind::NotFound { exit::NOT_FOUND } else { exit::CANNOT_RUN };
         output::error(&anyhow::Error::new(error).context(format!("cannot run {program:?}")), global.json);
@@ -41,7 +43,8 @@ impl Exec {
     }
 }
 
-/// A hidden subcommand of this very program, even if its file was replaced. The first argument is our pid.
+/// Returns a `Command` that runs a hidden subcommand of this binary, even if the file on disk has been
+/// replaced. The subcommand's first argument is our pid.
 pub(crate) fn own_program(subcommand: &str, global: &Global) -> Command {
     let mut command = Command::new("/proc/self/exe");
     command

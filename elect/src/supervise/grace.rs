@@ -1,4 +1,4 @@
-//! The grace time, and how it fits into a session.
+//! The grace time between SIGTERM and SIGKILL, and how it fits into the session's TTL.
 //!
 //! ```text
 //! last renewal                SIGTERM           SIGKILL        deadline
@@ -14,17 +14,20 @@ use election_core::backend::url;
 use crate::options::parameter;
 use serde::{Deserialize, Serialize};
 
-/// The TTL is at least this many grace times. Otherwise the grace time would begin while a renewal is not yet overdue:
-/// on ZooKeeper, the deadline is at times less than a third of the TTL away.
+/// The TTL must be at least this many times the grace time. SIGTERM is sent about one grace time before the
+/// deadline, and on ZooKeeper even a healthy session's deadline can be less than a third of the TTL away. A
+/// longer grace time could therefore stop COMMAND although no renewal is late.
 const TTL_PER_GRACE: u32 = 5;
 
-/// The lowest default grace time after the end of COMMAND. Renewals go on then, so it need not fit into the TTL.
+/// The minimum default grace time for processes that outlive COMMAND. The session is still renewed at that
+/// point, so this time need not fit into the TTL.
 const LOWEST_AFTER_END: Duration = Duration::from_millis(500);
 
-/// The default TTL of jobs. Repeating a run is usually worse than starting it a minute late.
+/// The default TTL for scheduled jobs. A long TTL delays a failover, but lets a run survive an outage, and
+/// repeating a run is usually worse than starting it a minute late.
 const JOB_TTL: Duration = Duration::from_secs(60);
 
-/// The lowest TTL that is chosen for a grace time. It is the backend's default.
+/// Returns the backend's default TTL. A TTL that is derived from `--grace` is never lower.
 fn lowest_ttl(url: &str) -> Duration {
     Duration::from_secs(match url.split(':').next() {
         Some("s3") => 30,
@@ -36,7 +39,8 @@ fn lowest_ttl(url: &str) -> Duration {
     })
 }
 
-/// Returns the parameter that the URL needs for `grace`, if any. `ttl` is the value that it has.
+/// Returns the `ttl` parameter to add to the URL so that `grace` fits, if any. `ttl` is the URL's current
+/// value.
 pub(super) fn ttl_parameter(grace: Option<Duration>, url: &str, ttl: Option<&str>) -> Result<Option<String>> {
     let Some(grace) = grace else { return Ok(None) };
     let needed = grace.saturating_mul(TTL_PER_GRACE);
@@ -46,24 +50,24 @@ pub(super) fn ttl_parameter(grace: Option<Duration>, url: &str, ttl: Option<&str
     let ttl = url::duration("ttl", ttl)?;
     ensure!(
         needed <= ttl,
-        "--grace is {grace:?}, and must fit into the session: give at most {:?}, or raise the URL's ttl of {ttl:?} to {needed:?}",
+        "`--grace` of {grace:?} exceeds a fifth of the TTL: lower it to {:?}, or raise the URL's `ttl` from {ttl:?} to {needed:?}",
         ttl / TTL_PER_GRACE
     );
     Ok(None)
 }
 
-/// Returns the parameters that let a job's run survive an outage, for a URL without a `ttl`. They never change `max_ttl`,
-/// which is the failover time of every election in the service.
+/// Returns the parameters that let a job's run survive an outage, for a URL without a `ttl`. They never
+/// include `max_ttl`, because that setting determines the failover time of every election in the service.
 pub(super) fn job_parameters(grace: Option<Duration>, url: &str) -> Result<Vec<String>> {
     let (scheme, default) = (url.split(':').next().unwrap_or_default(), lowest_ttl(url));
     let (name, limit) = match scheme {
-        // The limit is stored in the database, which may be unreachable now.
+        // Only state a preference: the TTL limit is stored in the database, which may be unreachable now.
         "postgres" | "postgresql" => ("preferred_ttl", JOB_TTL),
         "redis" | "rediss" => {
             ("ttl", url::duration("max_ttl", parameter(url, "max_ttl").as_deref().unwrap_or("15s"))?)
         }
         "paxos" | "paxos+tls" => ("ttl", Duration::from_secs(5)),
-        // The servers' default limit. Asking for more would log a warning, which cron would mail.
+        // The ZooKeeper servers' default limit. Asking for more would log a warning, which cron would mail.
         "zk" | "zks" => ("ttl", Duration::from_secs(40)),
         _ => ("ttl", JOB_TTL),
     };
@@ -71,7 +75,8 @@ pub(super) fn job_parameters(grace: Option<Duration>, url: &str) -> Result<Vec<S
     if ttl <= default.max(grace.unwrap_or_default().saturating_mul(TTL_PER_GRACE)) {
         return Ok(Vec::new());
     }
-    // By default the margin and the polls grow with the TTL, which would slow down every handover.
+    // By default, `margin` and `poll` grow with the TTL, which would slow down every handover. Pin them to
+    // the values for the backend's default TTL.
     let poll = matches!(scheme, "redis" | "rediss" | "s3").then_some(("poll", default / 10));
     let wanted = [(name, ttl), ("margin", default / 100)].into_iter().chain(poll);
     let missing = wanted.filter(|(name, _)| parameter(url, name).is_none());
@@ -84,52 +89,62 @@ pub(crate) struct Grace {
     grace: Duration,
     /// The grace time of the processes that COMMAND leaves behind.
     after_end: Duration,
-    /// The time that the kernel gets to end the processes.
+    /// The time reserved between SIGKILL and the deadline, for the kernel to terminate the processes.
     for_killing: Duration,
 }
 
 impl Grace {
-    /// Shortens `wanted` if the service has granted a shorter TTL, or drift and margin use up much of it.
+    /// Computes the grace time. Shortens `wanted` if the service granted a shorter TTL than requested, or if
+    /// the clock drift and the margin use up much of the TTL.
     pub(super) fn new(wanted: Option<Duration>, timing: &Timing) -> Self {
         let closest_deadline = timing.validity().saturating_sub(timing.renew_every * 2);
         let longest = closest_deadline * 2 / 3;
         if let Some(wanted) = wanted.filter(|wanted| *wanted > longest) {
-            tracing::warn!("--grace is {wanted:?}, but the TTL of {:?} leaves only {longest:?}", timing.ttl);
+            tracing::warn!(
+                "shortening `--grace` from {wanted:?} to {longest:?} to fit into the TTL of {:?}",
+                timing.ttl
+            );
         }
         let grace = wanted.unwrap_or(timing.ttl / 10).min(longest);
         let after_end = if wanted.is_some() { grace } else { grace.max(LOWEST_AFTER_END) };
         Self { grace, after_end, for_killing: timing.ttl / 50 }
     }
 
-    /// Logs the longest outage during which COMMAND gets no signal, if it begins just before a renewal.
+    /// Logs how long the coordination service can be down before COMMAND gets SIGTERM. Assumes the worst
+    /// case, in which the outage begins just before a renewal.
     pub(super) fn log_survivable_outage(self, timing: &Timing, url: &str) {
         let (renewals, remedy) = match url.split(':').next().unwrap_or_default() {
-            "postgres" | "postgresql" => (1, "raise `max_ttl_ms` in the schema's table `cluster`, and `ttl`"),
+            "postgres" | "postgresql" => {
+                (1, "raise `ttl` in the URL and `max_ttl_ms` in the schema's `cluster` table")
+            }
             "redis" | "rediss" => (
                 1,
-                "raise `max_ttl` in all clients of this root, and `ttl`. No run survives a restart of Redis",
+                "raise `ttl`, and raise `max_ttl` in all clients with the same `root`; a restart of Redis always stops a run",
             ),
             "paxos" | "paxos+tls" => (1, "raise `ttl` up to 5s, or use Raft"),
-            // A renewal is proven only by the next one.
-            "zk" | "zks" => (2, "raise the servers' `maxSessionTimeout`, and `ttl`"),
+            // On ZooKeeper, a renewal is confirmed only by the next renewal.
+            "zk" | "zks" => (2, "raise `ttl` in the URL and `maxSessionTimeout` on the servers"),
             _ => (1, "raise `ttl` in the URL"),
         };
         let outage =
             timing.validity().saturating_sub(timing.renew_every * renewals + self.grace + self.for_killing);
-        tracing::info!(event = "session", ttl = ?timing.ttl, "a run survives an outage of about {outage:.1?}: for longer outages, {remedy}");
+        tracing::info!(
+            event = "session", ttl = ?timing.ttl,
+            "a job survives a coordination service outage of about {outage:.1?}: for longer outages, {remedy}"
+        );
     }
 
     pub(super) fn before(self, deadline: Instant) -> Stop {
         Stop::new(deadline - self.for_killing, self.grace, self.after_end)
     }
 
-    /// The deadline whose grace time begins at `terminate_at`.
+    /// Returns the leadership deadline that makes the watchdog send SIGTERM at `terminate_at`.
     pub(super) fn deadline_after(self, terminate_at: Instant) -> Instant {
         terminate_at + self.grace + self.for_killing
     }
 }
 
-/// When COMMAND is stopped unless a renewal comes first, in nanoseconds of `CLOCK_BOOTTIME`.
+/// When COMMAND gets SIGTERM and SIGKILL unless a renewal comes first, in nanoseconds of `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Stop {
     terminate_at: u64,

@@ -1,4 +1,5 @@
-//! [`Input`]: gives each run of COMMAND the same standard input. One that finds it used up could succeed without its work.
+//! Gives each run of COMMAND the same standard input. Otherwise a later run could find its input already
+//! consumed, and succeed without doing its work.
 
 use std::{
     convert::Infallible,
@@ -28,33 +29,34 @@ use super::watchdog::{Order, Orders};
 
 const CHUNK_BYTES: usize = 64 * 1024;
 
-/// How much of a pipe is kept in memory.
+/// Maximum amount of piped input that is kept in memory for later runs.
 const MAX_KEPT_MIB: usize = 64;
 
 pub(crate) enum Input {
-    /// COMMAND gets it as it is.
+    /// COMMAND inherits the standard input unchanged.
     Inherited,
     /// A file, which is read again from this offset.
     File(u64),
-    /// A pipe or a socket. It may never end, so it is read only as fast as COMMAND reads.
+    /// A pipe or a socket. It may never end, so it is read only as fast as COMMAND consumes it.
     Stream(Stream),
-    /// This, in place of the standard input.
+    /// Fixed text that replaces the standard input.
     Text(String),
 }
 
 pub(crate) struct Stream {
     source: tokio::io::Stdin,
-    /// Whether COMMAND has ever read from it.
+    /// Whether COMMAND has ever read from the stream.
     is_wanted: bool,
-    /// All that was read; `None` once that is too much.
+    /// Everything read so far, or `None` once that exceeds `MAX_KEPT_MIB`.
     kept: Option<Vec<u8>>,
     error: Option<io::Error>,
-    /// To the next run.
+    /// The pipe to the next run.
     pipe: Option<pipe::Sender>,
 }
 
 impl Input {
-    /// This process's standard input. A terminal or `/dev/null` is inherited.
+    /// Wraps this process's standard input so that it can be replayed. A terminal or `/dev/null` is
+    /// inherited.
     pub(crate) fn repeatable() -> Self {
         match fstat(stdin()).map(|status| FileType::from_raw_mode(status.st_mode)) {
             Ok(FileType::Fifo | FileType::Socket) => Self::Stream(Stream {
@@ -68,7 +70,7 @@ impl Input {
         }
     }
 
-    /// Prepares the process from which the next run inherits its input.
+    /// Sets the watchdog's standard input, which the next run of COMMAND inherits.
     pub(super) fn connect(&mut self, watchdog: &mut Command) -> io::Result<()> {
         if let Self::Stream(stream) = self {
             let (sender, receiver) = pipe::pipe()?;
@@ -82,21 +84,21 @@ impl Input {
         Ok(())
     }
 
-    /// Call this before each run. If it fails, the run would not get the whole input.
+    /// Rewinds the input. Call this before each run. Fails if the run would not get the whole input.
     pub(crate) fn rewind(&self) -> Result<()> {
         match self {
             Self::File(offset) => seek(stdin(), SeekFrom::Start(*offset))
                 .map(drop)
                 .context("cannot read the standard input again"),
             Self::Stream(Stream { kept: None, .. }) => bail!(
-                "the standard input is a pipe with more than {MAX_KEPT_MIB} MiB, and cannot be read again: redirect it \
+                "cannot replay the standard input, because it is a pipe with more than {MAX_KEPT_MIB} MiB: redirect it \
                  from a file, or move the pipeline into COMMAND"
             ),
             _ => self.check(),
         }
     }
 
-    /// Fails if what COMMAND took for the end of its input was an error.
+    /// Fails if reading the input failed. COMMAND would have seen that error as a normal end of input.
     pub(crate) fn check(&self) -> Result<()> {
         match self {
             Self::Stream(Stream { error: Some(error), .. }) => {
@@ -106,12 +108,12 @@ impl Input {
         }
     }
 
-    /// Runs beside COMMAND. Dropping it loses nothing for the next run.
+    /// Copies the input to COMMAND while it runs. Dropping the future loses no data for the next run.
     pub(super) async fn feed(&mut self, orders: &Orders) -> Infallible {
         if let Self::Stream(stream) = self
             && let Some(pipe) = stream.pipe.take()
         {
-            // COMMAND need not read it all.
+            // Ignore write errors, because COMMAND need not read all of its input.
             let _ = stream.copy_to(pipe).await;
             orders.send(&Order::EndOfInput);
         }
@@ -135,7 +137,7 @@ impl Stream {
                     pipe.write_all(&buffer[offered.min(length)..length]).await?;
                     offered = offered.saturating_sub(length);
                 }
-                // The parent has left it non-blocking.
+                // The parent process has left the standard input in non-blocking mode.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => sleep(Duration::from_millis(20)).await,
                 Err(error) => {
                     self.error = Some(error);
@@ -146,8 +148,9 @@ impl Stream {
     }
 }
 
-/// Shows COMMAND the start of the input without consuming it, and returns its length once COMMAND reads. If it never does,
-/// the input is left to the script around `elect`, as in `while read`. A socket cannot be shown, which gives 0.
+/// Copies the start of the input to `pipe` without consuming it, waits until COMMAND reads, and returns the
+/// number of bytes copied. If COMMAND never reads, the input remains for the calling script, as in a
+/// `while read` loop. Returns 0 for a socket, which `tee` does not support.
 async fn offer(pipe: &pipe::Sender) -> usize {
     let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(500));
     let offered = loop {
@@ -163,17 +166,18 @@ async fn offer(pipe: &pipe::Sender) -> usize {
     offered
 }
 
-/// The other descriptors that COMMAND inherits for reading, as in `psql -f <(…)`. They cannot be given to it again.
+/// The other readable descriptors that COMMAND inherits, as in `psql -f <(…)`. Their input cannot be
+/// replayed.
 pub(crate) struct OtherInputs {
-    /// Each with its position before the first run.
+    /// Each descriptor, with its position before the first run.
     positions: Vec<(u32, Position)>,
     has_run: bool,
 }
 
-/// It changes when COMMAND reads.
+/// A descriptor's read position, which changes when COMMAND reads from it.
 enum Position {
     Offset(u64),
-    /// The bytes that wait in a pipe.
+    /// The number of unread bytes in a pipe.
     Unread(u64),
 }
 
@@ -198,7 +202,8 @@ impl OtherInputs {
         }
     }
 
-    /// Call this before each run. It fails if an earlier one has read from a descriptor, or had a pipe's name to do so.
+    /// Fails if an earlier run has read from one of the descriptors, or if `command` names one of the pipes
+    /// as `/dev/fd/N` and has already run. Call this before each run.
     pub(crate) fn check(&mut self, command: &[OsString]) -> Result<()> {
         let has_run = std::mem::replace(&mut self.has_run, true);
         for (number, first) in self.positions.iter().filter(|_| has_run) {
@@ -207,8 +212,8 @@ impl OtherInputs {
             let is_named_pipe = matches!(first, Position::Unread(_)) && command.iter().any(names_it);
             if is_named_pipe || position(*number).is_some_and(|now| now.is_past(first)) {
                 bail!(
-                    "an earlier run has used up the input on descriptor {number}: give it as the standard input or as \
-                     a file's name, or open it inside COMMAND"
+                    "an earlier run has consumed the input on file descriptor {number}: pass that input as standard input \
+                     or as a file name, or open it inside COMMAND"
                 );
             }
         }
@@ -216,7 +221,7 @@ impl OtherInputs {
     }
 }
 
-/// `None` unless the descriptor is inherited and read-only.
+/// Returns the position of a descriptor, or `None` unless the descriptor is inheritable and read-only.
 fn position(number: u32) -> Option<Position> {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{number}")).ok()?;
     let field = |name| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);

@@ -1,8 +1,8 @@
-//! [`LiveCommands`]: how many commands of a session are not yet proven dead.
+//! Counts the commands of a session that are not yet proven dead.
 //!
-//! It is a pipe with a byte for each, so it outlives `elect`, and nothing can clean it away. If `elect` dies, each watchdog
-//! takes a byte once its command is dead, and the one that leaves none ends the session. The byte of a watchdog that was
-//! killed stays.
+//! The counter is a pipe that holds one byte per command, so it outlives `elect` and no cleanup job can
+//! delete it. If `elect` dies, each watchdog removes a byte once its command is dead, and the watchdog that
+//! removes the last byte ends the session. A watchdog that was killed never removes its byte.
 
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 
@@ -20,7 +20,7 @@ impl LiveCommands {
         both_ends().map(Self)
     }
 
-    /// Opens another process's, by the path of its [descriptor](Self::descriptor).
+    /// Opens another process's counter, through the `/proc` path of its [descriptor](Self::descriptor).
     pub(super) fn open(path: &str) -> Result<Self> {
         open_both_ends(path).map(Self)
     }
@@ -29,18 +29,19 @@ impl LiveCommands {
         self.0.as_raw_fd()
     }
 
-    /// Call it before a watchdog starts.
+    /// Increments the count. Call this before starting a watchdog.
     pub(super) fn add(&self) -> Result<()> {
         Ok(write(&self.0, &[0]).map(drop)?)
     }
 
-    /// Call it when no process of a command is left. Returns whether that now holds for all.
+    /// Decrements the count, and returns whether it reached zero. Call this when no process of a command is
+    /// left.
     pub(super) fn remove(&self) -> bool {
         read(&self.0, &mut [0; 1]) == Ok(1) && ioctl_fionread(&self.0) == Ok(0)
     }
 }
 
-/// A new pipe, as one descriptor that reads and writes.
+/// Creates a pipe, and returns a single descriptor that can both read and write it.
 pub(super) fn both_ends() -> Result<OwnedFd> {
     let (reader, _writer) = pipe_with(PipeFlags::CLOEXEC)?;
     open_both_ends(&format!("/proc/self/fd/{}", reader.as_raw_fd()))

@@ -1,4 +1,4 @@
-//! [`PrefixedOutput`]: copies the output of COMMAND to that of `elect`, with the election's name on each line.
+//! Copies COMMAND's output to the output of `elect`, and prefixes each line with the election's name.
 
 use std::{
     convert::Infallible,
@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use rustix::fs::fstat;
 use serde_json::json;
 use tokio::{
@@ -19,16 +19,17 @@ use tokio::{
 
 use crate::{clock::Timestamp, stdio::write_all};
 
-/// A longer line is split, in bytes.
+/// Maximum line length in bytes. Longer lines are split.
 const LONGEST_LINE: u64 = 64 * 1024;
 
-/// How long the end of a run waits for its last lines.
+/// How long to wait for the remaining output at the end of a run.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-/// How many streams may wait to write. The lines of further ones are dropped, or each run would leave threads behind.
+/// Maximum number of streams that may be waiting to write. Lines from further streams are dropped. Otherwise
+/// each run would leak blocked threads while nothing reads the output.
 const MAX_WAITING: usize = 256;
 
-/// It has a thread for each stream. If the output of `elect` is read slowly, COMMAND waits.
+/// Copies standard output and standard error, each on its own thread. A slow reader blocks COMMAND's writes.
 pub(super) struct PrefixedOutput {
     /// Closed when both threads have ended.
     threads: mpsc::Receiver<Infallible>,
@@ -72,13 +73,14 @@ impl PrefixedOutput {
         Ok(Self { threads })
     }
 
-    /// Call it when no process of COMMAND is left. After the wait, the threads go on by themselves.
+    /// Waits briefly for the remaining output, after which the threads continue in the background. Call this
+    /// when no process of COMMAND is left.
     pub(super) async fn finish(mut self) {
         let _ = timeout(LAST_LINES, self.threads.recv()).await;
     }
 }
 
-/// One write to a file at a time: both streams may be one pipe, in which long lines would mix.
+/// Serialises the writes to one file. Both streams may share a pipe, in which long lines would interleave.
 struct Turn {
     waiting: Semaphore,
     writing: Mutex<()>,
@@ -88,10 +90,10 @@ impl Turn {
     fn take(&self, write: impl FnOnce() -> io::Result<()>) {
         if let Ok(_waiting) = self.waiting.try_acquire() {
             let _turn = self.writing.lock();
-            // A job must not fail because the reader of the log has gone.
+            // Ignore errors: a job must not fail because the log's reader has exited.
             let _ = write();
-        } else if log_due("the output is not read") {
-            tracing::warn!("the output of elect is not read: dropping that of the jobs");
+        } else if should_log("the output is not read") {
+            tracing::warn!("dropping job output, because nothing is reading the output of elect");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! [`Running`]: what the supervisor does while COMMAND runs. It passes on signals, and keeps the watchdog's deadline.
+//! The supervisor's work while COMMAND runs: forwarding signals, and updating the watchdog's deadline.
 
 use std::{pin::Pin, time::Duration};
 
@@ -16,30 +16,32 @@ use super::{
     watchdog::{Order, Orders, until},
 };
 
-/// When COMMAND is asked to end.
+/// Time limits for a run of COMMAND.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Limits {
-    /// This long after its start.
+    /// COMMAND is asked to exit this long after it started.
     pub(crate) timeout: Option<Duration>,
-    /// This long after SIGTERM or a request to step down. `None` if COMMAND has no tick to finish.
+    /// COMMAND is asked to exit this long after SIGTERM or a request to step down. `None` if it has no tick
+    /// to finish.
     pub(crate) drain: Option<Duration>,
-    /// How long it may then take.
+    /// How long COMMAND may take to exit once it has been asked to.
     pub(crate) stop_timeout: Duration,
 }
 
 /// Something that the supervisor has to act on.
 pub(super) enum Event {
-    /// This process has got a signal.
+    /// This process received a signal.
     Signal(Received),
-    /// COMMAND has ended. Processes that it has started may still run.
+    /// COMMAND has exited. Its descendants may still be running.
     CommandEnded,
-    /// A signal that was held back must now be passed on.
+    /// The drain time is over, so the signal that was held back must now be forwarded.
     DrainOver,
-    /// COMMAND should end.
+    /// COMMAND should be asked to exit.
     Asked(Reason),
     /// The leadership has a later deadline.
     Renewed,
-    /// The leadership has ended, but the service elects no successor yet, so COMMAND can have its grace time.
+    /// The leadership has ended because the coordination service was replaced, as in a database failover. The
+    /// new service waits before it elects a successor, so COMMAND still gets its grace time.
     ServiceReplaced,
     /// The run is over: the watchdog has ended, with this status.
     WatchdogEnded(WaitStatus),
@@ -47,7 +49,7 @@ pub(super) enum Event {
     OutOfTime,
 }
 
-/// How far COMMAND is.
+/// The lifecycle stage of COMMAND.
 #[derive(Clone, Copy, PartialEq)]
 enum Stage {
     Running,
@@ -57,7 +59,8 @@ enum Stage {
 
 /// One run of COMMAND.
 pub(super) struct Running<'a> {
-    /// It is not told to stop, because COMMAND may run for as long as the leadership lasts.
+    /// A handle that stays valid during a shutdown or step-down, because COMMAND may run until the leadership
+    /// ends.
     claim: &'a LeadershipHandle,
     orders: &'a Orders,
     grace: Grace,
@@ -65,9 +68,9 @@ pub(super) struct Running<'a> {
     is_replaced: bool,
     /// The leadership's latest deadline.
     valid_until: Instant,
-    /// The deadline that the watchdog has.
+    /// The deadline that was last sent to the watchdog.
     pub(super) deadline: Instant,
-    /// Once COMMAND has been asked to end, renewals move its deadline only up to this.
+    /// Once COMMAND has been asked to exit, renewals cannot extend its deadline beyond this instant.
     pub(super) last_deadline: Option<Instant>,
     pub(super) drain: Drain,
     pub(super) ended: Ended,
@@ -75,7 +78,8 @@ pub(super) struct Running<'a> {
 
 impl<'a> Running<'a> {
     pub(super) fn new(claim: &'a LeadershipHandle, orders: &'a Orders, grace: Grace, drain: Drain) -> Self {
-        // If the leadership has just ended, the watchdog finds its deadline passed, and starts nothing.
+        // If the leadership has just ended, use a deadline that has already passed, so the watchdog starts
+        // nothing.
         let deadline = claim.valid_until().unwrap_or_else(|_| Instant::now());
         Self {
             claim,
@@ -91,7 +95,7 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// Waits for the next event. `asked` is [`reason_to_end`].
+    /// Waits for the next event. `asked` is the future that [`reason_to_end`] returned.
     pub(super) async fn next(
         &mut self,
         signals: &mut impl Source,
@@ -109,7 +113,8 @@ impl<'a> Running<'a> {
         };
         tokio::select! {
             biased;
-            // First, or one that COMMAND has handled could seem to have come after its end.
+            // Poll signals first. Otherwise a signal that made COMMAND exit could appear to have arrived
+            // after the exit.
             signal = signals.next() => Event::Signal(signal),
             status = children.main_ended() => Event::WatchdogEnded(status),
             loss = self.claim.ended(), if !self.is_replaced => {
@@ -121,7 +126,7 @@ impl<'a> Running<'a> {
         }
     }
 
-    /// Notes a signal, and passes it on unless the drain holds it back.
+    /// Records a signal, and forwards it unless the drain holds it back.
     pub(super) fn signal(&mut self, signal: Received) {
         let has_ended = self.stage == Stage::Ended;
         let noted = if has_ended { &mut self.ended.late_signal } else { &mut self.ended.signal };
@@ -138,12 +143,12 @@ impl<'a> Running<'a> {
         self.drain.command_ended().await;
     }
 
-    /// Sends SIGTERM, and gives COMMAND `time` to end.
+    /// Sends SIGTERM, and gives COMMAND `time` to exit.
     pub(super) fn ask_to_end(&mut self, reason: Reason, time: Duration) {
         self.stage = Stage::AskedToEnd;
         self.ended.asked = Some(reason);
         self.last_deadline = Some(self.grace.deadline_after(Instant::now() + time));
-        // Many programs abort at a second signal.
+        // Skip SIGTERM if COMMAND already got a stop signal, because many programs abort on a second signal.
         if self.drain.end() || !self.ended.signal.is_some_and(Received::is_final) {
             self.orders.send(&Order::PassOn(Received::TERM));
         }
@@ -155,7 +160,7 @@ impl<'a> Running<'a> {
         self.valid_until = self.valid_until.min(self.grace.deadline_after(Instant::now()));
     }
 
-    /// Tells the watchdog if the deadline has moved, and then returns the new one.
+    /// If the deadline has changed, sends it to the watchdog and returns it.
     pub(super) fn move_deadline(&mut self) -> Option<Instant> {
         self.valid_until = self.claim.valid_until().map_or(self.valid_until, |now| now.max(self.valid_until));
         let next = self.last_deadline.map_or(self.valid_until, |last| self.valid_until.min(last));
@@ -167,7 +172,7 @@ impl<'a> Running<'a> {
     }
 }
 
-/// Waits until COMMAND should be asked to end.
+/// Waits until COMMAND should be asked to exit.
 pub(super) async fn reason_to_end(claim: &LeadershipHandle, limits: Limits) -> Reason {
     let step_down = async {
         let why = claim.step_down_requested().await;

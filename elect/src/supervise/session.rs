@@ -1,4 +1,4 @@
-//! [`Session`]: what all commands of one `elect` process share.
+//! The state that all commands of one `elect` process share.
 
 use std::{
     cell::Cell,
@@ -18,9 +18,9 @@ use tokio::{sync::SetOnce, time::sleep};
 
 use super::{
     children::Children,
-    folder::Folder,
     grace::{self, Grace},
     live_commands::LiveCommands,
+    runtime_dir::RuntimeDir,
     signals::{Received, Signals},
 };
 use crate::{
@@ -28,34 +28,41 @@ use crate::{
     options::{Global, duration, parameter, with_linger, with_parameter},
 };
 
-/// How often the deadline is read in a TTL, while too little of it is left to start COMMAND.
+/// How many times per TTL the deadline is polled, while it is too close to start COMMAND.
 pub(super) const READS_PER_TTL: u32 = 100;
 
-/// How long to wait for the service to confirm that this process has left. After that, the TTL decides.
+/// How long to wait for the service to confirm that the session is closed. After that, the session is left to
+/// expire.
 const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 
-// A doc comment would replace the help of the commands.
+// Not a doc comment, because clap would use it as the help of the subcommands that flatten this struct.
 #[derive(Debug, Args)]
 pub(crate) struct SessionOptions {
     #[command(flatten)]
     candidacy: Candidacy,
-    /// The time from SIGTERM to SIGKILL, after a failed renewal or the end of COMMAND [default: a tenth of the TTL]
+    /// Time between SIGTERM and SIGKILL, when renewals fail or processes outlive COMMAND
+    /// [default: a tenth of the TTL]
     ///
-    /// It ends before the leadership's deadline, and may be at most a fifth of the TTL. If the URL has no ttl, the TTL
-    /// is raised to fit. With the 2s TTL of Raft and Paxos the default is 200ms, and --grace 1s makes the TTL 5s. After
-    /// the end of COMMAND the default is at least 500ms. On Redis, more than 3s needs a higher max_ttl. For a transfer,
-    /// see --stop-timeout. `elect cron` and `elect crontab` default to a TTL of 60s, or to the limit of the backend.
+    /// The grace time ends before the leadership's deadline, and may be at most a fifth of the TTL. If the
+    /// URL has no `ttl`, the TTL is raised to fit. For example, Raft and Paxos default to a TTL of 2s and a
+    /// grace time of 200ms, and --grace 1s raises their TTL to 5s. On Redis, more than 3s requires a higher
+    /// `max_ttl`.
+    ///
+    /// For processes that outlive COMMAND, the default is at least 500ms. For a transfer, see --stop-timeout.
+    /// `elect cron` and `elect crontab` default to a TTL of 60s, or to the backend's limit if that is lower.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
 }
 
 impl SessionOptions {
-    /// Adds what the URL lacks: a TTL for the grace time, and a session file for the watchdog. Returns that file too.
+    /// Adds a TTL that fits the grace time, and a session file for the watchdog, unless the URL has them.
+    /// Returns the URL and the path of the session file.
     fn complete_url(&self, given: &str, own_file: PathBuf, runs_jobs: bool) -> Result<(String, PathBuf)> {
         let ttl = grace::ttl_parameter(self.grace, given, parameter(given, "ttl").as_deref())?;
         let mut added = Vec::from_iter(ttl);
         if runs_jobs && parameter(given, "ttl").is_none() {
-            // If this adds a second `ttl`, it is the longer one, and the last value counts.
+            // This may add a second `ttl` parameter to the URL, but only if it is longer than the first. The
+            // second value applies, because the last occurrence of a parameter wins.
             added.extend(grace::job_parameters(self.grace, given)?);
         }
         let file = match parameter(given, "session_file").filter(|file| !file.is_empty()) {
@@ -69,52 +76,55 @@ impl SessionOptions {
     }
 }
 
-/// The connection to the service, and what a watchdog needs to end its session.
+/// The connection to the coordination service, and everything that a watchdog needs to end the session.
 pub(crate) struct Session<'a> {
     pub(crate) global: &'a Global,
     pub(crate) candidate: Candidate,
     /// Whether routine events are logged.
     pub(crate) is_verbose: bool,
-    /// It has no main child: each command has a sibling of it.
+    /// The template from which each command gets its own `Children`, through `sibling`. It starts no process
+    /// itself.
     pub(crate) children: Children,
     pub(super) live_commands: LiveCommands,
-    /// The session file and the temporary folder, both absolute.
+    /// Absolute paths of the session file and the temporary directory.
     pub(super) file: PathBuf,
-    pub(super) folder: PathBuf,
+    pub(super) dir: PathBuf,
     pub(super) linger: Duration,
     url: String,
-    /// Whether the log has yet to say how long an outage a run survives.
+    /// Whether the one-time log line about tolerated outages (`Grace::log_survivable_outage`) is still to be
+    /// written.
     should_log_timing: Cell<bool>,
     grace: Option<Duration>,
     pub(super) connected: SetOnce<(Coordinator, ShutdownNotice)>,
 }
 
 impl<'a> Session<'a> {
-    /// Keep `folder` until the session is left. `one_shot` is the option, if any, that makes this a short run.
+    /// Creates the session's state without connecting. Keep `dir` until the session has been left. `one_shot`
+    /// names the option, such as `--once`, that makes this process short-lived.
     pub(crate) fn new(
         options: &SessionOptions,
         global: &'a Global,
-        folder: &Folder,
+        dir: &RuntimeDir,
         one_shot: Option<&str>,
         runs_jobs: bool,
     ) -> Result<Self> {
         let children = Children::adopt()?;
-        let (url, file) = options.complete_url(global.url()?, folder.path().join("session"), runs_jobs)?;
+        let (url, file) = options.complete_url(global.url()?, dir.path().join("session"), runs_jobs)?;
         if let Some(option) = one_shot.filter(|_| parameter(&url, "node").is_some()) {
             tracing::warn!(
-                "with {option} a member leaves its group, and without a majority the leader's COMMAND is stopped: keep \
-                 the members running as a service, and remove node=, and any data= and listen=, from this URL"
+                "with `{option}`, this Raft or Paxos member exits soon, which may break the quorum and stop the leader's COMMAND: \
+                 run the members as services, and remove `node`, `data` and `listen` from this URL"
             );
         }
         Ok(Self {
             global,
             candidate: options.candidacy.candidate(global)?,
-            // cron mails all output.
+            // Keep one-shot runs quiet, because cron mails all output.
             is_verbose: global.json || one_shot.is_none(),
             children,
             live_commands: LiveCommands::new()?,
             file,
-            folder: folder.path().to_owned(),
+            dir: dir.path().to_owned(),
             linger: Duration::ZERO,
             url,
             should_log_timing: Cell::new(runs_jobs && one_shot.is_none()),
@@ -123,12 +133,13 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Sets how long COMMAND's requests may take effect after it has ended. Call this before [`connect`](Self::connect).
+    /// Sets how long to wait after COMMAND exits, so that its in-flight requests can complete. Call this
+    /// before [`connect`](Self::connect).
     pub(crate) fn set_linger(&mut self, linger: Duration) {
         (self.linger, self.url) = (linger, with_linger(&self.url, linger));
     }
 
-    /// Connects at the first call.
+    /// Returns the coordinator, and connects on the first call.
     pub(crate) async fn connect(&self) -> election::Result<&Coordinator> {
         if let Some((coordinator, _)) = self.connected.get() {
             return Ok(coordinator);
@@ -144,17 +155,18 @@ impl<'a> Session<'a> {
         Ok(&self.connected.wait().await.0)
     }
 
-    /// Tells the backend if `signal` begins the shutdown.
+    /// Notifies the backend that the process is shutting down, if `signal` is SIGINT or SIGTERM.
     pub(crate) fn announce(&self, signal: Received) {
         if let Some((_, notice)) = self.connected.get().filter(|_| signal.is_final()) {
-            notice.give();
+            notice.notify();
         }
     }
 
-    /// Waits until enough of the leadership is left to start COMMAND. `None` if it ends or begins to stop first.
+    /// Waits until the deadline is far enough away to start COMMAND. Returns `None` if the leadership ends or
+    /// begins to stop first.
     pub(crate) async fn room_to_start(&self, leadership: &LeadershipHandle) -> Option<Grace> {
         let grace = Grace::new(self.grace, leadership.timing());
-        // The service was unreachable at startup.
+        // `connect` could not log the timing if the service was unreachable at startup.
         if self.should_log_timing.take() {
             grace.log_survivable_outage(leadership.timing(), &self.url);
         }
@@ -164,12 +176,13 @@ impl<'a> Session<'a> {
         Some(grace)
     }
 
-    /// Closes the session, unless a signal asks not to wait for that.
+    /// Closes the session. A stop signal cancels the wait.
     pub(crate) async fn leave(&self, signals: &mut Signals) {
         let Some((coordinator, _)) = self.connected.get() else { return };
         let unanswered = async {
             sleep(LEAVE_WITHIN).await;
-            // The file goes with the session. After that a member only stays, for a bounded time, for others' quorum.
+            // A missing session file means that the session has been closed. An embedded Raft or Paxos member
+            // then stays up for a limited time to preserve the others' quorum, so do not time out.
             if parameter(&self.url, "node").is_some() && !self.file.exists() {
                 pending::<()>().await;
             }
@@ -178,10 +191,10 @@ impl<'a> Session<'a> {
             biased;
             closed = coordinator.close() => {
                 if let Err(error) = closed {
-                    tracing::warn!(%error, "the session is left to expire");
+                    tracing::warn!(%error, "cannot close the session, so it will expire after its TTL");
                 }
             }
-            () = unanswered => tracing::warn!("the service does not answer: the session is left to expire"),
+            () = unanswered => tracing::warn!("the coordination service did not answer: the session is left to expire"),
             _ = signals.stop_requested() => {}
         }
     }

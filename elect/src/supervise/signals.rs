@@ -1,4 +1,4 @@
-//! [`Signals`]: the signals that a supervisor passes on to its command.
+//! Catches the signals that a supervisor forwards to its command.
 
 use std::{
     collections::HashSet,
@@ -22,30 +22,30 @@ use tokio::{io::AsyncReadExt, net::UnixStream, sync::mpsc};
 use super::procfs::{group_and_session, mask};
 use crate::stderr;
 
-/// These are passed on, and end a wait.
+/// Signals that are forwarded to a running command, and that make a waiting supervisor exit.
 const STOPPING: [Signal; 5] = [Signal::HUP, Signal::INT, Signal::QUIT, Signal::TERM, Signal::ALARM];
 
-/// These are passed on, and dropped during a wait.
+/// Signals that are forwarded to a running command, and that a waiting supervisor ignores.
 const OTHERS: [Signal; 4] = [Signal::USR1, Signal::USR2, Signal::WINCH, Signal::POWER];
 
-/// What a terminal sends to its whole foreground process group.
+/// Signals that a terminal sends to its whole foreground process group.
 const OF_TERMINALS: [Signal; 3] = [Signal::INT, Signal::QUIT, Signal::WINCH];
 
 /// The `si_code` of a signal from the terminal, as opposed to one from `kill`.
 const SI_KERNEL: i32 = 0x80;
 
-/// While this exists, these signals do not end the process.
+/// Catches the forwarded signals, so that they do not terminate this process while this value exists.
 pub(crate) struct Signals {
     delivery: SignalDelivery<UnixStream, WithRawSiginfo>,
-    /// The numbers of all that were received.
+    /// The numbers of all signals received so far.
     seen: HashSet<i32>,
-    /// Whether SIGINT came while there was no command to handle it.
+    /// Whether SIGINT arrived while there was no command to handle it.
     is_interrupted: bool,
 }
 
 /// Where a run of COMMAND gets its signals from.
 pub(crate) trait Source {
-    /// Cancel safe.
+    /// Waits for the next signal. Cancel safe.
     async fn next(&mut self) -> Received;
 }
 
@@ -55,7 +55,7 @@ impl Source for Signals {
     }
 }
 
-/// For one of several commands.
+/// `elect crontab` distributes signals to its commands through channels.
 impl Source for mpsc::UnboundedReceiver<Received> {
     async fn next(&mut self) -> Received {
         let Some(signal) = self.recv().await else { return pending().await };
@@ -65,11 +65,13 @@ impl Source for mpsc::UnboundedReceiver<Received> {
 
 impl Signals {
     pub(crate) fn catch() -> Result<Self> {
-        // An ignored signal stays ignored, also for the command: SIGHUP under `nohup`, SIGINT after a script's `&`.
+        // Do not catch ignored signals, so that the command also inherits them as ignored. Examples are
+        // SIGHUP under `nohup`, and SIGINT in a script's background job.
         Self::all_but(mask("SigIgn:"))
     }
 
-    /// For a process that reloads at SIGHUP, also under `nohup`.
+    /// Like [`catch`](Self::catch), but catches SIGHUP even under `nohup`, for a process that reloads on
+    /// SIGHUP.
     pub(crate) fn catch_with_hangup() -> Result<Self> {
         Self::all_but(mask("SigIgn:") & !(1 << (Signal::HUP.as_raw() - 1)))
     }
@@ -92,7 +94,10 @@ impl Signals {
         Some(Received { number: info.si_signo, group: if to_group { process_group("self") } else { None } })
     }
 
-    /// Cancel safe. Every poll looks for one, so in a biased `select!` a signal comes before what it has caused.
+    /// Waits for the next signal. Cancel safe.
+    ///
+    /// Every poll checks for pending signals, so a biased `select!` sees a signal before any event that it
+    /// caused.
     pub(crate) async fn next(&mut self) -> Received {
         poll_fn(|context| {
             loop {
@@ -107,7 +112,8 @@ impl Signals {
         .await
     }
 
-    /// Waits for a signal that [asks to stop](Received::asks_to_stop), and drops the others. Cancel safe.
+    /// Waits for a signal that [asks to stop](Received::asks_to_stop), and discards other signals. Cancel
+    /// safe.
     pub(crate) async fn stop_requested(&mut self) -> Received {
         loop {
             let received = self.next().await;
@@ -118,8 +124,11 @@ impl Signals {
         }
     }
 
-    /// The last step of a supervisor. If a signal that it has received has ended the command or the wait, it dies of that
-    /// signal, as `flock` does: a shell leaves its loop only if Ctrl-C has killed its child. Otherwise returns `code`.
+    /// Returns `code`, or terminates this process with a signal. Call this as a supervisor's last step.
+    ///
+    /// If the command, or the wait for the leadership, was ended by a signal that this process also received,
+    /// this process re-raises that signal, as `flock` does. A calling shell needs this: after Ctrl-C, it breaks
+    /// out of a loop only if its child was killed by the signal.
     pub(crate) fn finish(mut self, code: u8) -> u8 {
         while let Some(received) = self.try_next() {
             self.is_interrupted |= received.is_interrupt();
@@ -129,10 +138,10 @@ impl Signals {
         if !self.seen.contains(&number) || !signal.asks_to_stop() {
             return code;
         }
-        // Process 1 cannot die of its own signal.
+        // PID 1 cannot kill itself with a signal, so it falls through to the exit code.
         if process::id() != 1 {
             stderr::flush(stderr::BEFORE_EXIT);
-            // Its core dump would replace the command's.
+            // Disable core dumps, because ours would overwrite the command's.
             let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
             let _ = emulate_default_handler(number);
         }
@@ -144,15 +153,16 @@ impl Signals {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Received {
     number: i32,
-    /// The process group that the terminal sent it to, as it does for Ctrl-C.
+    /// The process group that received the signal, if a terminal sent it (as for Ctrl-C).
     group: Option<u32>,
 }
 
 impl Received {
-    /// What the supervisor itself sends to end the command.
+    /// The SIGTERM that the supervisor itself sends to stop the command.
     pub(crate) const TERM: Self = Self { number: Signal::TERM.as_raw(), group: None };
 
-    /// Whether it asks every program to end. SIGHUP, SIGQUIT and SIGALRM mean something else to some.
+    /// Returns whether this is SIGINT or SIGTERM, which always ask a program to exit. Some programs use
+    /// SIGHUP, SIGQUIT and SIGALRM for other purposes.
     pub(crate) fn is_final(self) -> bool {
         [Signal::INT, Signal::TERM].map(Signal::as_raw).contains(&self.number)
     }
@@ -169,12 +179,13 @@ impl Received {
         self.number == Signal::INT.as_raw()
     }
 
-    /// The exit code that a shell reports for a process that the signal has ended.
+    /// Returns the exit code that a shell reports for a process that this signal has terminated.
     pub(crate) fn exit_code(self) -> u8 {
         u8::try_from(128 + self.number).unwrap_or(u8::MAX)
     }
 
-    /// Sends it to `command`, unless that has it from the terminal: many programs abort at a second Ctrl-C.
+    /// Forwards the signal to `command`, unless the terminal has already sent it there. Many programs abort
+    /// on a second Ctrl-C.
     pub(crate) fn pass_on(self, command: Option<Pid>) {
         if let Some((command, signal)) = command.zip(self.signal())
             && !self.group.is_some_and(|group| is_in_group(command, group))
@@ -183,7 +194,7 @@ impl Received {
         }
     }
 
-    /// Sends it to a command that has just started, if the terminal has sent it too early for that command.
+    /// Forwards a terminal's signal to a command that has just started, and so may have missed the signal.
     pub(crate) fn catch_up(self, command: Option<Pid>) {
         if self.group.is_some() {
             Self { group: None, ..self }.pass_on(command);
@@ -194,7 +205,7 @@ impl Received {
 fn is_in_group(command: Pid, group: u32) -> bool {
     match process_group(command.as_raw_nonzero()) {
         Some(own) => own == group,
-        // `/proc` hides it.
+        // `/proc` hides the process, so fall back to `getpgid`.
         None => group == 0 || getpgid(Some(command)).is_ok_and(|own| own.as_raw_pid() == group.cast_signed()),
     }
 }

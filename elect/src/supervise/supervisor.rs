@@ -1,11 +1,11 @@
-//! [`Supervisor`]: what `elect` does around each run of COMMAND.
+//! Starts, monitors and cleans up each run of COMMAND.
 
 use std::{ffi::OsString, future::pending, pin::pin, time::Duration};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use election::{ElectionName, clock::Instant};
-use election_core::backend::log_due;
+use election_core::backend::should_log;
 use futures::future::OptionFuture;
 use rustix::process::{Pid, Signal};
 use tokio::time::sleep;
@@ -16,25 +16,25 @@ use super::{
     drain::Drain,
     duty::Duty,
     ended::Ended,
-    folder::Folder,
     grace::Grace,
     input::Input,
     prefixed_output::PrefixedOutput,
     running::{Event, Limits, Running, reason_to_end},
+    runtime_dir::RuntimeDir,
     session::{READS_PER_TTL, Session, SessionOptions},
     signals::{Received, Signals, Source},
     watchdog::{Detached, Order, Orders, Watchdog},
 };
 use crate::stderr;
 
-// The arguments that `run` and `cron` share. A doc comment would replace their help.
+// The arguments that `run` and `cron` share. Not a doc comment, because clap would use it as their help.
 #[derive(Debug, Args)]
 pub(crate) struct Supervision {
     #[command(flatten)]
     pub(crate) session: SessionOptions,
-    /// The election: up to 128 of A-Z a-z 0-9 . _ -
+    /// Name of the election: up to 128 characters from A-Z a-z 0-9 . _ -
     pub(crate) election: ElectionName,
-    /// The program and its arguments
+    /// The program to run, and its arguments
     #[arg(last = true, required = true)]
     pub(crate) command: Vec<OsString>,
 }
@@ -45,7 +45,7 @@ impl Supervision {
     }
 }
 
-/// What is run, and in which election.
+/// A command, and the election that it runs under.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Program {
     pub(crate) election: ElectionName,
@@ -53,21 +53,21 @@ pub(crate) struct Program {
     pub(crate) detached: Option<Detached>,
 }
 
-/// The processes and files around COMMAND. [Close](Self::close) it.
+/// Owns the helper processes and files that COMMAND needs. Call [`close`](Self::close) before dropping it.
 pub(crate) struct Supervisor<'a> {
     session: &'a Session<'a>,
     program: &'a Program,
     /// The main child is the watchdog.
     children: Children,
-    folder: Folder,
+    dir: RuntimeDir,
     /// Set while a watchdog waits for the next run.
     next: Option<Channels>,
     pub(crate) input: Input,
-    /// Whether each line of COMMAND's output gets the election's name.
+    /// Whether each line of COMMAND's output is prefixed with the election's name.
     pub(crate) names_output: bool,
 }
 
-/// Each run has its own, so that nothing of an earlier run can act in a later one.
+/// The channels for one run. Each run gets new channels, so that nothing from an earlier run can affect it.
 struct Channels {
     orders: Orders,
     checkpoint: Option<CheckpointSocket>,
@@ -75,33 +75,34 @@ struct Channels {
 }
 
 impl<'a> Supervisor<'a> {
-    pub(crate) fn new(session: &'a Session<'a>, program: &'a Program, folder: Folder) -> Result<Self> {
+    pub(crate) fn new(session: &'a Session<'a>, program: &'a Program, dir: RuntimeDir) -> Result<Self> {
         Ok(Self {
             session,
             program,
             children: session.children.sibling()?,
-            folder,
+            dir,
             next: None,
             input: Input::Inherited,
             names_output: false,
         })
     }
 
-    /// Waits, while COMMAND does not run, for a signal that asks to stop. Cancel safe.
+    /// Waits for a stop signal while COMMAND is not running. Cancel safe.
     ///
-    /// It starts the next run's watchdog ahead: a takeover does not wait for that, and it ends the session if this
-    /// process is killed.
+    /// Starts the next run's watchdog in advance. A failover then need not wait for the watchdog to start,
+    /// and the watchdog can end the session if this process is killed.
     pub(crate) async fn idle(&mut self, signals: &mut Signals) -> Result<Received> {
         let session = self.session;
         let watchdog = async {
-            // The kernel closes the files of PID 1 before it kills the rest of the container. So the watchdog and COMMAND must
-            // inherit the session's lock file, which `connect` creates.
+            // As PID 1 of a container, connect first, so that the watchdog and COMMAND inherit the session's
+            // lock file. When PID 1 dies, the kernel closes its files before killing the other processes. The
+            // lock would otherwise be released while COMMAND still runs.
             if std::process::id() == 1 {
                 session.connected.wait().await;
             }
             self.next = Some(self.channels()?);
             self.children.main_ended().await;
-            bail!("the watchdog has died")
+            bail!("cannot supervise COMMAND: the watchdog process has died")
         };
         tokio::select! {
             biased;
@@ -118,15 +119,15 @@ impl<'a> Supervisor<'a> {
         if let Some(channels) = self.next.take() {
             return Ok(channels);
         }
-        self.folder.reopen()?;
+        self.dir.reopen()?;
         let (Program { election, command, .. }, session) = (self.program, self.session);
         let orders = Orders::new()?;
         let mut watchdog = Watchdog::command(&orders, session, command);
         watchdog.env("ELECT_ELECTION", election.as_str()).env("ELECT_ID", session.candidate.id().as_str());
-        // A COMMAND that saves nothing must also run where sockets are forbidden.
+        // Only warn on failure: a COMMAND that uses no checkpoint must also run where sockets are forbidden.
         let checkpoint = CheckpointSocket::bind().inspect_err(|error| {
-            if log_due("no checkpoint socket") {
-                tracing::warn!(%error, "COMMAND cannot use `elect checkpoint`: allow AF_UNIX and /dev/urandom");
+            if should_log("no checkpoint socket") {
+                tracing::warn!(%error, "COMMAND cannot use `elect checkpoint`: allow Unix sockets (`AF_UNIX`) and /dev/urandom");
             }
         });
         match &checkpoint {
@@ -145,7 +146,7 @@ impl<'a> Supervisor<'a> {
         Ok(Channels { orders, checkpoint: checkpoint.ok(), output })
     }
 
-    /// Runs COMMAND. Whatever it returns, no process of COMMAND is left.
+    /// Runs COMMAND. When this returns, even with an error, no process of COMMAND is left.
     pub(crate) async fn run(
         &mut self,
         duty: Duty<'_>,
@@ -154,24 +155,26 @@ impl<'a> Supervisor<'a> {
         signals: &mut impl Source,
     ) -> Result<Ended> {
         let Channels { orders, checkpoint, output } = self.channels()?;
-        let Self { session, program, children, folder, input, next, .. } = self;
+        let Self { session, program, children, dir, input, next, .. } = self;
         let drain = Drain::new(limits.drain, program.detached.is_some(), children, session.global);
         let leadership = duty.leadership();
         let election = program.election.as_str();
         let ttl = leadership.timing().ttl;
-        // If this thread hangs, as on a dead disk, the session must not be renewed for ever. COMMAND is dead by then.
+        // If this thread hangs, for example on a dead disk, the library's watchdog timer fires and gives up
+        // the leadership. By then, the separate watchdog process has already killed COMMAND.
         let show_progress = || leadership.restart_watchdog(ttl * 2);
         show_progress();
         if session.is_verbose {
             duty.log_start();
-            // So that the line comes before COMMAND's. With prefixed output there are other jobs, which must not wait.
+            // Flush, so that this log line precedes COMMAND's output. Skip this with prefixed output
+            // (`elect crontab`), because blocking would delay the other jobs.
             if output.is_none() {
                 stderr::flush(ttl / READS_PER_TTL);
             }
         }
         let claim = leadership.claim();
         let mut running = Running::new(&claim, &orders, grace, drain);
-        if let Err(error) = folder.begin(running.deadline) {
+        if let Err(error) = dir.begin(running.deadline) {
             *next = Some(Channels { orders, checkpoint, output });
             return Err(error);
         }
@@ -179,7 +182,7 @@ impl<'a> Supervisor<'a> {
         orders.send(&Order::Start {
             variables: duty.variables(),
             stop: grace.before(running.deadline),
-            deadline_file: folder.deadline_file(),
+            deadline_file: dir.deadline_file(),
             is_fed: matches!(input, Input::Stream(_)),
             detached: program.detached.clone(),
         });
@@ -198,13 +201,13 @@ impl<'a> Supervisor<'a> {
                         tracing::warn!(
                             event = "stopping",
                             election,
-                            reason = "--drain is over",
-                            "asking the command to end"
+                            reason = "`--drain` has elapsed",
+                            "asking the command to exit"
                         );
                         orders.send(&Order::PassOn(Received::TERM));
                     }
                     Event::Asked(reason) => {
-                        tracing::warn!(event = "stopping", election, %reason, "asking the command to end");
+                        tracing::warn!(event = "stopping", election, %reason, "asking the command to exit");
                         running.ask_to_end(reason, limits.stop_timeout);
                     }
                     Event::ServiceReplaced => running.begin_grace(),
@@ -212,17 +215,18 @@ impl<'a> Supervisor<'a> {
                 }
                 show_progress();
                 if let Some(deadline) = running.move_deadline() {
-                    folder.extend(deadline);
+                    dir.extend(deadline);
                 }
             }
         };
         let saves = async {
             match &checkpoint {
-                Some(socket) => socket.serve(duty, || folder.restore()).await,
+                Some(socket) => socket.serve(duty, || dir.restore()).await,
                 None => pending().await,
             }
         };
-        // Not dropped until COMMAND is dead: it would take the closed pipe for the end of its input.
+        // Keep `feed` alive until COMMAND is dead. Otherwise COMMAND would mistake the closed pipe for end of
+        // input.
         let mut feed = std::pin::pin!(input.feed(&orders));
         let watchdog = tokio::select! {
             biased;
@@ -231,25 +235,28 @@ impl<'a> Supervisor<'a> {
             never = &mut feed => match never {},
         };
         let Running { mut ended, drain, deadline, last_deadline, .. } = running;
-        // A watchdog that exits has no child left. One that was killed leaves its children to us.
+        // A watchdog that exits normally has no children left. If it was killed, its children are now ours.
         ended.code = watchdog.filter(|status| status.exited()).map(exit_code);
         ended.could_not_start = ended.code.is_some() && !orders.has_command_ended();
-        // A signal that COMMAND has survived was a reload, or a request for a thread dump.
+        // Ignore SIGHUP, SIGQUIT or SIGALRM if COMMAND survived it: it was a request to reload or to dump
+        // threads.
         ended.signal =
             ended.signal.filter(|signal| signal.is_final() || ended.code == Some(signal.exit_code()));
         ended.is_past_deadline = Instant::now() >= deadline;
         let was_late = Instant::now() >= grace.before(deadline).terminate_at();
         if ended.code.is_none() {
-            let why = if was_late { "the grace time is over" } else { "there is no grace time" };
+            let why =
+                if was_late { "the grace time is over" } else { "stopping the command without a grace time" };
             let mut pids = children.signal_all(Signal::KILL);
-            // The watchdog is among them, and so may not get to log this.
+            // Log here, because we have just killed the watchdog too. Omit the watchdog's own pid.
             pids.retain(|pid| Pid::from_raw(pid.cast_signed()) != children.main());
             if !pids.is_empty() {
                 tracing::warn!(event = "killed", ?pids, "{why}: sent SIGKILL");
             }
         }
-        // Make `elect check` fail first: a process that we may not kill has no other way to learn of the loss.
-        folder.end();
+        // Make `elect check` fail before waiting for the processes to die. If we lack permission to kill a
+        // process, a failed check is the only way for that process to learn that the leadership has ended.
+        dir.end();
         leadership.restart_watchdog(Duration::MAX);
         if ended.code.is_none() {
             children.kill_all().await;
@@ -265,10 +272,10 @@ impl<'a> Supervisor<'a> {
                 let reason = match claim.check() {
                     Err(loss) => loss.to_string(),
                     Ok(_) if was_late && last_deadline == Some(deadline) => {
-                        "it did not end within --stop-timeout".to_owned()
+                        "the command did not exit within `--stop-timeout`".to_owned()
                     }
-                    Ok(_) if was_late => "no renewal was confirmed in time".to_owned(),
-                    Ok(_) => "a renewal came too late, or the watchdog was killed".to_owned(),
+                    Ok(_) if was_late => "no session renewal was confirmed in time".to_owned(),
+                    Ok(_) => "a session renewal came too late, or the watchdog process was killed".to_owned(),
                 };
                 tracing::warn!(event = "lost", election, reason, "the command was stopped");
             }
@@ -280,7 +287,8 @@ impl<'a> Supervisor<'a> {
         Ok(ended)
     }
 
-    /// Ends a watchdog that has started nothing. If this were only dropped, it would take that for the death of `elect`.
+    /// Kills a watchdog that is still waiting for its run. If the supervisor were only dropped, that watchdog
+    /// would conclude that `elect` had died.
     pub(crate) async fn close(&mut self) {
         self.children.kill_main().await;
         if self.next.take().is_some() {

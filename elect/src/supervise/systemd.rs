@@ -1,4 +1,4 @@
-//! The warning for a systemd unit whose stop would interrupt a tick.
+//! Warns if stopping the enclosing systemd unit would interrupt a running tick.
 
 use std::{
     env,
@@ -13,12 +13,13 @@ use tokio::{task::spawn_blocking, time::timeout};
 use super::cgroup;
 use crate::output;
 
-/// How long systemd may delay the start.
+/// How long to wait for `systemctl` at startup.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
-/// With the default `KillMode`, COMMAND gets SIGTERM at once. Its tick then counts as interrupted, however it ends.
+/// Warns if the unit may have the default `KillMode`. With that mode, systemd sends SIGTERM directly to
+/// COMMAND, so the tick counts as interrupted whatever its exit code.
 pub(crate) async fn warn_of_kill_mode() {
-    // A terminal's own unit is not the job's.
+    // In a terminal, the enclosing unit belongs to the terminal rather than to the job.
     let is_in_unit = env::var_os("INVOCATION_ID").is_some() && !output::has_terminal();
     let Some(Ok(Owner { cgroup, .. })) = is_in_unit.then(Owner::current) else { return };
     let unit = cgroup::unit(Path::new(&cgroup)).file_name().and_then(|name| name.to_str());
@@ -26,17 +27,17 @@ pub(crate) async fn warn_of_kill_mode() {
     let mut ask = Command::new("systemctl");
     ask.args(cgroup.contains("/user@").then_some("--user")).stdin(Stdio::null());
     ask.args(["show", "--value", "--property=KillMode", "--", unit]);
-    // On another thread, so that it is not taken for a process of COMMAND.
+    // Spawn from another thread, so that `systemctl` is not mistaken for one of COMMAND's processes.
     let answer = timeout(ANSWER_WITHIN, spawn_blocking(move || ask.output())).await;
     let finding = match answer {
         Ok(Ok(Ok(answer))) if answer.stdout == b"control-group\n" => {
-            "the unit has KillMode=control-group, so"
+            "the systemd unit has `KillMode=control-group`, so"
         }
         Ok(Ok(Ok(answer))) if answer.status.success() => return,
-        _ => "systemctl does not tell the unit's KillMode. With the default,",
+        _ => "cannot read the systemd unit's `KillMode`; with the default,",
     };
     tracing::warn!(
         unit,
-        "{finding} a stop interrupts the tick that runs, and it may run twice even if it finishes: set KillMode=mixed"
+        "{finding} stopping the unit interrupts a running tick, which may run again even if it finishes: set `KillMode=mixed`"
     );
 }

@@ -1,7 +1,7 @@
 //! `elect _watchdog`: the parent of COMMAND, which stops it in time even if `elect run` is killed or paused.
 //!
-//! It exits with COMMAND's code, and only when it has no child left. If it has stopped COMMAND itself, it ends by
-//! SIGKILL, which no exit code can be mistaken for.
+//! The watchdog exits with COMMAND's code, and only when it has no children left. If it had to stop COMMAND,
+//! it kills itself with SIGKILL instead, which cannot be mistaken for an exit code.
 
 use std::{
     cell::Cell,
@@ -49,17 +49,17 @@ use super::{
 };
 use crate::{exit, options::Global, stderr};
 
-/// The longest sleep on one of tokio's timers, which stand still while the machine is suspended.
+/// Maximum duration of one tokio sleep. Tokio's timers do not advance while the machine is suspended.
 const LONGEST_SLEEP: Duration = Duration::from_millis(100);
 
-/// How long the processes that COMMAND leaves behind may take to end by themselves, unless the grace time is shorter.
-/// SIGTERM would make a `tee` or `gzip` lose the end of COMMAND's output.
+/// How long processes that outlive COMMAND get to exit on their own, unless the grace time is shorter. An
+/// immediate SIGTERM would make a `tee` or `gzip` lose the end of COMMAND's output.
 const LONGEST_DRAIN: Duration = Duration::from_secs(1);
 
-/// How long processes may outlast a line's shell before that is logged.
+/// How long background processes may outlive a crontab line's shell before that is logged.
 const BACKGROUND_UNSAID: Duration = Duration::from_secs(2);
 
-/// What `elect run` sends, as one line of JSON.
+/// A message from `elect run` to the watchdog, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
     Start {
@@ -71,25 +71,28 @@ pub(crate) enum Order {
         detached: Option<Detached>,
     },
     EndOfInput,
-    /// Later after a renewal, or earlier for a COMMAND that was asked to end.
+    /// Moves the stop times: later after a renewal, or earlier when COMMAND has been asked to exit.
     Move(Stop),
     PassOn(Received),
 }
 
-/// For a COMMAND that is a line of shell, and runs as under cron.
+/// Settings for a COMMAND that is a crontab line, and runs as it would under cron.
 ///
-/// It has a session of its own, so its `kill 0` reaches no other job. Signals go to all its processes. It has ended only
-/// when those that it has put in the background have, too.
+/// The command runs in its own Unix session, so a `kill 0` in it reaches no other job. Signals are forwarded
+/// to all its processes. The run ends only when its background processes have exited too.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Detached {
-    /// COMMAND's last argument. Among the watchdog's, a script's `pgrep -f` would take it for another run.
+    /// The shell command, passed as COMMAND's last argument. It is kept off the watchdog's command line,
+    /// where a script's `pgrep -f` would mistake it for another run.
     pub(crate) line: String,
-    /// Not the watchdog's, which needs those of `elect` to end the session.
+    /// COMMAND's environment variables. The watchdog keeps the environment of `elect`, to be able to end the
+    /// session.
     pub(crate) variables: BTreeMap<String, String>,
 }
 
 impl Detached {
-    /// Call it in the watchdog.
+    /// Starts a new Unix session, and sets the arguments, environment and directory of `command`. Call this
+    /// in the watchdog.
     fn prepare(&self, command: &mut Command) -> Result<()> {
         let _ = setsid();
         command.arg(&self.line).envs(&self.variables).process_group(0);
@@ -97,20 +100,24 @@ impl Detached {
         match given.map(PathBuf::from).or_else(env::home_dir) {
             Some(home) if home.join(".").is_dir() => _ = command.env("HOME", &home).current_dir(home),
             Some(home) if given.is_some() => {
-                bail!("cannot enter HOME, {home:?}: create that folder, or set another")
+                bail!(
+                    "cannot enter `HOME` ({home:?}): create that directory, or set `HOME` to another directory"
+                )
             }
-            // Many users of services and containers have none.
+            // Service accounts and container users often have no home directory, so stay in the current
+            // directory.
             _ => {}
         }
         Ok(())
     }
 }
 
-/// The pipes in `elect run`. The watchdog opens them through `/proc`, so COMMAND inherits no descriptor.
+/// The `elect run` side of the pipes to the watchdog. The watchdog opens them through `/proc`, so that
+/// COMMAND inherits no descriptors.
 pub(crate) struct Orders {
-    /// The watchdog takes its closing for the death of `elect run`.
+    /// When this pipe closes, the watchdog concludes that `elect run` has died.
     writer: OwnedFd,
-    /// Gets a byte when COMMAND has ended by itself.
+    /// Receives a byte when COMMAND has exited on its own.
     report: pipe::Receiver,
     has_reported: Cell<bool>,
 }
@@ -124,7 +131,7 @@ impl Orders {
         })
     }
 
-    /// Waits until COMMAND has ended by itself. What it has left behind may still run. Cancel safe.
+    /// Waits until COMMAND has exited on its own. Its descendants may still be running. Cancel safe.
     pub(crate) async fn command_ended(&self) {
         while self.report.readable().await.is_ok() {
             if self.report.try_read(&mut [0]).is_ok() {
@@ -134,12 +141,13 @@ impl Orders {
         pending().await
     }
 
-    /// Whether COMMAND has ended by itself.
+    /// Returns whether COMMAND has exited on its own.
     pub(crate) fn has_command_ended(&self) -> bool {
         self.has_reported.get() || rustix::io::read(&self.report, &mut [0]) == Ok(1)
     }
 
-    /// Never blocks. If the pipe is full the order is dropped whole, and the earlier deadline stands.
+    /// Sends an order without blocking. If the pipe is full, the order is lost, and the watchdog keeps its
+    /// previous deadline. If `Start` is lost, the watchdog does not start COMMAND.
     pub(crate) fn send(&self, order: &Order) {
         if let Ok(line) = serde_json::to_string(order) {
             let _ = rustix::io::write(&self.writer, (line + "\n").as_bytes());
@@ -150,14 +158,14 @@ impl Orders {
 #[derive(Debug, Args)]
 pub(crate) struct Watchdog {
     parent: u32,
-    /// The descriptor of the pipe for orders in the parent.
+    /// The parent's descriptor for the pipe that carries orders.
     pipe: i32,
-    /// That of the pipe for the report.
+    /// The parent's descriptor for the pipe that reports COMMAND's exit.
     report: i32,
-    /// That of the session's count of live commands.
+    /// The parent's descriptor for the session's count of live commands.
     live_commands: i32,
-    /// The parent's temporary folder, to remove if it dies.
-    folder: PathBuf,
+    /// The parent's temporary directory, which the watchdog removes if the parent dies.
+    dir: PathBuf,
     session_file: PathBuf,
     #[arg(value_parser = humantime::parse_duration)]
     linger: Duration,
@@ -167,25 +175,26 @@ pub(crate) struct Watchdog {
 
 /// Why the watchdog's work is over.
 enum End {
-    /// COMMAND has ended by itself, with this code.
+    /// COMMAND exited on its own, with this code.
     Exited(u8),
     Deadline,
     ParentDied,
 }
 
 impl Watchdog {
-    /// Returns what starts a watchdog.
+    /// Returns a `Command` that starts a watchdog.
     pub(super) fn command(orders: &Orders, session: &Session, command: &[OsString]) -> Command {
         let mut watchdog = own_program("_watchdog", session.global);
         let pipes =
             [orders.writer.as_raw_fd(), orders.report.as_raw_fd(), session.live_commands.descriptor()];
-        watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.folder, &session.file]);
+        watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.dir, &session.file]);
         watchdog.arg(humantime::format_duration(session.linger).to_string()).arg("--").args(command);
         watchdog
     }
 
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
-        // Caught and dropped: `elect run` passes on those that are meant for COMMAND.
+        // Catch signals so that they do not kill the watchdog. `elect run` forwards those meant for COMMAND
+        // as orders.
         let mut signals = Signals::catch()?;
         let mut children = Children::adopt()?;
         let of_parent = |pipe| format!("/proc/{}/fd/{pipe}", self.parent);
@@ -197,7 +206,8 @@ impl Watchdog {
         let (parent, _) = parent?;
         let mut orders = BufReader::new(pipe.context("cannot open the pipe from `elect run`")?).lines();
         let report = report.context("cannot open the pipe to `elect run`")?;
-        let live_commands = live_commands.context("cannot open the count of live commands of `elect run`")?;
+        let live_commands =
+            live_commands.context("cannot open the pipe that `elect run` uses to count running commands")?;
 
         let mut file = None;
         let mut input;
@@ -213,8 +223,9 @@ impl Watchdog {
                 }
                 children.start(command.envs(variables).env(deadline_file::VARIABLE, &deadline_file))?;
                 file = Some(deadline_file);
-                // Unless it is detached, COMMAND stays in the process group of `elect run`, with its terminal. We
-                // leave it, so that Ctrl-Z or a signal to the group cannot stop us too.
+                // Unless it is detached, COMMAND stays in the process group and terminal of `elect run`. The
+                // watchdog leaves that group, so that Ctrl-Z or a signal to the group cannot stop the
+                // watchdog too.
                 let _ = setsid();
                 while let Some(signal) = signals.try_next() {
                     signal.catch_up(children.main());
@@ -229,7 +240,7 @@ impl Watchdog {
         };
         if children.any_left() {
             let pids = children.signal_all(Signal::KILL);
-            tracing::warn!(event = "killed", ?pids, "the grace time is over: sent SIGKILL. --grace sets it");
+            tracing::warn!(event = "killed", ?pids, "the grace time (`--grace`) is over: sent SIGKILL");
         }
         children.kill_all().await;
 
@@ -240,10 +251,10 @@ impl Watchdog {
             if live_commands.remove() {
                 let files = SessionFiles::new(self.session_file, None)?;
                 files.end_and_log(Proof::WatchdogOf(parent), self.linger).await;
-                let _ = fs::remove_dir_all(&self.folder);
+                let _ = fs::remove_dir_all(&self.dir);
             }
             if let Some(file) = &file {
-                let _ = fs::remove_dir_all(deadline_file::temporary_folder(file));
+                let _ = fs::remove_dir_all(deadline_file::temporary_dir(file));
             }
         } else if let End::Exited(code) = end {
             return Ok(code);
@@ -254,20 +265,20 @@ impl Watchdog {
     }
 }
 
-/// The watchdog while processes of COMMAND run.
+/// The watchdog's state while any of COMMAND's processes are running.
 struct Watch<'a> {
     children: &'a mut Children,
     /// `None` once `elect run` has died.
     orders: Option<Lines<BufReader<pipe::Receiver>>>,
     report: pipe::Sender,
-    /// Keeps COMMAND from taking the parent's death for the end of its input.
+    /// Holds COMMAND's input pipe open, so that COMMAND does not mistake the parent's death for end of input.
     input: &'a mut Option<fs::File>,
     stop: Stop,
     is_detached: bool,
 }
 
 impl Watch<'_> {
-    /// Returns when all processes have ended, or have had their grace time. The caller kills what is left.
+    /// Returns when all processes have exited or their grace time is over. The caller kills any that remain.
     async fn run(mut self) -> End {
         let mut code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
         if self.is_detached && code.is_some() {
@@ -276,7 +287,7 @@ impl Watch<'_> {
             if ended.is_none() && self.orders.is_some() && Instant::now() < self.stop.terminate_at() {
                 tracing::info!(
                     event = "background",
-                    "the shell has ended: the run lasts until its background processes have too"
+                    "the shell has ended, but the run continues until its background processes exit"
                 );
                 ended = self.wait(Children::session_ended, Stop::terminate_at).await;
             }
@@ -290,7 +301,7 @@ impl Watch<'_> {
         if self.children.any_left() && Instant::now() < self.stop.kill_at() {
             let grace = if code.is_some() { self.stop.grace_after_end } else { self.stop.grace() };
             let graced = Instant::now() + grace;
-            // To all of them: a shell does not pass it on.
+            // Signal every process, because a shell does not forward SIGTERM to its children.
             let pids = self.children.signal_all(Signal::TERM);
             let why =
                 if code.is_some() { "the command has left processes behind" } else { "stopping the command" };
@@ -306,7 +317,8 @@ impl Watch<'_> {
         }
     }
 
-    /// Follows orders until `event`. Returns `None` if `limit` comes first, and at the moment when `elect run` dies.
+    /// Handles orders until `event` completes. Returns `None` if `limit` is reached first, or when
+    /// `elect run` dies.
     async fn wait<T>(
         &mut self,
         event: impl AsyncFn(&mut Children) -> T,
@@ -341,20 +353,21 @@ impl Watch<'_> {
     }
 }
 
-/// `None` when the pipe is closed. Cancel safe.
+/// Reads the next order. Returns `None` when the pipe is closed. Cancel safe.
 async fn next(orders: &mut Lines<BufReader<pipe::Receiver>>) -> Option<Order> {
     loop {
-        // A long order may be torn in a small pipe. That must not look like the death of `elect run`.
+        // Skip malformed lines: a small pipe may truncate a long order, and that must not look like the
+        // parent's death.
         if let Ok(Ok(order)) = orders.next_line().await.transpose()?.map(|line| serde_json::from_str(&line)) {
             return Some(order);
         }
     }
 }
 
-/// Sleeps until an instant of `CLOCK_BOOTTIME`. If that passes during a suspend, it returns when the machine resumes.
+/// Sleeps until an instant of `CLOCK_BOOTTIME`. If the instant passes during a suspend, returns on resume.
 pub(crate) async fn until(instant: Instant) {
     if Instant::now() < instant {
-        // If there is no descriptor for it, the loop does the waiting.
+        // If the timer cannot be created, for lack of descriptors, the loop below waits instead.
         let _ = kernel_timer(instant).await;
     }
     while Instant::now() < instant {
@@ -362,12 +375,12 @@ pub(crate) async fn until(instant: Instant) {
     }
 }
 
-/// Waits for a timer on `CLOCK_BOOTTIME`. `instant` must not be the clock's origin, which would disarm it.
+/// Waits for a timerfd on `CLOCK_BOOTTIME`. `instant` must not be zero, which would disarm the timer.
 async fn kernel_timer(instant: Instant) -> Result<()> {
     let timer = timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC | TimerfdFlags::NONBLOCK)?;
     let it_value = Duration::from_nanos(instant.as_nanos()).try_into()?;
     let once = Itimerspec { it_value, it_interval: Timespec::default() };
     timerfd_settime(&timer, TimerfdTimerFlags::ABSTIME, &once)?;
-    // Like a pipe, it becomes readable. Tokio's `AsyncFd` would need `unsafe`.
+    // A timerfd becomes readable like a pipe, so wrap it as a pipe. Tokio's `AsyncFd` would need `unsafe`.
     Ok(pipe::Receiver::from_owned_fd_unchecked(timer)?.readable().await?)
 }

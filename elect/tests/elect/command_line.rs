@@ -10,7 +10,7 @@ use crate::support::{ELECT, elect, finish};
 
 #[tokio::test]
 async fn a_missing_url_is_explained() -> Result<()> {
-    finish(&elect(&["observe", "billing"])).await?.assert_logs(125, "give --url or set ELECT_URL");
+    finish(&elect(&["observe", "billing"])).await?.assert_logs(125, "pass `--url` or set `ELECT_URL`");
     Ok(())
 }
 
@@ -21,7 +21,7 @@ async fn the_memory_backend_is_refused() -> Result<()> {
     for arguments in commands {
         let ended = finish(elect(arguments).env("ELECT_URL", "memory://")).await?;
         assert_eq!((ended.code, ended.stdout.as_str()), (Some(125), ""));
-        assert!(ended.stderr.contains("every elect would lead"), "{ended:?}");
+        assert!(ended.stderr.contains("every elect process would lead"), "{ended:?}");
     }
     Ok(())
 }

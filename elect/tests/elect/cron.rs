@@ -212,8 +212,8 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     assert!(status.stdout.contains("Z here)") && status.stdout.contains("only if the clock"), "{status:?}");
     let remedy = status.stdout.split('`').nth(1).with_context(|| format!("{status:?}"))?;
     let mended = finish(&site.elect(&remedy.split(' ').skip(1).collect::<Vec<_>>())).await?;
-    assert!(mended.code == Some(0) && mended.stdout.contains("took back"), "{mended:?}");
-    assert!(mended.stdout.contains("goes on from 2"), "{mended:?}");
+    assert!(mended.code == Some(0) && mended.stdout.contains("discarded the future tick"), "{mended:?}");
+    assert!(mended.stdout.contains("resumes from 2"), "{mended:?}");
     host.prints("ran").await?;
 
     let mistyped = finish(&site.elect(&["checkpoint", "--rewind", &site.election("f")])).await?;
@@ -245,7 +245,7 @@ async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
         (&[][..], "61 * * * *", "61"),
         (&[], "0 0 30 2 *", "never"),
         (&["--time-zone", "Mars/Olympus"], RARELY, "Mars/Olympus"),
-        (&["--time-zone", "Asia/Tokyo"], "@every 1h", "has no time zone"),
+        (&["--time-zone", "Asia/Tokyo"], "@every 1h", "cannot have a time zone"),
         (&["--at-most-once", "--attempts", "2"], RARELY, "cannot be used with"),
         (&["--once", "--linger", "1s"], RARELY, "--linger"),
     ] {
@@ -367,10 +367,10 @@ async fn a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job(si
 on_backends!(a_one_shot_gives_up_behind_a_tick_that_hangs);
 async fn a_one_shot_gives_up_behind_a_tick_that_hangs(site: Site) -> Result<()> {
     let hangs = Running::start(&cron(&site, &[], "* * * * * *", UNTIL_GO))?;
-    hangs.logs("the tick still runs").await?;
+    hangs.logs("the tick is still running").await?;
     let later = finish(&cron(&site, &["--once"], "* * * * * *", "echo ran")).await?;
     site.assert_no_stall();
-    later.assert_logs(75, "is still at the tick");
+    later.assert_logs(75, "is still running the tick");
     Ok(())
 }
 
@@ -456,7 +456,7 @@ async fn a_person_is_told_why_nothing_runs_and_how_to_run_it() -> Result<()> {
     let mut host = once(&site, &[], "echo ran");
     finish(&host).await?;
     let again = finish(host.env("SSH_CONNECTION", "")).await?;
-    assert!(again.stdout.is_empty() && again.stderr.contains("add --now"), "{again:?}");
+    assert!(again.stdout.is_empty() && again.stderr.contains("add `--now`"), "{again:?}");
     assert_eq!(finish(&once(&site, &["--now"], "echo ran")).await?.stdout, "ran\n");
     Ok(())
 }

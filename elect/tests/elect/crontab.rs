@@ -140,13 +140,13 @@ async fn a_bad_job_harms_no_other() -> Result<()> {
         "HOME=/no/such\n".to_owned() + &job("homeless", "true"),
     ];
     let host = start(&site, "a", &[], &text.concat())?;
-    host.logs("is not a schedule's").await?;
+    host.logs("does not belong to a scheduled job").await?;
     is_red(&site, "taken: the checkpoint").await?;
     for (file, count, text) in [("retries", 1, "2"), ("kills", 2, ""), ("background", 1, "")] {
         has(&site, file, count, text).await.with_context(|| host.stderr())?;
     }
     host.logs("the shell has ended").await?;
-    host.logs("homeless: elect: cannot enter HOME").await?;
+    host.logs("homeless: elect: cannot enter `HOME`").await?;
     host.prints("floods: 20000").await?;
     assert_eq!(host.stdout().matches("floods: ").count(), 20_004);
     for file in ["good", "fails", "slow"] {
@@ -257,11 +257,11 @@ async fn an_edit_reaches_the_hosts_one_by_one_and_no_tick_runs_twice(site: Site)
     is_red(&site, "fails: the tick").await?;
 
     reload(&site, &first, "a", &new)?;
-    first.logs("has another file, and that file is in force").await?;
-    second.logs("has another file").await?;
+    first.logs("has a different file, which is in force").await?;
+    second.logs("has a different file").await?;
     reload(&site, &second, "b", &format!("{new}61 * * * * true\n"))?;
-    second.logs("the jobs stay as they were: b:5: ").await?;
-    let rarely = format!("long: the line \"{RARELY}\" on a is not in force: ");
+    second.logs("the jobs are unchanged: b:5: ").await?;
+    let rarely = format!("long: the crontab line with schedule \"{RARELY}\" on host a is not in force: ");
     status_until(&site, |status| {
         status.stdout.contains(&rarely) && status.stdout.contains("has missed the tick")
     })
@@ -290,7 +290,7 @@ async fn a_line_that_is_taken_out_of_force_has_not_missed_the_ticks_that_it_ran(
     site.candidates(&queue(&site), 2).await?;
     finish(&site.elect(&["transfer", &queue(&site)])).await?.assert_code(0);
     let has_switched =
-        |text: &str| text.contains(RARELY) && text.contains("on a is not in force, and has missed");
+        |text: &str| text.contains(RARELY) && text.contains("on host a is not in force, and has missed");
     let status = status_until(&site, |status| has_switched(&status.stdout)).await?;
     let missed = status.stdout.split("has missed the tick ").nth(1).context("no tick")?;
     assert!(missed[..20] > *ran[1], "{status:?}");
@@ -371,7 +371,7 @@ async fn a_crash_a_rollback_and_a_stale_host_lose_and_repeat_no_tick(site: Site)
     link.sever();
     runs(&site, 3).await?;
     link.heal().await?;
-    is_red(&site, "on stale is not in force, and has missed").await?;
+    is_red(&site, "on host stale is not in force, and has missed").await?;
     runs(&site, 3).await.with_context(|| stale.stderr())?;
 
     // The rollback does not make up the ticks of version 3.
@@ -415,7 +415,7 @@ async fn a_record_is_removed_when_no_host_has_listed_it_for_thirty_days(site: Si
     let _stale = start(&site, "b", &[], &line("listed"))?;
     site.candidates(&queue(&site), 3).await?;
     blocker.resign().await?;
-    assert!(leader.logs("removed the record").await?.contains("expired"));
+    assert!(leader.logs("deleted the run history").await?.contains("expired"));
     for (name, is_kept) in [("expired", false), ("recent", true), ("listed", true)] {
         let record = coordinator.checkpoint(&election(&site, name)).await?;
         assert_eq!(!record.value.is_empty(), is_kept, "{name}");
@@ -460,7 +460,7 @@ async fn what_one_host_cannot_start_runs_on_another() -> Result<()> {
     let site = Site::any().await?;
     let line = job("x --catch-up 1000", "echo $ELECT_ATTEMPT $ELECT_ID >> ran");
     let broken = start(&site, "a", &[], &format!("HOME=/no/such\n{line}"))?;
-    broken.logs("cannot enter HOME").await?;
+    broken.logs("cannot enter `HOME`").await?;
     let _sound = start(&site, "b", &[], &line)?;
     assert!(!has(&site, "ran", 1, "").await?[0].starts_with("1 "), "{}", broken.stderr());
     Ok(())
@@ -672,7 +672,7 @@ async fn a_postgres_outage_repeats_neither_a_finished_nor_a_running_job() -> Res
         let hosts = ["a", "b", "c"].map(|host| start(&site, host, &["--url", &url], &text));
         let hosts = hosts.into_iter().collect::<Result<Vec<_>>>()?;
         for host in &hosts {
-            assert!(host.logs("survives an outage").await?.contains(ttl), "{}", host.stderr());
+            assert!(host.logs("service outage of").await?.contains(ttl), "{}", host.stderr());
         }
         let tick = has(&site, "ran", 1, "").await?.remove(0);
         link.cut().await?;

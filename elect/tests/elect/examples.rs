@@ -203,6 +203,7 @@ async fn the_debian_package_can_be_installed_run_and_removed() -> Result<()> {
         elect run "$3" -- echo it runs
         zgrep -q 'once' /usr/share/man/man1/elect-cron.1.gz
         test -s /usr/share/bash-completion/completions/elect -a -s /usr/share/doc/elect/examples/billing.service
+        test -s /usr/share/doc/elect/README.md -a -s /usr/share/doc/elect/elect.md
         dpkg --remove elect
         test ! -e /usr/bin/elect -a ! -e /usr/share/doc/elect"#;
     let arguments = ["sh", "-c", script, "sh", env!("CARGO_MANIFEST_DIR"), ELECT, &site.election("billing")];

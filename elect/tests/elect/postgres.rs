@@ -150,11 +150,11 @@ async fn revoke_warns_before_a_crash_if_elect_url_is_missing_or_another_database
     let Some((postgres, url)) = start().await? else { return Ok(()) };
     for (url, says) in [
         ("", "has connected without a URL"),
-        (&format!("{url}&dbname=template1"), "is not found at ELECT_URL"),
-        ("redis://127.0.0.1:1", "not one of this backend"),
+        (&format!("{url}&dbname=template1"), "was not found at `ELECT_URL`"),
+        ("redis://127.0.0.1:1", "does not belong to this backend"),
     ] {
         let revoke = revoke_around_own_client(&postgres, url)?;
-        let warning = revoke.logs("a crash would cost the TTL").await?;
+        let warning = revoke.logs("a crash would wait for the TTL").await?;
         assert!(warning.contains(says), "{warning}");
         send(child_of(revoke.id())?, Signal::KILL)?;
         revoke.logs("the session is left to expire").await?;

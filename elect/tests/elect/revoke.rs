@@ -128,7 +128,11 @@ async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> 
     assert_says(&unit.stop_post(&site, ".control").await?, 1, "still exists");
     first.kill()?;
     // The orphan is beside `elect revoke`, then in another part of the unit.
-    assert_says(&unit.stop_post(&site, "main").await?, 1, &format!("process {} runs", orphan(&site)?));
+    assert_says(
+        &unit.stop_post(&site, "main").await?,
+        1,
+        &format!("process {} is still running", orphan(&site)?),
+    );
     fs::write(unit.procs("workers"), orphan(&site)?.to_string())?;
     assert_says(&unit.stop_post(&site, ".control").await?, 1, "is not empty");
     assert_says(&from_outside().await?, 1, r#""outcome":"refused""#);
@@ -292,7 +296,7 @@ async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
     tokio::try_join!(claiming(&site, 0), claiming(&twin, 0))?;
     for (url, code, says) in [
         (String::new(), 1, "has connected without a URL"),
-        (twin.url(), 1, "is not found at ELECT_URL"),
+        (twin.url(), 1, "was not found at `ELECT_URL`"),
         (site.url(), 0, "the session has ended"),
     ] {
         forge(&site, "forged", |contents| {
@@ -323,12 +327,12 @@ async fn it_warns_if_the_session_gets_out_of_reach_and_a_signal_ends_its_wait() 
     let pid = claiming(&site, 0).await?.pids[0];
     revoke.logs("found the session").await?;
     link.cut().await?;
-    revoke.logs("a crash would cost the TTL").await?;
+    revoke.logs("a crash would wait for the TTL").await?;
     send(pid, Signal::KILL)?;
     // A signal that comes before it has noticed the crash is passed on to the service.
     until("a signal to end the wait", PATIENCE, || async {
         let _ = revoke.signal(Signal::TERM);
-        Ok(revoke.stderr().find("a signal has ended the wait"))
+        Ok(revoke.stderr().find("interrupted by a signal"))
     })
     .await?;
     assert_eq!(revoke.ended().await?.code, Some(137));
@@ -343,9 +347,9 @@ async fn it_warns_if_no_session_appears_and_refuses_a_file_that_cannot_be_writte
         assert_says(&finish(elect(&["revoke"]).args(arguments)).await?, 125, "`elect revoke -- COMMAND`");
     }
     let crashed = finish(&elect(&["revoke", "--", "sh", "-c", "kill -9 $$"])).await?;
-    assert_says(&crashed, 137, "no session has appeared");
+    assert_says(&crashed, 137, "no usable session file");
     let revoke = Running::start(&elect(&["revoke", "--", "sleep", "120"]))?;
-    revoke.logs("no session has appeared").await?;
+    revoke.logs("no usable session file").await?;
     revoke.ended_after(Signal::TERM).await.map(drop)
 }
 

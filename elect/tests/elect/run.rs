@@ -227,7 +227,7 @@ async fn failures_have_exit_codes_of_their_own() -> Result<()> {
         (&["run", election, "--", "no-such-program"][..], 127, r#"cannot run "no-such-program""#),
         (&["run", election, "--", "/dev/null"], 126, "Permission denied"),
         (&["run", election, "true"], 125, "-- <COMMAND>"),
-        (&["run", "--grace", "1h", election, "--", "true"], 125, "raise the URL's ttl"),
+        (&["run", "--grace", "1h", election, "--", "true"], 125, "raise the URL's `ttl`"),
         (&["run", "--wait", "18446744073709551615s999999999ns1ns", election, "--", "true"], 125, "100 years"),
         (&["run", "--url", "consul://h", election, "--", "true"], 125, "unknown scheme"),
         (

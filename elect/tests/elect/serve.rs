@@ -277,7 +277,7 @@ async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Re
 
     let server = Server::start(&site, &["--campaign", &ours, &private]).await?;
     let token = server.leader(200, "").await?["leader"]["token"].clone();
-    server.process.logs("the election has failed").await?;
+    server.process.logs("cannot serve this election").await?;
     server.answers("/readyz", 200, "ready").await?;
     server.answers(&format!("/leader/{private}"), 503, "unknown").await?;
     server.answers("/metrics", 200, &format!("elect_ready{{election=\"{private}\"}} 0\n")).await?;

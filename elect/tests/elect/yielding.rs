@@ -60,7 +60,7 @@ async fn a_command_that_does_not_step_down_is_killed_before_the_successor_starts
     ticking(&site, leader.token).await?;
     ensure_dead(&leader.pids).context("SAFETY BROKEN")?;
     assert_eq!(serde_json::from_str::<Value>(&transfer.ended().await?.stdout)?["leader"]["id"], "b");
-    first.logs("did not end within --stop-timeout").await?;
+    first.logs("did not exit within `--stop-timeout`").await?;
     site.candidates(&election, 2).await?;
     Ok(())
 }

@@ -1,9 +1,10 @@
-//! A campaign, as it runs on every backend: take the session, join the queue, and wait to be first.
+//! The backend-independent part of a campaign: get the session, join the queue, and wait to become first.
 //!
-//! # The rule of cancellation
-//! A campaign runs on a task of the backend's runtime, so it goes on if the caller stops polling. When the caller drops
-//! its future, the task stops at once, unless a [`join`](CandidateRecord::join) is in flight: a request cannot be
-//! called back, so the task waits for its outcome. Only then is the record removed.
+//! # Cancellation
+//! A campaign runs in a task on the backend's runtime, so it continues if the caller stops polling. When the
+//! caller drops its future, the task stops immediately, unless a [`join`](CandidateRecord::join) is in
+//! flight. A request that has been sent cannot be cancelled, so the task waits for the join's outcome before
+//! it removes the record.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -25,16 +26,16 @@ use crate::leadership::tracker::TrackedCandidacy;
 use crate::leadership::{LeaderRecord, Leadership};
 use crate::session::deadline::{Loss, SessionState};
 use crate::util::backoff::Backoff;
-use crate::util::log_throttle::log_due;
+use crate::util::log_throttle::should_log;
 use crate::util::runtime::task_stopped;
 
-/// On how many sessions a campaign tries to join, if the service answers that they have expired.
+/// The maximum number of sessions on which a campaign tries to join, if the service reports each as expired.
 const SESSIONS: usize = 3;
 
 type Position<B> = <<B as Backend>::Record as CandidateRecord>::Position;
 
-/// Implements [`Elector::campaign`](crate::Elector::campaign): a series of candidacies, each of which is withdrawn if the
-/// candidate yields its place or becomes unfit.
+/// Implements [`Elector::campaign`](crate::Elector::campaign). Runs one candidacy after another: a candidacy
+/// is withdrawn when the candidate yields its place in the queue, or fails its health check.
 pub(super) async fn campaign_and_yield<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
@@ -45,7 +46,7 @@ pub(super) async fn campaign_and_yield<B: Backend>(
         if let Some(health) = candidate.health()
             && let Some(reason) = health.unfit_reason()
         {
-            tracing::warn!(%election, reason, "unfit to lead: not campaigning");
+            tracing::warn!(%election, reason, "the application reports that it is unfit to lead: not campaigning until it recovers");
             shared.sessions.check_process()?;
             tokio::select! {
                 () = shared.sessions.closed() => return Err(Error::new(ErrorKind::Closed, Operation::Campaign)),
@@ -57,7 +58,7 @@ pub(super) async fn campaign_and_yield<B: Backend>(
         let requeue = async {
             let Ok(negotiator): Result<Negotiator<B>, _> = is_behind.await else { return pending().await };
             let since = *since.get_or_insert_with(Instant::now);
-            // Boxed, so that a campaign that need not wait is small.
+            // Boxed, to keep the campaign's future small in the common case where it does not have to wait.
             tokio::select! {
                 biased;
                 other = Box::pin(negotiator.requeue_requested(&candidate, since)) => Ok(other),
@@ -70,7 +71,7 @@ pub(super) async fn campaign_and_yield<B: Backend>(
             won = campaign(shared, election, candidate.clone(), move |negotiator| _ = behind.send(negotiator)) => return won,
             other = requeue => {
                 let other = other?;
-                tracing::info!(%election, to = other, "yielding: going to the back of the queue");
+                tracing::info!(%election, to = other, "going to the back of the queue, because of a transfer or another candidate's priority");
             }
         }
     }
@@ -101,8 +102,8 @@ pub(super) async fn campaign<B: Backend>(
     Ok(leadership)
 }
 
-/// Counts the candidacy as withdrawing as soon as its caller stops waiting for it. The campaign's task notices that only later,
-/// and a worker that shuts down must not return in between.
+/// A guard that marks the candidacy as withdrawing as soon as the caller drops the campaign's future. The
+/// campaign's task only notices the drop later, and a worker's shutdown must not complete in the meantime.
 struct Abandoned(Weak<TrackedCandidacy>);
 
 impl Drop for Abandoned {
@@ -127,12 +128,13 @@ impl<B: Backend> Campaign<B> {
             let state = B::Session::as_ref(&session).clone();
             match state.campaign(self.join(session, &state, caller)).await {
                 Ok((candidacy, joined)) => break (state, candidacy, joined),
-                // This process had not noticed the expiry. The candidate had no place in the queue to lose.
+                // The session had expired before this process noticed. Retrying on a new session is harmless,
+                // because the candidate had no place in the queue yet.
                 Err(error)
                     if sessions < SESSIONS
                         && matches!(state.valid(), Err(Loss::SessionExpired | Loss::Replaced)) =>
                 {
-                    tracing::debug!(%error, "the session had expired: joining again");
+                    tracing::debug!(%error, "the session had expired: joining the election on a new session");
                 }
                 Err(error) => return Err(error),
             }
@@ -165,7 +167,8 @@ impl<B: Backend> Campaign<B> {
         let record =
             Arc::new(caller.unless_gone(shared.backend.record(&session, election, candidate)).await?);
         let mut permit = caller.unless_gone(acquire(&*record, Operation::Campaign, timeout)).await?;
-        // Armed before the first request, so that no error, drop or panic leaves the record behind.
+        // Create the guard before the first request, so that no error, drop or panic leaves the record
+        // behind.
         let candidacy =
             Candidacy::arm(shared, state.clone(), election.clone(), record.clone(), tracked.clone());
         let mut retry = Retry::within(timeout).retry_if(|_| true);
@@ -173,7 +176,8 @@ impl<B: Backend> Campaign<B> {
             match record.join().await {
                 ControlFlow::Break(joined) => break joined?,
                 ControlFlow::Continue(error) => {
-                    // Not held during the pause: joins that keep failing would block the requests of other elections.
+                    // Release the permit during the backoff. Otherwise joins that keep failing would block
+                    // the requests of other elections.
                     drop(permit);
                     caller.unless_gone(retry.after(error)).await?;
                     permit = caller.unless_gone(acquire(&*record, Operation::Campaign, timeout)).await?;
@@ -189,7 +193,8 @@ impl<B: Backend> Campaign<B> {
     }
 }
 
-/// Writes the candidate's [changing value](crate::recipe::CandidateExt::with_values) into its waiting record.
+/// Updates the record of a waiting candidate whenever its [value](crate::recipe::CandidateExt::with_values)
+/// changes.
 async fn follow_values<B: Backend>(candidacy: &Candidacy<B>, candidate: &Candidate) -> Infallible {
     let Some(mut values) = candidate.values() else { return pending().await };
     // `None` after a write whose outcome is unknown.
@@ -199,7 +204,7 @@ async fn follow_values<B: Backend>(candidacy: &Candidacy<B>, candidate: &Candida
         values.wait_for(|value| written.as_ref() != Some(value)).await.map(|new| new.clone())
     {
         let outcome = candidacy.set_value(value.clone()).await.inspect_err(|error| {
-            if log_due(&error.reason()) {
+            if should_log(&error.reason()) {
                 tracing::warn!(%error, "cannot change the value of a waiting candidate, retrying");
             }
         });
@@ -212,11 +217,11 @@ async fn follow_values<B: Backend>(candidacy: &Candidacy<B>, candidate: &Candida
     pending().await
 }
 
-/// The future that waits for a campaign's outcome.
+/// The task's channel to the caller that awaits the campaign. It closes when the caller drops its future.
 struct Caller(oneshot::Sender<Result<Grant>>);
 
 impl Caller {
-    /// Runs a step of the campaign, or drops it and fails as soon as the caller is gone.
+    /// Runs a step of the campaign. If the caller drops its future first, cancels the step and fails.
     async fn unless_gone<T>(&mut self, step: impl Future<Output = Result<T>>) -> Result<T> {
         tokio::select! {
             biased;

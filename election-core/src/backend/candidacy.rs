@@ -25,24 +25,25 @@ use crate::util::backoff::Backoff;
 use crate::util::mutex::Mutex;
 use crate::util::runtime::run_on;
 
-/// Returns the record of a leadership on the backend `B`, for a fence that checks it. Copy what the fence needs, and
-/// do not keep the record.
+/// Returns the record of a leadership on the backend `B`. A backend uses the record to build a fence: a
+/// condition that makes the application's own write fail unless the record still leads. Copy the data that
+/// the fence needs, and do not keep the record.
 ///
 /// # Errors
-/// [`ErrorKind::NotLeader`] if the leadership has ended; a request to stop the work does not count. [`ErrorKind::InvalidConfig`] if it was
-/// won on another backend.
+/// [`ErrorKind::NotLeader`] if the leadership has ended (a request to stop the work does not end it).
+/// [`ErrorKind::InvalidConfig`] if the leadership was won on another backend.
 pub fn leader_record<B: Backend>(leadership: &LeadershipHandle) -> Result<Arc<B::Record>> {
     let error = |kind| {
         Error::new(kind, Operation::Fence).with_backend(B::BACKEND).with_election(leadership.election())
     };
     let record = leadership.record().map_err(|loss| error(ErrorKind::NotLeader).with_source(loss))?;
     record.downcast().map_err(|_| {
-        let why = "the leadership was won on another backend: use that backend's fence, or one that compares tokens";
+        let why = "the leadership was won on another backend, so this fence cannot check it: use that backend's fence, or fencing tokens";
         error(ErrorKind::InvalidConfig).with_message(why)
     })
 }
 
-/// Waits for the permit that the record needs for `operation`, if any.
+/// Waits for a permit from the record's limiter for `operation`. Returns `None` if there is no such limiter.
 pub(super) async fn acquire(
     record: &impl CandidateRecord,
     operation: Operation,
@@ -63,19 +64,20 @@ pub(super) struct Candidacy<B: Backend> {
     /// Taken when the removal begins.
     record: Option<Arc<B::Record>>,
     context: Arc<Context<B>>,
-    /// The removal holds a clone until it has ended.
+    /// The candidacy's status entry. The removal task holds a clone until it finishes.
     tracked: Arc<TrackedCandidacy>,
 }
 
-/// What a candidacy shares with the tasks that run its requests.
+/// The state that a candidacy shares with the tasks that run its requests.
 struct Context<B: Backend> {
     session: Arc<SessionState>,
     election: ElectionName,
     /// How long a resignation waits for confirmation, not counting the wait for a permit.
     timeout: Duration,
-    /// Held through a request about the value or the checkpoint, so that a call that was dropped cannot overtake the next.
+    /// Serialises requests for the value and the checkpoint, so that a cancelled call cannot overtake the
+    /// next.
     writing: tokio::sync::Mutex<()>,
-    /// Dropping the coordinator would close the session.
+    /// Keeps the coordinator alive, because dropping the coordinator would close the session.
     coordinator: Arc<Shared<B>>,
 }
 
@@ -86,7 +88,7 @@ impl<B: Backend> Context<B> {
 }
 
 impl<B: Backend> Candidacy<B> {
-    /// Arms the removal of `record`.
+    /// Creates the guard. From now on, dropping the guard removes `record`.
     pub(super) fn arm(
         coordinator: &Arc<Shared<B>>,
         session: Arc<SessionState>,
@@ -104,7 +106,6 @@ impl<B: Backend> Candidacy<B> {
         Self { record: Some(record), context: Arc::new(context), tracked }
     }
 
-    /// Returns the record.
     pub(super) fn record(&self) -> &Arc<B::Record> {
         self.record.as_ref().expect("the record is taken only when the candidacy ends")
     }
@@ -115,12 +116,13 @@ impl<B: Backend> Candidacy<B> {
         Leadership::new(election.clone(), candidate, token, session.clone(), Box::new(self))
     }
 
-    /// Returns what sends and answers its requests to yield. Only after its join.
+    /// Returns the [`Negotiator`] that sends and answers this candidacy's requests to step down or requeue.
+    /// Call this only after the join has succeeded.
     pub(super) fn negotiator(&self) -> Negotiator<B> {
         Negotiator::new(&self.context.coordinator, &self.context.election, self.record())
     }
 
-    /// Makes one attempt at a request about the value or the checkpoint, on the backend's runtime.
+    /// Makes one attempt at a value or checkpoint request, on the backend's runtime.
     fn request<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         operation: Operation,
@@ -232,8 +234,8 @@ async fn remove<B: Backend>(
             sleep(backoff.next_delay()).await;
         }
     };
-    // Completes when the session ends, unless the coordinator was closed: `close` waits for the removals that began
-    // before it, so this one can still be confirmed.
+    // Completes when the session ends, unless the reason is that the coordinator was closed. `close` waits
+    // for removals that are already in progress, so this removal can still be confirmed.
     let lost = async {
         if session.ended().await == Loss::Closed {
             pending::<()>().await;
@@ -265,6 +267,6 @@ async fn remove<B: Backend>(
 
 fn unconfirmed() -> Error {
     Error::new(ErrorKind::Timeout, Operation::Resign).with_message(
-        "the removal of the record is not confirmed; it is removed at the latest when the session expires",
+        "the service has not confirmed the resignation: it takes effect at the latest when the session expires",
     )
 }

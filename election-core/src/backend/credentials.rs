@@ -16,22 +16,24 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::session::credential::{Credential, Source, TlsOptions, TlsOptionsExt};
-use crate::util::log_throttle::log_due;
+use crate::util::log_throttle::should_log;
 use crate::util::mutex::Mutex;
 #[cfg(feature = "tls")]
 pub use tls::crypto_provider;
 
-/// After this time a read is given up, and the next one starts anew.
+/// The timeout for reading the credentials. After it, the read is abandoned and the next call starts a new
+/// one.
 const READ_LIMIT: Duration = Duration::from_secs(30);
 
-/// A backend's password and certificates, and the `T` that it builds from them: the options of its client library, say.
+/// A backend's password and certificates, and a `T` built from them, such as the options of a client library.
 pub struct Credentials<T> {
     reader: Arc<Reader<T>>,
-    /// The read in progress. It outlives an attempt that times out, so that a slow callback serves the next one.
+    /// The read in progress. It outlives a connection attempt that times out, so that the next attempt can
+    /// use the result of a slow callback.
     reading: tokio::sync::Mutex<Option<Reading<T>>>,
 }
 
-/// A read, and when it is given up.
+/// A read in progress, and its deadline.
 type Reading<T> = (JoinHandle<Result<Arc<T>>>, Instant);
 
 type Build<T> = Box<dyn Fn(&Secrets) -> Result<T> + Send + Sync>;
@@ -44,7 +46,7 @@ struct Reader<T> {
     last: Mutex<Option<(Secrets, Arc<T>)>>,
 }
 
-/// The contents of all credentials, at one time.
+/// A snapshot of the contents of all credentials.
 #[derive(Debug, PartialEq)]
 #[non_exhaustive]
 pub struct Secrets {
@@ -65,8 +67,10 @@ pub struct Secret {
 }
 
 impl<T: Send + Sync + 'static> Credentials<T> {
-    /// Creates the credentials. It reads nothing yet. `build` is called on a thread that may block, whenever the contents
-    /// have changed, and should fail if they cannot be used.
+    /// Creates the credentials without reading them.
+    ///
+    /// `build` is called whenever the contents have changed, on a thread that may block. It should fail if
+    /// the contents cannot be used.
     pub fn new(
         password: Option<&Credential>,
         tls: Option<&TlsOptions>,
@@ -81,8 +85,8 @@ impl<T: Send + Sync + 'static> Credentials<T> {
         Self { reader: Arc::new(reader), reading: tokio::sync::Mutex::default() }
     }
 
-    /// Reads the credentials. Call it for each new connection, within that attempt's timeout. It returns the same `Arc`
-    /// as long as the contents stay the same, or have become invalid.
+    /// Reads the credentials. Call this for each new connection, within the timeout of the connection
+    /// attempt. Returns the same `Arc` as before if the contents are unchanged, or have become invalid.
     ///
     /// # Errors
     /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the contents have never been valid. [`Unavailable`](ErrorKind::Unavailable)
@@ -101,13 +105,13 @@ impl<T: Send + Sync + 'static> Credentials<T> {
         let (read, until) = reading.get_or_insert_with(start);
         let loaded = timeout_at(*until, read).await;
         *reading = None;
-        let loaded =
-            loaded.map_err(|_| unavailable(format!("no credentials were read within {READ_LIMIT:?}")))?;
+        let loaded = loaded
+            .map_err(|_| unavailable(format!("could not read the credentials within {READ_LIMIT:?}")))?;
         loaded.map_err(|_| unavailable("a credential's callback panicked"))?
     }
 
-    /// Like [`load`](Self::load), for the start of a process: a file that cannot be used fails it at once. Callbacks are
-    /// left to the first connection, since their service may start later.
+    /// Like [`load`](Self::load), but meant for startup, so that an unusable file is reported immediately.
+    /// Callbacks are not called until the first connection, because the service behind them may start later.
     ///
     /// # Errors
     /// [`InvalidConfig`](ErrorKind::InvalidConfig), naming the setting and its file.
@@ -135,7 +139,7 @@ impl<T> Reader<T> {
         [&self.password, ca, cert, key].into_iter().flatten().map(|credential| &credential.0)
     }
 
-    /// Blocks, unless all credentials are in memory.
+    /// Reads the credentials, and rebuilds the `T` if they have changed. Blocks, unless all are in memory.
     fn load(&self) -> Result<Arc<T>> {
         let read = self.read();
         let mut last = self.last.lock();
@@ -150,12 +154,14 @@ impl<T> Reader<T> {
             }
         });
         match (loaded, &*last) {
-            // Not after a failed callback: its last token may have expired, and a rejected one is not retried.
+            // Fall back on the last valid credentials, except after a failed callback (a retryable error).
+            // The callback's previous token may have expired. The service would reject that token, which
+            // would turn a retryable error into a non-retryable one.
             (Err(error), Some((_, built))) if !error.is_retryable() => {
-                if log_due(&error.reason()) {
+                if should_log(&error.reason()) {
                     tracing::error!(
                         why = error.reason(),
-                        "the credentials are invalid: the previous ones stay in use"
+                        "the new credentials are invalid: continuing with the previous ones"
                     );
                 }
                 Ok(built.clone())
@@ -190,14 +196,14 @@ impl Secret {
                 let mut contents =
                     std::fs::read(path).map_err(|why| invalid(format!("cannot be read: {why}")))?;
                 while name == PASSWORD && contents.pop_if(|last| matches!(last, b'\n' | b'\r')).is_some() {}
-                // As it is for a moment while it is rewritten in place.
+                // A file is briefly empty while it is being rewritten in place.
                 if contents.is_empty() {
                     return Err(invalid("the file is empty".into()));
                 }
                 contents.into()
             }
             Source::Callback(fetch) => {
-                // Frees the thread, if the callback hangs without blocking it.
+                // The timeout frees this thread if the callback's future never completes.
                 let fetched = Handle::current().block_on(async { timeout(READ_LIMIT, fetch()).await? });
                 fetched.map_err(|why| unavailable(format!("{origin}, which failed")).with_source(why))?.into()
             }

@@ -33,11 +33,11 @@ use crate::session::timing::Timing;
 use crate::util::backoff::Backoff;
 use crate::util::runtime::run_on;
 
-/// The requests of a coordinator, without the type of its backend. `Coordinator` documents them.
+/// The operations of a coordinator, with the backend's type erased. They are documented on `Coordinator`.
 #[async_trait]
 pub(crate) trait Driver: Any + Send + Sync {
     fn backend_name(&self) -> &'static str;
-    /// The id and the timing of the current session.
+    /// Returns the id and the timing of the current session.
     fn session(&self) -> Option<(String, Timing)>;
     fn profile(&self) -> Result<Profile>;
     fn elector(self: Arc<Self>, election: ElectionName) -> Arc<dyn Elector>;
@@ -62,14 +62,14 @@ pub(crate) trait Driver: Any + Send + Sync {
     async fn close(self: Arc<Self>) -> Result<()>;
 }
 
-/// What a recipe can know about a coordinator and its backend.
+/// The properties of a coordinator and its backend that recipes, such as shards and scheduled jobs, rely on.
 #[derive(Clone)]
 pub struct Profile {
     /// The configured TTL of the session.
     pub ttl: Duration,
     /// The configured timeout of an operation.
     pub timeout: Duration,
-    /// When the last outage that this process has seen ended.
+    /// The end of the most recent outage that this process has seen.
     pub last_outage: Option<Instant>,
     /// See [`Backend::MAX_LEADERSHIPS`].
     pub max_leaderships: u32,
@@ -84,7 +84,7 @@ impl Profile {
     /// Runs `future` on the backend's runtime, which continues even if the application's runtime hangs.
     ///
     /// # Errors
-    /// Those of `future`.
+    /// Returns the error of `future`.
     ///
     /// # Cancel safety
     /// Dropping the returned future drops `future` soon afterwards.
@@ -95,7 +95,8 @@ impl Profile {
         run_on(&self.registry.runtime, future).await
     }
 
-    /// Prepares the notice that the process is shutting down, for code that leads without a worker.
+    /// Returns a guard for telling the backend that the process is shutting down. Workers do this themselves,
+    /// so only code that leads without a worker needs the guard.
     #[must_use]
     pub fn shutdown_notice(&self) -> ShutdownNotice {
         self.registry.shutdown_notice()
@@ -144,7 +145,8 @@ impl<B: Backend> Driver for Shared<B> {
         loop {
             let is_confirmed = self.confirm_leader(&election).await?;
             let queue = self.list(&election).await?;
-            // A record that has become the first since then may be a dead one, too.
+            // If there was no live leader but the queue has one now, that new leader may be dead too: check
+            // again.
             if is_confirmed || queue.first().is_none_or(|first| first.token.is_none()) {
                 return Ok(queue);
             }
@@ -179,7 +181,7 @@ impl<B: Backend> Driver for Shared<B> {
                 return Ok(());
             }
             Err(Error::new(ErrorKind::Refused, Operation::Checkpoint).with_message(
-                "the election has candidates, whose leaders would start afresh: stop them first",
+                "cannot remove the checkpoint while the election has candidates, which would lose their progress: stop them first",
             ))
         };
         self.request(Operation::Checkpoint, remove).await
@@ -204,7 +206,7 @@ impl<B: Backend> Driver for Shared<B> {
         match &self.list(&election).await?[..] {
             [owner, _, ..] if !owner.yields() => {
                 let why =
-                    format!("the owner, {:?}, receives no requests to step down: its log says why", owner.id);
+                    format!("the leader {:?} cannot receive requests to step down: see its log", owner.id);
                 Err(Error::new(ErrorKind::Refused, Operation::Transfer)
                     .with_message(why)
                     .with_election(&election))
@@ -215,10 +217,10 @@ impl<B: Backend> Driver for Shared<B> {
     }
 
     async fn close(self: Arc<Self>) -> Result<()> {
-        // The child of a `fork` has none of the workers' tasks.
+        // The child of a `fork` does not run the workers' tasks, so it must not wait for them.
         let workers = self.sessions.check_process().ok().and_then(|()| self.statuses.registry.close());
         let Some(stopped) = workers else { return self.sessions.close().await };
-        // In a task of its own, because the caller may drop this future.
+        // Spawn a task, so that closing continues if the caller drops this future.
         let closed = self.runtime.clone().spawn(async move {
             stopped.await.map_err(|error| error.with_backend(B::BACKEND))?;
             self.sessions.close().await
@@ -236,8 +238,9 @@ struct GenericElector<B: Backend> {
 }
 
 impl<B: Backend> GenericElector<B> {
-    /// Waits until there is a leader that may be another than the queued candidate `id`, whose record has `key`.
-    /// Being queued does not show that: the records ahead may be of dead processes.
+    /// Waits until a candidate other than ours leads the election. Our candidate has this `id`, and its
+    /// record has this `key`. Other records ahead in the queue do not show that another candidate leads,
+    /// because those records may belong to dead processes.
     async fn until_another_leads(&self, id: &str, key: &str) -> Result<()> {
         let mut events = self.observe();
         while let Some(event) = events.try_next().await? {
@@ -247,8 +250,9 @@ impl<B: Backend> GenericElector<B> {
                 None => {}
             }
         }
-        // It has our id. If it is our own record, the campaign returns and this is dropped. On Kubernetes that record may
-        // not be in the queue yet, so one look is not enough.
+        // The leader has our id, but may be another process with the same id, so compare the keys. If the
+        // leader is our own record, the campaign returns and this future is dropped. Poll repeatedly, because
+        // on Kubernetes our record may not be listed in the queue yet.
         let mut backoff = Backoff::default();
         loop {
             let queue = self.shared.list(&self.election).await?;
@@ -297,7 +301,9 @@ impl<B: Backend> Elector for GenericElector<B> {
             _ = behind.send(negotiator.key)
         });
         let beaten = async {
-            // A record that is first is never given up, although observers may see it before the campaign returns.
+            // Only look for another leader if our record has to wait. A record that was first in the queue
+            // when it joined has already won, so it must not be withdrawn. Observers may see that record as
+            // the leader before the campaign returns.
             let Ok(key) = is_behind.await else { return pending().await };
             self.until_another_leads(id.as_str(), &key).await
         };

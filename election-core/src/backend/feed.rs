@@ -1,4 +1,4 @@
-//! [`LeaderFeed`]: the channel from the one watch of an election to all its observers in the process.
+//! [`LeaderFeed`]: broadcasts the events of an election's single watch to all its observers in the process.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -28,7 +28,7 @@ impl Observers {
         if let Some(shared) = running {
             return (Observer::new(shared), None);
         }
-        // Prune only before the map grows, to amortise the cost over thousands of elections.
+        // Remove dead entries only when the map is full, to amortise the cost over thousands of elections.
         if all.len() == all.capacity() {
             all.retain(|_, shared| shared.strong_count() > 0);
         }
@@ -40,7 +40,8 @@ impl Observers {
 
 /// The watch shared by the observers of one election. Its task ends when the last observer is dropped.
 struct SharedWatch {
-    /// The number of read requests so far. Each new observer adds one.
+    /// Counts the observers' requests for a fresh read of the leader. Each new observer increments the count,
+    /// because its first event must not come from a read that began before it subscribed.
     read_requests: watch::Sender<u64>,
     state: watch::Receiver<WatchState>,
 }
@@ -49,7 +50,8 @@ struct SharedWatch {
 #[derive(Clone, Default)]
 struct WatchState {
     event: Option<LeaderEvent>,
-    /// `event` may be shown to the observers whose read request has at most this number. Later ones wait for a read.
+    /// The number of the latest read request that has been served. An observer with a higher number started
+    /// after that read, so it must wait for another linearizable read before it may see `event`.
     fresh_for: u64,
     /// The error that ended the watch.
     ended: Option<Error>,
@@ -87,7 +89,7 @@ impl LeaderFeed {
         (feed, Arc::new(SharedWatch { read_requests, state: receiver }))
     }
 
-    /// Creates a feed that no coordinator shares, and the stream of its one observer.
+    /// Creates a standalone feed, which belongs to no coordinator, and the stream of its only observer.
     #[must_use]
     pub fn with_observer() -> (Self, LeaderEvents) {
         let (feed, shared) = Self::new();
@@ -129,14 +131,15 @@ impl LeaderFeed {
     /// Publishes the current leader, or `None` for a vacancy.
     ///
     /// # Errors
-    /// If the token is lower than one published before, which means that the service has lost data. The observation
-    /// must restart; otherwise observers would ignore every leader until the tokens catch up.
+    /// Fails if the token is lower than a token published earlier, which means that the service has lost
+    /// data. The observation must restart; otherwise observers would ignore every leader until the tokens
+    /// catch up.
     pub fn publish(&mut self, leader: Option<Leader>) -> Result<()> {
         if let Some(Leader { token, .. }) = leader {
             if let Some(highest) = self.highest.filter(|highest| token < *highest) {
                 return Err(self.fail(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(format!(
-                    "a leader has token {token}, after one with token {highest}: the service was re-created or restored from a \
-                     backup. Observe again, and make sure that resources accept the lower tokens"
+                    "the leader has token {token}, but an earlier leader had {highest}: the service was re-created or restored \
+                     from a backup. Restart the observation, and make resources that check fencing tokens accept the lower tokens"
                 ))));
             }
             self.highest = Some(token);
@@ -154,8 +157,9 @@ impl LeaderFeed {
         self.send(LeaderEvent::Disconnected { since, last: None });
     }
 
-    /// Makes `error` end the observers' streams although it is retryable: this watch cannot go on, but a new one may
-    /// succeed. Return it from [`follow`](super::Backend::follow).
+    /// Marks `error` as ending the observers' streams even though it is retryable. Use this when the current
+    /// watch cannot continue but a new watch may succeed, and return the error from
+    /// [`follow`](super::Backend::follow).
     pub fn fail(&mut self, error: Error) -> Error {
         self.has_failed = true;
         error
@@ -251,7 +255,7 @@ impl EventFilter {
             LeaderEvent::Disconnected { last, .. } => last.clone_from(&self.leader),
         }
         let repeated = match (&self.last, &event) {
-            // One outage is one event, however many attempts fail.
+            // Report an outage once, however many reconnection attempts fail.
             (Some(LeaderEvent::Disconnected { .. }), LeaderEvent::Disconnected { .. }) => true,
             (Some(last), event) => last == event,
             (None, _) => false,

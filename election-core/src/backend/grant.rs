@@ -1,7 +1,8 @@
-//! [`Grant`]: a leadership on its way from the campaign's task to the caller.
+//! [`Grant`]: hands a leadership from the campaign's task to the caller, or resigns it if the caller hangs.
 //!
-//! The library's thread renews the session also if the application hangs. A process that hangs while it waits would get
-//! its turn, never start the work that sets a watchdog, and keep the others from leading for good.
+//! The library's thread keeps renewing the session even if the application hangs. Without a time limit on the
+//! handover, a process that hangs while it waits in the queue would be elected, never start the work that
+//! sets a watchdog, and block all other candidates forever.
 
 use std::sync::{Arc, Weak};
 
@@ -11,29 +12,34 @@ use crate::leadership::Leadership;
 use crate::session::deadline::Loss;
 use crate::util::mutex::Mutex;
 
-/// Only one side can take the leadership, so one that is given up has never been checked.
+/// Holds a won leadership until the caller collects it, or the session task takes it to resign it as overdue.
+/// Only one of them can take the leadership, so the session task never resigns a leadership that the
+/// application has used.
 type Slot = Mutex<Option<Leadership>>;
 
 /// A leadership that the caller has yet to collect. Dropping this resigns it.
 pub(super) struct Grant(Arc<Slot>);
 
 impl Grant {
-    /// Takes the leadership, unless it was given up.
+    /// Takes the leadership. Fails if it has already been resigned as overdue.
     pub(super) fn collect(self) -> Result<Leadership> {
         self.0.lock().take().ok_or_else(|| {
             Error::new(ErrorKind::SessionLost, Operation::Campaign)
-                .with_message("it won, but was not polled for a TTL, so the next candidate got its turn")
+                .with_message(
+                    "the campaign won, but the application did not poll its future within one TTL, so the leadership was resigned",
+                )
                 .with_source(Loss::Stalled)
         })
     }
 }
 
-/// The recent grants of a coordinator, each with the time at which it is overdue.
+/// The leaderships that a coordinator has recently offered to callers. Each entry includes the time by which
+/// the caller must collect the leadership.
 #[derive(Default)]
 pub(super) struct Grants(Mutex<Vec<(Instant, Weak<Slot>)>>);
 
 impl Grants {
-    /// Keeps `leadership` for one TTL.
+    /// Holds `leadership` for the caller, who has one TTL to collect it.
     pub(super) fn offer(&self, leadership: Leadership) -> Grant {
         let overdue = leadership.now() + leadership.timing().ttl;
         let slot = Arc::new(Mutex::new(Some(leadership)));
@@ -57,7 +63,7 @@ impl Grants {
             leadership.give_up();
             tracing::warn!(
                 %election, ?waited,
-                "the campaign has won, but the application does not poll it: giving the next candidate its turn"
+                "the campaign has won, but the application is not polling its future: resigning so that the next candidate can lead"
             );
             false
         });

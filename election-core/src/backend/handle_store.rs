@@ -10,7 +10,7 @@ use crate::session::file::SessionFile;
 use crate::session::lock_file::LockFile;
 use crate::session::options::SessionOptions;
 use crate::session::timing::Timing;
-use crate::util::log_throttle::log_due;
+use crate::util::log_throttle::should_log;
 
 /// The target of log lines about lock files. `elect` shows these, but no other `INFO` lines of this crate.
 pub(super) const LOG_TARGET: &str = "election_core::restart";
@@ -23,8 +23,9 @@ pub struct HandleStore {
     pub(super) file: Option<SessionFile>,
     pub(super) lock: Option<Arc<LockFile>>,
     linger: Duration,
-    /// The handles of ended sessions whose removal has failed, oldest first. Keeping the sessions themselves would keep
-    /// ZooKeeper's clients, and so their records, alive.
+    /// The handles of ended sessions that could not be removed from the service, oldest first. Only the
+    /// handles are kept: on ZooKeeper, keeping a session would keep its client alive, and therefore its
+    /// records.
     pub(super) unremoved: watch::Sender<Vec<String>>,
 }
 
@@ -33,15 +34,16 @@ impl HandleStore {
     #[must_use]
     pub fn new(options: &SessionOptions, backend: &str) -> Self {
         let file = options.session_file();
-        // A session file means that `elect` supervises the work, and promises that no descendant outlives the session. A free
-        // lock does not prove that, because a descendant can close its descriptors. The exception is PID 1: when it dies, the
-        // kernel kills every other process in its namespace.
+        // Do not use a lock file together with a session file. A session file means that `elect` supervises
+        // the work, and `elect` ends the session only after all descendant processes are dead. A released
+        // lock is weaker evidence, because a live descendant may have closed its descriptor. The exception is
+        // PID 1: when it dies, the kernel kills every other process in its namespace.
         let proves_death = file.is_none() || std::process::id() == 1;
         let lock = options.lock_dir.as_deref().filter(|_| proves_death).and_then(|lock_dir| {
             let created = LockFile::create(lock_dir, backend).inspect_err(|error| {
                 let message = "cannot create a lock file, so a restart after a crash will wait for the TTL: set `lock_dir` to a \
                                writable tmpfs, or to `off`";
-                if error.kind() != io::ErrorKind::Unsupported && log_due(message) {
+                if error.kind() != io::ErrorKind::Unsupported && should_log(message) {
                     tracing::info!(target: LOG_TARGET, ?lock_dir, %error, "{message}");
                 }
             });
@@ -53,7 +55,8 @@ impl HandleStore {
     /// Stores the handle of the current session. The coordinator does this after it has opened or renewed a session, so a
     /// backend needs to call it only if the handle changes at another time.
     ///
-    /// A failure is only logged. It waits for a slow disk no longer than an eighth of the attempt timeout.
+    /// A failure is only logged. If the disk is slow, this waits for at most an eighth of the attempt
+    /// timeout.
     ///
     /// # Cancel safety
     /// Cancel safe: a write that has begun completes in the background.

@@ -65,7 +65,7 @@ impl RequestLimiter {
                 }
                 () = sleep_until(until) => if start.max(self.last_answer()) + timeout <= until {
                     return Err(Error::new(ErrorKind::Unavailable, Operation::Campaign).with_message(format!(
-                        "no request was answered for {:?}: is the service up?",
+                        "no request was answered for {:?}: check that the service is running and reachable",
                         rounded(timeout)
                     )));
                 },

@@ -1,4 +1,4 @@
-//! [`Mailbox`]: where a backend puts the requests to yield that arrive for a candidacy.
+//! [`Mailbox`]: receives the requests that ask a candidacy to yield, that is, to step down or to requeue.
 
 use std::fmt::Debug;
 use std::sync::{Arc, OnceLock};
@@ -7,10 +7,11 @@ use tokio::sync::Notify;
 
 use crate::util::mutex::Mutex;
 
-/// The maximum length of a request to yield, in bytes.
+/// The maximum length of a request to yield (to step down or requeue), in bytes.
 pub const MAX_REQUEST_BYTES: usize = 256;
 
-/// Holds the latest request to one candidacy. Clones share it.
+/// Holds the latest request for one candidacy to yield (to step down or requeue). Clones share the same
+/// mailbox.
 #[derive(Debug, Clone, Default)]
 pub struct Mailbox(Arc<Inner>);
 
@@ -23,12 +24,13 @@ struct Inner {
 
 /// Answers requests as they arrive, so that no task has to wait for them.
 pub(super) trait Responder: Debug + Send + Sync {
-    /// Returns whether it has taken the request. It must not block: the backend may hold a lock.
+    /// Returns `true` if the request was handled. Must not block, because the backend may hold a lock.
     fn respond(&self, request: &str) -> bool;
 }
 
 impl Mailbox {
-    /// Hands over a request that [`Backend::send`](super::Backend::send) was given. It replaces one that has not been read.
+    /// Delivers a request that was passed to [`Backend::send`](super::Backend::send). Replaces any unread
+    /// request.
     pub fn deliver(&self, request: impl Into<String>) {
         let request: String = request.into();
         if self.0.responder.get().is_some_and(|responder| responder.respond(&request)) {
@@ -38,7 +40,8 @@ impl Mailbox {
         self.0.delivered.notify_waiters();
     }
 
-    /// Offers the unread request, and all later ones, to `responder` first. Only the first call sets it.
+    /// Offers the unread request, and all later requests, to `responder` first. Only the first responder that
+    /// is set takes effect.
     pub(super) fn set_responder(&self, responder: Box<dyn Responder>) {
         let responder = self.0.responder.get_or_init(|| responder);
         self.0.request.lock().take_if(|request| responder.respond(request));

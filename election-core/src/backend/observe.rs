@@ -14,7 +14,7 @@ use crate::candidate::ElectionName;
 use crate::elector::{CandidateStatus, LeaderEvents};
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::util::backoff::Backoff;
-use crate::util::log_throttle::log_due;
+use crate::util::log_throttle::should_log;
 
 /// Implements [`Elector::observe`](crate::Elector::observe). The stream keeps the coordinator alive.
 pub(super) fn observe<B: Backend>(coordinator: Arc<Shared<B>>, election: ElectionName) -> LeaderEvents {
@@ -71,16 +71,18 @@ async fn follow<B: Backend>(
             if must_end || !error.is_retryable() {
                 return error;
             }
-            // By reason, not by election: an outage affects all elections.
-            if log_due(&format!("observe: {}", error.reason())) {
+            // Rate-limit the log per reason rather than per election, because an outage affects all
+            // elections.
+            if should_log(&format!("observe: {}", error.reason())) {
                 let error = error.within(B::BACKEND, Operation::Observe, election.as_str());
-                tracing::warn!(%error, "cannot observe, retrying");
+                tracing::warn!(%error, "cannot observe the election, retrying");
             }
             feed.disconnected(clock.now());
         }
         tokio::select! {
             () = sleep(backoff.next_delay()) => {}
-            // The service may be back, so try before a new observer is told anything.
+            // A new observer has arrived. The service may be back, so retry now, before the observer gets an
+            // event.
             () = feed.read_requested(), if is_outage => {}
         }
     }
@@ -91,7 +93,7 @@ fn reconnection_backoff(backend: &impl Backend) -> Backoff {
     Backoff::new(longest / 64, longest)
 }
 
-/// The latest item of an observation of a queue.
+/// The channel that holds the latest listing of an observed queue, or the latest error.
 type Latest = watch::Sender<Option<Result<Vec<CandidateStatus>>>>;
 
 /// Implements [`Coordinator::observe_candidates`](crate::Coordinator::observe_candidates).

@@ -11,12 +11,13 @@ use crate::util::mutex::Mutex;
 pub(super) struct Outage {
     was_accepted: AtomicBool,
     is_ongoing: AtomicBool,
-    /// Lets a recipe tell an outage, after which the previous leader will probably return, from a crash of that leader.
+    /// When an outage was last seen. Recipes use this to distinguish an outage, after which the previous
+    /// leader will probably return, from a crash of that leader.
     pub(super) last_seen: Mutex<Option<Instant>>,
 }
 
 impl Outage {
-    /// Notes that a request has succeeded, so the settings and the credentials were right.
+    /// Records that a request has succeeded, which shows that the settings and the credentials were valid.
     pub(super) fn accepted(&self) {
         self.was_accepted.store(true, Relaxed);
     }
@@ -29,7 +30,7 @@ impl Outage {
         }
         let advice = match error.kind() {
             ErrorKind::PermissionDenied => {
-                ". Credential files are read again, but a new password in the URL needs a restart"
+                ". Credential files are reloaded automatically, but a new password in the URL needs a restart"
             }
             _ => "",
         };
@@ -40,8 +41,9 @@ impl Outage {
         error.with_kind(ErrorKind::Unavailable).with_message(why)
     }
 
-    /// Notes a lost session, or a failure to connect or to campaign. The outage lasts until a candidate has
-    /// [joined](Self::joined) a queue. A new session does not show recovery, because some backends open one without a request.
+    /// Starts an outage, after a lost session or a failure to connect or to campaign. The outage lasts until
+    /// a candidate has [joined](Self::joined) a queue. A new session does not prove recovery, because some
+    /// backends open a session without sending a request.
     pub(super) fn begin(&self) {
         self.is_ongoing.store(true, Relaxed);
     }
@@ -49,7 +51,7 @@ impl Outage {
     pub(super) fn joined(&self) {
         self.accepted();
         if self.is_ongoing.swap(false, Relaxed) {
-            tracing::info!("the service accepts campaigns again");
+            tracing::info!("recovered: the service accepts campaigns again");
             self.seen_now();
         }
     }

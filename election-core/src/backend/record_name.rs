@@ -1,8 +1,8 @@
 //! Versioning of record names, for services where the record's value must stay readable by other clients.
 //!
-//! `worker-1` has format 1. So does `worker-1,zone=eu`, with a field added by a later version. `worker-1!2` has
-//! format 2. Raise the format only for a change that could make an older version lead at the same time as a newer one,
-//! or wait forever.
+//! The name `worker-1` has format 1. So does `worker-1,zone=eu`, with a field added by a later version.
+//! `worker-1!2` has format 2. Increment the format only for a change that could make an older version lead at
+//! the same time as a newer version, or wait forever.
 
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 
@@ -19,7 +19,7 @@ pub fn check_record_format(name: &str) -> Result<()> {
     let Some((id, rest)) = name.split_once('!') else { return Ok(()) };
     let format = record_id(rest);
     Err(Error::new(ErrorKind::Unexpected, Operation::Campaign).with_message(format!(
-        "the record of candidate {id:?}, which is ahead, has format {format}, and this version reads format 1: upgrade this \
-         process"
+        "the record of candidate {id:?}, which is ahead in the queue, has format {format}, and this version reads format 1: \
+         upgrade this process"
     )))
 }

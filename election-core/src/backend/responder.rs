@@ -1,4 +1,6 @@
-//! The requests that a leader takes as they arrive, whether or not a task listens for requests to step down.
+//! Handles two kinds of messages to a leader: pings, which check that the leader is alive, and notices that a
+//! candidate is waiting for its turn. Both are handled on arrival, even if no task listens for requests to
+//! step down.
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -13,7 +15,8 @@ use super::{Backend, CandidateRecord};
 use crate::leadership::ext::LeadershipExt;
 use crate::leadership::{Leadership, LeadershipHandle};
 
-/// Lets a leadership that the application has collected answer pings, and learn that a candidate waits for its turn.
+/// Installs the responder for a leadership that the application has received. From then on, the leadership
+/// answers pings, and learns when a candidate is waiting for its turn.
 pub(super) fn respond_for<B: Backend>(shared: &Arc<Shared<B>>, leadership: &Leadership) {
     if let Ok(record) = leader_record::<B>(leadership) {
         record.mailbox().set_responder(Box::new(LeaderResponder {
@@ -25,14 +28,15 @@ pub(super) fn respond_for<B: Backend>(shared: &Arc<Shared<B>>, leadership: &Lead
 }
 
 struct LeaderResponder<B: Backend> {
-    /// Weak, because the backend keeps the mailbox.
+    /// Weak to avoid a reference cycle: the backend owns the mailbox, which owns this responder.
     shared: Weak<Shared<B>>,
     runtime: Handle,
     leadership: LeadershipHandle,
 }
 
 impl<B: Backend> LeaderResponder<B> {
-    /// Answers the holder of the transfer's lock, which has this key, unless this leader is about to resign.
+    /// Tells the process that requested a leadership transfer that this leader is alive, unless this leader
+    /// is about to resign. `key` identifies the requester's record in the transfer lock, a hidden election.
     fn pong(&self, key: String) {
         let (shared, leadership) = (self.shared.clone(), self.leadership.clone());
         self.runtime.spawn(async move {

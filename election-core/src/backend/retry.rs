@@ -9,10 +9,10 @@ use tokio::time::{Instant, sleep};
 use crate::error::{Error, ErrorExt, ErrorKind, Result};
 use crate::util::backoff::Backoff;
 
-/// Decides whether a failed attempt is repeated, and pauses before the next one.
+/// A retry policy: decides whether to retry a failed attempt, and sleeps before the next attempt.
 ///
-/// By default, [`Unavailable`](ErrorKind::Unavailable) and [`Timeout`](ErrorKind::Timeout) are repeated, and any other error is a
-/// refusal, which is final.
+/// By default, [`Unavailable`](ErrorKind::Unavailable) and [`Timeout`](ErrorKind::Timeout) errors are
+/// transient, and are retried. Any other error is a *refusal*, and is not retried.
 #[derive(Debug)]
 #[must_use]
 pub struct Retry {
@@ -28,7 +28,8 @@ pub struct Retry {
 }
 
 impl Retry {
-    /// Starts no attempt later than `limit` from now. It does not interrupt one.
+    /// Creates a policy that starts no attempt later than `limit` from now. A running attempt is not
+    /// interrupted.
     pub fn within(limit: Duration) -> Self {
         Self {
             started: Instant::now(),
@@ -42,38 +43,40 @@ impl Retry {
         }
     }
 
-    /// Repeats without a time limit.
+    /// Creates a policy without a time limit.
     pub fn forever() -> Self {
         Self::within(Duration::MAX)
     }
 
-    /// Sets the bounds of the pauses: see [`Backoff`]. The default is 20 ms to 1 s.
+    /// Sets the initial and the maximum ceiling of the [`Backoff`]. The default is 20 ms to 1 s.
     pub fn with_backoff(self, min: Duration, max: Duration) -> Self {
         Self { backoff: Backoff::new(min, max), ..self }
     }
 
-    /// Sets which errors are repeated.
+    /// Sets the predicate that decides which errors are transient.
     pub fn retry_if(self, is_transient: fn(&Error) -> bool) -> Self {
         Self { is_transient, ..self }
     }
 
-    /// Says that the attempts go to this many servers in turn. It then pauses only after each has failed, and a refusal
-    /// is final only if all refuse in a row: one server may be configured differently.
-    pub fn among(self, servers: usize) -> Self {
+    /// Sets the number of servers that the attempts rotate through. The policy then sleeps only after each
+    /// server has failed. A refusal is final only if all servers refuse in a row, because one may be
+    /// misconfigured.
+    pub fn with_servers(self, servers: usize) -> Self {
         Self { servers: servers.max(1), ..self }
     }
 
-    /// Returns the time until the limit.
+    /// Returns the time that remains until the limit.
     #[must_use]
     pub fn left(&self) -> Duration {
         self.limit.saturating_sub(self.started.elapsed())
     }
 
-    /// Takes the error of an attempt, and returns when the next one is due.
+    /// Records the error of a failed attempt, and waits until the next attempt is due.
     ///
     /// # Errors
-    /// If there is no next attempt: `error` if it is a final refusal; at the time limit, the last transient error, or
-    /// `Unavailable` if only some of the servers have refused.
+    /// Fails if there will be no further attempt. Returns `error` itself if it is a final refusal. At the
+    /// time limit, returns the last transient error, or `Unavailable` if only some of the servers have
+    /// refused.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -89,11 +92,11 @@ impl Retry {
             }
         }
         let ends_round = self.failures.is_multiple_of(self.servers);
-        // A long pause would use up the time in which the service may come back.
+        // Cap the delay, so that a single sleep does not use up the time in which the service may recover.
         let pause = if ends_round { self.backoff.next_delay().min(self.limit / 8) } else { Duration::ZERO };
         if pause >= self.left() {
             return Err(self.last_transient.take().unwrap_or_else(|| {
-                let why = "one server refused, and there was no time left to ask the others";
+                let why = "one server refused the request, and there was no time left to try the others";
                 Error::new(ErrorKind::Unavailable, error.operation()).with_message(why).with_source(error)
             }));
         }
@@ -123,8 +126,8 @@ impl Retry {
     }
 }
 
-/// The servers of one cluster. Requests stick to one of them, which gives reads and watches the same view, and move to
-/// the next when it fails.
+/// The servers of one cluster. Requests stick to one server, so that reads and watches see the same state,
+/// and move to the next server when it fails.
 #[derive(Debug)]
 pub struct ServerList<T> {
     servers: Vec<T>,
@@ -153,8 +156,8 @@ impl<T> ServerList<T> {
         self.current.store(index % self.len(), Ordering::Relaxed);
     }
 
-    /// Moves from the server `index` to the next, unless another request already has. So a thousand requests that fail
-    /// together move by one server.
+    /// Moves from the server `index` to the next server, unless another request has already done so. Many
+    /// requests that fail together therefore advance the list by only one server.
     pub fn fail_over(&self, index: usize) {
         let next = (index + 1) % self.len();
         let _ = self.current.compare_exchange(index, next, Ordering::Relaxed, Ordering::Relaxed);
@@ -163,8 +166,8 @@ impl<T> ServerList<T> {
     /// Sends a request to one server after another until it succeeds. `attempt` gets the server's index, and the time
     /// that is left.
     ///
-    /// An abandoned attempt may still be applied, so the request must be idempotent. Return an error that the request
-    /// itself caused, and that no other server would change, inside `R`.
+    /// An abandoned attempt may still be applied, so the request must be idempotent. If the request itself
+    /// causes an error that every server would return, `attempt` should return that error inside `R`.
     ///
     /// # Errors
     /// As [`Retry::after`].
@@ -175,7 +178,7 @@ impl<T> ServerList<T> {
     where
         F: Future<Output = Result<R>>,
     {
-        let mut retry = retry.among(self.len());
+        let mut retry = retry.with_servers(self.len());
         let mut index = self.current();
         loop {
             match attempt(index, retry.left()).await {
@@ -183,7 +186,9 @@ impl<T> ServerList<T> {
                 Err(error) => {
                     self.fail_over(index);
                     retry.after(error).await?;
-                    // Other requests may have moved back to a server that has refused, whose refusal would count twice.
+                    // After a refusal, go to the next server in order. Concurrent requests may have moved
+                    // `current` back to a server that has already refused, and its refusal would then count
+                    // twice.
                     index = if retry.refusals > 0 { (index + 1) % self.len() } else { self.current() };
                 }
             }

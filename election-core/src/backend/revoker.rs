@@ -10,18 +10,21 @@ use super::{Backend, BackendConfig, SessionService};
 use crate::error::{ErrorExt, Operation, Result};
 use crate::util::runtime::run_on;
 
-/// A backend's requests about another process's session, which its [`handle`](super::SessionService::handle) names.
+/// A backend's requests to look up and end another process's session, which is identified by its
+/// [`handle`](super::SessionService::handle).
 ///
-/// It keeps its connection between requests, and replaces one that has failed. Each request ends within a bounded time.
+/// An implementation keeps its connection between requests, and reconnects after a failure. Each request must
+/// finish within a bounded time.
 pub trait Revoke: Send + Sync + 'static {
-    /// Returns whether the service has the session. It must not renew it. A takeover waits for [`end`](Self::end), so
-    /// prepare here whatever makes that faster.
+    /// Returns whether the session exists in the service, without renewing the session. A supervisor calls
+    /// this ahead of time, whereas [`end`](Self::end) delays a failover. So do any preparation for `end`
+    /// here, such as opening the connection.
     ///
     /// # Errors
     /// As [`Revoker::exists`].
     fn exists(&self, handle: &str) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Removes the session's records. It must be harmless when repeated, and when the session has long gone.
+    /// Removes the session's records. Must be idempotent, and harmless if the session ended long ago.
     ///
     /// # Errors
     /// As [`Revoker::end`].
@@ -48,8 +51,8 @@ pub struct Revoker {
 }
 
 impl Revoker {
-    /// Returns a revoker for the service that `config` names. It does not wait for the service, and starts no member of
-    /// an embedded group.
+    /// Creates a revoker for the service that `config` describes. Does not wait for the service, and does not
+    /// start a member of an embedded Raft or Paxos group.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if a setting or a file cannot be used.
@@ -66,11 +69,12 @@ impl Revoker {
     /// Returns whether this service has the session. If not, the session has ended, or is in another database or cluster.
     /// On Kubernetes a session exists only while it has a candidate.
     ///
-    /// Call it while the process lives: that opens the connection, for which a takeover would otherwise wait.
+    /// Call this while the session's process is still alive. The call opens the connection, so that a later
+    /// failover does not have to wait for it.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if `handle` is another backend's. Otherwise, if the service rejects
-    /// the credentials, or does not answer within the timeout.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if `handle` belongs to another backend. Also fails
+    /// if the service rejects the credentials, or does not answer within the timeout.
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.
@@ -80,8 +84,9 @@ impl Revoker {
 
     /// Ends the session, unless it has already ended.
     ///
-    /// **The session's process, and every process that it started, must be dead**, or there can be two leaders. And this
-    /// must be the service in which it [`exists`](Self::exists). This function checks neither; `elect revoke` checks both.
+    /// **The session's process, and every process that it started, must be dead**, or there can be two
+    /// leaders. The revoker must also be connected to the service in which the session
+    /// [`exists`](Self::exists). This function checks neither condition; `elect revoke` checks both.
     ///
     /// # Errors
     /// As [`exists`](Self::exists). The session then expires with its TTL.

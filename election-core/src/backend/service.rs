@@ -1,4 +1,4 @@
-//! [`Backend`] and [`CandidateRecord`]: what the coordinator asks of a coordination service.
+//! [`Backend`] and [`CandidateRecord`]: the interface between the coordinator and a coordination service.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -19,28 +19,32 @@ use crate::leadership::leader::Leader;
 use crate::session::options::SessionOptions;
 use crate::util::runtime::try_runtime;
 
-/// A coordination service, as a [`Coordinator`](crate::Coordinator) uses it: its requests, its proof of renewal and its errors.
+/// The interface through which a [`Coordinator`](crate::Coordinator) uses a coordination service.
 ///
-/// All methods run on the backend's [`runtime`](Self::runtime), and go on if the application's is blocked. Their errors
-/// need not name the backend, the operation or the election: the coordinator adds these.
+/// All methods run on the backend's [`runtime`](Self::runtime), so they continue if the application's runtime
+/// is blocked. Their errors need not name the backend, the operation or the election: the coordinator adds
+/// these.
 ///
-/// The library has elections of its own, whose names begin with a dot, such as `.transfer.billing`. Treat them like any
-/// other. It never uses the names `.checkpoints`, `.mailboxes` and `.sessions`, which are left to the backend.
+/// The library runs internal elections whose names begin with a dot, such as `.transfer.billing`. Treat them
+/// like any other election. The names `.checkpoints`, `.mailboxes` and `.sessions` are reserved for the
+/// backend.
 pub trait Backend: SessionService + Sized {
-    /// The settings.
+    /// The backend's configuration type.
     type Config: Send + 'static;
 
     /// A candidate's record in the service.
     type Record: CandidateRecord;
 
-    /// How many leaderships one session renews easily. By default, a recipe takes no more than this in one process.
+    /// The number of leaderships that one session can comfortably keep renewed. By default, a recipe takes no
+    /// more than this in one process.
     const MAX_LEADERSHIPS: u32 = 1000;
 
-    /// The longest value to which a waiting candidacy can change. At least 256.
+    /// The maximum size of a new value that a candidate sets while it waits in the queue, in bytes. Must be
+    /// at least 256.
     const MAX_WAITING_VALUE_BYTES: usize = crate::MAX_VALUE_BYTES;
 
-    /// Whether the process polls the whole service, which keeps no watch for an election or a mailbox. The conformance law
-    /// about watches then requires that an observer adds none.
+    /// Whether the backend polls the whole service, instead of keeping a watch for each election or mailbox.
+    /// If so, the conformance tests require that an observer adds no watch.
     const POLLS: bool = false;
 
     /// Validates the settings and prepares the connections. It must not wait for the service.
@@ -49,19 +53,19 @@ pub trait Backend: SessionService + Sized {
     /// If the settings cannot be used.
     fn new(config: Self::Config) -> impl Future<Output = Result<Self>> + Send;
 
-    /// Returns the session options of the settings.
+    /// Returns the session options from the backend's configuration.
     fn options(&self) -> &SessionOptions;
 
-    /// Finds out whether the service accepts this process. By default, waits for the first session.
+    /// Checks that the service accepts this process. By default, waits for the first session.
     ///
     /// # Errors
-    /// A retryable error is only logged. Any other fails [`connect`](crate::Coordinator::connect).
+    /// A retryable error is only logged. Any other error makes [`connect`](crate::Coordinator::connect) fail.
     fn connected(&self, sessions: &Sessions<Self>) -> impl Future<Output = Result<()>> + Send {
         async { sessions.current(Operation::Connect).await.map(drop) }
     }
 
-    /// Prepares a campaign on `session`. It may wait, for a connection say, but must leave nothing in the service: the
-    /// future can be dropped at any point, and no removal follows.
+    /// Prepares the record for a campaign on `session`. This may wait, for example for a connection, but must
+    /// not create anything in the service: the future can be dropped at any point, and no removal follows.
     ///
     /// # Errors
     /// If the candidate cannot join.
@@ -72,8 +76,8 @@ pub trait Backend: SessionService + Sized {
         candidate: &Candidate,
     ) -> impl Future<Output = Result<Self::Record>> + Send;
 
-    /// Reads the queue of an election, linearizably and within a bounded time. An entry whose owner receives requests to
-    /// yield has its [key and attributes](CandidateStatus::with_key).
+    /// Reads the queue of an election, linearizably and within a bounded time. If a candidate can receive
+    /// requests to yield, its entry must include its [key and attributes](CandidateStatus::with_key).
     ///
     /// # Errors
     /// As [`Coordinator::candidates`](crate::Coordinator::candidates).
@@ -83,10 +87,11 @@ pub trait Backend: SessionService + Sized {
         election: &ElectionName,
     ) -> impl Future<Output = Result<Vec<CandidateStatus>>> + Send;
 
-    /// Waits until an election's leader has been seen alive, and returns `true`; or until there is none, and returns
-    /// `false`. A leader that is found dead must not be listed or observed by the calls that follow.
+    /// Returns `true` once the election's leader has been seen alive, or `false` once there is no leader.
+    /// After a leader has been found dead, later calls must not list or observe that leader.
     ///
-    /// The default suits a service that expires sessions by itself, where a leader's record is its sign of life.
+    /// The default returns `true` immediately. This suits a service that expires sessions by itself, where
+    /// the existence of a leader's record shows that the leader is alive.
     ///
     /// # Errors
     /// As [`list`](Self::list).
@@ -99,18 +104,21 @@ pub trait Backend: SessionService + Sized {
         async { Ok(true) }
     }
 
-    /// Watches an election for all its observers in the process. The future is dropped with the last observer. It must:
+    /// Watches an election for all its observers in the process. The future is dropped when the last observer
+    /// is. An implementation must:
     ///
     /// - [publish](LeaderFeed::publish) each change that the service reports, in order;
     /// - respond to a [read request](LeaderFeed::read_requested) with a linearizable read, and
     ///   [publish its result](LeaderFeed::publish_read). A new observer needs this because the watch may lag, and not
     ///   yet show a leader that was elected before the observation began.
     ///
-    /// It returns `Ok` if the watch has ended without an outage, as with its session. It is then called again.
+    /// Return `Ok` if the watch ends without an outage, for example because its session has ended. The
+    /// coordinator then calls this method again.
     ///
     /// # Errors
-    /// After a retryable error, observers see [`Disconnected`](crate::LeaderEvent::Disconnected), and it is called again
-    /// with backoff. Any other error, and one that was passed to [`LeaderFeed::fail`], ends the observers' streams.
+    /// After a retryable error, observers see [`Disconnected`](crate::LeaderEvent::Disconnected), and the
+    /// coordinator retries with backoff. Any other error ends the observers' streams, and so does an error
+    /// that was passed to [`LeaderFeed::fail`].
     fn follow(
         &self,
         sessions: &Sessions<Self>,
@@ -122,10 +130,12 @@ pub trait Backend: SessionService + Sized {
     /// result of [`list`](Self::list) may have changed: a candidate has joined, left, died, been elected or changed its
     /// value. The coordinator then lists the queue. Renewals must not notify. The future can be dropped at any point.
     ///
-    /// It returns `Ok` if the watch has ended without an outage, as with its session. It is then called again.
+    /// Return `Ok` if the watch ends without an outage, for example because its session has ended. The
+    /// coordinator then calls this method again.
     ///
     /// # Errors
-    /// If the service cannot be reached, within a bounded time. After a retryable error it is called again with backoff.
+    /// Must fail within a bounded time if the service is unreachable. The coordinator retries a retryable
+    /// error with backoff.
     fn watch_queue(
         &self,
         sessions: &Sessions<Self>,
@@ -163,9 +173,12 @@ pub trait Backend: SessionService + Sized {
         sessions: &Sessions<Self>,
     ) -> impl Future<Output = Result<Vec<ElectionName>>> + Send;
 
-    /// Removes an election's checkpoint, if it has one, and returns `true`; or returns `false` and changes nothing, if the
-    /// election has candidates. A request may arrive late or twice, even after its process has died. So the service must
-    /// refuse it if there was a save after it was first sent, also by the same leadership: that gives `false` too.
+    /// Removes an election's checkpoint, if there is one, and returns `true`. If the election has candidates,
+    /// changes nothing and returns `false`.
+    ///
+    /// The request may arrive late or twice, even after its sender has died. So the service must reject the
+    /// request if the checkpoint has been saved since the request was first sent. This also applies if the
+    /// new save has the same token as the previous save. Return `false` in that case too.
     ///
     /// # Errors
     /// As [`list`](Self::list).
@@ -175,15 +188,18 @@ pub trait Backend: SessionService + Sized {
         election: &ElectionName,
     ) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Sends a request to yield to the [`mailbox`](CandidateRecord::mailbox) of the waiting or leading candidacy with the
-    /// [`key`](CandidateRecord::key) `to`. It is printable ASCII of at most [`MAX_REQUEST_BYTES`](super::MAX_REQUEST_BYTES),
-    /// which the backend does not interpret.
+    /// Sends a request to yield (to step down or requeue) to the [`mailbox`](CandidateRecord::mailbox) of the
+    /// waiting or leading candidacy whose [`key`](CandidateRecord::key) is `to`. The request is opaque to the
+    /// backend, and consists of at most [`MAX_REQUEST_BYTES`](super::MAX_REQUEST_BYTES) of printable ASCII.
     ///
-    /// The sender repeats a request while it is needed, and the receiver checks it against the queue. So a request may be
-    /// lost in an outage, come late or twice, or be replaced by a later one to the same candidacy. But each call must be
-    /// delivered promptly while all is well, also if it repeats the last, and never to another candidacy. Receiving
-    /// costs no requests while none is sent, unless the backend [polls](Self::POLLS), and a request stays in the service no
-    /// longer than the sessions of both, or the record.
+    /// The sender repeats a request for as long as necessary, and the receiver validates it against the
+    /// queue. So a request may be lost in an outage, arrive late or twice, or be replaced by a later request
+    /// to the same candidacy. However:
+    ///
+    /// - Without faults, each request must be delivered promptly, even if it equals the previous one.
+    /// - A request must never be delivered to another candidacy.
+    /// - An idle mailbox must cause no traffic, unless the backend [polls](Self::POLLS).
+    /// - A request must not outlive the sessions of sender and receiver, or the record.
     ///
     /// # Errors
     /// As [`list`](Self::list). A candidacy that is gone is not an error.
@@ -212,10 +228,11 @@ pub trait Backend: SessionService + Sized {
     /// If the settings cannot be used.
     fn revoker(config: Self::Config) -> impl Future<Output = Result<impl Revoke>> + Send;
 
-    /// Returns the runtime for the backend's requests. Only a simulation needs another than the library's.
+    /// Returns the runtime for the backend's requests. The default is the library's own runtime, and only
+    /// simulations need to override it.
     ///
     /// # Errors
-    /// If it cannot be started.
+    /// If the runtime cannot be started.
     fn runtime() -> Result<Handle> {
         try_runtime()
     }
@@ -232,57 +249,67 @@ pub trait BackendConfig: Send + Sized + 'static {
 /// A candidate has won when the service has shown, at a single revision, that its record exists **and** is first in the
 /// queue. The record is dropped after its removal, or when its session ends.
 pub trait CandidateRecord: Send + Sync + 'static {
-    /// What [`join`](Self::join) has learned about the queue, for [`wait`](Self::wait).
+    /// The information about the queue that [`join`](Self::join) passes on to [`wait`](Self::wait).
     type Position: Send;
 
-    /// Makes one attempt to create the record, and returns within a bounded time. Besides the candidate's id and value,
-    /// the record has its [`attributes`](Candidate::attributes), and says that its owner receives requests to yield.
+    /// Makes one attempt to create the record, and returns within a bounded time. The record must contain the
+    /// candidate's id, value and [`attributes`](Candidate::attributes), and must indicate that the candidate
+    /// can receive requests to yield.
     ///
-    /// It is **never cancelled** while the session lasts, and never runs at the same time as [`remove`](Self::remove).
-    /// If the service answers that the session is gone, [`end`](super::SessionState::end) it: the campaign then joins on the
-    /// next one.
+    /// The future is **never cancelled** while the session lasts, and never runs at the same time as
+    /// [`remove`](Self::remove). If the service answers that the session is gone, call
+    /// [`end`](super::SessionState::end) on the session. The campaign then joins again on the next session.
     ///
-    /// Return [`Break`](ControlFlow::Break) with the outcome, or [`Continue`](ControlFlow::Continue) if it is safe to
-    /// try again. That is done with backoff, until the timeout has passed or the campaign is dropped.
+    /// Return [`Break`](ControlFlow::Break) with the outcome, or [`Continue`](ControlFlow::Continue) if it is
+    /// safe to try again. The coordinator retries with backoff, until the timeout has passed or the campaign
+    /// is dropped.
     fn join(&self) -> impl Future<Output = ControlFlow<Result<Joined<Self::Position>>, Error>> + Send;
 
-    /// Waits until the record is first in the queue, and returns the token. It is dropped when the campaign is, and when
-    /// the session ends.
+    /// Waits until the record is first in the queue, and returns the token. The future is dropped when the
+    /// campaign is dropped or the session ends.
     ///
     /// # Errors
     /// [`SessionLost`](crate::ErrorKind::SessionLost) as soon as the record is known to be gone.
     fn wait(&self, position: Self::Position) -> impl Future<Output = Result<FencingToken>> + Send;
 
-    /// Takes the leadership that the record has won. [`depose`](super::depose) it as soon as the record is gone, which
-    /// it may be already. Keep watching for as long as the check of its [`claim`](LeadershipHandle::claim) succeeds.
+    /// Called with the leadership that the record has won. Call [`depose`](super::depose) on the leadership
+    /// as soon as the record is gone, which may already be the case. Keep watching the record until the
+    /// leadership has ended, even after its work has been told to stop: that is, for as long as `check`
+    /// succeeds on the handle that [`claim`](LeadershipHandle::claim) returns.
     fn elected(&self, leadership: LeadershipHandle);
 
-    /// Makes one attempt to replace the value of the record, which leads or waits. Calls never overlap, but can be dropped at any point.
+    /// Makes one attempt to replace the value of the record, which may be leading or waiting. Calls never
+    /// overlap, but can be dropped at any point.
     ///
-    /// The request must be conditional on the record's identity, so that it neither changes a successor's record nor
-    /// recreates a removed one. A delayed request must not overwrite a later one.
+    /// The request must take effect only if this candidacy's own record still exists, so that it neither
+    /// changes a successor's record nor recreates a removed one. A delayed request must not overwrite a later
+    /// one.
     ///
     /// # Errors
-    /// [`NotLeader`](crate::ErrorKind::NotLeader) if the record is gone. After a retryable error it is called again.
+    /// [`NotLeader`](crate::ErrorKind::NotLeader) if the record is gone. The coordinator retries a retryable
+    /// error.
     fn set_value(&self, value: Bytes) -> impl Future<Output = Result<()>> + Send;
 
-    /// Makes one attempt to read the checkpoint for the leader, as [`Backend::checkpoint`] does. The record may remember
-    /// what its first save will need.
+    /// Makes one attempt to read the checkpoint for the leader, as [`Backend::checkpoint`] does. The record
+    /// may cache any state that its first save will need.
     ///
     /// # Errors
-    /// After a retryable error it is called again.
+    /// The coordinator retries a retryable error.
     fn load_checkpoint(&self) -> impl Future<Output = Result<Checkpoint>> + Send;
 
-    /// Makes one attempt to save the checkpoint with the leadership's `token`, in one request and one commit if the last
-    /// load or save was answered. Calls of this and of `load_checkpoint` never overlap, but can be dropped at any point.
+    /// Makes one attempt to save the checkpoint with the leadership's `token`. If the previous load or save
+    /// was answered, this takes one request and one commit. Calls to this method and to `load_checkpoint`
+    /// never overlap, but can be dropped at any point.
     ///
-    /// **The service must make the write conditional on this record leading**, and a delayed request must not overwrite
-    /// one with a higher `sequence`, which counts the leadership's saves from 1. It writes also if the value is unchanged
-    /// or empty, and must not hold up renewals.
+    /// **The service must make the write conditional on this record being the leader.** `sequence` numbers
+    /// the leadership's saves from 1, and a delayed request must not overwrite a save with a higher
+    /// `sequence`. The write must happen even if the value is unchanged or empty, and must not delay
+    /// renewals.
     ///
     /// # Errors
-    /// [`NotLeader`](crate::ErrorKind::NotLeader) if the record is gone. After a retryable error it is called again with the
-    /// same arguments, and succeeds also if the earlier attempt has taken effect.
+    /// [`NotLeader`](crate::ErrorKind::NotLeader) if the record is gone. The coordinator retries a retryable
+    /// error with the same arguments, and the retry must succeed even if the earlier attempt has taken
+    /// effect.
     fn save_checkpoint(
         &self,
         token: FencingToken,
@@ -290,8 +317,9 @@ pub trait CandidateRecord: Send + Sync + 'static {
         value: Bytes,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Returns the key by which [`Backend::list`] and [`Backend::send`] know this candidacy: at most 128 bytes of printable
-    /// ASCII without spaces, which no other candidacy ever has. It is called only after a successful join.
+    /// Returns the key that identifies this candidacy in [`Backend::list`] and [`Backend::send`]: at most 128
+    /// bytes of printable ASCII without spaces, never used by any other candidacy. Called only after a
+    /// successful join.
     fn key(&self) -> String;
 
     /// Returns the mailbox into which the backend delivers requests to this candidacy, from its join until its removal.
@@ -304,20 +332,21 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// was already gone ([`NotLeader`](crate::ErrorKind::NotLeader)). Return [`Continue`](ControlFlow::Continue) to be called again.
     fn remove(&self) -> impl Future<Output = ControlFlow<Result<()>, Error>> + Send;
 
-    /// Returns the limiter, if any, for joins ([`Operation::Campaign`]), for [`Operation::SetValue`],
-    /// for [`Operation::Checkpoint`] or for removals
-    /// ([`Operation::Resign`]). Each is then sent with a permit, so that thousands of them cannot starve renewals.
+    /// Returns the limiter, if any, for joins ([`Operation::Campaign`]), value updates
+    /// ([`Operation::SetValue`]), checkpoints ([`Operation::Checkpoint`]) or removals
+    /// ([`Operation::Resign`]). Each such request then waits for a permit, so that thousands of requests
+    /// cannot starve renewals.
     fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
         let _ = operation;
         None
     }
 }
 
-/// Where a record stands after its join. There will be no third case.
+/// The position of a record after it has joined the queue. This enum will not gain variants.
 #[derive(Debug)]
 pub enum Joined<P> {
-    /// It is first in the queue, with this token.
+    /// The record is first in the queue, and has this token.
     First(FencingToken),
-    /// It has to wait.
+    /// The record has to wait behind other records.
     Behind(P),
 }

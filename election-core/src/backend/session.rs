@@ -20,13 +20,14 @@ use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::session::deadline::{Loss, SessionState};
 use crate::session::shutdowns::Shutdowns;
 use crate::util::backoff::Backoff;
-use crate::util::log_throttle::log_due;
+use crate::util::log_throttle::should_log;
 use crate::util::mutex::Mutex;
 use crate::util::runtime::Process;
-use crate::util::timer_slots::at_most;
+use crate::util::timer_slots::align_down;
 
-/// How many ended sessions a coordinator keeps trying to remove. Later ones expire with their TTL: in a long outage, only the
-/// first sessions have records.
+/// The maximum number of ended sessions that a coordinator keeps trying to remove. Any further sessions are
+/// left to expire with their TTL. Keeping the oldest is enough: in a long outage, only the first sessions
+/// have records.
 const MAX_UNREMOVED: usize = 8;
 
 /// The requests that open, renew and close a backend's sessions. [`Sessions`] decides when to send them.
@@ -35,7 +36,7 @@ pub trait SessionService: Send + Sync + 'static {
     const BACKEND: &'static str;
 
     /// If `true`, a session without candidacies is closed instead of renewed. The next campaign opens a new one.
-    const ENDS_UNUSED: bool = false;
+    const CLOSES_WHEN_IDLE: bool = false;
 
     /// The backend's session: a [`SessionState`], plus data such as the lease id.
     type Session: AsRef<Arc<SessionState>> + Send + Sync + 'static;
@@ -49,8 +50,9 @@ pub trait SessionService: Send + Sync + 'static {
 
     /// Makes one attempt to renew the session.
     ///
-    /// If the renewal is proven, call [`prove`](SessionState::prove) with the instant before the request was sent. If
-    /// the service reports that the session is gone, call [`end`](SessionState::end).
+    /// If the service confirms the renewal in a way that a stale or partitioned server could not, call
+    /// [`prove`](SessionState::prove) with the instant before the request was sent. If the service reports
+    /// that the session is gone, call [`end`](SessionState::end).
     ///
     /// # Errors
     /// If the attempt failed. It is retried with backoff until the session ends.
@@ -69,23 +71,27 @@ pub trait SessionService: Send + Sync + 'static {
     /// If the service does not confirm it within a bounded time. The next session then [revokes](Self::revoke) this session.
     fn close(&self, session: Arc<Self::Session>) -> impl Future<Output = Result<()>> + Send;
 
-    /// Removes the session with this [`handle`](Self::handle) through the connection of the `current` session, and returns
-    /// whether the service had it. The session is an ended one of this process, or belongs to a dead process on this host, which
-    /// may have used another cluster. See [`Revoke::end_if_exists`](super::Revoke::end_if_exists).
+    /// Removes the session with this [`handle`](Self::handle), using the connection of the `current` session,
+    /// and returns whether the session existed. The handle identifies either an ended session of this
+    /// process, or the session of a dead process on this host, which may have used another cluster. See
+    /// [`Revoke::end_if_exists`](super::Revoke::end_if_exists).
     ///
     /// # Errors
-    /// After a retryable error it is called again.
+    /// The coordinator retries a retryable error.
     fn revoke(&self, current: &Self::Session, handle: &str) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Returns whether maintenance of the service can cause this non-retryable error, as a late rotation of credentials does.
-    /// Such an error is final only until the service has accepted the coordinator once.
+    /// Returns whether maintenance of the service, such as a late rotation of credentials, can cause this
+    /// non-retryable error. Once the service has accepted the coordinator, such errors are treated as
+    /// retryable.
     ///
-    /// Return `false` for a permission that a successful `connect` does not demonstrate, such as access to one election.
+    /// Return `false` if the error is about a permission that `connect` does not test, such as access to one
+    /// election. The process may never have had that permission.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
         error.kind() == ErrorKind::PermissionDenied
     }
 
-    /// Where workers report their shutdowns. Only a backend whose process is part of the service needs to know.
+    /// Returns the channel on which workers report their shutdowns. Only a backend that embeds the service in
+    /// the process needs one.
     fn shutdowns(&self) -> Option<&watch::Sender<Shutdowns>> {
         None
     }
@@ -102,8 +108,9 @@ pub trait SessionService: Send + Sync + 'static {
     /// Returns the session's id as the service's own tools show it, for the log. It must not be a secret.
     fn id(session: &Self::Session) -> String;
 
-    /// Returns what another process needs, besides the URL, to end this session with a [`Revoker`](super::Revoker). It
-    /// must be printable ASCII, must never come to mean another session, and must grant no more than this process may do.
+    /// Returns the session's handle: the string that another process needs, besides the URL, to end this
+    /// session with a [`Revoker`](super::Revoker). The handle must be printable ASCII, must never identify
+    /// another session, and must not grant more permissions than this process has.
     fn handle(session: &Self::Session) -> String;
 
     /// Called once for each new session. If the handle changes *during* a renewal, keep a clone of `store`, and store the new
@@ -111,12 +118,12 @@ pub trait SessionService: Send + Sync + 'static {
     fn set_handle_store(_session: &mut Self::Session, _store: &HandleStore) {}
 }
 
-/// Returns the error for a [handle](SessionService::handle) that a backend cannot parse. It may contain a secret, so it
-/// is not quoted.
+/// Returns the error for a [handle](SessionService::handle) that a backend cannot parse. The message does not
+/// quote the handle, which may contain a secret.
 #[must_use]
 pub fn malformed_handle() -> Error {
     Error::invalid_config(
-        "the session is not one of this backend: give the URL of the service that its process uses",
+        "the session does not belong to this backend: pass the URL of the service that the session's process uses",
     )
 }
 
@@ -125,8 +132,8 @@ enum Phase<T> {
     /// A session is being opened. Holds the error of the last attempt.
     Opening(Option<Error>),
     Open(Arc<T>),
-    /// No session is opened until a campaign needs one: the last was unused, or opening failed with this
-    /// non-retryable error.
+    /// No session is opened until a campaign needs one. Either the last session was closed as unused
+    /// (`None`), or opening a session failed with this non-retryable error.
     Idle(Option<Error>),
     /// The coordinator is closed. Holds the outcome of closing the last session, once known.
     Closed(Option<Result<()>>),
@@ -282,7 +289,7 @@ fn closed() -> Error {
     Error::new(ErrorKind::Closed, Operation::Connect)
 }
 
-/// The one task that owns a coordinator's session.
+/// The task that opens, renews and closes a coordinator's sessions.
 struct SessionTask<S: SessionService> {
     service: Arc<S>,
     handles: HandleStore,
@@ -300,7 +307,7 @@ impl<S: SessionService> SessionTask<S> {
         let mut stored = None;
         while let Some(session) = self.open().await {
             let state = state::<S>(&session).clone();
-            // Before any campaign can use the session.
+            // Store the handle before any campaign can use the session.
             self.handles.store(S::handle(&session), state.timing()).await;
             stored = Some(*state.timing());
             tracing::debug!(backend = S::BACKEND, session = S::id(&session), ttl = ?state.timing().ttl, "session opened");
@@ -311,7 +318,8 @@ impl<S: SessionService> SessionTask<S> {
             if self.is_closing() {
                 state.end(Loss::Closed);
                 self.phase.send_replace(Phase::Closed(None));
-                // At once if every leadership was resigned.
+                // If a leadership was lost rather than resigned, its last action may still be in progress.
+                // Wait out the safety margin of lost leaderships. There is no wait if all were resigned.
                 self.close(session, state.margin_left());
                 break;
             }
@@ -321,7 +329,7 @@ impl<S: SessionService> SessionTask<S> {
                 let advice = (took > ttl / 8).then(|| {
                     format!(
                         "; its last renewal took {took:?}: if the network or the service's disk is always that slow, \
-                         raise ttl, which is {ttl:?}"
+                         raise `ttl`, which is {ttl:?}"
                     )
                 });
                 tracing::warn!(
@@ -355,7 +363,8 @@ impl<S: SessionService> SessionTask<S> {
         if let (Ok(()), Some(file), Some(timing)) = (&outcome, &self.handles.file, stored) {
             file.remove(&timing).await;
         }
-        // A session that is not confirmed to have ended stays in the lock file, for the next process.
+        // Keep the lock file if any session is not confirmed to have ended, so that the next process can end
+        // it.
         if let Some(lock) = &self.handles.lock
             && outcome.is_ok()
             && self.handles.unremoved.borrow().is_empty()
@@ -380,7 +389,8 @@ impl<S: SessionService> SessionTask<S> {
                 if matches!(*self.phase.borrow(), Phase::Idle(_)) {
                     self.wanted.notified().await;
                     self.phase.send_replace(Phase::Opening(None));
-                    // Other waiting campaigns have notified too. Discard that, or it would end the next idle phase.
+                    // Other waiting campaigns may have notified too. Consume the stored notification, which
+                    // would otherwise end the next idle phase.
                     self.wanted.notified().now_or_never();
                 }
                 let error = match self.service.open().await {
@@ -392,14 +402,14 @@ impl<S: SessionService> SessionTask<S> {
                         // The service has just answered, so the next attempt need not wait for long.
                         backoff.reset();
                         Error::new(ErrorKind::Timeout, Operation::Connect)
-                            .with_message("opening a session took longer than its TTL")
+                            .with_message("opening a session took longer than its TTL: if the service is always this slow, raise `ttl`")
                     }
                     Err(error) if error.kind() == ErrorKind::Closed => return None,
                     Err(error) => {
                         self.outage.classify(error, |error| self.service.is_temporary_refusal(error))
                     }
                 };
-                if log_due(&error.reason()) {
+                if should_log(&error.reason()) {
                     tracing::warn!(backend = S::BACKEND, %error, "cannot open a session");
                 }
                 if error.is_retryable() {
@@ -418,7 +428,7 @@ impl<S: SessionService> SessionTask<S> {
         }
     }
 
-    /// Renews the session until it ends, and notes in `last_answer` how long each renewal takes.
+    /// Renews the session until it ends, and stores the latency of the latest renewal in `last_answer`.
     async fn maintain(&self, session: &Arc<S::Session>, last_answer: &Mutex<Duration>) -> Ended {
         let mut closing = self.closing.clone();
         let renewals = async {
@@ -433,7 +443,8 @@ impl<S: SessionService> SessionTask<S> {
             loop {
                 tokio::select! {
                     _ = state::<S>(session).ended() => break,
-                    // Sets the timer anew, which costs less than letting it fire.
+                    // Restart the deadline timer after each renewal, which is cheaper than letting the old
+                    // one fire.
                     () = state::<S>(session).renewed() => {}
                 }
             }
@@ -447,7 +458,7 @@ impl<S: SessionService> SessionTask<S> {
         }
     }
 
-    /// Renews the session periodically. Returns only if it is unused and [`SessionService::ENDS_UNUSED`] is set.
+    /// Renews the session periodically. Returns only if it is unused and [`SessionService::CLOSES_WHEN_IDLE`] is set.
     async fn renew(&self, session: &Arc<S::Session>, last_answer: &Mutex<Duration>) {
         let state = state::<S>(session);
         let clock = state.clock();
@@ -460,15 +471,17 @@ impl<S: SessionService> SessionTask<S> {
         let mut may_end = false;
         loop {
             let due = sent + timing.renew_every;
-            sleep(at_most(due.saturating_duration_since(clock.now()))).await;
+            sleep(align_down(due.saturating_duration_since(clock.now()))).await;
             self.grants.give_up_overdue(clock.now());
             if may_end && self.end_if_unused(session) {
                 return;
             }
-            may_end = S::ENDS_UNUSED;
+            may_end = S::CLOSES_WHEN_IDLE;
             let begun = clock.now();
             let renewed = self.service.renew(session).await;
-            // An outage that this session survives may still end the leader's, which renews at other times.
+            // Record a late renewal as an outage, even though this session may survive the delay. If another
+            // process leads, its renewals are due at other times, so the same outage may have ended its
+            // session.
             if clock.now() > due + timing.attempt_timeout / 2 {
                 self.outage.seen_now();
             }
@@ -477,15 +490,15 @@ impl<S: SessionService> SessionTask<S> {
                     sent = begun;
                     *last_answer.lock() = clock.now().saturating_duration_since(begun);
                     backoff.reset();
-                    // Also repairs a file that could not be written, or that was removed or replaced.
+                    // This also repairs a session file that could not be written, or was removed or replaced.
                     self.handles.refresh(S::handle(session), timing);
                 }
                 Err(error) => {
-                    if log_due(&error.reason())
+                    if should_log(&error.reason())
                         && let Ok(deadline) = state.valid()
                     {
                         let left = rounded(deadline.saturating_duration_since(clock.now()));
-                        tracing::warn!(%error, ?left, "a renewal failed, retrying");
+                        tracing::warn!(%error, ?left, "a session renewal failed, retrying");
                     }
                     sleep(backoff.next_delay()).await;
                 }
@@ -493,8 +506,9 @@ impl<S: SessionService> SessionTask<S> {
         }
     }
 
-    /// Removes the sessions that ended during an outage. A service that has recovered gives them a full TTL, during which all
-    /// candidates would wait behind their own old records.
+    /// Removes this process's sessions that ended during an outage. When the service recovers, it gives those
+    /// sessions a full new TTL. Without this removal, each candidate would wait for that TTL behind its own
+    /// old record.
     async fn remove_ended_sessions(&self, current: &S::Session) -> Infallible {
         let mut unremoved = self.handles.unremoved.subscribe();
         while let Ok(handle) =
@@ -553,7 +567,9 @@ impl<S: SessionService> SessionTask<S> {
         let service = self.service.clone();
         let timeout = self.timeout;
         let state = state::<S>(&session).clone();
-        // The new server ignores such a session. On the old server, it must outlast the grace period that `elect` gives.
+        // If the server was replaced, let the session expire instead of closing it. The new server does not
+        // know the session. Closing it on the old server could elect a successor there, while `elect` is
+        // still waiting for its child process to stop.
         if state.valid() == Err(Loss::Replaced) {
             return;
         }
@@ -605,7 +621,7 @@ impl SessionCleanup {
         };
         time::timeout(within, ended).await.unwrap_or_else(|_| {
             Err(Error::new(ErrorKind::Timeout, Operation::Close).with_message(format!(
-                "not confirmed within {within:?}: the session and its records expire with the TTL"
+                "closing the session was not confirmed within {within:?}: other candidates may have to wait for its TTL to expire"
             )))
         })
     }

@@ -14,7 +14,8 @@ use crate::leadership::registry::Registry;
 use crate::leadership::status::Statuses;
 use crate::util::runtime::run_on;
 
-/// Kept alive by the coordinator and by each of its electors, candidacies and observers.
+/// The state of a coordinator. The coordinator and each of its electors, candidacies and observers keep it
+/// alive.
 pub(crate) struct Shared<B: Backend> {
     pub(crate) backend: Arc<B>,
     pub(crate) sessions: Sessions<B>,

@@ -1,4 +1,5 @@
-//! Finds a deadlock: a process that campaigns in the election that its supervisor leads on its behalf.
+//! Detects a deadlock: a process campaigns in an election that its supervisor, `elect`, already leads on its
+//! behalf.
 
 use std::env;
 use std::future::pending;
@@ -12,13 +13,16 @@ use crate::candidate::ElectionName;
 use crate::error::{Error, ErrorExt};
 use crate::util::backoff::Backoff;
 
-/// Returns only if the leadership that the environment names is that of `election`. It lasts until this process has ended.
+/// Returns an error if the `ELECT_*` environment variables show that this process's supervisor leads
+/// `election`, and otherwise never returns. The supervisor leads until this process exits, so the campaign
+/// could never win.
 pub(super) async fn leads<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> Error {
     let is = |variable, value: &str| env::var_os(variable).is_some_and(|found| found == value);
     if !is("ELECT_ELECTION", election.as_str()) {
         return pending().await;
     }
-    // The supervisor may use that name in another service.
+    // The supervisor may lead an election of the same name in another service, so compare the id and the
+    // token.
     let mut backoff = Backoff::default();
     let leader = loop {
         match shared.list(election).await {
@@ -34,7 +38,7 @@ pub(super) async fn leads<B: Backend>(shared: &Arc<Shared<B>>, election: &Electi
         return pending().await;
     }
     Error::invalid_config(format!(
-        "the `elect` that has started this process leads {election} until the process ends, so this campaign cannot \
-         win: start a program that campaigns by itself with `elect revoke -- PROGRAM`, or use another election"
+        "this campaign cannot win, because the `elect` command that started this process leads {election} until the process exits: \
+         if the program campaigns by itself, start it with `elect revoke -- PROGRAM`, or use another election"
     ))
 }

@@ -101,7 +101,7 @@ fn durations_and_numbers_are_parsed() {
     ];
     for text in ["", "5", "s", "-1s", "5x", "5s5"].into_iter().chain(too_long) {
         let error = duration("ttl", text).unwrap_err().to_string();
-        assert!(error.contains(&format!("ttl is {text:?}: give a number and its unit")), "{error}");
+        assert!(error.contains(&format!("ttl is {text:?}: expected a number with a unit")), "{error}");
     }
     assert_eq!(f64::parse("drift", "0.05".into()).unwrap(), 0.05);
     assert!(

@@ -1,4 +1,5 @@
-//! The requester's part of a transfer. The candidates' part is in `yielding.rs`.
+//! The requester's side of a leadership transfer. The candidates' side, and an overview, are in
+//! `yielding.rs`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::leadership::Leadership;
 use crate::leadership::leader::Leader;
 use crate::util::backoff::Backoff;
 
-/// Implements [`Coordinator::transfer`](crate::Coordinator::transfer). `lock` is the elector of the transfer's lock.
+/// Implements [`Coordinator::transfer`](crate::Coordinator::transfer). `lock` is the elector of the transfer
+/// lock, a hidden election that the requester leads for the duration of the transfer.
 pub(super) async fn transfer<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
@@ -29,7 +31,7 @@ pub(super) async fn transfer<B: Backend>(
     let mut progress = Progress {
         lock: None,
         old: None,
-        obstacle: "it has not begun: the service is slow, or a killed requester's transfer has yet to expire"
+        obstacle: "the transfer has not begun: the service is slow, or an earlier transfer was killed and its lock has yet to expire"
             .into(),
     };
     let attempts = async {
@@ -37,7 +39,8 @@ pub(super) async fn transfer<B: Backend>(
             if let Some(leader) = attempt(shared, election, lock, to, &mut progress).await? {
                 return Ok(leader);
             }
-            // The lock names a candidacy that is gone.
+            // The transfer lock still names the previous target, which has left the queue. Release the lock,
+            // so that the next attempt can take it for a new target.
             if let Some(lock) = progress.lock.take() {
                 lock.resign().await?;
             }
@@ -45,8 +48,8 @@ pub(super) async fn transfer<B: Backend>(
     };
     let outcome = timeout(limit, attempts).await;
     if let Some(lock) = progress.lock {
-        // Awaited, so that a request that is still on its way is void when this returns. If it fails, the lock goes with
-        // the session.
+        // Wait for the release, so that any request to yield that is still in flight is void once this
+        // function returns. If the release fails, the lock ends with the session.
         let _ = lock.resign().await;
     }
     outcome.unwrap_or_else(|_| {
@@ -58,17 +61,18 @@ pub(super) async fn transfer<B: Backend>(
     })
 }
 
-/// What outlives an attempt that times out.
+/// The state of a transfer that survives when an attempt is repeated or times out.
 struct Progress {
     lock: Option<Leadership>,
-    /// The leader that the first attempt has found.
+    /// The leader at the time of the first attempt.
     old: Option<Leader>,
-    /// What it waits for.
+    /// A description of what the transfer is waiting for, to be shown if it times out.
     obstacle: String,
 }
 
-/// Transfers without a time limit. Returns `None` if the target must be chosen again: it has joined the queue anew, or
-/// none was named and the chosen one is gone.
+/// Makes one attempt at the transfer, without a time limit. Returns `None` if the target must be chosen
+/// again: either the target has rejoined the queue, or the caller named no target and the chosen candidate is
+/// gone.
 async fn attempt<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
@@ -79,32 +83,37 @@ async fn attempt<B: Backend>(
     let queue = shared.list(election).await?;
     if queue.first().is_some_and(|first| first.is_managed) {
         return Err(refused(
-            "the election belongs to a recipe that moves its leaderships by itself: to move this one, stop its leader or \
-             make it unfit",
+            "cannot transfer an election that the library manages itself, such as a shard of a shard group: to move this \
+             leadership, stop its leader, or make the leader's health check report it as unfit",
         ));
     }
     let Some(leader) = queue.first().and_then(CandidateStatus::as_leader) else {
         if let (Some(_), Some(next)) = (&progress.old, queue.first()) {
-            // The next candidate waits for a fence, or on Kubernetes leads a moment after the last has gone.
+            // The old leader is gone, but its successor does not lead yet. On PostgreSQL, the successor may
+            // be waiting for a transaction of the old leader to end. On Kubernetes, the successor only
+            // becomes the leader a moment later.
             if let Some(why) = &next.blocked_by {
                 progress.obstacle.clone_from(why);
             }
             sleep(shared.backend.options().ttl / 20).await;
             return Ok(None);
         }
-        return Err(refused("the election has no leader: check its name, and that its candidates run"));
+        return Err(refused(
+            "the election has no leader: check its name, and that its candidates are running",
+        ));
     };
     let place = match (to, &progress.old) {
-        // The old leader has stepped down for a candidate that is gone by now, and another has followed that.
+        // The old leader stepped down for a candidate that has since gone, and another candidate now leads.
+        // No target was named, so accept the current leader.
         (None, Some(old)) if leader.id != old.id => 0,
-        // It leads again, or no other candidate is left.
+        // The old leader has been re-elected, or no other candidate is left.
         (None, Some(old)) if leader.token != old.token || queue.len() == 1 => {
             return Err(refused(&progress.obstacle));
         }
         _ => find_target(&queue, to)?,
     };
     progress.old.get_or_insert_with(|| leader.clone());
-    // A successor that can ask for itself shows that it is alive.
+    // Where possible, let the target itself ask the others to yield, which proves that the target is alive.
     let is_asked = to.is_some() || queue[place].yields();
     if place > 0 {
         check_yielding(&queue, place, is_asked)?;
@@ -115,7 +124,7 @@ async fn attempt<B: Backend>(
     let requester = Candidate::new("transfer")?.with_value(goal.key().to_owned())?;
     let Some(lock) = lock.try_campaign(requester).await? else {
         return Err(refused(
-            "another transfer is under way: wait for it, or for a TTL if its process was killed",
+            "another transfer is in progress: wait for it to finish, or for one TTL if its requester was killed",
         ));
     };
     let lock = &*progress.lock.insert(lock);
@@ -141,7 +150,7 @@ async fn attempt<B: Backend>(
     }
 }
 
-/// Pings `elected` until it answers as the leader. Fails if its record goes first.
+/// Pings `elected` until it answers as the leader. Fails if its record disappears first.
 async fn confirm<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
@@ -150,8 +159,8 @@ async fn confirm<B: Backend>(
     obstacle: &mut String,
 ) -> Result<Leader> {
     let silent = format!(
-        "{:?} is first in the queue, but has not answered as the leader: it is dead, hangs, is stopping, or lacks a \
-         right that its log names",
+        "{:?} is first in the queue, but has not confirmed that it leads: it is dead, hangs, is stopping, or lacks a \
+         permission (see its log)",
         elected.id
     );
     obstacle.clone_from(&silent);
@@ -187,34 +196,38 @@ async fn confirm<B: Backend>(
     }
 }
 
-/// Where the service does not expire sessions, a dead leader stays listed until a process has timed it, and no
-/// candidate may be waiting.
+/// Repeatedly checks that the leader is alive. If the service does not expire sessions itself, a dead leader
+/// stays listed until some process has timed out its session, and there may be no waiting candidate to do so.
 async fn expire_dead_leaders<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> Infallible {
     loop {
         sleep(shared.backend.options().ttl / 10).await;
-        // The listing shows the outcome, and an outage.
+        // Ignore the result: the caller's next listing shows both a removed leader and an outage.
         let _ = shared.confirm_leader(election).await;
     }
 }
 
-/// Confirms a leader that takes no requests, as far as the service can.
+/// Checks that a leader is alive when that leader cannot answer pings. The only evidence is then that the
+/// service still has the leader's session.
 async fn confirm_foreign<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
     elected: &CandidateStatus,
     obstacle: &mut String,
 ) -> Result<Leader> {
-    *obstacle = format!("{:?} is first in the queue, but has not been seen to renew", elected.id);
+    *obstacle = format!(
+        "{:?} is first in the queue, but may be dead: it has not been seen to renew its session",
+        elected.id
+    );
     shared.confirm_leader(election).await?;
     let leader = still_first(elected, &shared.list(election).await?)?;
     tracing::warn!(
         %election, id = %leader.id,
-        "the leader takes no part in transfers, so only its record was seen: check that it runs"
+        "cannot confirm that the leader is alive, because it takes no part in transfers: check that it is running"
     );
     Ok(leader)
 }
 
-/// Returns `elected` as the leader, or fails if the queue has another or none.
+/// Returns `elected` as the leader. Fails if the queue has a different leader, or no leader.
 fn still_first(elected: &CandidateStatus, queue: &[CandidateStatus]) -> Result<Leader> {
     let leader = queue.first().and_then(CandidateStatus::as_leader);
     leader.filter(|leader| Some(leader.token) == elected.token).ok_or_else(|| target_gone(elected))
@@ -222,13 +235,14 @@ fn still_first(elected: &CandidateStatus, queue: &[CandidateStatus]) -> Result<L
 
 fn target_gone(target: &CandidateStatus) -> Error {
     refused(format!(
-        "candidate {:?} was not seen to lead, because it has died, hung, left, or resigned at once: see its log",
+        "candidate {:?} did not take over: it died, hung, left the queue, or resigned immediately (see its log)",
         target.id
     ))
 }
 
-/// Returns whether `target` has a new candidacy within a third of the TTL, while `leader` still leads. A candidate that
-/// yields to a higher priority, or loses its session, leaves the queue for a moment.
+/// Returns whether `target` rejoins the queue within a third of the TTL, while `leader` still leads. A
+/// candidate leaves the queue for a moment when it makes way for a candidate with a higher priority, or loses
+/// its session.
 async fn rejoins<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
@@ -239,7 +253,7 @@ async fn rejoins<B: Backend>(
         let mut backoff = polling();
         loop {
             if let Ok(queue) = shared.list(election).await {
-                // With another leader, the target may have had its turn.
+                // If the leader has changed, the target may already have led and resigned.
                 if queue.first().and_then(|first| first.token) != Some(leader.token) {
                     return false;
                 }
@@ -253,16 +267,18 @@ async fn rejoins<B: Backend>(
     timeout(shared.backend.options().ttl / 3, watch).await.unwrap_or(false)
 }
 
-/// The pauses between two looks at the queue.
+/// Returns the backoff for polling the queue.
 fn polling() -> Backoff {
     Backoff::new(Duration::from_millis(10), Duration::from_millis(250))
 }
 
-/// Returns the place of the candidate that is to lead.
+/// Returns the queue position of the transfer's target: the candidate with the id `to`, or else the next in
+/// line.
 fn find_target(queue: &[CandidateStatus], to: Option<&str>) -> Result<usize> {
     let Some(id) = to else {
-        let alone =
-            || refused(format!("{:?} leads, and no other candidate waits: start one first", queue[0].id));
+        let alone = || {
+            refused(format!("{:?} leads, and no other candidate is waiting: start one first", queue[0].id))
+        };
         return (queue.len() > 1).then_some(1).ok_or_else(alone);
     };
     let places: Vec<usize> = (0..queue.len()).filter(|place| queue[*place].id == id).collect();
@@ -271,46 +287,49 @@ fn find_target(queue: &[CandidateStatus], to: Option<&str>) -> Result<usize> {
         [] => {
             let ids: Vec<&str> = queue.iter().take(20).map(|candidate| candidate.id.as_str()).collect();
             Err(refused(format!(
-                "no candidate has the id {id:?}: name one that is queued ({})",
+                "no candidate has the id {id:?}: specify one of the queued candidates ({})",
                 ids.join(", ")
             )))
         }
         _ => Err(refused(format!(
-            "{} candidates have the id {id:?}: give each its own, or wait a TTL if it has just been restarted",
+            "{} candidates have the id {id:?}: use unique ids, or wait one TTL if the candidate has just restarted",
             places.len()
         ))),
     }
 }
 
-/// Refuses a transfer to the candidate at `place` that cannot succeed, or would not last.
+/// Refuses a transfer to the candidate at `place` if a candidate involved cannot receive requests to yield,
+/// or if a candidate with a higher priority would preempt the target afterwards.
 fn check_yielding(queue: &[CandidateStatus], place: usize, is_asked: bool) -> Result<()> {
     let needed = if is_asked { &queue[..=place] } else { &queue[..1] };
     if let Some(CandidateStatus { id, .. }) = needed.iter().find(|candidate| !candidate.yields()) {
         return Err(refused(format!(
-            "candidate {id:?} takes no part in transfers, because it is of another client, or lacks a right that \
-             its log names: grant that, or stop it"
+            "candidate {id:?} does not support transfers, because it uses another client or lacks a permission (see its \
+             log): grant the permission, or stop the candidate"
         )));
     }
     let target = &queue[place];
     match queue.iter().find(|other| other.preempts && other.priority > target.priority) {
         Some(other) => Err(refused(format!(
-            "{:?} has priority {} and would preempt {:?}, which has {}: stop it, or change the priorities",
+            "{:?} has priority {} and would preempt {:?}, which has priority {}: stop the candidate with the higher \
+             priority, or change the priorities",
             other.id, other.priority, target.id, target.priority
         ))),
         None => Ok(()),
     }
 }
 
-/// The successor that a transfer aims at.
+/// The successor that a transfer is trying to elect.
 #[derive(Clone, Copy)]
 enum Goal<'a> {
     Target(&'a CandidateStatus),
-    /// Any other than this leader, because the next candidate takes no requests.
+    /// Any candidate other than this leader. Used when the next candidate cannot receive requests.
     AnyBut(&'a CandidateStatus),
 }
 
 impl<'a> Goal<'a> {
-    /// The value of the lock.
+    /// Returns the value to store in the transfer lock: the target's key, or an empty string for any
+    /// successor.
     fn key(self) -> &'a str {
         match self {
             Self::Target(target) => target.key.as_deref().unwrap_or_default(),
@@ -359,20 +378,21 @@ impl<'a> Goal<'a> {
             Self::AnyBut(old) => Ok(leader.filter(|leader| leader.token != old.token)),
             Self::Target(target) => match place_of(queue, self.key()) {
                 Some(place) => Ok(leader.filter(|_| place == 0)),
-                // On Kubernetes, a candidate is not listed between being named and leading.
+                // On Kubernetes, a candidate is not listed between being chosen as the successor and taking
+                // over.
                 None if leader.is_none() => Ok(None),
                 None => Err(target_gone(target)),
             },
         }
     }
 
-    /// Says what the transfer still waits for.
+    /// Describes what the transfer is still waiting for.
     fn obstacle(self, queue: &[CandidateStatus]) -> String {
-        const SLOW: &str = "its work is still stopping, and the queue's order will decide who follows; or it hangs; or it \
-                            is a program that ignores requests to step down";
+        const SLOW: &str = "its work is still stopping (once it stops, the next candidate in the queue leads), or it hangs, or \
+                            it ignores requests to step down";
         match (self, place_of(queue, self.key())) {
             (Self::Target(target), Some(2..)) => format!(
-                "{:?}, which waits before {:?}, has not yielded: one of the two is dead or hangs",
+                "{:?}, which precedes {:?} in the queue, has not moved to the back: one of the two candidates is dead or hangs",
                 queue[1].id, target.id
             ),
             (Self::Target(target), Some(1)) => {
@@ -381,7 +401,7 @@ impl<'a> Goal<'a> {
             (Self::AnyBut(old), _) if queue.first().is_some_and(|first| first.token == old.token) => {
                 format!("{:?} has not stepped down: {SLOW}", old.id)
             }
-            _ => "the election has no leader: check that its candidates run".into(),
+            _ => "the election has no leader: check that its candidates are running".into(),
         }
     }
 }

@@ -1,7 +1,9 @@
-//! The one dialect of settings: `scheme://user:password@host,host/path?name=value&…`, or the same through serde.
+//! The configuration syntax that all backends share: `scheme://user:password@host,host/path?name=value&…`, or
+//! the same settings through serde.
 //!
-//! A backend describes its URLs in a [`Syntax`], and takes its settings from the parsed [`Url`]. Standard URL parsers
-//! accept only one host, so this is our own. Values are percent-encoded, and `+` is a literal plus sign.
+//! A backend describes its URLs in a [`Syntax`], and takes its settings from the parsed [`Url`]. This module
+//! has its own parser, because standard URL parsers accept only one host. Values are percent-encoded, and `+`
+//! is a literal plus sign.
 
 mod address;
 mod deserialize;
@@ -19,10 +21,10 @@ use crate::session::options::SessionOptions;
 pub use crate::util::query::{decode, encode, parameters, without};
 pub use address::Address;
 
-/// The longest duration that is parsed: any clock can add it.
+/// The longest duration that is accepted: 100 years, which any clock can add without overflow.
 const MAX_DURATION: Duration = Duration::from_secs(100 * 31_557_600);
 
-/// What the URLs of one backend look like.
+/// The URL syntax of one backend.
 #[derive(Debug, Clone, Copy)]
 pub struct Syntax {
     backend: &'static str,
@@ -34,40 +36,43 @@ pub struct Syntax {
 }
 
 impl Syntax {
-    /// The URLs of `backend`, which begin with one of `schemes`. Messages name the first.
+    /// Creates the syntax for `backend`, whose URLs begin with one of `schemes`. Error messages suggest the
+    /// first.
     #[must_use]
     pub const fn new(backend: &'static str, schemes: &'static [&'static str]) -> Self {
         Self { backend, schemes, tls_scheme: None, default_port: None, has_login: false, has_sockets: false }
     }
 
-    /// TLS has a scheme of its own. Without one, the parameters for TLS turn it on.
+    /// Sets a separate scheme for TLS. If a backend has no such scheme, setting any TLS parameter enables
+    /// TLS.
     #[must_use]
     pub const fn with_tls_scheme(self, scheme: &'static str) -> Self {
         Self { tls_scheme: Some(scheme), ..self }
     }
 
-    /// A server may be given without its port.
+    /// Sets the port to use for a server that is written without one.
     #[must_use]
     pub const fn with_default_port(self, port: u16) -> Self {
         Self { default_port: Some(port), ..self }
     }
 
-    /// What stands before the last `@` is `user:password`.
+    /// Parses the text before the last `@` as `user:password`.
     #[must_use]
     pub const fn with_login(self) -> Self {
         Self { has_login: true, ..self }
     }
 
-    /// A host that begins with `/` is the path of a Unix socket.
+    /// Treats a host that begins with `/` as the path of a Unix socket.
     #[must_use]
     pub const fn with_sockets(self) -> Self {
         Self { has_sockets: true, ..self }
     }
 
-    /// Parses a URL, lets `read` take the settings from it, and checks that none is left.
+    /// Parses a URL, lets `read` take the settings from it, and checks that no unknown parameter remains.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the invalid part. It never contains the password.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the invalid part. The error never contains
+    /// the password.
     pub fn parse<C>(&self, text: &str, read: impl FnOnce(&mut Url<'_>) -> Result<C>) -> Result<C> {
         let parse = || {
             let mut url = self.split(text)?;
@@ -87,8 +92,9 @@ impl Syntax {
         let (mut rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         let mut given = Vec::new();
         if self.has_login {
-            // The '?' is then probably part of a password, which would be mistaken for a host name and logged.
-            // It is not if a login or a path has come before it, and the '@' is in a value.
+            // An '@' after the '?' probably means that the '?' is part of a password. The start of that
+            // password would be mistaken for a host name and logged, so reject the URL. The '@' is allowed in
+            // the value of `user` or `password`, and in any value if a login or a path precedes the '?'.
             let is_value = |pair: &str| match pair.split_once('=') {
                 Some(("user" | "password", _)) => true,
                 Some((name, _)) => !name.contains('@') && rest.contains(['@', '/']),
@@ -96,11 +102,11 @@ impl Syntax {
             };
             if query.split('&').any(|pair| pair.contains('@') && !is_value(pair)) {
                 return Err(Error::invalid_config(
-                    "there is an '@' after the '?': write %3F for a question mark in a password, and %40 for an '@' in a \
+                    "the URL has an '@' after the '?': write %3F for a question mark in a password, and %40 for an '@' in a \
                      parameter",
                 ));
             }
-            // At the last '@', which tolerates an unencoded one in the password.
+            // Split at the last '@', to tolerate an unencoded '@' in the password.
             if let Some((login, servers)) = rest.rsplit_once('@') {
                 for (name, value) in ["user", "password"].into_iter().zip(login.splitn(2, ':')) {
                     given.push((name, decode(name, value)?));
@@ -113,16 +119,17 @@ impl Syntax {
             let why = format!("the URL repeats its scheme: write it once, as in {scheme}://host1,host2");
             return Err(Error::invalid_config(why));
         }
-        // Only a path needs encoding. Elsewhere a '%' begins the zone of an IPv6 address.
+        // Only socket paths are percent-encoded. In other hosts, a '%' begins the zone of an IPv6 address.
         given.push((SERVERS, if self.has_sockets { decode(SERVERS, servers)? } else { servers.into() }));
         for parameter in parameters(query) {
             let (name, value) = parameter?;
-            // Messages quote names and values, and this one would contain the password.
+            // Reject `?password` or `;password` inside another parameter, where the user meant `&password`.
+            // Error messages quote that parameter's name and value, so they would reveal the password.
             if name != "password"
                 && [name, &value].iter().any(|it| it.contains("?password") || it.contains(";password"))
             {
                 return Err(Error::invalid_config(
-                    "the password does not begin a parameter: separate parameters with '&'",
+                    "`password` is preceded by '?' or ';' inside another parameter: separate parameters with '&'",
                 ));
             }
             given.push((name, value));
@@ -132,7 +139,8 @@ impl Syntax {
     }
 }
 
-/// The name under which the servers are kept. As a parameter, it replaces those before the `?`.
+/// The key under which the server list is stored. A `servers=` parameter overrides the servers before the
+/// `?`.
 const SERVERS: &str = "servers";
 
 /// A parsed URL, from which a backend takes its settings one by one. If a parameter is repeated, the last one counts.
@@ -143,11 +151,11 @@ pub struct Url<'a> {
     text: &'a str,
     is_tls: bool,
     path: &'a str,
-    /// What has not been taken yet.
+    /// The parameters that have not been taken yet.
     given: Vec<(&'a str, String)>,
-    /// The names that the backend knows, for the message about an unknown one.
+    /// The parameter names that the backend has asked for. The error for an unknown parameter lists them.
     asked: Vec<&'static str>,
-    /// The first error given to `defer`.
+    /// The first error passed to `defer`.
     deferred: Option<Error>,
 }
 
@@ -165,7 +173,8 @@ impl<'a> Url<'a> {
         Ok(last)
     }
 
-    /// Takes the parameter `name` into `setting`, which keeps its default if there is none.
+    /// Takes the parameter `name` and stores it in `setting`. Leaves `setting` unchanged if the parameter is
+    /// absent.
     ///
     /// # Errors
     /// As [`take`](Self::take).
@@ -183,7 +192,7 @@ impl<'a> Url<'a> {
         servers.filter(|server| !server.is_empty()).map(Into::into).collect()
     }
 
-    /// Takes what follows the servers and a `/`. It is not decoded.
+    /// Takes the path: the text after the servers and a `/`. The path is not percent-decoded.
     pub fn path(&mut self) -> &'a str {
         std::mem::take(&mut self.path)
     }
@@ -207,15 +216,16 @@ impl<'a> Url<'a> {
         Ok(())
     }
 
-    /// Takes a secret that is given either as `name` or in the file `file_name`: `password` and `password_file`, say. The
-    /// password before the `@` counts as `password`, and the user as `user`.
+    /// Takes a secret, either from the parameter `name` or from the file that the parameter `file_name`
+    /// points to: for example, `password` and `password_file`. A login before the `@` counts as `user` and
+    /// `password`.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if both are given.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if both parameters are set.
     pub fn secret(&mut self, name: &'static str, file_name: &'static str) -> Result<Option<Credential>> {
         match (self.take::<String>(name)?, self.take(file_name)?) {
             (Some(_), Some(_)) => {
-                Err(Error::invalid_config(format!("both {name} and {file_name} are given: give one of them")))
+                Err(Error::invalid_config(format!("both `{name}` and `{file_name}` are set: remove one")))
             }
             (secret, file) => Ok(secret.map(Credential::new).or(file)),
         }
@@ -224,13 +234,14 @@ impl<'a> Url<'a> {
     /// Takes `ca`, `cert` and `key`. Returns `None` if TLS is off.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if one of them is given with the scheme for plain text.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if any of them is set but the URL has the plaintext
+    /// scheme.
     pub fn tls(&mut self) -> Result<Option<TlsOptions>> {
         let tls = TlsOptions { ca: self.take("ca")?, cert: self.take("cert")?, key: self.take("key")? };
         let is_given = tls.ca.is_some() || tls.cert.is_some() || tls.key.is_some();
         match self.syntax.tls_scheme {
             Some(scheme) if is_given && !self.is_tls => Err(Error::invalid_config(format!(
-                "ca, cert and key are for TLS: give {scheme}:// instead of {}://",
+                "`ca`, `cert` and `key` require TLS: use {scheme}:// instead of {}://",
                 self.syntax.schemes[0]
             ))),
             _ => Ok((is_given || self.is_tls).then_some(tls)),
@@ -242,13 +253,15 @@ impl<'a> Url<'a> {
         std::mem::take(&mut self.given)
     }
 
-    /// Returns the names that were asked for, for the message about an unknown one.
+    /// Returns the parameter names that the backend has asked for, to list in the error for an unknown
+    /// parameter.
     #[must_use]
     pub fn known(&self) -> String {
         self.asked.join(", ")
     }
 
-    /// Call it before quoting an unknown name, which may be the end of a password with an `&`.
+    /// Checks that it is safe to quote the unknown parameter `name` in an error. The name could be the tail
+    /// of a password that contains an unencoded `&`.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), without the name, if it directly follows a password.
@@ -262,8 +275,8 @@ impl<'a> Url<'a> {
         Ok(())
     }
 
-    /// Makes parsing fail if `check` has failed, but reports an unknown parameter first: a setting that seems to be
-    /// missing may be misspelt.
+    /// Saves the error in `check`, if any, to be returned at the end of parsing. An error for an unknown
+    /// parameter takes precedence, because a setting that seems to be missing may only be misspelt.
     pub fn defer(&mut self, check: Result<()>) {
         self.deferred = self.deferred.take().or(check.err());
     }
@@ -271,7 +284,7 @@ impl<'a> Url<'a> {
     fn finish(self) -> Result<()> {
         if let Some((name, _)) = self.given.first() {
             self.check_quotable(name)?;
-            let why = format!("unknown parameter {name:?}: known are {}", self.known());
+            let why = format!("unknown parameter {name:?}: expected one of {}", self.known());
             return Err(Error::invalid_config(why));
         }
         if let Some(error) = self.deferred {
@@ -279,20 +292,24 @@ impl<'a> Url<'a> {
         }
         let path = self.path.trim_end_matches('/');
         if !path.is_empty() {
-            let remedy =
-                if self.asked.contains(&"root") { format!("give ?root=/{path}") } else { "remove it".into() };
+            let remedy = if self.asked.contains(&"root") {
+                format!("use `?root=/{path}`")
+            } else {
+                "remove it".into()
+            };
             return Err(Error::invalid_config(format!("the URL has the path /{path}: {remedy}")));
         }
         Ok(())
     }
 }
 
-/// A type that a parameter of a URL can have.
+/// A type that can be parsed from a URL parameter.
 pub trait Parameter: Sized {
     /// Parses the decoded value of the parameter `name`.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the parameter, its value and what it may be.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the parameter, its value and the allowed
+    /// values.
     fn parse(name: &str, value: String) -> Result<Self>;
 }
 
@@ -308,12 +325,15 @@ impl Parameter for PathBuf {
     }
 }
 
-/// The path of a file.
+/// Parses the value as the path of a file.
 impl Parameter for Credential {
     fn parse(name: &str, value: String) -> Result<Self> {
-        // Errors quote a path, and this is probably a key.
+        // Reject an inline PEM value here. It is probably a private key, and later errors would quote it as a
+        // path.
         if value.is_empty() || value.contains("-----BEGIN") {
-            return Err(Error::invalid_config(format!("{name} is not a path: give the path of a file")));
+            return Err(Error::invalid_config(format!(
+                "`{name}` is not a path: set it to the path of a file"
+            )));
         }
         Ok(Self::file(value))
     }
@@ -330,14 +350,14 @@ impl Parameter for bool {
         match value.as_str() {
             "yes" | "true" => Ok(true),
             "no" | "false" => Ok(false),
-            _ => Err(Error::invalid_config(format!("{name} is {value:?}: give yes or no"))),
+            _ => Err(Error::invalid_config(format!("{name} is {value:?}: expected `yes` or `no`"))),
         }
     }
 }
 
 impl Parameter for u64 {
     fn parse(name: &str, value: String) -> Result<Self> {
-        number(name, &value, "give a whole number")
+        number(name, &value, "expected a whole number")
     }
 }
 
@@ -353,15 +373,15 @@ impl Parameter for f64 {
 /// # Errors
 /// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig), quoting `name` and `text`.
 pub fn duration(name: &str, text: &str) -> Result<Duration> {
-    // The parser panics if the sum is exactly 2^64 s, which a short text without long numbers cannot reach. It skips
-    // spaces inside a number.
+    // `humantime` panics if the total is exactly 2^64 s. Only a long text or a long number can reach that
+    // total, so reject both. Ignore whitespace here, because the parser skips spaces inside a number.
     let compact: String = text.split_whitespace().collect();
     let mut numbers = compact.split(|it: char| !it.is_ascii_digit());
     let is_short = compact.len() <= 48 && numbers.all(|number| number.len() <= 10);
     let parsed = is_short.then(|| humantime::parse_duration(text).ok()).flatten();
     parsed.filter(|duration| *duration <= MAX_DURATION).ok_or_else(|| {
         Error::invalid_config(format!(
-            "{name} is {text:?}: give a number and its unit, as in 200ms, 6s or 1m, and at most 100 years"
+            "{name} is {text:?}: expected a number with a unit, such as `200ms`, `6s` or `1m`, and at most 100 years"
         ))
     })
 }

@@ -1,11 +1,14 @@
-//! Yielding: how candidates change the order of the queue without a moment of two leaders.
+//! Yielding: how candidates change the order of the queue without ever having two leaders at once.
 //!
-//! A [`Request`] ends nothing by itself, and its sender repeats it while it is needed. The receiver first reads whether
-//! the queue bears it out, so one that comes late or twice is harmless. Only the candidate that is to gain asks, and
-//! from the application's task: one that is dead, cut off or hangs moves no other.
+//! A candidate *yields* by stepping down as the leader, or by going to the back of the queue. A [`Request`]
+//! to yield has no effect by itself, and its sender repeats it for as long as necessary. The receiver first
+//! reads the queue to check that the request is justified, so a late or duplicate request is harmless. Only
+//! the candidate that would move forward sends requests, and it sends them from the application's task. So a
+//! candidate that is dead, partitioned or hung displaces no other candidate.
 //!
-//! A transfer lasts while its requester leads the hidden election [`transfer_lock`], with the target's key as its value.
-//! It has succeeded when the new leader answers a [ping](Request::Ping), since the record of a dead one can be first too.
+//! A transfer lasts while its requester leads the hidden election [`transfer_lock`], with the target's key as
+//! its value. The transfer succeeds only when the new leader answers a [ping](Request::Ping), because the
+//! record of a dead candidate can also become first in the queue.
 
 use std::cmp::Reverse;
 use std::convert::Infallible;
@@ -24,22 +27,23 @@ use crate::elector::CandidateStatus;
 use crate::error::{Error, ErrorExt, Operation, Result};
 use crate::stop_reason::StepDown;
 use crate::util::backoff::Backoff;
-use crate::util::log_throttle::log_due;
+use crate::util::log_throttle::should_log;
 
-/// A request to yield. The receiver ignores one that it cannot parse.
+/// A request to yield. The receiver ignores requests that it cannot parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request<'a> {
-    /// To a waiting candidate: go to the back, behind the candidacy with this key.
+    /// Asks a waiting candidate to go to the back of the queue, behind the candidacy with this key.
     Requeue(&'a str),
-    /// To the leader: make way for the next candidacy, which has this key. Without one, for any.
+    /// Asks the leader to step down for the next candidacy, which has this key. An empty key means any
+    /// successor.
     StepDown(&'a str),
-    /// To the target of a transfer: ask those before you to yield.
+    /// Tells the target of a transfer to ask the candidates ahead of it to yield.
     Advance,
-    /// To the leader: a candidate waits for its turn. The leader decides when to step down.
+    /// Tells the leader that a candidate is waiting for its turn. The leader decides when to step down.
     Turn,
-    /// To the leader: answer the holder of the transfer's lock, which has this key.
+    /// Asks the leader to send a `Pong` to the holder of the transfer lock, which has this key.
     Ping(&'a str),
-    /// The answer: the application has collected the leadership, which is valid and not stopping.
+    /// Answers a `Ping`: the application has received the leadership, which is valid and not stopping.
     Pong,
 }
 
@@ -77,7 +81,7 @@ pub(super) fn transfer_lock(election: &ElectionName) -> ElectionName {
     election.hidden("transfer")
 }
 
-/// Sends `request`, unless its receiver takes none.
+/// Sends `request`. Does nothing if the candidate `to` cannot receive requests.
 pub(super) async fn send<B: Backend>(
     shared: &Arc<Shared<B>>,
     election: &ElectionName,
@@ -101,12 +105,12 @@ pub(super) async fn send_to_key<B: Backend>(
     shared.request(Operation::Transfer, send).await.map_err(|error| error.with_election(election))
 }
 
-/// Returns the place of the candidacy with this key.
+/// Returns the queue position of the candidacy with this key.
 pub(super) fn place_of(queue: &[CandidateStatus], key: &str) -> Option<usize> {
     queue.iter().position(|candidate| candidate.key.as_deref() == Some(key))
 }
 
-/// Sends and answers the requests to yield for one candidacy of this process. It does not keep the record.
+/// Sends and answers the requests to yield for one candidacy of this process. Does not keep the record alive.
 pub(super) struct Negotiator<B: Backend> {
     shared: Arc<Shared<B>>,
     election: ElectionName,
@@ -124,7 +128,7 @@ impl<B: Backend> Negotiator<B> {
         }
     }
 
-    /// The leader's part: waits for a request to step down that the queue confirms.
+    /// Waits, as the leader, for a request to step down that the current queue justifies.
     pub(super) async fn step_down_requested(self) -> StepDown {
         loop {
             let request = self.mailbox.next().await;
@@ -138,14 +142,16 @@ impl<B: Backend> Negotiator<B> {
     }
 
     async fn reason_to_step_down(&self, key: &str) -> Result<Option<StepDown>> {
-        // The queue is read last, because the successor should still be there when the work has stopped.
+        // Read the queue after the transfer lock, so that the queue is as fresh as possible. That makes it
+        // more likely that the successor is still queued once the leader's work has stopped.
         let is_transfer = self.is_transfer_to(key).await;
         let queue = self.shared.list(&self.election).await?;
         let [own, next, ..] = &queue[..] else { return Ok(None) };
         if !key.is_empty() && next.key.as_deref() != Some(key) {
             return Ok(None);
         }
-        // Preemption needs no right to the transfer's lock.
+        // Allow preemption even if the transfer lock could not be read: priorities need no permission on that
+        // lock.
         if !key.is_empty()
             && next.preempts
             && next.priority > own.priority
@@ -156,8 +162,9 @@ impl<B: Backend> Negotiator<B> {
         Ok(is_transfer?.then_some(StepDown::Transferred))
     }
 
-    /// The part of a candidate that has been waiting `since` that time. Returns the id of a candidate for which it should
-    /// go to the back of the queue.
+    /// Sends and answers requests for a candidate that has been waiting in the queue `since` the given time.
+    /// Returns when this candidate should go to the back of the queue, with the id of the candidate it yields
+    /// to.
     pub(super) async fn requeue_requested(&self, candidate: &Candidate, since: Instant) -> String {
         let answer = async {
             loop {
@@ -180,17 +187,20 @@ impl<B: Backend> Negotiator<B> {
         }
     }
 
-    /// Returns the id of the candidacy with this key, if it waits behind this one and has a right to pass it.
+    /// Returns the id of the candidacy with this key, if that candidacy waits behind ours and is entitled to
+    /// overtake it, through a higher priority or a transfer.
     async fn may_pass(&self, key: &str) -> Result<Option<String>> {
         let target = self.transfer().await;
-        // A request for a higher priority may have been sent before the transfer to this candidacy began.
+        // The target of a transfer does not yield. The request may come from a candidate with a higher
+        // priority, and have been sent before the transfer began.
         if matches!(&target, Ok(Some(target)) if *target == self.key) && self.is_suspended().await {
             return Ok(None);
         }
         let is_transfer = target.map(|target| target.is_some_and(|target| target == key));
         let queue = self.shared.list(&self.election).await?;
         match (place_of(&queue, &self.key), place_of(&queue, key)) {
-            // The first has been elected meanwhile.
+            // At position 0, this candidacy has been elected since the request was sent, so it must not
+            // requeue.
             (Some(own @ 1..), Some(other)) if own < other => {
                 let may_pass = queue[other].priority > queue[own].priority || is_transfer?;
                 Ok(may_pass.then(|| queue[other].id.clone()))
@@ -199,7 +209,7 @@ impl<B: Backend> Negotiator<B> {
         }
     }
 
-    /// Takes one step towards the leadership, as the target of a transfer.
+    /// If this candidacy is the target of a transfer, asks the candidates ahead to requeue or to step down.
     async fn advance_by_transfer(&self) -> Result<()> {
         if !self.is_transfer_to(&self.key).await? {
             return Ok(());
@@ -211,11 +221,13 @@ impl<B: Backend> Negotiator<B> {
         }
     }
 
-    /// Asks those ahead with a lower priority to yield, until none is left. No new one can get ahead, so it then sends
-    /// nothing more.
+    /// Asks the candidates ahead that have a lower priority to yield, until none is left. New candidates
+    /// always join at the back, so no further requests are needed after that.
     async fn advance_by_priority(&self, candidate: &Candidate, since: Instant) -> Infallible {
         let ttl = self.shared.backend.options().ttl;
-        // A newcomer must not displace the candidate that has timed a dead leader, and one in a crash loop moves no one.
+        // Priority only counts after one TTL in the queue, for two reasons. A candidate ahead may be part of
+        // the way through timing out a dead leader's session, and displacing it would delay the failover. And
+        // a candidate in a crash loop must not displace anyone.
         let may_pass = since + ttl;
         let mut preemption = candidate.preempt_after().map_or(Preemption::Never, Preemption::After);
         if preemption == Preemption::Never {
@@ -248,7 +260,8 @@ impl<B: Backend> Negotiator<B> {
         }
     }
 
-    /// Asks the highest priority first, so that the queue is likely to be sorted behind this candidacy too.
+    /// Asks the `waiting` candidates to requeue, highest priority first, so that they are likely to rejoin in
+    /// priority order.
     async fn ask_to_requeue(&self, mut waiting: Vec<&CandidateStatus>) -> Result<()> {
         waiting.sort_by_key(|candidate| Reverse(candidate.priority));
         for candidate in waiting {
@@ -261,13 +274,13 @@ impl<B: Backend> Negotiator<B> {
         send(&self.shared, &self.election, to, request).await
     }
 
-    /// Lists the candidates before this one; `None` if it is not listed.
+    /// Lists the candidates ahead of this candidacy. Returns `None` if this candidacy is not listed.
     async fn ahead(&self) -> Result<Option<Vec<CandidateStatus>>> {
         let mut queue = self.shared.list(&self.election).await?;
         Ok(place_of(&queue, &self.key).map(|place| queue.drain(..place).collect()))
     }
 
-    /// Returns the key of the target of the transfer that is under way, which is empty if it has none.
+    /// Returns the target's key if a transfer is in progress. The key is empty if any successor will do.
     async fn transfer(&self) -> Result<Option<Bytes>> {
         let lock = self.shared.list(&transfer_lock(&self.election)).await?;
         Ok(lock.into_iter().find(|holder| holder.token.is_some()).map(|holder| holder.value))
@@ -277,12 +290,13 @@ impl<B: Backend> Negotiator<B> {
         Ok(self.transfer().await?.is_some_and(|target| target == key))
     }
 
-    /// Returns whether a transfer suspends priorities. Where no service expires it, the lock outlives its requester.
+    /// Returns whether a transfer is in progress, which suspends priorities. Also checks that the requester
+    /// is alive: if the service does not expire sessions itself, the transfer lock outlives a dead requester.
     async fn is_suspended(&self) -> bool {
         match self.transfer().await {
             Ok(None) => false,
             Ok(Some(_)) => self.shared.confirm_leader(&transfer_lock(&self.election)).await.unwrap_or(true),
-            // Priorities need no right to the lock.
+            // If this process is not allowed to read the lock, priorities still apply.
             Err(error) => error.is_retryable(),
         }
     }
@@ -292,28 +306,29 @@ impl<B: Backend> Negotiator<B> {
 #[derive(Clone, Copy, PartialEq)]
 enum Preemption {
     Never,
-    /// Once it has been next for this much longer.
+    /// The candidate preempts once it has been next in line for this much longer.
     After(Duration),
 }
 
-/// What a candidate with a priority does next.
+/// The next action of a waiting candidate that has a priority.
 enum Step<'a> {
-    /// It has the place that its priority gives it.
+    /// The candidate has reached the position that its priority entitles it to.
     Done,
-    /// Others with at least its priority are before it, and the leader has a lower one.
+    /// The leader has a lower priority, but candidates that ours cannot overtake are still ahead.
     Wait,
-    /// It has not waited for a TTL yet, so its priority does not count.
+    /// The candidate has not been queued for one TTL yet, so its priority does not count.
     WaitForTtl,
-    /// It is next, and must stay so for this long before it preempts.
+    /// The candidate is next in line, and must remain so for this long before it preempts the leader.
     WaitAsNext(Duration),
-    /// It asks these waiting candidates to go to the back.
+    /// The candidate asks these waiting candidates to go to the back of the queue.
     Pass(Vec<&'a CandidateStatus>),
-    /// It asks the leader to step down.
+    /// The candidate asks the leader to step down.
     Preempt(&'a CandidateStatus),
 }
 
 impl<'a> Step<'a> {
-    /// `ahead` is the queue before the candidate. `may_pass` is whether it has waited for a TTL.
+    /// Chooses the next action. `ahead` is the part of the queue that precedes the candidate, and `may_pass`
+    /// is whether the candidate has been queued for one TTL.
     fn next(
         candidate: &Candidate,
         ahead: &'a [CandidateStatus],
@@ -334,10 +349,11 @@ impl<'a> Step<'a> {
     }
 }
 
-/// The sender repeats its request, so a failure is only logged.
+/// Logs a failure to send or handle a request. Nothing more is needed, because the sender repeats its
+/// request.
 pub(super) fn warn(error: &Error) {
-    if log_due(&format!("yield: {}", error.reason())) {
-        tracing::warn!(%error, "a request to yield was not sent or not answered");
+    if should_log(&format!("yield: {}", error.reason())) {
+        tracing::warn!(%error, "cannot send or answer a request to step down or requeue: transfers and priorities may take effect late");
     }
 }
 

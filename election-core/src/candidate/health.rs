@@ -6,11 +6,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-/// Lets the application report whether it is fit to lead. Give it to a [`Candidate`](crate::Candidate::with_health),
-/// and update a clone from your health check.
+/// Lets the application report whether it is fit to lead.
 ///
-/// While it is unfit, a waiting candidate stays out of the queue, and a leader [steps down](crate::StepDown::Unfit). If
-/// all candidates are unfit, there is no leader, and each one logs its reason.
+/// Pass a `Health` to [`Candidate::with_health`](crate::Candidate::with_health), and update a clone of it
+/// from your health check.
+///
+/// While the application is unfit, a waiting candidate stays out of the queue, and a leader
+/// [steps down](crate::StepDown::Unfit). If all candidates are unfit, the election has no leader, and each
+/// candidate logs its reason.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -18,7 +21,7 @@ use tokio::time::{Instant, sleep};
 /// let health = Health::new(Duration::from_secs(30));
 /// let candidate = Candidate::new("worker-1")?.with_health(health.clone());
 /// health.set_unfit("the replica lags by 90 s");
-/// health.set_fit(); // it campaigns again in 30 s
+/// health.set_fit(); // the candidate campaigns again in 30 s
 /// # Ok::<(), election_core::Error>(())
 /// ```
 #[derive(Debug, Clone)]
@@ -27,7 +30,7 @@ pub struct Health {
     failure: Arc<watch::Sender<Option<Failure>>>,
 }
 
-/// The latest time of being unfit.
+/// The most recent period in which the application was unfit.
 #[derive(Debug, Clone)]
 struct Failure {
     reason: String,
@@ -35,19 +38,21 @@ struct Failure {
 }
 
 impl Health {
-    /// Creates a `Health` that is initially fit. After being unfit, the application must stay fit for `hold_down`
-    /// before it rejoins the queue. This keeps out a process whose health flaps.
+    /// Creates a `Health` that is initially fit.
+    ///
+    /// After being unfit, the application must stay fit for `hold_down` before its candidate rejoins the
+    /// queue. This keeps a process with flapping health out of the election.
     #[must_use]
     pub fn new(hold_down: Duration) -> Self {
         Self { hold_down, failure: Arc::new(watch::Sender::new(None)) }
     }
 
-    /// Says that the application is unfit. `reason` is for the log.
+    /// Marks the application as unfit. `reason` appears in the log.
     pub fn set_unfit(&self, reason: impl Into<String>) {
         self.failure.send_replace(Some(Failure { reason: reason.into(), recovered: None }));
     }
 
-    /// Says that the application is fit. Repeating it does not restart the hold-down time.
+    /// Marks the application as fit. Repeated calls do not restart the hold-down time.
     pub fn set_fit(&self) {
         self.failure.send_if_modified(|failure| {
             let failure = failure.as_mut().filter(|failure| failure.recovered.is_none());
@@ -62,12 +67,13 @@ impl Health {
         failure.as_ref().filter(|failure| !self.left(failure).is_zero()).map(|failure| failure.reason.clone())
     }
 
-    /// Returns how long `failure` still counts, unless the application says something new.
+    /// Returns the remaining hold-down time of `failure`, or `Duration::MAX` if the application is still
+    /// unfit.
     fn left(&self, failure: &Failure) -> Duration {
         failure.recovered.map_or(Duration::MAX, |since| self.hold_down.saturating_sub(since.elapsed()))
     }
 
-    /// Waits until the application is fit and no longer held down.
+    /// Waits until the application is fit and the hold-down time has passed.
     pub(crate) async fn fit(&self) {
         let mut failure = self.failure.subscribe();
         loop {

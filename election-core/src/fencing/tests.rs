@@ -41,7 +41,7 @@ const SCENARIO: &[(&str, u64, bool)] = &[
     ("billing", 7, false),   // the predecessor wakes up
     ("billing", 40, true),   // the successor is unaffected
     ("billing-2", 3, true),  // another election with a common prefix
-    ("billing", 39, false),  // the first keeps its own highest token
+    ("billing", 39, false),  // each election has its own highest token
     ("billing-2", 2, false), //
 ];
 

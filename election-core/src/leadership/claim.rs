@@ -1,4 +1,4 @@
-//! [`Claim`]: whether a leadership is valid. All its handles share it.
+//! [`Claim`]: the validity state of a leadership, shared by all its handles.
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
@@ -38,7 +38,8 @@ pub(crate) trait LeaderRecord: Send + Sync {
         value: Bytes,
     ) -> BoxFuture<'static, Result<()>>;
 
-    /// Waits for a request to step down that the queue bears out. The future does not keep the record.
+    /// Waits for a request to step down, and verifies it against the election's queue. The future does not
+    /// keep the record alive.
     fn step_down_requested(&self) -> BoxFuture<'static, StepDown>;
 
     /// Returns the backend's record.
@@ -55,22 +56,23 @@ pub(crate) trait LeaderRecord: Send + Sync {
 /// Receives the outcome of a record's removal.
 pub(crate) type Removed = oneshot::Receiver<Result<()>>;
 
-/// A value of `Claim::watchdog`: no timeout applies.
+/// The value of `Claim::watchdog` when no watchdog timeout applies.
 const NEVER: u64 = u64::MAX;
 
-/// A process's claim to lead. It ends once, with the session, the record, the watchdog or the resignation.
+/// A process's claim to lead. The claim ends permanently when the session ends, the record is deleted, the
+/// watchdog fires or the leader resigns.
 pub(super) struct Claim {
     pub(super) election: ElectionName,
     pub(super) candidate: Candidate,
     pub(super) token: FencingToken,
     pub(super) session: Arc<SessionState>,
-    /// 0, or the code of the [`Loss`].
+    /// The code of the [`Loss`] that ended the leadership, or 0 if the leadership has not ended.
     ended: AtomicU8,
     /// When the watchdog ends the claim, in nanoseconds on the session's clock, or [`NEVER`].
     watchdog: AtomicU64,
     /// Wakes the tasks in [`until_err`](Self::until_err).
     pub(super) changed: Notify,
-    /// Created on first use, so that a leadership that needs none of it stays small.
+    /// Allocated on first use, so that a leadership that does not use these features stays small.
     extras: OnceLock<Box<Extras>>,
     /// Taken when the claim ends.
     pub(super) record: Mutex<Option<Box<dyn LeaderRecord>>>,
@@ -78,19 +80,20 @@ pub(super) struct Claim {
 
 #[derive(Default)]
 pub(super) struct Extras {
-    /// What `Claim::watchdog` is computed from. A check does not take this lock.
+    /// The state from which `Claim::watchdog` is computed. `check` reads only that atomic, and never takes
+    /// this lock.
     countdown: Mutex<Watchdog>,
     /// The sequence number of the latest save of the checkpoint.
     pub(super) saves: AtomicU64,
-    /// Held through a save and its retries, so that none follows a later save.
+    /// Held during a checkpoint save and its retries, so that no retry is sent after a later save.
     pub(super) saving: tokio::sync::Mutex<()>,
-    /// The recipe that manages the checkpoint, if one is known to.
+    /// The name of the recipe that manages the checkpoint, once known.
     pub(super) recipe: OnceLock<String>,
     /// Whether the checkpoint has been loaded, which shows whether a recipe manages it.
     pub(super) is_loaded: AtomicBool,
     /// Why the leader was asked to step down.
     pub(super) step_down: SetOnce<StepDown>,
-    /// Held by the one task that takes the requests to step down from the mailbox.
+    /// Held by the task that currently listens for requests to step down, so that only one task does.
     listening: tokio::sync::Mutex<()>,
     /// Notified when a waiting candidate asks for its turn.
     pub(super) turn_requested: Notify,
@@ -129,7 +132,7 @@ impl Claim {
 
     /// Ends the claim. Returns `false` if it had already ended.
     pub(super) fn end(&self, loss: Loss) -> bool {
-        // The codes are small: see `Loss::code`.
+        // Every code fits into a `u8`: see `Loss::code`.
         let code = loss.code() as u8;
         let first = self.ended.compare_exchange(0, code, Ordering::SeqCst, Ordering::SeqCst).is_ok();
         if first {
@@ -143,7 +146,8 @@ impl Claim {
         first
     }
 
-    /// Returns the deadline before which no other process can lead.
+    /// Returns the deadline until which this process may act as the leader, or the reason the leadership has
+    /// ended.
     #[inline]
     pub(super) fn valid(&self) -> Result<Instant, Loss> {
         let ended = || Loss::from_code(self.ended.load(Ordering::SeqCst).into());
@@ -152,7 +156,7 @@ impl Claim {
         }
         let lost = |loss| {
             self.end(loss);
-            // The first recorded reason is the one to report.
+            // If another thread has ended the leadership first, report that thread's reason.
             ended().unwrap_or(loss)
         };
         let deadline = self.session.valid().map_err(lost)?;
@@ -173,7 +177,8 @@ impl Claim {
         self.until_err(|| self.valid()).await
     }
 
-    /// Waits until `deadline` fails. It is called again after each change, and when the time that it returned has come.
+    /// Waits until the closure `deadline` returns an error. Calls the closure again whenever the claim or the
+    /// session changes, and when the instant that it last returned is reached.
     pub(super) async fn until_err(&self, deadline: impl Fn() -> Result<Instant, Loss>) -> Loss {
         // Must complete even if another future in the same task has exhausted the coop budget.
         unconstrained(async {
@@ -198,12 +203,16 @@ impl Claim {
         .await
     }
 
-    /// Starts removing the leader's record from the service, except in three cases:
-    /// - after [`Loss::Unproven`], the session task closes the session, which removes the record;
-    /// - after [`Loss::Stalled`], the watchdog task removes it;
-    /// - after [`Loss::Deposed`], a new task does: a backend may have given up a record that is still there.
+    /// Starts removing the leader's record from the service.
     ///
-    /// All wait for the margin first, because an action whose check has just succeeded may still be in progress.
+    /// After three kinds of loss, another task removes the record instead:
+    /// - After [`Loss::Unproven`], the session task closes the session, which removes the record.
+    /// - After [`Loss::Stalled`], the watchdog task removes the record.
+    /// - After [`Loss::Deposed`], a newly spawned task removes the record. The record may still exist,
+    ///   because a backend can report this loss when it has merely given up on the record.
+    ///
+    /// Each of these tasks first waits for the safety margin, because an action whose check has just
+    /// succeeded may still be in progress.
     pub(super) fn remove_record(&self, lost: Option<Loss>) -> Option<Removed> {
         if lost == Some(Loss::Stalled) {
             return None;
@@ -221,10 +230,10 @@ impl Claim {
         (lost != Some(Loss::Unproven)).then(|| record.remove())
     }
 
-    /// Changes the watchdog's state, and publishes when it is due.
+    /// Applies `change` to the watchdog's state, and stores the new expiry time for `valid` to read.
     pub(super) fn update_watchdog<T>(&self, change: impl FnOnce(&mut Watchdog) -> T) -> T {
         let mut countdown = self.extras().countdown.lock();
-        // Records the loss if the watchdog is already due, so that the change cannot undo it.
+        // If the watchdog has already expired, record the loss now, so that the change cannot undo it.
         let _ = self.valid();
         let changed = change(&mut countdown);
         let due =
@@ -238,13 +247,14 @@ impl Claim {
         changed
     }
 
-    /// Waits until the claim ends. If the watchdog has ended it, removes the record after the margin.
+    /// Waits until the leadership ends. If the watchdog has ended it, waits for the safety margin, and then
+    /// removes the leader's record.
     pub(super) async fn give_up_if_stalled(self: Arc<Self>, timeout: Duration) {
         if self.ended().await == Loss::Stalled {
             let timeout = self.update_watchdog(|watchdog| watchdog.timeout()).unwrap_or(timeout);
             tracing::warn!(
                 election = %self.election, token = %self.token, ?timeout,
-                "the watchdog was not restarted in time: giving up the leadership"
+                "the leader's work seems to hang, because it did not restart the watchdog in time: giving up the leadership"
             );
             self.record.lock().iter().for_each(|record| record.removal_pending());
             sleep(self.session.timing().margin.max(timeout / 100)).await;
@@ -269,7 +279,7 @@ impl Claim {
             let why = tokio::select! {
                 biased;
                 reason = self.candidate.unfit() => {
-                    tracing::warn!(election = %self.election, reason, "unfit to lead");
+                    tracing::warn!(election = %self.election, reason, "the health check reports this leader as unfit: asking it to step down");
                     StepDown::Unfit
                 }
                 why = request.unwrap_or_else(|| Box::pin(pending())) => why,

@@ -13,21 +13,29 @@ use crate::stop_reason::{StepDown, StopReason};
 
 /// The methods of a [`LeadershipHandle`] that only recipes use.
 pub trait LeadershipExt {
-    /// Returns a handle for a part of the work. It is told to stop with this one, and can also be stopped alone.
+    /// Returns a child handle for a subtask. Stopping this handle stops the child too, and the child can also
+    /// be stopped on its own.
     #[must_use]
     fn child(&self) -> Self;
 
-    /// Tells the work that has this handle, or a clone of it, to stop. The leadership stays valid. The first reason is kept.
+    /// Tells the work that holds this handle, or a clone of it, to stop. The leadership stays valid. If
+    /// called more than once, the first reason is kept.
     fn stop(&self, why: StopReason);
 
-    /// Returns the first reason to stop that a method of this handle, or of a clone, has returned. Work that was given none
-    /// cannot have ended early because of one.
+    /// Returns the first [`Loss`] that a method of this handle, or of a clone, has returned to its caller.
+    ///
+    /// `None` means that the work never saw a reason to stop, so it cannot have returned early because of a
+    /// stop request or a lost leadership.
     fn reported(&self) -> Option<Loss>;
 
-    /// Restarts the watchdog for the library's own loop. This timeout does not limit the wait for guards.
+    /// Restarts the watchdog on behalf of the library's own loop. Unlike a timeout that the application sets,
+    /// this timeout is suspended while the worker waits for leadership guards to be dropped.
     fn restart_internal_watchdog(&self, timeout: Duration);
 
-    /// Lets other handles pause the watchdog, as if this one were dropped, until it restarts the watchdog again.
+    /// Makes the watchdog ignore this handle until the handle next restarts the watchdog.
+    ///
+    /// A handle that has restarted the watchdog normally keeps the countdown running, even while other
+    /// handles wait in `sleep` or `idle`. After this call, those waits pause the countdown.
     fn leave_watchdog(&self);
 
     /// Ends the leadership as if a watchdog with this timeout had fired.
@@ -39,8 +47,11 @@ pub trait LeadershipExt {
     /// Grants a [request for a turn](Self::turn_requested), and tells the work to stop.
     fn grant_turn(&self);
 
-    /// Waits until a waiting candidate asks for its turn, or has since the last call. Unlike a request to step down, such a
-    /// request is not verified, and the leader grants it only when that suits it.
+    /// Waits until a waiting candidate asks for its turn to lead. Returns immediately if a request has
+    /// arrived since the last call.
+    ///
+    /// Unlike a request to step down, this request is not verified with the service, and the leader decides
+    /// when to grant it.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -49,7 +60,8 @@ pub trait LeadershipExt {
     /// Saves a [managed checkpoint](crate::recipe::MANAGED_CHECKPOINT).
     ///
     /// # Errors
-    /// As [`save_checkpoint`](LeadershipHandle::save_checkpoint), except that it is not refused.
+    /// As [`save_checkpoint`](LeadershipHandle::save_checkpoint), except that a managed checkpoint does not
+    /// cause `Refused`.
     ///
     /// # Cancel safety
     /// As [`save_checkpoint`](LeadershipHandle::save_checkpoint).
@@ -83,7 +95,9 @@ impl LeadershipExt for LeadershipHandle {
 
     fn stall(&self, timeout: Duration) {
         if self.claim.valid().is_ok() && self.claim.end(Loss::Stalled) {
-            // The record's removal is delayed by a share of this timeout, not of a longer one that the work has set.
+            // `give_up_if_stalled` waits for at least 1% of the watchdog's timeout before it removes the
+            // leader's record. The work may have set a very long timeout, so replace it to keep that wait
+            // short.
             self.claim.update_watchdog(|watchdog| watchdog.restart(timeout));
             self.claim.session.spawn(self.claim.clone().give_up_if_stalled(timeout));
         }

@@ -10,24 +10,29 @@ use super::{Leadership, LeadershipHandle};
 use crate::error::Result;
 use crate::util::mutex::Mutex;
 
-/// A [`LeadershipHandle`] that delays the worker's resignation until it is dropped. See [`LeaderStatus::leadership`](crate::LeaderStatus::leadership).
+/// A [`LeadershipHandle`] that prevents the worker from resigning until the guard is dropped.
+///
+/// Returned by [`LeaderStatus::leadership`](crate::LeaderStatus::leadership).
 #[derive(Clone)]
 pub struct LeadershipGuard {
     pub(crate) handle: LeadershipHandle,
-    /// Keeps the leadership if the worker is dropped: the last guard then resigns by dropping it.
+    /// Keeps the leadership alive if the worker is dropped. Dropping the last guard then resigns.
     pub(crate) _leadership: Arc<Mutex<Option<Leadership>>>,
     /// The channel closes when the last guard is dropped.
     pub(crate) _held: watch::Receiver<()>,
 }
 
 impl LeadershipGuard {
-    /// Runs `work` to completion, or drops it when the leadership is lost, as [`lead`](crate::ElectorExt::lead) does. A
-    /// request to stop, as at a shutdown, lets it finish. So end what never finishes by itself, such as the loop of a
-    /// WebSocket, when [`cancelled`](LeadershipHandle::cancelled) returns instead.
+    /// Runs `work` to completion, or drops it if the leadership is lost, as [`lead`](crate::ElectorExt::lead)
+    /// does.
+    ///
+    /// A request to stop, for example at a shutdown, does not interrupt `work`. For work that never finishes
+    /// by itself, such as a WebSocket loop, wait for [`cancelled`](LeadershipHandle::cancelled) instead, and
+    /// end the work when it returns.
     ///
     /// # Errors
-    /// [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership was lost, [`Closed`](crate::ErrorKind::Closed) if its coordinator was closed. The work may
-    /// be partly done.
+    /// [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership was lost, or
+    /// [`Closed`](crate::ErrorKind::Closed) if its coordinator was closed. The work may be partly done.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work.

@@ -1,4 +1,4 @@
-//! [`LeadershipHandle`]: what the leader's work sees of the claim, and of the request to stop it.
+//! [`LeadershipHandle`]: tells the leader's work whether the leadership is valid, and whether it must stop.
 
 use std::any::Any;
 use std::fmt;
@@ -24,16 +24,21 @@ use crate::stop_reason::{StepDown, StopReason};
 
 /// A cloneable view of a [`Leadership`](crate::Leadership), for the tasks that do the leader's work.
 ///
-/// Dropping a handle does not end the leadership, and keeping one does not extend it. A handle that outlives its
-/// leadership reports [`Loss::Resigned`], unless the leadership was lost first.
+/// Dropping a handle does not end the leadership, and keeping a handle does not extend the leadership. A
+/// handle that outlives its leadership reports [`Loss::Resigned`], unless the leadership was lost first.
 ///
-/// A handle tells the work of two things. When the leadership has ended, another process may already lead. When the work
-/// is [told to stop](Loss::Stopped), as at a shutdown, the process leads until the work has returned. Most work treats
-/// both alike. [`claim`](Self::claim) returns a handle that reports only the first.
+/// A handle reports two kinds of event:
+///
+/// - **The leadership has ended.** Another process may already lead.
+/// - **The work was [told to stop](Loss::Stopped)**, for example at a shutdown. This process still leads
+///   until the work has returned.
+///
+/// Most work treats both events alike. [`claim`](Self::claim) returns a handle that reports only the end of
+/// the leadership.
 pub struct LeadershipHandle {
     pub(super) claim: Arc<Claim>,
     pub(super) stop: Arc<Stop>,
-    /// Whether [`claim`](Self::claim) has returned this handle, or the one that it is a clone of.
+    /// Whether this handle ignores stop requests. Set by [`claim`](Self::claim), and inherited by clones.
     ignores_stop: bool,
     /// Whether this handle is counted in [`Watchdog::busy`]. Changed only under the watchdog's lock.
     is_busy: AtomicBool,
@@ -42,7 +47,7 @@ pub struct LeadershipHandle {
 /// The request to stop one run of work. A handle shares it with its clones.
 #[derive(Default)]
 pub(super) struct Stop {
-    /// The stop of the run that this one is a part of. It stops this one too.
+    /// The stop request of the enclosing run of work. Stopping the parent stops this run too.
     pub(super) parent: Option<Arc<Stop>>,
     pub(super) reason: OnceLock<StopReason>,
     /// See [`LeadershipExt::reported`](super::ext::LeadershipExt::reported).
@@ -99,9 +104,11 @@ impl LeadershipHandle {
         }
     }
 
-    /// Returns a handle to the same leadership that is not told to stop with this one. Its [`check`](Self::check) fails
-    /// only when the leadership has ended, so it can guard the last steps of work that is stopping. Nor does the work
-    /// count as stopped because this handle has shown it a [request to step down](Self::step_down_requested).
+    /// Returns a handle to the same leadership that ignores requests to stop.
+    ///
+    /// The new handle's [`check`](Self::check) fails only when the leadership has ended, so it can guard the
+    /// final steps of work that is stopping. Receiving a [request to step down](Self::step_down_requested)
+    /// through the new handle does not mark the work as stopped either.
     ///
     /// ```
     /// # use election_core::{LeadershipHandle, Result};
@@ -119,7 +126,7 @@ impl LeadershipHandle {
         claim
     }
 
-    /// Notes that a caller is told to stop.
+    /// Records that a caller has been given `loss` as a reason to stop, and returns `loss`.
     #[cold]
     pub(super) fn report(&self, loss: Loss) -> Loss {
         let _ = self.stop.reported.set(loss);
@@ -132,13 +139,17 @@ impl LeadershipHandle {
         self.claim.session.timing()
     }
 
-    /// Waits until the work must stop, because it was [told to](Loss::Stopped) or the leadership has ended, and returns the
-    /// reason. This is when [`check`](Self::check) begins to fail. Returns immediately if it already does.
+    /// Waits until the work must stop, and returns the reason: either the work was
+    /// [told to stop](Loss::Stopped), or the leadership has ended.
+    ///
+    /// The future completes when [`check`](Self::check) begins to fail, or immediately if `check` already
+    /// fails.
     ///
     /// After a request to stop, the process still leads until the work has returned. To wait only for the end of the
     /// leadership, use [`ended`](Self::ended).
     ///
-    /// This is advisory, because the waiting task may be scheduled late. Only [`check`](Self::check) is never late.
+    /// The notification is advisory, because the waiting task may be scheduled late. Only
+    /// [`check`](Self::check) is always up to date.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
@@ -146,8 +157,10 @@ impl LeadershipHandle {
         self.claim.until_err(|| self.valid_until()).await
     }
 
-    /// Waits until the leadership has ended, and returns the reason. Unlike [`cancelled`](Self::cancelled), this ignores a
-    /// request to stop. A worker resigns only after its work has returned, so the work must not wait for this alone.
+    /// Waits until the leadership has ended, and returns the reason.
+    ///
+    /// Unlike [`cancelled`](Self::cancelled), this method ignores requests to stop. A worker resigns only
+    /// after its work has returned, so work that waits only for `ended` would block the shutdown.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
@@ -156,7 +169,7 @@ impl LeadershipHandle {
     }
 
     /// Waits for `duration` between two units of work. Returns early if the leadership ends or the work is told to
-    /// stop. The time does not count for the [watchdog](Self::restart_watchdog).
+    /// stop. The time spent sleeping does not count towards the [watchdog](Self::restart_watchdog)'s timeout.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -175,15 +188,16 @@ impl LeadershipHandle {
     /// Those of [`check`](Self::check).
     ///
     /// # Cancel safety
-    /// Cancel safe: the watchdog continues with the time that it had left.
+    /// Cancel safe: the watchdog resumes with its remaining time.
     pub async fn sleep(&self, duration: Duration) -> Result<(), Loss> {
         self.wait(Some(duration), sleep(duration)).await
     }
 
     /// Like [`sleep`](Self::sleep), but waits for `future`, such as the next message of a queue.
     ///
-    /// Use it only to wait for work, not to do work: the watchdog cannot detect that `future` hangs. It still detects
-    /// that the whole runtime hangs, up to one TTL later than usual.
+    /// Use this method only to wait for work, not to do work, because the watchdog cannot detect that
+    /// `future` hangs. The watchdog still detects a hang of the whole runtime, up to one TTL later than
+    /// usual.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -200,7 +214,7 @@ impl LeadershipHandle {
     /// ```
     ///
     /// # Errors
-    /// Those of [`check`](Self::check). `future` is then dropped.
+    /// The errors of [`check`](Self::check). `future` is dropped in that case.
     ///
     /// # Cancel safety
     /// Cancel safe if `future` is.
@@ -208,7 +222,11 @@ impl LeadershipHandle {
         self.wait(None, future.into_future()).await
     }
 
-    /// A wait without a `length` is announced again and again, so that the watchdog notices a runtime that hangs in it.
+    /// Awaits `future` with the watchdog paused.
+    ///
+    /// The watchdog is told when the wait will end. If `length` is `None`, the wait is registered for one TTL
+    /// at a time and then renewed. A hung runtime cannot renew the wait, so the watchdog still detects the
+    /// hang.
     async fn wait<F: Future>(&self, length: Option<Duration>, future: F) -> Result<F::Output, Loss> {
         let announced = length.unwrap_or(self.timing().ttl);
         let mut waiting = self.claim.update_watchdog(|watchdog| Waiting {
@@ -234,7 +252,7 @@ impl LeadershipHandle {
         }
     }
 
-    /// Returns whether the handle was busy before.
+    /// Marks this handle as busy or idle for the watchdog. Returns whether the handle was busy before.
     pub(super) fn set_busy(&self, watchdog: &mut Watchdog, busy: bool) -> bool {
         let was_busy = self.is_busy.swap(busy, Ordering::Relaxed);
         watchdog.busy = watchdog.busy + usize::from(busy) - usize::from(was_busy);
@@ -243,8 +261,8 @@ impl LeadershipHandle {
 
     /// Returns a [`CancellationToken`] that is cancelled when the leadership ends or the work is told to stop.
     ///
-    /// Each call returns a new child token: cancelling it affects neither the leadership nor other tokens. Like
-    /// [`cancelled`](Self::cancelled), it is advisory.
+    /// Each call returns a new child token, so cancelling it affects neither the leadership nor other tokens.
+    /// Like [`cancelled`](Self::cancelled), the token is advisory.
     ///
     /// ```
     /// # use election_core::{Candidate, memory};
@@ -272,14 +290,14 @@ impl LeadershipHandle {
             });
             cancelled
         });
-        // At once, and also in the child of a `fork`, which does not run that task.
+        // Do not wait for the task above: it may run late, and in the child of a `fork` it never runs.
         if self.check().is_err() {
             cancelled.cancel();
         }
         cancelled.child_token()
     }
 
-    /// Returns the backend's record, until the leadership ends.
+    /// Returns the backend's record, or an error if the leadership has ended.
     pub(crate) fn record(&self) -> Result<Arc<dyn Any + Send + Sync>, Loss> {
         self.claim.valid().map_err(|loss| self.report(loss))?;
         self.claim.record.lock().as_ref().map(|record| record.as_any()).ok_or(Loss::Resigned)
@@ -308,22 +326,25 @@ impl LeadershipHandle {
         Err(Error::from(loss).with_election(self.election()))
     }
 
-    /// Starts or restarts a watchdog that ends the leadership unless this is called again within `timeout`.
+    /// Starts or restarts a watchdog, which ends the leadership unless this method is called again within
+    /// `timeout`.
     ///
-    /// Sessions are renewed in the background, so without a watchdog a leader whose work hangs leads forever. Call this
-    /// when the work starts and whenever it makes progress. When the watchdog fires, [`check`](Self::check) fails with
-    /// [`Loss::Stalled`], and the record is removed after the [margin](Timing::margin), or `timeout / 100` if that is longer.
+    /// Sessions are renewed in the background, so without a watchdog a leader whose work hangs leads forever.
+    /// Call this method when the work starts and whenever it makes progress.
     ///
-    /// A blocked call cannot be interrupted, and may return while the next process leads. Send the
+    /// When the watchdog fires, [`check`](Self::check) fails with [`Loss::Stalled`]. The leader's record is
+    /// removed after the [safety margin](Timing::margin), or after `timeout / 100` if that is longer.
+    ///
+    /// The watchdog cannot interrupt a blocked call, which may return while another process leads. Send the
     /// [token](Self::token) with every write.
     ///
-    /// # Waiting, and several tasks
+    /// # Using the watchdog from several tasks
     /// Give each concurrent task its own clone of the handle, and use that clone both to restart the watchdog and to
     /// wait in [`sleep`](Self::sleep) or [`idle`](Self::idle).
     ///
-    /// All clones share one watchdog. It is paused only while at least one clone is waiting, and every clone that has
-    /// restarted it is either waiting or dropped. So a task that hangs is detected even while another task waits. It is
-    /// not detected while another task keeps restarting the watchdog.
+    /// All clones share one watchdog. The watchdog is paused only while at least one clone is waiting, and
+    /// every clone that has restarted the watchdog is either waiting or dropped. A hung task is therefore
+    /// detected even while another task waits, but not while another task keeps restarting the watchdog.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -360,7 +381,8 @@ impl LeadershipHandle {
         self.claim.update_watchdog(|watchdog| watchdog.timeout())
     }
 
-    /// Runs `future` on the library's runtime, until it completes or the claim ends. An internal watchdog pauses meanwhile.
+    /// Spawns `future` on the library's runtime, where it runs until it completes or the leadership ends. A
+    /// watchdog that the library set for its own code is paused in the meantime.
     pub(crate) fn wait_in_background(&self, future: impl Future<Output = ()> + Send + 'static) {
         let handle = self.clone();
         self.claim.update_watchdog(|watchdog| watchdog.background_waits += 1);
@@ -370,7 +392,8 @@ impl LeadershipHandle {
         });
     }
 
-    /// Runs `step`, which may block, under a watchdog of one TTL. Only for the time before the work starts its own.
+    /// Runs `step`, which may block, under a watchdog of one TTL. This resets the watchdog afterwards, so
+    /// call it only before the work starts.
     pub(crate) fn under_watchdog(&self, step: impl FnOnce()) {
         let ttl = self.timing().ttl;
         self.claim.update_watchdog(|watchdog| watchdog.restart(ttl));
@@ -382,19 +405,26 @@ impl LeadershipHandle {
         }
     }
 
-    /// Waits until this leader is asked to step down: by a [transfer](crate::Coordinator::transfer), by a candidate that
-    /// [preempts](Candidate::with_preemption), or by its own [health](Candidate::with_health). Later calls return the
-    /// same reason.
+    /// Waits until this leader is asked to step down, and returns the reason. Later calls return the same
+    /// reason.
     ///
-    /// The request does not end the leadership. A [`Worker`](crate::Worker) handles it for you: it
-    /// stops the work as at a shutdown, resigns, and campaigns again. If you use `lead` or hold a [`Leadership`](crate::Leadership), do
-    /// that yourself, or ignore the request. This does not return when the leadership ends, so wait for
-    /// [`cancelled`](Self::cancelled) as well.
+    /// The request can come from a [transfer](crate::Coordinator::transfer), from a candidate that
+    /// [preempts](Candidate::with_preemption), or from the leader's own [health](Candidate::with_health).
+    ///
+    /// The request does not end the leadership. A [`Worker`](crate::Worker) handles the request for you: it
+    /// stops the work as it would at a shutdown, resigns, and campaigns again. If you use `lead` or hold a
+    /// [`Leadership`](crate::Leadership), perform these steps yourself, or ignore the request.
+    ///
+    /// This future does not complete when the leadership ends, so wait for [`cancelled`](Self::cancelled) as
+    /// well.
     ///
     /// # Cancel safety
-    /// Not cancel safe: in a loop with `select!`, create and pin the future before the loop. It takes two round trips
-    /// to verify a request with the service, and dropping it meanwhile loses that request. The sender repeats the
-    /// request, but a future that is always dropped that soon never completes.
+    /// Not cancel safe. To use this method with `select!` in a loop, create and pin the future before the
+    /// loop.
+    ///
+    /// Verifying a request with the service takes two round trips, and dropping the future during that time
+    /// loses the request. The sender repeats its request, but if each new future is dropped before the
+    /// verification finishes, the request is never received.
     pub async fn step_down_requested(&self) -> StepDown {
         let why = self.claim.step_down_requested().await;
         if !self.ignores_stop {
@@ -403,7 +433,7 @@ impl LeadershipHandle {
         why
     }
 
-    /// Delivers a request for a turn.
+    /// Notifies the leader that a waiting candidate has asked for its turn to lead.
     pub(crate) fn request_turn(&self) {
         self.claim.extras().turn_requested.notify_one();
     }
@@ -448,7 +478,7 @@ impl Drop for LeadershipHandle {
     }
 }
 
-/// Counts a handle as waiting until it is dropped.
+/// A guard that counts a handle as waiting, for the watchdog, until the guard is dropped.
 struct Waiting<'a> {
     handle: &'a LeadershipHandle,
     was_busy: bool,
@@ -466,7 +496,8 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// Waits until a renewal has moved the claim's deadline beyond `deadline`. If the leadership ends first, it never completes.
+/// Waits until a session renewal has extended the leadership's deadline beyond `deadline`. Never completes if
+/// the leadership ends first.
 ///
 /// # Cancel safety
 /// Cancel safe: it holds no state.

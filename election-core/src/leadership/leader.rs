@@ -12,8 +12,8 @@ use crate::fencing::FencingToken;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Leader {
-    /// The candidate's id. For a candidate of another client (`etcdctl elect`, Curator's `LeaderLatch`) it
-    /// is the name of its record.
+    /// The candidate's id. For a candidate of a third-party client, such as `etcdctl elect` or Curator's
+    /// `LeaderLatch`, this is the name of the candidate's record.
     pub id: String,
     /// The candidate's value.
     pub value: Bytes,

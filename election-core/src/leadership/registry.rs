@@ -16,18 +16,20 @@ use crate::util::log_throttle::warn_while_waiting;
 use crate::util::mutex::Mutex;
 use crate::util::runtime::Process;
 
-/// How long work may take to stop. An exit in the middle of a step is no better than being killed, so this is longer than
-/// systemd (90 s) and Kubernetes (30 s) wait by default.
+/// How long work may take to stop before the worker fails. A failed worker makes the process exit in the
+/// middle of its work, which is no better than being killed. This timeout is therefore longer than the time
+/// after which systemd (90 s) and Kubernetes (30 s) kill a stopping process by default.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What a worker needs of its coordinator. A worker has only an elector, and reaches this through the elector's status.
+/// The coordinator state that workers need. A worker holds only an elector, and reaches the registry through
+/// the elector's `LeaderStatus`.
 pub(crate) struct Registry {
     /// The backend's runtime.
     pub(crate) runtime: Handle,
     /// The timeout of an operation.
     pub(crate) timeout: Duration,
     pub(crate) withdrawals: Withdrawals,
-    /// Where workers report their shutdowns, if the backend asks for that.
+    /// The channel on which workers announce that they are shutting down, if the backend needs to know.
     shutdowns: Option<watch::Sender<Shutdowns>>,
     workers: Mutex<Workers>,
     process: Process,
@@ -36,7 +38,8 @@ pub(crate) struct Registry {
 #[derive(Default)]
 struct Workers {
     all: Vec<Weak<Registration>>,
-    /// The number of calls of `close` that have begun and were not refused. No worker starts while there is one.
+    /// The number of `close` calls that have begun and were not refused. New workers are rejected unless it
+    /// is 0.
     closes: usize,
 }
 
@@ -54,8 +57,9 @@ impl Registry {
         ShutdownNotice::new(self.shutdowns.clone())
     }
 
-    /// Keeps the coordinator from closing until the result is dropped. Fails once the coordinator has begun to close, and in
-    /// the child of a `fork`.
+    /// Registers a worker. The coordinator cannot close until the registration is dropped.
+    ///
+    /// Fails once the coordinator has begun to close, and in the child of a `fork`.
     pub(crate) fn register(&self, election: ElectionName) -> Result<Arc<Registration>> {
         if !self.process.is_current() {
             return Err(Loss::Forked.during(Operation::Connect));
@@ -71,8 +75,8 @@ impl Registry {
         Ok(worker)
     }
 
-    /// Refuses new workers, and tells the existing ones to stop. Returns a future that waits until none can act as a leader,
-    /// or `None` if there is no worker.
+    /// Rejects new workers, and tells the existing workers to stop. Returns a future that waits until no
+    /// worker can act as a leader, or `None` if there are no workers.
     pub(crate) fn close(self: &Arc<Self>) -> Option<impl Future<Output = Result<()>> + use<>> {
         let mut workers = self.workers.lock();
         workers.closes += 1;
@@ -84,9 +88,10 @@ impl Registry {
         if stopping.is_empty() {
             return None;
         }
-        // A worker that was dropped gives no notice of its own, although its guards may delay the shutdown.
+        // Tell the backend that a shutdown has begun. A dropped worker does not send this notice itself,
+        // although its guards may still delay the shutdown.
         let (registry, notice) = (self.clone(), self.shutdown_notice());
-        notice.give();
+        notice.notify();
         Some(async move {
             let (_notice, deadline) = (notice, Instant::now() + STOP_TIMEOUT);
             for (election, progress, mut alive) in stopping {
@@ -99,8 +104,8 @@ impl Registry {
                 }
                 registry.workers.lock().closes -= 1;
                 return Err(Error::new(ErrorKind::Refused, Operation::Close).with_election(&election).with_message(
-                    "a worker's work or one of its guards has not ended, so the coordinator stays open: exit the process to \
-                     release the leadership",
+                    "cannot close the coordinator, because a worker's work is still running or a leadership guard is still \
+                     held: exit the process to release the leadership",
                 ));
             }
             Ok(())
@@ -108,7 +113,8 @@ impl Registry {
     }
 }
 
-/// A worker that may still act as a leader. Its task holds this, and so do the guards that outlast the task.
+/// Represents a worker that may still act as a leader. Held by the worker's task, and kept alive for as long
+/// as any guards outlive that task.
 pub(crate) struct Registration {
     election: ElectionName,
     pub(crate) progress: Progress,
@@ -116,25 +122,26 @@ pub(crate) struct Registration {
     alive: watch::Sender<()>,
 }
 
-/// How far a worker has got on its way from running to ended.
+/// A worker's lifecycle state: its phase, and whether its stop timeout has expired.
 #[derive(Clone, Default)]
 pub(crate) struct Progress(watch::Sender<State>);
 
-/// A worker goes through these in order.
+/// The phases of a worker's lifecycle, in order.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
     #[default]
     Running,
-    /// It campaigns no more, and waits for its work to return.
+    /// The worker has stopped campaigning, and waits for its work to return.
     Stopping,
-    /// It has shut down, failed or was dropped.
+    /// The worker has shut down, has failed or was dropped.
     Ended,
 }
 
 #[derive(Default)]
 struct State {
     phase: Phase,
-    /// The number of leaderships that are neither resigned nor past their stop timeout.
+    /// The number of this worker's leaderships that have neither been resigned nor exceeded their stop
+    /// timeout.
     awaited: usize,
     /// The error of the first leadership that has passed its stop timeout.
     timeout_error: Option<Error>,
@@ -160,7 +167,8 @@ impl Progress {
         async move { drop(states.wait_for(|state| state.phase >= phase).await) }
     }
 
-    /// Delays [`timed_out`](Self::timed_out) until the result is dropped.
+    /// Counts one more active leadership, which delays [`timed_out`](Self::timed_out) until the returned
+    /// guard is dropped.
     pub(crate) fn awaited(&self) -> Awaited<'_> {
         self.0.send_modify(|state| state.awaited += 1);
         Awaited(self)
@@ -176,7 +184,8 @@ impl Progress {
         self.0.borrow().timeout_error.clone()
     }
 
-    /// Waits until a leadership has passed its stop timeout, and all others have too, or are resigned.
+    /// Waits until one leadership has exceeded its stop timeout, and every other leadership has either
+    /// exceeded its stop timeout too or been resigned.
     pub(crate) async fn timed_out(&self) -> Error {
         let mut states = self.0.subscribe();
         loop {
@@ -191,7 +200,7 @@ impl Progress {
     }
 }
 
-/// A leadership for whose resignation the shutdown waits.
+/// A guard that counts a leadership whose resignation the worker's shutdown must wait for.
 pub(crate) struct Awaited<'a>(pub(crate) &'a Progress);
 
 impl Drop for Awaited<'_> {

@@ -1,4 +1,5 @@
-//! A leader's requests to the service: for its value, and for the checkpoint. They need the claim, and ignore a stop.
+//! The requests that a leader sends to the service: setting its value, and loading and saving the checkpoint.
+//! They require a valid leadership, but still work after the work was told to stop.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,9 +18,11 @@ use crate::util::backoff::Backoff;
 impl LeadershipHandle {
     /// Changes the value that observers see. The leader and its token stay the same.
     ///
-    /// The request is retried if its response is lost. Of several consecutive calls the last one wins, even if earlier
-    /// ones failed or were cancelled. [`candidate`](Self::candidate) and later campaigns keep the original value.
-    /// It also works after the work was told to stop, since the process leads until it resigns.
+    /// The request is retried if its response is lost. After several consecutive calls, the last call's value
+    /// wins, even if earlier calls failed or were cancelled. [`candidate`](Self::candidate) and later
+    /// campaigns keep the original value.
+    ///
+    /// This method still works after the work was told to stop, because the process leads until it resigns.
     ///
     /// ```
     /// # use election_core::LeadershipHandle;
@@ -72,12 +75,14 @@ impl LeadershipHandle {
         Ok(checkpoint)
     }
 
-    /// Saves the election's [`Checkpoint`], and returns when the service has committed it. That is one request, which is
-    /// repeated if its response is lost. Concurrent saves are made one by one, in the order in which they were first polled.
-    /// A leadership that has not loaded the checkpoint does so first, to see that no recipe manages it.
+    /// Saves the election's [`Checkpoint`], and returns when the service has committed it.
     ///
-    /// It also works after the work was told to stop, when [`check`](Self::check) already fails, so the work can save its
-    /// final progress for the next leader.
+    /// A save is a single request, which is retried if its response is lost. Concurrent saves run one at a
+    /// time, in the order in which they were first polled. If this leadership has not loaded the checkpoint
+    /// yet, the save loads it first, to verify that no recipe (such as a scheduled job) manages it.
+    ///
+    /// This method still works after the work was told to stop, although [`check`](Self::check) already
+    /// fails. The work can therefore save its final progress for the next leader.
     ///
     /// # Errors
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
@@ -87,7 +92,8 @@ impl LeadershipHandle {
     /// - [`Unavailable`](ErrorKind::Unavailable) or [`Timeout`](ErrorKind::Timeout) if the leadership is still valid, but the
     ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.
     ///
-    /// After the last two, the save may or may not take effect, but never after a later save or a successor's load.
+    /// After `NotLeader`, `Unavailable` or `Timeout`, the save may or may not take effect. It never takes
+    /// effect after a later save, or after a successor has loaded the checkpoint.
     ///
     /// # Cancel safety
     /// If the future is dropped, the save may or may not take effect, as after a timeout.
@@ -111,8 +117,8 @@ impl LeadershipHandle {
     fn refuse_if_managed(&self) -> Result<()> {
         let Some(recipe) = self.claim.extras().recipe.get() else { return Ok(()) };
         Err(Error::new(ErrorKind::Refused, Operation::Checkpoint).with_election(self.election()).with_message(format!(
-            "the checkpoint is managed by `election::{recipe}`, and is left unchanged: save progress through that module, \
-             and give other work an election of its own"
+            "cannot save the checkpoint, because it is managed by `election::{recipe}`: save progress through that module, \
+             and use a separate election for other work"
         )))
     }
 
@@ -122,7 +128,8 @@ impl LeadershipHandle {
         Ok(self.claim.extras().saves.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
-    /// Awaits `permission` once it is this save's turn, so that saves keep their order.
+    /// Saves `value` if `permission` succeeds. `permission` is awaited under the save lock, so that
+    /// concurrent saves keep their order.
     pub(super) async fn save_if(
         &self,
         permission: impl Future<Output = Result<()>>,
@@ -139,7 +146,7 @@ impl LeadershipHandle {
         self.while_held(Operation::Checkpoint, save).await
     }
 
-    /// Runs `step` until the leadership ends. A request to stop the work does not count.
+    /// Runs `step` until it completes or the leadership ends. Ignores requests to stop the work.
     async fn while_held<T>(&self, operation: Operation, step: impl Future<Output = Result<T>>) -> Result<T> {
         let done = tokio::select! {
             biased;
@@ -181,19 +188,22 @@ impl LeadershipHandle {
     }
 }
 
-/// The error of an operation on a leadership that has ended.
+/// Returns the error for an operation on a leadership that has ended.
 pub(super) fn not_leader(loss: Loss, operation: Operation) -> Error {
     Error::new(ErrorKind::NotLeader, operation)
         .with_message("the leadership has ended: campaign again to lead")
         .with_source(loss)
 }
 
-/// Returns the sequence number for a save of the checkpoint that the backend offers itself, as in the user's transaction.
+/// Returns the sequence number for a checkpoint save that goes through a backend-specific API, for example a
+/// save inside the application's own transaction.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidConfig`] if `value` is too large. [`ErrorKind::NotLeader`] if the leadership has ended; a request to stop
-/// the work does not count. [`ErrorKind::Refused`] if a recipe manages the checkpoint.
-pub fn next_save(leadership: &LeadershipHandle, value: &[u8]) -> Result<u64> {
+/// - [`ErrorKind::InvalidConfig`] if `value` is too large.
+/// - [`ErrorKind::NotLeader`] if the leadership has ended. A request to stop the work does not cause this
+///   error.
+/// - [`ErrorKind::Refused`] if a recipe manages the checkpoint.
+pub fn next_save_sequence(leadership: &LeadershipHandle, value: &[u8]) -> Result<u64> {
     leadership.refuse_if_managed()?;
     leadership.next_sequence(value)
 }

@@ -1,4 +1,4 @@
-//! [`LeaderStatus`]: whether this process leads, and whether it could.
+//! [`LeaderStatus`]: reports whether this process leads, and whether it is ready to lead.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -20,30 +20,36 @@ use crate::leadership::ext::LeadershipExt;
 use crate::stop_reason::StopReason;
 use crate::util::mutex::Mutex;
 
-/// A cloneable view of whether this process leads, for request handlers and other tasks. It keeps nothing running, and none
-/// of its methods sends a request.
+/// A cloneable view of whether this process leads, for request handlers and other tasks.
 ///
-/// [`Worker::status`](crate::Worker::status) shows one worker. [`Elector::status`](crate::Elector::status) shows every worker
-/// and every [`lead`](crate::ElectorExt::lead) in that election on the same coordinator, including those that start later.
-/// Neither shows a [`Leadership`](crate::Leadership) returned by `campaign`: you own that, so a [`LeadershipGuard`] could
-/// not delay its resignation.
+/// Holding a status does not keep a worker or a coordinator running, and none of its methods sends a request.
+/// There are two ways to get a status:
+///
+/// - [`Worker::status`](crate::Worker::status) reflects one worker.
+/// - [`Elector::status`](crate::Elector::status) reflects every worker and every call of
+///   [`lead`](crate::ElectorExt::lead) in that election on the same coordinator, including any that start
+///   later.
+///
+/// Neither reflects a [`Leadership`](crate::Leadership) returned by `campaign`. The caller owns such a
+/// leadership, so a [`LeadershipGuard`] could not delay its resignation.
 #[derive(Clone)]
 pub struct LeaderStatus {
     pub(crate) election: Arc<Election>,
     /// `None` in the status of an elector.
     worker: Option<Arc<WorkerView>>,
-    /// The term that [`changed`](Self::changed) has last reported, unless it has reported its end too.
+    /// Identifies the period of leading (`State::term`) that [`changed`](Self::changed) last reported. `None`
+    /// unless the latest result of `changed` was `true`.
     seen: Option<u64>,
 }
 
-/// What a coordinator knows about its own part in one election.
+/// A coordinator's local state for one election.
 pub(crate) struct Election {
     pub(crate) registry: Arc<Registry>,
     pub(crate) candidacies: Arc<CandidacyTracker>,
     leaderships: Leaderships,
-    /// The value of the latest candidate.
+    /// The value of this coordinator's latest candidate in the election.
     value: Mutex<Bytes>,
-    /// The token of the latest leadership, also after its end.
+    /// The token of the latest leadership. Kept after the leadership has ended.
     pub(crate) token: Mutex<Option<FencingToken>>,
 }
 
@@ -54,7 +60,7 @@ struct WorkerView {
     health: Option<Health>,
 }
 
-/// The leaderships under which work runs.
+/// The leaderships for which work is currently running.
 #[derive(Default)]
 struct Leaderships {
     state: Mutex<State>,
@@ -63,10 +69,10 @@ struct Leaderships {
 
 #[derive(Default)]
 struct State {
-    /// By serial number.
+    /// One guard for each leadership, keyed by a serial number.
     guards: BTreeMap<u64, LeadershipGuard>,
     serials: u64,
-    /// Counts the changes from no valid leadership to one.
+    /// The number of transitions from not leading to leading.
     term: u64,
 }
 
@@ -77,25 +83,30 @@ impl State {
 }
 
 impl LeaderStatus {
-    /// Returns `true` if this process leads at the moment of the call, and its work has not been told to stop. A worker with
-    /// several leaderships leads if that holds for any of them.
+    /// Returns `true` if this process leads at the moment of the call, and its work has not been told to
+    /// stop. For a worker with several leaderships, one such leadership is enough.
     ///
-    /// Like [`check`](LeadershipHandle::check), this compares the deadline with the clock, so it is right also after a
-    /// pause of the process. To act as the leader, take a guard from [`leadership`](Self::leadership).
+    /// Like [`check`](LeadershipHandle::check), this method compares the deadline with the clock, so the
+    /// result is correct even if the process was just paused. To act as the leader, get a guard from
+    /// [`leadership`](Self::leadership).
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.leaderships().state.lock().valid().is_some()
     }
 
-    /// Returns a guard, which has the fencing token, or `None` unless this process [leads](Self::is_leader).
+    /// Returns a guard that provides the fencing token, or `None` if this process does not
+    /// [lead](Self::is_leader).
     ///
-    /// The worker does not resign until all guards are dropped, even if its work panics or it is dropped itself. So the next
-    /// leader does not start in the middle of a request. The worker [fails](crate::Worker#work-that-does-not-stop) if that
-    /// takes more than five minutes. A guard cannot prevent the loss of the leadership: call
-    /// [`check`](LeadershipHandle::check) before every action.
+    /// The worker does not resign until all guards are dropped, even if its work panics or the worker is
+    /// dropped. The next leader therefore does not start while this process is in the middle of a request.
+    /// The worker [fails](crate::Worker#work-that-does-not-stop) if it has to wait for more than five
+    /// minutes.
     ///
-    /// If a worker has several leaderships, this returns the guard of any of them. For a particular election, use the
-    /// status of its elector.
+    /// A guard cannot prevent the loss of the leadership, so call [`check`](LeadershipHandle::check) before
+    /// every action.
+    ///
+    /// If a worker has several leaderships, this method returns a guard for any one of them. To get a guard
+    /// for a particular election, use the status of that election's elector.
     #[must_use]
     pub fn leadership(&self) -> Option<LeadershipGuard> {
         self.leaderships().state.lock().valid().cloned()
@@ -103,15 +114,16 @@ impl LeaderStatus {
 
     /// Returns `true` if this process leads or could take over. Use a worker's status for a readiness probe.
     ///
-    /// It is `false`:
+    /// The result is `false`:
     ///
     /// - until the service has accepted the first campaign;
     /// - while the service is unreachable, which takes up to one TTL to notice;
     /// - in a worker's status, also while the candidate is [unfit](crate::Health), and once the worker is stopping or has failed;
     /// - in an elector's status, whenever this process has no record in the election, even briefly between two campaigns.
     ///
-    /// It does not judge the work: it stays `true` through the delay of up to 30 s before work that has failed campaigns
-    /// again. Nor does it try a write: a service that still renews sessions counts as reachable.
+    /// Readiness does not depend on whether the work succeeds. It stays `true` during the backoff of up to
+    /// 30 s that follows a failure of the work. This method does not attempt a write either: a service that
+    /// still renews sessions counts as reachable.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let candidacies = &self.election.candidacies;
@@ -124,8 +136,9 @@ impl LeaderStatus {
     /// Waits until [`is_leader`](Self::is_leader) changes, and returns the new value. A worker's status returns `None`
     /// when the worker has ended.
     ///
-    /// The values alternate, beginning with `true`, which comes at once if the worker already leads. The end of a
-    /// leadership that was reported is never skipped, even if the worker has been elected again since.
+    /// The returned values alternate, beginning with `true`. The first call returns immediately if the worker
+    /// already leads. Once a leadership has been reported, its end is always reported too, even if the worker
+    /// has been re-elected in the meantime.
     ///
     /// ```
     /// # async fn follow(worker: &election_core::Worker) {
@@ -144,7 +157,7 @@ impl LeaderStatus {
             let changed = this.leaderships().changed.notified();
             let leadership = {
                 let state = this.leaderships().state.lock();
-                // Not the guard, which would delay the resignation.
+                // Clone the handle, not the guard: holding a guard while waiting would delay the resignation.
                 let leadership = state.valid().map(|guard| LeadershipHandle::clone(guard));
                 let term = leadership.is_some().then_some(state.term);
                 if term != self.seen {
@@ -163,11 +176,12 @@ impl LeaderStatus {
         }
     }
 
-    /// Returns `true` if `leader` is this process: if it has the token of this process's latest leadership, or the same
-    /// non-empty value as this process's latest candidate.
+    /// Returns `true` if `leader` is this process. That is the case if `leader` has the token of this
+    /// process's latest leadership, or the same non-empty value as this process's latest candidate.
     ///
-    /// Use this to avoid redirecting a client back to the process that has just refused it. Observers can see a process
-    /// as the leader before its work starts and after it stops, and may see its record from before a restart.
+    /// Use this method to avoid redirecting a client back to the process that has just refused its request.
+    /// Observers can see a process as the leader before its work starts and after its work stops. They may
+    /// also see a record that the process created before it restarted.
     #[must_use]
     pub fn is_self(&self, leader: &Leader) -> bool {
         let has_token = *self.election.token.lock() == Some(leader.token);
@@ -182,7 +196,7 @@ impl LeaderStatus {
         self.worker.as_ref().is_some_and(|worker| worker.progress.phase() == Phase::Ended)
     }
 
-    /// Whether it has shown a leadership.
+    /// Returns whether this status has ever had a leadership.
     pub(crate) fn has_led(&self) -> bool {
         self.leaderships().state.lock().term > 0
     }
@@ -198,14 +212,15 @@ impl LeaderStatus {
         Self { election: self.election.clone(), worker: Some(Arc::new(worker)), seen: None }
     }
 
-    /// Marks the worker as ended. Checks fail at once, also if its task has yet to be dropped.
+    /// Marks the worker as ended. Checks fail immediately, even if the worker's task has not been dropped
+    /// yet.
     pub(crate) fn end(&self) {
         self.worker.iter().for_each(|worker| worker.progress.advance(Phase::Ended));
         self.leaderships().state.lock().guards.values().for_each(|guard| guard.stop(StopReason::Ended));
         self.leaderships().changed.notify_waiters();
     }
 
-    /// Shows a leadership until the result is dropped.
+    /// Makes a leadership visible through this status until the returned value is dropped.
     pub(crate) fn show(&self, guard: LeadershipGuard) -> Shown {
         let mut state = self.leaderships().state.lock();
         if self.has_ended() {
@@ -230,7 +245,7 @@ impl fmt::Debug for LeaderStatus {
     }
 }
 
-/// A leadership that a [`LeaderStatus`] shows.
+/// Keeps a leadership visible in a [`LeaderStatus`], and removes it on drop.
 pub(crate) struct Shown {
     status: LeaderStatus,
     serial: u64,
@@ -258,7 +273,8 @@ impl Statuses {
     pub(crate) fn of(&self, name: &ElectionName) -> LeaderStatus {
         let mut elections = self.elections.lock();
         let election = elections.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
-            // Forget unused elections before the map grows. The spare room makes this amortised constant time.
+            // Remove unused elections before the map would grow. Reserving extra capacity afterwards keeps
+            // the amortised cost constant.
             if elections.len() == elections.capacity() {
                 elections.retain(|_, election| election.strong_count() > 0);
                 let used = elections.len();
@@ -278,7 +294,7 @@ impl Statuses {
         LeaderStatus { election, worker: None, seen: None }
     }
 
-    /// Counts a candidacy in the election `name` until the result is dropped.
+    /// Tracks a candidacy in the election `name` until the returned value is dropped.
     pub(crate) fn track(&self, name: &ElectionName) -> Arc<TrackedCandidacy> {
         Arc::new(self.of(name).election.candidacies.track(&self.registry.withdrawals))
     }

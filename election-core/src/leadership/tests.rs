@@ -103,7 +103,7 @@ fn the_first_check_after_a_pause_past_the_deadline_fails_and_so_does_every_later
 }
 
 #[test]
-fn a_dropped_leadership_releases_once_and_its_handles_say_closed() {
+fn a_dropped_leadership_removes_its_record_once_and_its_handles_report_resigned() {
     let fixture = Fixture::new();
     let leadership = fixture.win().unwrap();
     let handle = leadership.handle();
@@ -191,7 +191,7 @@ fn one_deposed_leadership_leaves_the_others_of_its_session_alone() {
 }
 
 #[tokio::test]
-async fn lost_fires_on_an_early_end_and_is_resolved_when_asked_late() {
+async fn cancelled_returns_when_the_session_ends_and_immediately_afterwards() {
     let fixture = Fixture::new();
     let leadership = fixture.win().unwrap();
     let waiting = tokio::spawn({

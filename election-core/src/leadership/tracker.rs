@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use crate::session::deadline::SessionState;
 use crate::util::mutex::Mutex;
 
-/// Follows each candidacy from the start of its campaign until its record is gone.
+/// Tracks each candidacy from the start of its campaign until its record is removed.
 #[derive(Default)]
 pub(crate) struct CandidacyTracker(Mutex<State>);
 
@@ -16,8 +16,9 @@ pub(crate) struct CandidacyTracker(Mutex<State>);
 struct State {
     /// The session of each candidacy whose record the service has confirmed.
     sessions: Vec<Arc<SessionState>>,
-    /// What holds while there is no record: whether the last candidacy had joined the queue and still had its session, or
-    /// what an observer has seen since.
+    /// What `is_connected` returns while there is no record. Dropping a candidacy sets this to `true` if the
+    /// candidacy had joined the queue and its session was still valid, and to `false` otherwise. While a
+    /// worker waits between campaigns, it observes the election to keep this flag up to date.
     last_was_connected: bool,
 }
 
@@ -28,32 +29,34 @@ impl State {
 }
 
 impl CandidacyTracker {
-    /// Counts a candidacy until the result is dropped.
+    /// Tracks a candidacy until the returned value is dropped.
     pub(super) fn track(self: &Arc<Self>, withdrawals: &Withdrawals) -> TrackedCandidacy {
         let (session, withdrawal) = (OnceLock::new(), OnceLock::new());
         TrackedCandidacy { tracker: self.clone(), session, withdrawals: withdrawals.clone(), withdrawal }
     }
 
-    /// Whether there is a record on a valid session. A valid session alone shows nothing, because some backends open one
-    /// without a request.
+    /// Returns whether a confirmed record exists whose session is still valid. A valid session alone does not
+    /// prove that the service is reachable, because some backends open a session without sending a request.
     pub(super) fn has_record(&self) -> bool {
         self.0.lock().has_record()
     }
 
-    /// Like [`has_record`](Self::has_record). But while there is no record, as after a resignation, the answer stays as it
-    /// was, until a campaign fails. Otherwise it would flicker at each transfer and each restart of the work.
+    /// Like [`has_record`](Self::has_record), but keeps its previous result while there is no record (for
+    /// example after a resignation), until a campaign fails. Otherwise readiness would flap at every transfer
+    /// and every restart of the work.
     pub(super) fn is_connected(&self) -> bool {
         let state = self.0.lock();
         state.has_record() || (state.sessions.is_empty() && state.last_was_connected)
     }
 
-    /// Sets the answer of [`is_connected`](Self::is_connected) for the time without a record.
+    /// Sets what [`is_connected`](Self::is_connected) returns while there is no record.
     pub(crate) fn set_connected(&self, is_connected: bool) {
         self.0.lock().last_was_connected = is_connected;
     }
 }
 
-/// A coordinator's candidacies that have ended, but whose records may still exist. They are numbered in order.
+/// A coordinator's candidacies that have ended, but whose records may still exist. The channel holds the
+/// latest sequence number issued, and the sequence numbers of the withdrawals that are still pending.
 #[derive(Clone, Default)]
 pub(crate) struct Withdrawals(watch::Sender<(u64, BTreeSet<u64>)>);
 
@@ -73,7 +76,7 @@ pub(crate) struct TrackedCandidacy {
     tracker: Arc<CandidacyTracker>,
     session: OnceLock<Arc<SessionState>>,
     withdrawals: Withdrawals,
-    /// Its number among the withdrawals.
+    /// The candidacy's sequence number in `withdrawals`, set when it is withdrawn.
     withdrawal: OnceLock<u64>,
 }
 
@@ -85,7 +88,7 @@ impl TrackedCandidacy {
         }
     }
 
-    /// Notes that the candidacy has ended, and only its removal is left.
+    /// Notes that the candidacy has ended, and that its record has yet to be removed.
     pub(crate) fn withdraw(&self) {
         self.withdrawals.0.send_modify(|(latest, pending)| {
             if self.withdrawal.set(*latest + 1).is_ok() {

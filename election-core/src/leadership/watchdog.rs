@@ -1,4 +1,4 @@
-//! [`Watchdog`]: when a leadership ends because its work hangs.
+//! [`Watchdog`]: computes when a leadership ends because its work has hung.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,9 +10,10 @@ use crate::clock::Instant;
 pub(super) struct Watchdog {
     /// The timeout of the latest restart; `None` before the first.
     timeout: Option<Duration>,
-    /// Whether the library has chosen that timeout, for code of its own.
+    /// Whether the library set the timeout for its own code, as opposed to the application.
     pub(super) is_internal: bool,
-    /// An internal timeout does not apply while there are any.
+    /// The number of background waits in progress, such as the wait for leadership guards to be dropped. A
+    /// timeout that the library set for itself applies only while this is 0.
     pub(super) background_waits: u8,
     /// The time that was left when the countdown last started or paused.
     left: Duration,
@@ -25,7 +26,8 @@ pub(super) struct Watchdog {
     waits_begun: u64,
 }
 
-/// When a wait ends at the latest, and a number that makes it unique.
+/// A wait in progress. The first field is the time by which the wait must end. The second is a serial number
+/// that distinguishes waits with the same end time.
 pub(super) type Wait = (Instant, u64);
 
 impl Watchdog {
@@ -49,7 +51,8 @@ impl Watchdog {
         self.waits.remove(&wait);
     }
 
-    /// Pauses or resumes the countdown after a change, and returns when it ends. `None` if no timeout applies.
+    /// Pauses or resumes the countdown after a state change. Returns when the watchdog expires, or `None` if
+    /// no timeout applies.
     pub(super) fn due(&mut self, now: Instant) -> Option<Instant> {
         self.timeout?;
         if self.is_internal && self.background_waits > 0 {
@@ -61,7 +64,8 @@ impl Watchdog {
                 if let Some(since) = self.running_since.take() {
                     self.left = self.left.saturating_sub(now.saturating_duration_since(since));
                 }
-                // A sleep that does not return in time is a hang: its runtime is blocked.
+                // The countdown resumes when the earliest wait should end. If that wait does not return in
+                // time, its runtime is blocked, which counts as a hang.
                 Some(until + self.left)
             }
             _ => Some(*self.running_since.get_or_insert(now) + self.left),

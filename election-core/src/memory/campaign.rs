@@ -63,7 +63,8 @@ impl Record {
 
     /// Waits for a notification, then reads whether the record is first. Fails if it is gone.
     ///
-    /// One response shows both that the record exists and that it is first, so a candidate without one cannot win.
+    /// A single response shows both that the record exists and that it is first, so a candidate whose record
+    /// was deleted cannot win.
     async fn is_first_after_change(&self, token: FencingToken) -> Result<bool> {
         self.watch.notified().await;
         let attempt = self.connection.attempt_timeout();

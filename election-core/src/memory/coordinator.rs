@@ -43,7 +43,7 @@ impl Service {
         Coordinator::start(Memory::of(self, None), self.clock())
     }
 
-    /// Like [`connect`](Self::connect), for a process that keeps its session in `file`.
+    /// Like [`connect`](Self::connect), but the process records its session in the session file `file`.
     ///
     /// # Panics
     /// If called outside a tokio runtime.
@@ -73,7 +73,7 @@ fn process(coordinator: &Coordinator) -> &Shared<Memory> {
 /// Cuts a coordinator's connection without notifying either side: requests and responses are held back.
 ///
 /// # Panics
-/// If the coordinator uses another backend, as do the other functions of this module.
+/// Panics if the coordinator uses another backend. The other functions of this module panic in that case too.
 pub fn sever(coordinator: &Coordinator) {
     process(coordinator).backend.connection.sever();
 }
@@ -97,7 +97,8 @@ pub fn crash(coordinator: &Coordinator) {
     process(coordinator).sessions.crash();
 }
 
-/// Expires a coordinator's session in the service, as an administrator could. Returns `false` if it has none.
+/// Expires a coordinator's session in the service, as an administrator could. Returns `false` if the
+/// coordinator has no session.
 pub fn expire(coordinator: &Coordinator) -> bool {
     let Shared { backend, sessions, .. } = process(coordinator);
     sessions

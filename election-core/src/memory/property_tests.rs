@@ -52,8 +52,8 @@ fn step() -> impl Strategy<Value = Step> {
 /// A campaign in progress or a leadership, with the process that owns it.
 struct Owned<T> {
     owner: usize,
-    /// An administrator ended its session, so its checks may succeed until it is notified or reaches its deadline. This
-    /// is the only exemption from mutual exclusion; fencing covers it.
+    /// Whether an administrator ended the session. Checks may then succeed until the process is notified or
+    /// the deadline passes. This is the only exception to mutual exclusion, and fencing covers it.
     revoked: bool,
     value: T,
 }

@@ -57,7 +57,7 @@ impl Builder {
     }
 }
 
-/// A TTL of one second, on [`BootClock`].
+/// Creates a builder with a TTL of one second and [`BootClock`].
 impl Default for Builder {
     fn default() -> Self {
         Self { timing: Timing::for_ttl(Duration::from_secs(1)), clock: Arc::new(BootClock) }
@@ -181,7 +181,7 @@ impl Inner {
     }
 
     /// Serves a request, or returns `None` if the service is stopped. Overdue sessions are expired first, so that a
-    /// late timer cannot extend one.
+    /// late timer cannot extend a session's lifetime.
     pub(super) fn serve<T>(&self, request: impl FnOnce(&mut State, Instant) -> T) -> Option<T> {
         let mut state = self.state.lock();
         if !*self.running.borrow() {
@@ -201,7 +201,8 @@ impl Inner {
         access(&mut state)
     }
 
-    /// Starts the reaper unless it is running. The runtime of an earlier one may have shut down.
+    /// Starts the task that expires sessions, unless it is running. An earlier task may have ended because
+    /// its runtime shut down.
     pub(super) fn start_reaper(self: &Arc<Self>) {
         let mut reaper = self.reaper.lock();
         if reaper.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -225,7 +226,8 @@ async fn reap(service: Weak<Inner>) {
         let ttl = inner.timing.ttl;
         let rest = next.map_or(ttl, |next| next.saturating_duration_since(inner.clock.now()).min(ttl));
         drop(inner);
-        // At least one timer tick: a stopped service keeps overdue sessions, which would make this loop spin.
+        // Sleep for at least one timer tick. A stopped service keeps its overdue sessions, so the loop would
+        // otherwise spin.
         tokio::time::sleep(rest.max(Duration::from_millis(1))).await;
     }
 }

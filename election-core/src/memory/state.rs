@@ -17,7 +17,8 @@ use crate::leadership::leader::Leader;
 
 pub(super) type SessionId = u64;
 
-/// A client-chosen id, unique within a session. It identifies a record whose token the client has not received.
+/// A client-chosen id, unique within a session. It lets the client refer to its record even if the response
+/// with the record's token never arrived.
 pub(super) type Ticket = u64;
 
 /// The status of a candidacy at one revision of the service.
@@ -47,7 +48,7 @@ struct Record {
     mailbox: Mailbox,
 }
 
-/// The key of a candidacy.
+/// Returns the key to which requests for a candidacy are addressed.
 pub(super) fn key(session: SessionId, ticket: Ticket) -> String {
     format!("{session}-{ticket}")
 }
@@ -55,7 +56,7 @@ pub(super) fn key(session: SessionId, ticket: Ticket) -> String {
 struct Election {
     /// Ordered by token, which is the order of arrival.
     queue: BTreeMap<FencingToken, Record>,
-    /// The highest token that has led.
+    /// The token of the most recent leader.
     led: Option<FencingToken>,
     /// Notifies observers when the leader or a value changes.
     changes: watch::Sender<()>,
@@ -74,7 +75,7 @@ pub(super) struct State {
     ttl: Duration,
     sessions: BTreeMap<SessionId, Session>,
     elections: BTreeMap<ElectionName, Election>,
-    /// Each with the sequence number of its save.
+    /// Each election's checkpoint, with the sequence number of the save that wrote it.
     checkpoints: BTreeMap<ElectionName, (Checkpoint, u64)>,
     /// When each checkpoint was last rolled back.
     rolled_back: BTreeMap<ElectionName, Instant>,
@@ -206,7 +207,8 @@ impl State {
         self.checkpoints.keys().cloned().collect()
     }
 
-    /// Saves a checkpoint, unless a later save has come first; `false` if `token` does not lead.
+    /// Saves a checkpoint, unless a later save has already been applied. Returns `false` if `token` is not
+    /// the leader's token.
     pub(super) fn save(
         &mut self,
         name: &ElectionName,
@@ -274,7 +276,7 @@ impl State {
 
     /// Removes all records of an election, and its entry.
     pub(super) fn remove_election(&mut self, name: &ElectionName) {
-        // Back to front, so that no waiting candidate is elected on the way.
+        // Remove from back to front, so that no waiting candidate is elected during the removal.
         while let Some(last) = self.elections.get(name).and_then(|election| election.queue.keys().next_back())
         {
             let last = *last;

@@ -150,10 +150,10 @@ async fn a_url_names_a_service_of_the_process_and_warns() -> crate::Result<()> {
     let leader = attempt("memory://?ttl=10m").await?.unwrap();
     crate::util::test_log::assert_logged("every process with this URL leads, and forgets");
     assert!(attempt("memory://").await?.is_none());
-    // A new service is what a restart leaves.
+    // A service with a new name simulates a process restart.
     assert!(attempt("memory://new").await?.unwrap().token() > leader.token());
     for (url, says) in [
-        ("memory://?ttl=5s", "already uses memory:// with 600s"),
+        ("memory://?ttl=5s", "already uses memory:// with a TTL of 600s"),
         ("memory://short?ttl=1ms", "ttl is 1ms"),
         ("memory://?create=yes", "unknown parameter"),
         ("memory://app:secret@db", "has no server"),

@@ -13,22 +13,26 @@ use crate::util::mutex::Mutex;
 
 const SYNTAX: Syntax = Syntax::new("memory", &["memory"]);
 
-/// No other process waits for a takeover, so a short TTL would only cost leaderships on a busy machine.
+/// The default TTL. No other process waits for a failover, so a short TTL has no benefit, and could lose the
+/// leadership on a busy machine.
 const TTL: Duration = Duration::from_secs(30);
 
-/// By name. They are shared, so that two parts of one program that connect by themselves do not both lead.
+/// The services of this process, by name. They are shared, so that two components that connect independently
+/// do not both lead.
 static SERVICES: Mutex<BTreeMap<String, Service>> = Mutex::new(BTreeMap::new());
 
-/// Returns this process's service of [a URL](super#the-url), and logs the warning. The first call creates it.
+/// Returns the process-wide service for [a URL](super#the-url), creating it on first use. Logs a warning that
+/// every process with this URL leads.
 impl FromStr for Service {
     type Err = Error;
 
     fn from_str(url: &str) -> Result<Self> {
         let (name, ttl) = SYNTAX.parse(url, |url| Ok((url.servers().join(","), url.take("ttl")?)))?;
         if !name.is_empty() && ElectionName::new(&name).is_err() {
-            // Not quoted, because it may hold a password.
+            // Do not quote the name in the message, because it may contain a password.
             return Err(Error::invalid_config(
-                "memory:// has no server, port or login: give nothing after it, or a name of 1 to 128 bytes of [A-Za-z0-9._-]",
+                "`memory://` has no server, port or login: use `memory://` alone, or `memory://NAME` with a name of 1 to 128 \
+                 bytes of `[A-Za-z0-9._-]`",
             ));
         }
         let new = Self::builder().ttl(ttl.unwrap_or(TTL)).build()?;
@@ -37,14 +41,14 @@ impl FromStr for Service {
         let first = service.timing().ttl;
         if let Some(ttl) = ttl.filter(|ttl| *ttl != first) {
             return Err(Error::invalid_config(format!(
-                "ttl is {ttl:?}, but this process already uses memory://{name} with {first:?}: give that, or another name, \
-                 as in memory://other"
+                "`ttl` is {ttl:?}, but this process already uses memory://{name} with a TTL of {first:?}: set the same `ttl`, \
+                 or use another name, such as `memory://other`"
             )));
         }
         tracing::warn!(
-            "memory:// elects within this process only: every process with this URL leads, and forgets its checkpoints \
-             when it exits. Run only one instance. A fence that has seen its tokens must be reset \
-             before you change to another backend"
+            "`memory://` elects within this process only: every process with this URL leads, and forgets its checkpoints \
+             when it exits. Run only one instance. Before you switch to another backend, reset every fence \
+             that has seen this backend's tokens"
         );
         Ok(service)
     }

@@ -1,4 +1,4 @@
-//! [`Credential`]: where a password, a token, a certificate or a key comes from. And [`TlsOptions`].
+//! [`Credential`], the source of a password, token, certificate or key, and [`TlsOptions`].
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -15,9 +15,9 @@ type Fetched = Result<Vec<u8>, Box<dyn StdError + Send + Sync>>;
 
 /// A password, a token, or a certificate or key in PEM form: in a file, in memory, or from a callback.
 ///
-/// It is read again for each new connection, so it can rotate while the process runs. Open connections keep the old one.
-/// If a file becomes unusable, for example because it is only partly written, that is logged and its last valid
-/// contents stay in use. `Debug` never shows the contents.
+/// A credential is read again for each new connection, so it can be rotated while the process runs. Open
+/// connections keep the old value. If a file becomes unusable, for example because it is only partly written,
+/// the library logs an error and keeps using the last valid contents. `Debug` never shows the contents.
 ///
 /// ```
 /// use election_core::Credential;
@@ -38,23 +38,25 @@ pub(crate) enum Source {
 }
 
 impl Credential {
-    /// A credential that never changes.
+    /// Creates a credential that never changes.
     #[must_use]
     pub fn new(contents: impl Into<Vec<u8>>) -> Self {
         Self(Source::Memory(contents.into().into()))
     }
 
-    /// The contents of a file. A line break at the end of a password is ignored.
+    /// Creates a credential that is read from a file. A line break at the end of a password is ignored.
     #[must_use]
     pub fn file(path: impl Into<PathBuf>) -> Self {
         Self(Source::File(path.into()))
     }
 
-    /// A credential that `fetch` returns. `fetch` runs within the library's tokio runtime, on a thread where it may block.
+    /// Creates a credential that is obtained by calling `fetch`. The callback runs within the library's tokio
+    /// runtime, on a thread where it may block.
     ///
-    /// It may be called several times a second, and a renewal may be waiting for it, so cache anything that is slow to
-    /// get. If it fails or takes more than 30 s, the connection attempt fails with
-    /// [`Unavailable`](crate::ErrorKind::Unavailable). Its error is logged, so it must not contain the secret.
+    /// The callback may be called several times a second, and a renewal may be waiting for it, so cache
+    /// anything that is slow to get. If the callback fails or takes more than 30 s, the connection attempt
+    /// fails with [`Unavailable`](crate::ErrorKind::Unavailable). The callback's error is logged, so the
+    /// error must not contain the secret.
     #[must_use]
     pub fn callback<F, T, E>(fetch: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
@@ -67,7 +69,7 @@ impl Credential {
     }
 }
 
-/// Says where the credential comes from: the path of its file, `in memory` or `from a callback`.
+/// Displays where the credential comes from: the path of its file, `in memory` or `from a callback`.
 impl fmt::Display for Credential {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
@@ -101,7 +103,7 @@ pub struct TlsOptions {
     pub ca: Option<Credential>,
     /// This process's certificate, followed by any intermediates.
     pub cert: Option<Credential>,
-    /// Its private key.
+    /// The private key of `cert`.
     pub key: Option<Credential>,
 }
 
@@ -119,25 +121,26 @@ impl TlsOptions {
     }
 }
 
-/// How a backend checks its [`TlsOptions`].
+/// Validation of [`TlsOptions`], for backend implementations.
 pub trait TlsOptionsExt: Sized {
-    /// Checks that there is a `ca`, and that `cert` and `key` are both given or both left out. It reads no file.
+    /// Checks that `ca` is set, and that `cert` and `key` are either both set or both unset. Reads no files.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming what is missing.
     fn validate(&self) -> Result<()>;
 
-    /// Like [`validate`](Self::validate), for a backend that can find the authority elsewhere.
+    /// Like [`validate`](Self::validate), but does not require `ca`. For backends that have another source of
+    /// CAs.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if only one of `cert` and `key` is given.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if only one of `cert` and `key` is set.
     fn validate_identity(&self) -> Result<()>;
 }
 
 impl TlsOptionsExt for TlsOptions {
     fn validate(&self) -> Result<()> {
         self.validate_identity()?;
-        let why = "ca is missing: TLS needs ca=FILE, the PEM file of the authority that signed the servers' certificates";
+        let why = "ca is missing: TLS requires `ca=FILE`, the PEM file of the CA that signed the servers' certificates";
         self.ca.as_ref().map(drop).ok_or_else(|| Error::invalid_config(why))
     }
 
@@ -147,6 +150,6 @@ impl TlsOptionsExt for TlsOptions {
             (None, Some(_)) => "cert",
             _ => return Ok(()),
         };
-        Err(Error::invalid_config(format!("{missing} is missing: give both cert and key, or neither")))
+        Err(Error::invalid_config(format!("{missing} is missing: set both `cert` and `key`, or neither")))
     }
 }

@@ -18,10 +18,10 @@ use crate::util::runtime::{Process, runtime};
 /// holds either the deadline or the loss, so that extending a session cannot race with ending it.
 const FIRST_DEADLINE: u64 = 16;
 
-/// How the message of every [`Loss::Stopped`] begins.
+/// The prefix of the message of every [`Loss::Stopped`].
 pub(crate) const STOPPED: &str = "the work was told to stop";
 
-/// Why the leader's work must stop. It is final: to lead again, start a new campaign.
+/// The reason why the leader's work must stop. A loss is final: to lead again, start a new campaign.
 ///
 /// With [`Stopped`](Self::Stopped) the process still leads. With any other reason the leadership has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, thiserror::Error)]
@@ -31,10 +31,10 @@ pub enum Loss {
     #[error("the service ended the session")]
     SessionExpired,
     /// The leader's own record was deleted from the service, by an administrator or by a bug.
-    #[error("our record was deleted from the service")]
+    #[error("this leader's record was deleted from the election's queue in the service")]
     Deposed,
     /// The deadline passed before the service confirmed a renewal: the process was paused, or the service was unreachable.
-    #[error("the deadline passed without a proven renewal")]
+    #[error("the service did not confirm a session renewal before the deadline")]
     Unproven,
     /// The leadership was resigned or dropped.
     #[error("the leadership was resigned")]
@@ -46,7 +46,7 @@ pub enum Loss {
     #[error("the work did not restart its watchdog in time")]
     Stalled,
     /// This process is the child of a `fork`. Leaderships and coordinators stay with the parent.
-    #[error("this is the child of a fork, and the session is the parent's: connect again in the child")]
+    #[error("this process was forked, and the session belongs to its parent: connect again in the child")]
     Forked,
     /// The service may have lost its data, or its address now leads to another server.
     #[error("the service or its data was replaced")]
@@ -73,12 +73,12 @@ impl Loss {
             Self::Stalled => 5,
             Self::Forked => 6,
             Self::Replaced => 8,
-            // A stop ends no claim, so it is never stored.
+            // `Stopped` does not end the leadership, so it is never stored and needs no code of its own.
             Self::Resigned | Self::Stopped(_) => 7,
         }
     }
 
-    /// The label value in metrics.
+    /// Returns the value of the label that describes this loss in metrics.
     pub(crate) const fn label(self) -> &'static str {
         match self {
             Self::SessionExpired | Self::Replaced => "expired",
@@ -140,13 +140,13 @@ pub struct SessionState {
     timing: Timing,
     opened: Instant,
     changed: Notify,
-    /// Apart from `changed`, so that a renewal does not wake the task of every leadership and campaign.
+    /// Separate from `changed`, so that a renewal does not wake the task of every leadership and campaign.
     renewed: Notify,
     /// The number of record removals in progress.
     removals: watch::Sender<usize>,
     /// The number of leaderships whose end has not been recorded.
     leaderships: AtomicUsize,
-    /// A margin after the latest loss of a leadership, in nanoseconds on `clock`.
+    /// The time of the latest loss of a leadership plus the safety margin, in nanoseconds on `clock`.
     margin_ends: AtomicU64,
     /// The runtime of the task that renews the session.
     runtime: Option<Handle>,
@@ -193,12 +193,13 @@ impl SessionState {
         &self.clock
     }
 
-    /// Records a *proven* renewal: extends the deadline to `sent` + [`validity`](Timing::validity), and returns it.
+    /// Records a *proven* renewal: one that the service has confirmed in a way that a stale or partitioned
+    /// server could not. Extends the deadline to `sent` + [`validity`](Timing::validity), and returns it.
     ///
     /// `sent` must be read before the request is sent. The deadline never moves backwards.
     ///
     /// # Errors
-    /// The reason the session ended. This includes a proof that arrives after the deadline.
+    /// The reason the session ended. A confirmation that arrives after the deadline also fails.
     pub fn prove(&self, sent: Instant) -> Result<Instant, Loss> {
         let new = (sent + self.timing.validity()).as_nanos();
         loop {
@@ -232,7 +233,8 @@ impl SessionState {
     /// # Errors
     /// The reason the session ended.
     pub fn valid(&self) -> Result<Instant, Loss> {
-        // A child has a copy of the deadline, and does not learn that its parent has resigned.
+        // The child of a `fork` has only a copy of the deadline, and would not learn that its parent has
+        // resigned.
         if !self.process.is_current() {
             return Err(Loss::Forked);
         }
@@ -294,11 +296,13 @@ impl SessionState {
         }
     }
 
-    /// Returns how long an action of a leadership that was lost, and not resigned, may still be in progress. Wait that
-    /// long before a request that could remove its record.
+    /// Returns the rest of the safety margin: the time for which an action of a lost (not resigned)
+    /// leadership may still be in progress. Wait this long before sending a request that could remove the
+    /// leadership's record.
     #[must_use]
     pub fn margin_left(&self) -> Duration {
-        // Leaderships that were lost with the session record that only when they are next used.
+        // A leadership that was lost with the session only records its loss when it is next used. Until then,
+        // assume the full margin.
         if self.valid().is_err() && self.leaderships.load(Ordering::SeqCst) > 0 {
             return self.timing.margin;
         }
@@ -315,7 +319,7 @@ impl SessionState {
         if !is_resigned {
             self.margin_ends.fetch_max((self.clock.now() + self.timing.margin).as_nanos(), Ordering::SeqCst);
         }
-        // Last, so that `margin_left` sees the leadership or its margin.
+        // Decrement last, so that `margin_left` always sees either the leadership or its margin.
         self.leaderships.fetch_sub(1, Ordering::SeqCst);
     }
 
@@ -340,12 +344,14 @@ impl SessionState {
         self.runtime.clone().unwrap_or_else(runtime)
     }
 
-    /// Notified when the session ends. Enable the future before calling [`valid`](Self::valid).
+    /// Returns a future that completes when the session ends. To avoid missing the end, call `enable` on the
+    /// future before checking [`valid`](Self::valid).
     pub(crate) fn changed(&self) -> tokio::sync::futures::Notified<'_> {
         self.changed.notified()
     }
 
-    /// Notified when a renewal has moved the deadline. Create the future before calling [`valid`](Self::valid).
+    /// Returns a future that completes when a renewal extends the deadline. To avoid missing a renewal, create
+    /// the future before reading the deadline with [`valid`](Self::valid).
     pub(crate) fn renewed(&self) -> tokio::sync::futures::Notified<'_> {
         self.renewed.notified()
     }

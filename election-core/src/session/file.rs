@@ -1,11 +1,13 @@
-//! Session files, with which a supervisor ends the session of a dead process instead of waiting for its TTL.
+//! Session files. With a session file, a supervisor can end the session of a dead process instead of waiting
+//! for the session's TTL.
 //!
-//! A coordinator keeps its current session in the file that [`VARIABLE`] names, or `session_file=PATH` in its URL: the
-//! [`Contents`]. `elect revoke -- SERVICE` sets that variable. Once the process and all that it started are dead, it ends
-//! the session, and the next candidate leads. Coordinators that are given the same path use [several files](paths).
+//! A coordinator writes its current session, as [`Contents`], to the file that the environment variable
+//! [`VARIABLE`] or the URL parameter `session_file=PATH` names. `elect revoke -- SERVICE` sets that variable.
+//! Once the process and all its descendants are dead, `elect` ends the session, and the next candidate leads.
+//! Coordinators that are configured with the same path use [separate files](paths).
 //!
-//! The file only speeds up a takeover. If it is missing, stale or cannot be written, the session expires with its TTL.
-//! It is replaced atomically, so the session and the [`Owner`] in it always belong together.
+//! The file only speeds up failover. If the file is missing, stale or cannot be written, the session expires
+//! with its TTL. The file is replaced atomically, so its session and its [`Owner`] always belong together.
 
 mod owner;
 #[cfg(all(test, target_os = "linux"))]
@@ -23,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::error::{Error, ErrorExt, Result};
 use crate::session::timing::Timing;
-use crate::util::log_throttle::log_due;
+use crate::util::log_throttle::should_log;
 use crate::util::query;
 use crate::util::random::random;
 pub use owner::{Owner, ProcessId};
@@ -34,17 +36,18 @@ pub const VARIABLE: &str = "ELECT_SESSION_FILE";
 /// How many coordinators can share one path.
 const MAX_FILES: usize = 32;
 
-/// The first line of a file, up to its format. Later versions may add lines, which are ignored.
+/// The first line of a file, without the format number. Later versions may add lines, which are ignored.
 const HEADER: &str = "election session file, format ";
 const FORMAT: &str = "2";
 
-/// The most that is read of a file, in bytes.
+/// The maximum number of bytes that are read from a file.
 const MAX_BYTES: u64 = 64 * 1024;
 
-const NOT_A_FILE: &str = "it exists and is not a regular file: give another path";
+const NOT_A_FILE: &str = "the path exists and is not a regular file: use another path";
 
-/// Returns the files of the coordinators that share `path`: `path`, then `path+2` to `path+32`. Each takes the first that no
-/// living process has. A file with other contents is skipped.
+/// Returns the paths of the files of all coordinators that share `path`: `path` itself, then `path+2` to
+/// `path+32`. Each coordinator takes the first file that no live process owns, and skips any file that is not
+/// a session file.
 pub fn paths(path: &Path) -> impl Iterator<Item = PathBuf> {
     let others = (2..=MAX_FILES).map(|number| with_suffix(path, &format!("+{number}")));
     [path.to_owned()].into_iter().chain(others)
@@ -60,12 +63,13 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     path
 }
 
-/// The setting `session_file`: where a coordinator keeps its session. Create one for each coordinator: clones share a file.
+/// The `session_file` setting: the file to which a coordinator writes its session. Create a separate value
+/// for each coordinator, because clones write to the same file.
 #[derive(Clone)]
 pub struct SessionFile {
     path: PathBuf,
     url: String,
-    /// The working directory in which `url` was given.
+    /// The working directory against which relative paths in `url` are resolved.
     directory: PathBuf,
     writer: u64,
     /// Held during a write, so that writes keep their order and a hung disk blocks only one thread.
@@ -73,8 +77,10 @@ pub struct SessionFile {
 }
 
 impl SessionFile {
-    /// Creates the setting. The supervisor connects to `url`, which is stored in the file, with its password if it has
-    /// one. It is empty if there is none. Only the process's user may read the file.
+    /// Creates the setting.
+    ///
+    /// `url` is the URL that the supervisor connects to, or an empty string if there is none. The URL is
+    /// stored in the file, including any password. Only the user that runs this process can read the file.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the directory of `path` does not exist, if `path` exists and is
@@ -82,20 +88,22 @@ impl SessionFile {
     pub fn new(path: impl AsRef<Path>, url: &str) -> Result<Self> {
         let given = path.as_ref();
         let invalid = |why: &str| Error::invalid_config(format!("session_file is {given:?}: {why}"));
-        let path = std::path::absolute(given).map_err(|_| invalid("give the path of a file"))?;
+        let path = std::path::absolute(given).map_err(|_| invalid("expected the path of a file"))?;
         if !path.parent().is_some_and(Path::is_dir) {
             return Err(invalid(
-                "its directory does not exist: create it, as systemd's RuntimeDirectory= does",
+                "its directory does not exist: create the directory, for example with systemd's `RuntimeDirectory=`",
             ));
         }
         if is_special(&path) {
             return Err(invalid(NOT_A_FILE));
         }
-        Owner::current().map_err(|error| invalid("it needs Linux, with /proc mounted").with_source(error))?;
+        Owner::current()
+            .map_err(|error| invalid("this setting needs Linux, with /proc mounted").with_source(error))?;
         Ok(Self::unchecked(path, url))
     }
 
-    /// A path that cannot be used is no error here: each write logs it, and its directory may yet be created.
+    /// Creates the setting from [`VARIABLE`], if set. An unusable path is not an error here: its directory
+    /// may be created later, and failed writes are logged.
     pub(crate) fn from_environment(url: &str) -> Option<Self> {
         let path = std::path::absolute(std::env::var_os(VARIABLE)?).ok()?;
         Some(Self::unchecked(path, url))
@@ -118,7 +126,8 @@ impl SessionFile {
         self.access(timing, |file| file.write(session)).await;
     }
 
-    /// Like [`store`](Self::store), but in the background, and not while an earlier write is in progress.
+    /// Like [`store`](Self::store), but writes in the background. Does nothing if an earlier write is in
+    /// progress.
     pub(crate) fn refresh(&self, session: String) {
         if let Ok(writing) = self.writing.clone().try_lock_owned() {
             drop(self.begin(writing, |file| file.write(session)));
@@ -140,10 +149,10 @@ impl SessionFile {
         })
     }
 
-    /// Puts `written` in the place of the first file that no living process has.
+    /// Moves the temporary file `written` to the first of the [`paths`] that no live process owns.
     fn claim(&self, written: &Path, own: &Owner) -> io::Result<()> {
         for path in paths(&self.path) {
-            // Unlike a rename, this fails if another coordinator was faster.
+            // Unlike a rename, a hard link fails if another coordinator has created the file first.
             if fs::hard_link(written, &path).is_ok() {
                 return fs::remove_file(written);
             }
@@ -153,16 +162,18 @@ impl SessionFile {
             let is_alive = |other: Owner| other.shares_pids_with(own) && other.process.exists();
             let is_free = match Contents::read(&path) {
                 Ok(found) => !is_alive(found.owner),
-                // A wrong path must not cost a file. It is no error, since a power loss can leave garbage.
+                // Never overwrite an unrelated file, in case the path is misconfigured. Skip the file rather
+                // than fail, because a power loss can also leave garbage in a session file.
                 Err(_) => !fs::metadata(&path).is_ok_and(|found| found.len() > 0),
             };
             if is_free {
-                // If two do this at once, the first takes another file at its next renewal.
+                // If two coordinators race here, the one that is overwritten claims another file at its next
+                // renewal.
                 return fs::rename(written, path);
             }
         }
         Err(io::Error::other(format!(
-            "all {MAX_FILES} files of this path are taken: let elections share a coordinator, or give another path"
+            "all {MAX_FILES} session files for this path are in use: share a coordinator between elections, or use another path"
         )))
     }
 
@@ -172,7 +183,7 @@ impl SessionFile {
             drop(self.begin(writing, work).await);
         };
         if timeout(timing.attempt_timeout / 8, done).await.is_err() {
-            tracing::debug!(path = ?self.path, "writing the session file is slow: continuing without it");
+            tracing::debug!(path = ?self.path, "writing the session file is slow: continuing without waiting for the write");
         }
     }
 
@@ -185,19 +196,20 @@ impl SessionFile {
         spawn_blocking(move || {
             let _writing = writing;
             if let Err(error) = work(&file)
-                && log_due("the session file cannot be written")
+                && should_log("the session file cannot be written")
             {
                 tracing::warn!(
                     path = ?file.path,
                     %error,
-                    "cannot write the session file, so a crash costs the TTL: check its directory, and that this process \
-                     has its supervisor's user"
+                    "cannot write the session file, so failover after a crash will wait for the TTL: check the file's \
+                     directory, and that this process runs as the same user as its supervisor"
                 );
             }
         })
     }
 
-    /// No `fsync`: the file is of no use after a reboot.
+    /// Atomically writes the file, unless it is up to date. Skips `fsync`, because the file is useless after
+    /// a reboot.
     fn write(&self, session: String) -> io::Result<()> {
         let url = self.url.clone();
         let directory = self.directory.clone();
@@ -206,10 +218,11 @@ impl SessionFile {
         if last.as_ref().is_some_and(|(_, found)| *found == contents) {
             return Ok(());
         }
-        // A name of its own, or two processes could mix their contents.
+        // Use a unique temporary name, so that two processes cannot interleave their writes.
         let temporary = with_suffix(&self.path, &format!(".{:016x}", random()));
         let mut options = OpenOptions::new();
-        // `Owner::current` fails on every system but Linux, so no file is written without its mode.
+        // Other systems need no equivalent of this mode: `Owner::current` fails everywhere but on Linux, so
+        // they never write the file.
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
         let mut file = options.write(true).create_new(true).open(&temporary)?;
@@ -238,16 +251,17 @@ impl fmt::Debug for SessionFile {
     }
 }
 
-/// What a session file contains.
+/// The contents of a session file.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Contents {
-    /// The URL of the service. Empty if the process has connected without one, as through a client of its own.
+    /// The URL of the service. Empty if the process connected without a URL, for example through an existing
+    /// client.
     pub url: String,
-    /// The directory that relative paths in the URL start from.
+    /// The directory against which relative paths in the URL are resolved.
     pub directory: PathBuf,
     /// The session's [handle](crate::backend::SessionService::handle), for a [`Revoker`](crate::backend::Revoker).
     pub session: String,
-    /// A random number that identifies the coordinator, through all its sessions.
+    /// A random number that identifies the coordinator. It stays the same across the coordinator's sessions.
     pub writer: u64,
     /// The process that holds the session.
     pub owner: Owner,
@@ -257,7 +271,7 @@ impl Contents {
     /// Reads a session file. This blocks.
     ///
     /// # Errors
-    /// The file system's, or [`io::ErrorKind::InvalidData`] if it is not a session file.
+    /// Returns any I/O error, or [`io::ErrorKind::InvalidData`] if the file is not a session file.
     pub fn read(path: &Path) -> io::Result<Self> {
         Self::read_from(fs::File::open(path)?)
     }

@@ -35,29 +35,32 @@ const FORMAT: u32 = 1;
 const EXTENSION: &str = "lock";
 const TMPFS_MAGIC: FsWord = 0x0102_1994;
 
-/// The most that is read of a file. Real files have less than a tenth of this.
+/// The maximum number of bytes that are read from a file. Real files are less than a tenth of this size.
 const MAX_BYTES: u64 = 16 * 1024;
 
 /// The delays between attempts to lock a file. A process that was just killed holds its lock until the kernel has freed its
 /// memory, and its successor may start before that.
 const RETRY_DELAYS_MS: [u64; 3] = [100, 200, 700];
 
-/// How long the file of a dead process is kept if its sessions are not found. They may have expired, but they may also be in
-/// another cluster, whose client has yet to restart. The kubelet delays a restart by at most five minutes.
+/// How long the lock file of a dead process is kept if our service does not have the sessions that it lists.
+/// The sessions may have expired. But they may also belong to another cluster, and the process that uses that
+/// cluster needs the file when it restarts. The kubelet delays a restart by at most five minutes.
 const KEEP_FOR: Duration = Duration::from_secs(600);
 
-/// How many files of dead processes are kept. Each costs a request whenever a coordinator opens a session.
+/// The maximum number of files of dead processes to keep. Each costs a request whenever a coordinator opens a
+/// session.
 const MAX_KEPT: usize = 64;
 
 /// A coordinator's own lock file.
 pub(crate) struct LockFile {
     path: PathBuf,
-    /// The part of the identity that is the same in all files of this backend.
+    /// The format, the backend and the boot id: the start of `identity`, which all files of this backend share.
     scope: String,
     identity: String,
     writer: File,
-    /// The read-only descriptor that holds the lock, and that child processes inherit. Only [`delete`](Self::delete) closes
-    /// it. If the session task ends in any other way, a leadership may still be valid, so the lock lasts as long as the process.
+    /// The read-only descriptor that holds the lock, and that child processes inherit. Only
+    /// [`delete`](Self::delete) closes the descriptor. If the session task ends without calling `delete`, a
+    /// leadership may still be valid, so the lock is held until the process exits.
     lock: Mutex<Option<ManuallyDrop<File>>>,
 }
 
@@ -67,7 +70,8 @@ impl LockFile {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let scope = format!("{FORMAT} {backend} {}", boot.trim());
         let path = private_directory(lock_dir)?.join(format!("{:016x}.{EXTENSION}", random()));
-        // This needs no session, so files do not accumulate while the service is unreachable either.
+        // Prune old files here, without a session, so that they do not accumulate while the service is
+        // unreachable.
         let files = other_files(&path);
         if files.len() > MAX_KEPT {
             let is_dead = |path: &Path| open_other(path).is_some_and(|file| file.try_lock_shared().is_ok());
@@ -77,7 +81,8 @@ impl LockFile {
         let create = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let writer = File::from(open(&path, create, Mode::RUSR | Mode::WUSR)?);
         let locked = || {
-            // Without `CLOEXEC`, as in flock(1): an orphan that still works for the leader must keep the lock.
+            // Omit `CLOEXEC`, as flock(1) does: an orphaned child that still does the leader's work must keep
+            // the lock.
             let lock = File::from(open(&path, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty())?);
             lock.try_lock()?;
             let identity = identity(&scope, &lock.metadata()?);
@@ -106,7 +111,7 @@ impl LockFile {
     pub(crate) async fn end_dead_sessions<F: Future<Output = bool>>(&self, revoke: impl Fn(String) -> F) {
         let revoke = &revoke;
         let files = other_files(&self.path).into_iter().map(|(path, listed)| async move {
-            // An empty file may be one that its owner is about to lock, so do not lock it first.
+            // Do not lock an empty file: its owner may have just created it, and be about to lock it.
             if listed.len() > 0 {
                 let Some(file) = lock_if_dead(&path).await else { return };
                 if let Some((wait, handles)) = self.read(file) {
@@ -126,7 +131,8 @@ impl LockFile {
         join_all(files).await;
     }
 
-    /// Returns the wait and the handles in a locked file, or `None` if the file proves nothing about this backend's sessions.
+    /// Returns the wait time and the session handles from a locked file. Returns `None` if the file is
+    /// corrupt, is a copy, is not private to this user, or belongs to another backend or boot.
     fn read(&self, file: File) -> Option<(Duration, Vec<String>)> {
         let metadata = file.metadata().ok().filter(is_private)?;
         let mut bytes = Vec::new();
@@ -187,8 +193,9 @@ fn write(file: &File, identity: &str, wait: Duration, handles: &[String]) -> io:
     file.write_all_at(format!("{} {line}\n", crc32fast::hash(line.as_bytes())).as_bytes(), 0)
 }
 
-/// Opens and locks a file, unless its owner is alive. The lock is shared, so that one successor never looks like the owner to
-/// another successor.
+/// Opens and locks a file, unless its owner is alive and still holds the exclusive lock. This takes a shared
+/// lock. Otherwise a second process that checks the same file would mistake our lock for that of a live
+/// owner.
 async fn lock_if_dead(path: &Path) -> Option<File> {
     let mut delays = RETRY_DELAYS_MS.into_iter();
     loop {

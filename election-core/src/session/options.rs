@@ -32,30 +32,37 @@ pub struct SessionOptions {
     pub timeout: Duration,
     /// How much slower this process's clock may run than the others, as a fraction: see [`Timing::drift`].
     pub drift: f64,
-    /// Subtracted from every deadline, in addition to the drift: see [`Timing::margin`].
+    /// A safety margin that is subtracted from every deadline, in addition to the drift: see
+    /// [`Timing::margin`].
     pub margin: Option<Duration>,
-    /// The directory for lock files, with which a process that restarts on the same Linux host or in the same pod ends the
-    /// sessions of its dead predecessor. `None`, or `off` in a URL, disables this, and a crash then always costs the TTL.
+    /// The directory for lock files. With a lock file, a process that restarts on the same Linux host or in
+    /// the same pod ends the sessions of its dead predecessor. `None`, or `off` in a URL, disables lock
+    /// files, and failover after a crash then always waits for the TTL.
     ///
-    /// It must be an absolute path on a tmpfs. The files are in its subdirectory `election-UID`. If they cannot be created, or on
-    /// another operating system, the TTL applies, and no error is returned. The same holds for a process with a
-    /// [session file](Self::file), unless it is PID 1.
+    /// The directory must be an absolute path on a tmpfs. The files are created in its subdirectory
+    /// `election-UID`. If they cannot be created, or on another operating system, failover waits for the TTL
+    /// and no error is returned. The same applies to a process with a [session file](Self::file), unless the
+    /// process is PID 1.
     ///
     /// **Every process that acts for the leader must hold the lock.** Child processes that are started after `connect` inherit
     /// it as a file descriptor. Disable lock files if a process that outlives this one can still be doing the leader's work
     /// without that descriptor: for example, a child that closes inherited descriptors, or a sidecar that trusts your deadline.
     pub lock_dir: Option<PathBuf>,
-    /// How long a restarted process waits, in addition to the [margin](Self::margin), before it ends this process's sessions.
-    /// Set it to the time for which a request that is not fenced can still take effect after this process has died. It does not
-    /// delay the expiry of a session, so for a time near the TTL, raise the TTL and the margin instead.
+    /// If this process crashes, the next process on the same host ends its sessions. That successor first
+    /// waits for the [margin](Self::margin) plus `lock_linger`. Set this to the longest time for which a
+    /// request that no fence protects can remain in flight after the crash.
+    ///
+    /// The session still expires after its TTL, whatever this setting is. So if such a request can be in
+    /// flight for nearly a TTL, raise the TTL and the margin instead.
     pub lock_linger: Duration,
-    /// Where the session is kept, so that a supervisor can end it when this process has died: see
-    /// [`session_file`](crate::session_file).
+    /// The file to which the session is written, so that a supervisor can end it when this process has died:
+    /// see [`session_file`](crate::session_file).
     pub file: Option<SessionFile>,
     pub(crate) url: SourceUrl,
 }
 
-/// The URL from which the settings were parsed, or empty. It is no setting, and may contain a password.
+/// The URL from which the settings were parsed, or an empty string. Comparisons ignore the URL because it is
+/// not a setting itself, and `Debug` hides it because it may contain a password.
 #[derive(Clone, Default)]
 pub(crate) struct SourceUrl(pub(crate) String);
 
@@ -86,13 +93,13 @@ impl SessionOptions {
 
     /// Returns [`file`](Self::file), or else a new session file at the path that the environment names.
     pub(crate) fn session_file(&self) -> Option<SessionFile> {
-        // No other process can reach that service.
+        // A session file is useless for the memory backend, which no other process can reach.
         let url = Some(&self.url.0).filter(|url| *url != SourceUrl::MEMORY);
         self.file.clone().or_else(|| SessionFile::from_environment(url?))
     }
 }
 
-/// How a backend creates and applies its [`SessionOptions`].
+/// Methods with which a backend creates and applies its [`SessionOptions`].
 pub trait SessionOptionsExt: Sized {
     /// Creates the options with this TTL and timeout, and the defaults otherwise.
     #[must_use]
@@ -149,5 +156,5 @@ pub fn check_range(name: &str, value: Duration, least: Duration, most: Duration)
     if (least..=most).contains(&value) {
         return Ok(());
     }
-    Err(Error::invalid_config(format!("{name} is {value:?}: give {least:?} to {most:?}")))
+    Err(Error::invalid_config(format!("{name} is {value:?}: expected {least:?} to {most:?}")))
 }

@@ -9,13 +9,14 @@ use crate::clock::Instant;
 /// The shutdowns of a coordinator's workers.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Shutdowns {
-    /// How many are in progress.
+    /// The number of shutdowns in progress.
     pub active: usize,
-    /// When the latest one began.
+    /// When the most recent shutdown began.
     pub began: Option<Instant>,
 }
 
-/// Counts a worker in its backend's [`Shutdowns`], from [`give`](Self::give) until it is dropped.
+/// A guard that counts a worker in its backend's [`Shutdowns`], from the call to [`notify`](Self::notify) until
+/// the guard is dropped.
 #[derive(Debug)]
 pub struct ShutdownNotice {
     shutdowns: Option<watch::Sender<Shutdowns>>,
@@ -27,8 +28,8 @@ impl ShutdownNotice {
         Self { shutdowns, given: Once::new() }
     }
 
-    /// Says that the shutdown has begun. Later calls do nothing.
-    pub fn give(&self) {
+    /// Tells the backend that the shutdown has begun. Later calls do nothing.
+    pub fn notify(&self) {
         let Some(shutdowns) = &self.shutdowns else { return };
         self.given.call_once(|| {
             shutdowns

@@ -35,8 +35,8 @@ impl Timing {
     /// The maximum TTL: anything longer is most likely a mistake in units.
     pub const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
 
-    /// Returns how long a leadership stays valid after a proven renewal was sent; zero if drift and margin use up the
-    /// TTL.
+    /// Returns how long a leadership stays valid, counted from when the last *proven* renewal was sent.
+    /// Returns zero if drift and margin use up the TTL.
     #[must_use]
     pub fn validity(&self) -> Duration {
         let trusted = if self.drift.is_nan() { 0.0 } else { (1.0 - self.drift).clamp(0.0, 1.0) };
@@ -45,7 +45,7 @@ impl Timing {
     }
 }
 
-/// How a backend chooses and checks its [`Timing`].
+/// Methods with which a backend chooses and validates its [`Timing`].
 pub trait TimingExt: Sized {
     /// Returns the default timing for a TTL: renewal every TTL/3, an attempt timeout of TTL/4, and one percent each for
     /// drift and margin.
@@ -60,11 +60,12 @@ pub trait TimingExt: Sized {
 
     /// Returns the minimum [`validity`](Timing::validity) that lets a session survive one failed renewal attempt.
     ///
-    /// `proof_lag` is the number of later renewals that it takes to prove a renewal: 1 on ZooKeeper, otherwise 0.
+    /// `proof_lag` is the number of later renewals that must succeed before an earlier renewal may extend the
+    /// deadline: 1 on ZooKeeper, otherwise 0.
     #[must_use]
-    fn needed(&self, proof_lag: u32) -> Duration;
+    fn min_validity(&self, proof_lag: u32) -> Duration;
 
-    /// Checks that the settings are in range and consistent. For `proof_lag`, see [`needed`](Self::needed).
+    /// Checks that the settings are in range and consistent. For `proof_lag`, see [`min_validity`](Self::min_validity).
     ///
     /// # Errors
     /// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig). The message names the value that is out of range, or the
@@ -87,7 +88,7 @@ impl TimingExt for Timing {
         Self { drift, renew_every, attempt_timeout, ..self }
     }
 
-    fn needed(&self, proof_lag: u32) -> Duration {
+    fn min_validity(&self, proof_lag: u32) -> Duration {
         let renewals = self.renew_every.saturating_mul(proof_lag.saturating_add(1));
         renewals.saturating_add(self.attempt_timeout.saturating_mul(2))
     }
@@ -113,12 +114,12 @@ impl TimingExt for Timing {
             )));
         }
         let found = self.validity();
-        let needed = self.needed(proof_lag);
+        let needed = self.min_validity(proof_lag);
         if found < needed {
             return Err(Error::invalid_config(format!(
-                "these timings lose leadership when one renewal fails: ttl {ttl:?} × (1 − drift {drift}) − \
-                 margin {margin:?} = {found:?}, but {} × renew_every {renew_every:?} + 2 × attempt_timeout \
-                 {attempt_timeout:?} = {needed:?} is needed: raise the ttl or lower the others",
+                "with these timings, one failed renewal would end the leadership: a renewal is valid for ttl {ttl:?} × \
+                 (1 − drift {drift}) − margin {margin:?} = {found:?}, but {} × renew_every {renew_every:?} + 2 × attempt_timeout \
+                 {attempt_timeout:?} = {needed:?} is needed: raise the ttl, or lower the other settings",
                 proof_lag.saturating_add(1)
             )));
         }

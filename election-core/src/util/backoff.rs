@@ -6,8 +6,9 @@ use crate::util::random::random;
 
 /// Exponential backoff with jitter.
 ///
-/// Each delay is random, between half of the current ceiling and the ceiling. The ceiling doubles from `min` to `max`,
-/// and never exceeds one day. The jitter keeps processes that lost the service together from reconnecting together.
+/// Each delay is a random duration between half of the current ceiling and the full ceiling. The ceiling
+/// starts at `min`, doubles up to `max`, and never exceeds one day. The jitter prevents processes that lost
+/// their connections at the same time from all reconnecting at the same time.
 #[derive(Debug, Clone)]
 pub struct Backoff {
     min: Duration,
@@ -42,7 +43,7 @@ impl Backoff {
     }
 }
 
-/// From 20 ms to 1 s.
+/// Creates a backoff that grows from 20 ms to 1 s.
 impl Default for Backoff {
     fn default() -> Self {
         Self::new(Duration::from_millis(20), Duration::from_secs(1))

@@ -1,4 +1,4 @@
-//! Rate-limited logging, so that a lasting failure or wait does not flood the log.
+//! Rate-limited logging, so that a persistent failure or a long wait does not flood the log.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -17,18 +17,18 @@ const PERIOD: Duration = Duration::from_secs(60);
 /// Keep details that change between occurrences out of `reason`.
 ///
 /// ```
-/// use election_core::backend::log_due;
+/// use election_core::backend::should_log;
 ///
-/// assert!(log_due("no server answers"));
-/// assert!(!log_due("no server answers"));
-/// assert!(log_due("the password is wrong"));
+/// assert!(should_log("no server answers"));
+/// assert!(!should_log("no server answers"));
+/// assert!(should_log("the password is wrong"));
 /// ```
-pub fn log_due(reason: &str) -> bool {
+pub fn should_log(reason: &str) -> bool {
     static LOGGED: Mutex<BTreeMap<String, Instant>> = Mutex::new(BTreeMap::new());
     is_due(&mut LOGGED.lock(), reason, Instant::now())
 }
 
-/// `logged` maps each reason of the last [`PERIOD`] to the time it was logged.
+/// Implements [`should_log`]. `logged` maps each reason logged within the last [`PERIOD`] to when it was logged.
 fn is_due(logged: &mut BTreeMap<String, Instant>, reason: &str, now: Instant) -> bool {
     logged.retain(|_, at| now.saturating_duration_since(*at) < PERIOD);
     let due = !logged.contains_key(reason);
@@ -79,7 +79,7 @@ pub(crate) async fn warn_while_waiting<F: Future>(
     tokio::pin!(future);
     loop {
         tokio::select! {
-            // The future is polled last, because it may use up the task's budget.
+            // Poll the future last, because it may exhaust the task's coop budget and starve the timer.
             biased;
             () = sleep(Duration::from_secs(10)) => tracing::warn!(%election, "{what}"),
             done = &mut future => return done,

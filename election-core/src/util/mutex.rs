@@ -3,7 +3,7 @@
 use std::sync::{MutexGuard, PoisonError};
 
 /// A [`std::sync::Mutex`] that ignores poisoning, so that one task's panic does not spread to renewals and destructors.
-/// Use it for state that no update leaves half changed.
+/// Use it only for state that a panic cannot leave partly updated.
 #[derive(Debug, Default)]
 pub struct Mutex<T>(std::sync::Mutex<T>);
 

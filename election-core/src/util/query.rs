@@ -1,4 +1,4 @@
-//! The query of a URL, and its percent-encoding.
+//! Parsing and percent-encoding of URL query strings.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
@@ -28,14 +28,16 @@ pub fn without(url: &str, name: &str) -> String {
     if kept.is_empty() { start.to_owned() } else { format!("{start}?{}", kept.join("&")) }
 }
 
-/// Decodes the percent-encoded value of the parameter `name`. A `%` without two hexadecimal digits stays, as in a browser.
+/// Decodes the percent-encoded value of the parameter `name`. As in a browser, a `%` that is not followed by
+/// two hexadecimal digits is kept unchanged.
 ///
 /// # Errors
-/// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig). The message omits `text`, which may be a password.
+/// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if the decoded value is not UTF-8. The
+/// message omits `text`, which may be a password.
 pub fn decode(name: &str, text: &str) -> Result<String> {
     let decoded = percent_decode_str(text).decode_utf8().ok();
     decoded.map(Into::into).ok_or_else(|| {
-        let why = format!("{name} is not percent-encoded UTF-8: write %25 for a percent sign");
+        let why = format!("{name} is not percent-encoded UTF-8: write `%25` for a percent sign");
         Error::invalid_config(why)
     })
 }

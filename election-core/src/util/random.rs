@@ -1,10 +1,11 @@
-//! Random numbers, straight from the system: a generator would cost every application three more crates.
+//! Random numbers from the operating system. A user-space generator would add three crates to every
+//! application.
 
-/// Returns 64 random bits, for ids and jitter. The child of a `fork` does not repeat its parent's.
+/// Returns 64 random bits, for ids and jitter. The child of a `fork` does not repeat its parent's numbers.
 ///
 /// # Panics
-/// If the system has no source of randomness, as a `HashMap` does.
+/// Panics if the operating system has no source of randomness, as `HashMap::new` does.
 #[must_use]
 pub fn random() -> u64 {
-    getrandom::u64().expect("the system gives no random numbers")
+    getrandom::u64().expect("failed to get random numbers from the operating system")
 }

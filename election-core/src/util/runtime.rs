@@ -10,14 +10,17 @@ use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::util::mutex::Mutex;
 use crate::util::timer_slots::one_thread;
 
-/// Returns the runtime for the connections and sessions of all backends in this process. It has one thread, named
-/// `election`, which starts on first use and never stops. The child of a `fork` starts its own.
+/// Returns the runtime for the connections and sessions of all backends in this process.
 ///
-/// Renewals must not depend on the application's runtime, where blocking work would cost the leadership. Start
-/// everything that a renewal needs here: the connection, its timers and the session task.
+/// The runtime has one thread, named `election`, which starts on first use and never stops. The child of a
+/// `fork` starts its own runtime.
+///
+/// Session renewals must not depend on the application's runtime, where blocking work could delay them until
+/// the leadership is lost. Start everything that a renewal needs on this runtime: the connection, its timers
+/// and the session task.
 ///
 /// # Panics
-/// Where [`try_runtime`] fails. That cannot happen once a coordinator has connected.
+/// Panics if [`try_runtime`] fails, which cannot happen once a coordinator has connected.
 #[must_use]
 pub fn runtime() -> Handle {
     try_runtime().expect("failed to start the election runtime")
@@ -26,10 +29,11 @@ pub fn runtime() -> Handle {
 /// Returns the [`runtime`], and starts it if necessary.
 ///
 /// # Errors
-/// [`InvalidConfig`](ErrorKind::InvalidConfig) if the process may not have another thread, or a few more descriptors. The
-/// next call tries again.
+/// [`InvalidConfig`](ErrorKind::InvalidConfig) if the process has reached its limit of threads or file
+/// descriptors. The next call tries again.
 pub fn try_runtime() -> Result<Handle> {
-    // Never dropped: in the child of a `fork`, that would wait for a thread that does not exist.
+    // The runtime is never dropped. In the child of a `fork`, dropping it would wait for a thread that does
+    // not exist.
     static RUNTIME: Mutex<Option<(Process, ManuallyDrop<Runtime>)>> = Mutex::new(None);
     let mut running = RUNTIME.lock();
     running.take_if(|(process, _)| !process.is_current());
@@ -38,8 +42,8 @@ pub fn try_runtime() -> Result<Handle> {
     }
     let runtime = start().map_err(|error| {
         Error::invalid_config(format!(
-            "cannot start the library's thread: {error}: raise the limit of open files (`ulimit -n`) or of threads \
-             (`ulimit -u`, the container's pids limit)"
+            "cannot start the election runtime's thread: {error}: raise the limit on open files (`ulimit -n`) or on threads \
+             (`ulimit -u`, or the container's pids limit)"
         ))
     })?;
     let (_, runtime) = running.insert((Process::current(), ManuallyDrop::new(runtime)));
@@ -47,13 +51,15 @@ pub fn try_runtime() -> Result<Handle> {
 }
 
 fn start() -> io::Result<Runtime> {
-    // tokio panics if it gets no thread. Trying first gives an error also where panics abort.
+    // Tokio panics if it cannot spawn a thread. Spawning a test thread first turns that into an error, even
+    // with `panic = "abort"`.
     let _ = thread::Builder::new().spawn(|| ())?.join();
     panic::catch_unwind(|| one_thread("election"))
-        .unwrap_or_else(|_| Err(io::Error::other("tokio has panicked")))
+        .unwrap_or_else(|_| Err(io::Error::other("tokio panicked while building the runtime")))
 }
 
-/// The process in which something was created. The child of a `fork` inherits its memory, but none of its threads.
+/// Identifies the process that created a value, to detect a `fork`. The child of a `fork` inherits the
+/// parent's memory, but none of its threads.
 pub(crate) struct Process(forkguard::Guard);
 
 impl Process {
@@ -61,17 +67,20 @@ impl Process {
         Self(forkguard::new())
     }
 
-    /// One atomic load, of a counter that a `pthread_atfork` handler increments.
+    /// Returns `false` in the child of a `fork`. This costs one atomic load, of a counter that a
+    /// `pthread_atfork` handler increments.
     #[inline]
     pub(crate) fn is_current(&self) -> bool {
         !self.0.clone().detected_fork()
     }
 }
 
-/// Runs `future` on a task of `runtime`, and returns its output. Dropping the returned future drops it, soon afterwards.
+/// Runs `future` in a task on `runtime`, and returns its output. If the returned future is dropped, the task
+/// drops `future` soon afterwards.
 ///
-/// On the caller's task, a future that is no longer polled could keep a session open after `close`, or leave a response
-/// unread that blocks all later ones on its connection.
+/// A separate task is needed because the caller may stop polling without dropping the future. A future that
+/// is stalled in this way could keep a session open after `close`. It could also leave a response unread,
+/// which blocks all later responses on the same connection.
 pub(crate) async fn run_on<T: Send + 'static>(
     runtime: &Handle,
     future: impl Future<Output = Result<T>> + Send + 'static,
@@ -89,5 +98,5 @@ pub(crate) async fn run_on<T: Send + 'static>(
 
 pub(crate) fn task_stopped() -> Error {
     Error::new(ErrorKind::Unexpected, Operation::Connect)
-        .with_message("a task has panicked, or its runtime has ended")
+        .with_message("a background task panicked, or its runtime shut down")
 }

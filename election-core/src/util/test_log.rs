@@ -1,4 +1,4 @@
-//! What a test on a single thread has logged.
+//! Captures the log output of a single-threaded test.
 
 use std::cell::RefCell;
 use std::io;
@@ -18,7 +18,8 @@ pub(crate) fn start() {
         *line.level() <= if line.target().ends_with("::report") { Level::INFO } else { Level::WARN }
     });
     let lines = tracing_subscriber::fmt::layer().without_time().with_ansi(false).with_writer(|| Writer);
-    // Global, because a thread without a subscriber can disable a call site for all.
+    // Install the subscriber globally, because a thread without a subscriber can disable a call site for all
+    // threads.
     static INSTALLED: std::sync::Once = std::sync::Once::new();
     INSTALLED.call_once(|| tracing_subscriber::registry().with(lines).with(logged).init());
     tracing::callsite::rebuild_interest_cache();

@@ -18,7 +18,7 @@ use crate::error::Result;
 use crate::leadership::LeadershipHandle;
 use crate::leadership::ext::LeadershipExt;
 
-/// The timeout of a flag's watchdog, in addition to its pause.
+/// The watchdog timeout of a worker started by `spawn_flag`. [`WorkerBuilder::flag_pause`] is added to it.
 const FLAG_WATCHDOG: Duration = Duration::from_secs(30);
 
 /// The settings of a [`Worker`]. Get a builder from [`Coordinator::worker`](crate::Coordinator::worker).
@@ -36,8 +36,8 @@ const FLAG_WATCHDOG: Duration = Duration::from_secs(30);
 /// | to run the work | use |
 /// | --- | --- |
 /// | in a background task | [`spawn`](Self::spawn) |
-/// | in the caller's task, so that it can borrow | [`run`](Self::run) |
-/// | in your own tasks, which ask whether they lead | [`spawn_flag`](Self::spawn_flag) |
+/// | in the caller's task, so that the work can borrow local data | [`run`](Self::run) |
+/// | in your own tasks, which check whether the process leads | [`spawn_flag`](Self::spawn_flag) |
 #[derive(Clone)]
 #[must_use]
 pub struct WorkerBuilder {
@@ -64,7 +64,7 @@ impl WorkerBuilder {
     }
 
     /// Makes the worker stop when `future` completes, for example [`shutdown_signal`](crate::shutdown_signal) or a
-    /// cancellation token. After several calls, the worker stops at the first future to complete.
+    /// cancellation token. If called several times, the worker stops as soon as any of the futures completes.
     ///
     /// The future only stops the worker. To stop the application when the worker fails, await [`Worker::stopping`].
     pub fn stop_on(self, future: impl Future + Send + 'static) -> Self {
@@ -72,33 +72,42 @@ impl WorkerBuilder {
         Self { trigger: either.map(drop).boxed().shared(), ..self }
     }
 
-    /// Sets how long a [flag](Self::spawn_flag) waits between turning `false` and resigning. The default is one second. No
-    /// process leads during the pause, so use zero if every action holds a guard.
+    /// Sets how long a worker started by [`spawn_flag`](Self::spawn_flag) waits before it resigns, after
+    /// [`is_leader`](crate::LeaderStatus::is_leader) has turned `false`. The default is one second.
+    ///
+    /// The pause lets an action that has just checked `is_leader` finish. No process leads during the pause,
+    /// so pass zero if every action holds a [guard](crate::LeaderStatus::leadership) instead.
     pub fn flag_pause(self, flag_pause: Duration) -> Self {
         Self { flag_pause, ..self }
     }
 
-    /// Starts a [`Worker`] in a task of the current runtime, which runs `work` each time this process is elected.
+    /// Spawns a [`Worker`] on the current runtime. The worker runs `work` each time this process is elected.
     ///
-    /// The worker campaigns, runs `work`, resigns, and campaigns again: immediately after a lost leadership, and within 100 ms
-    /// after the work has returned. If the work keeps failing, the delay grows to 30 s. Errors and losses are logged. The
-    /// requirements on the work are those of [`lead`](crate::ElectorExt::lead).
+    /// The worker campaigns, runs `work`, resigns, and campaigns again. The next campaign starts immediately
+    /// after a lost leadership, and within 100 ms after the work has returned. If the work keeps failing, the
+    /// delay grows to 30 s. Errors and lost leaderships are logged. The work must meet the requirements
+    /// listed for [`lead`](crate::ElectorExt::lead).
     ///
     /// # Stopping the work
-    /// At a shutdown, or when the leader is [asked to step down](LeadershipHandle::step_down_requested), the work is told to
-    /// stop: [`check`](LeadershipHandle::check) fails and [`cancelled`](LeadershipHandle::cancelled) returns, with
-    /// [`Loss::Stopped`](crate::Loss::Stopped). The worker resigns once the work has returned and every
-    /// [`LeadershipGuard`](crate::LeadershipGuard) is dropped. After stepping down it campaigns again, at the back of the queue.
-    /// If the leadership is lost instead, the work is dropped.
+    /// At a shutdown, or when the leader is [asked to step down](LeadershipHandle::step_down_requested), the
+    /// worker tells the work to stop: [`check`](LeadershipHandle::check) fails and
+    /// [`cancelled`](LeadershipHandle::cancelled) returns, both with [`Loss::Stopped`](crate::Loss::Stopped).
+    /// The worker resigns once the work has returned and every [`LeadershipGuard`](crate::LeadershipGuard) is
+    /// dropped. After stepping down, the worker campaigns again from the back of the queue.
     ///
-    /// # A panic of the work
-    /// A panic counts as a failure. So `work` is called again, and state that it shares with earlier calls may be half
-    /// updated. With `panic = "abort"` the process ends instead, and the next leader starts when the session expires.
+    /// If the leadership is lost, the worker does not wait for the work, but drops its future.
+    ///
+    /// # If the work panics
+    /// A panic counts as a failure, so `work` is called again. Any state that it shares with earlier calls
+    /// may be partly updated. With `panic = "abort"`, the process ends instead, and the next leader starts
+    /// when the session expires.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the election's name is [invalid](crate::ElectionName), or outside a
-    /// tokio runtime; [`Closed`](crate::ErrorKind::Closed) if the coordinator has begun to close. [`Worker::shutdown`] returns
-    /// later errors.
+    /// - [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the election's name is
+    ///   [invalid](crate::ElectionName), or if called outside a tokio runtime.
+    /// - [`Closed`](crate::ErrorKind::Closed) if the coordinator has begun to close.
+    ///
+    /// Errors that occur after the worker has started are returned by [`Worker::shutdown`].
     pub fn spawn<W, F, E>(self, work: W) -> Result<Worker>
     where
         W: FnMut(LeadershipHandle) -> F + Send + 'static,
@@ -108,16 +117,19 @@ impl WorkerBuilder {
         WorkerContext::spawn(self, |context| Ok(lead(context, work)))
     }
 
-    /// Runs the worker in the caller's task, until it is [told to stop](Self::stop_on) or the coordinator closes. Otherwise this
-    /// is like [`spawn`](Self::spawn). [Close](crate::Coordinator::close) the coordinator before the process exits, or the next
-    /// leader may wait for a TTL.
+    /// Runs the worker in the caller's task, until the worker is [told to stop](Self::stop_on) or the
+    /// coordinator closes. In all other respects, this method behaves like [`spawn`](Self::spawn).
+    ///
+    /// [Close](crate::Coordinator::close) the coordinator before the process exits. Otherwise the next leader
+    /// may have to wait for one TTL.
     ///
     /// # Errors
-    /// Those of [`spawn`](Self::spawn) and [`Worker::shutdown`]. At the [stop timeout](Worker#work-that-does-not-stop) the work
-    /// is dropped, and the process keeps the leadership until it exits.
+    /// The errors of [`spawn`](Self::spawn) and [`Worker::shutdown`]. If the
+    /// [stop timeout](Worker#work-that-does-not-stop) expires, the work is dropped, and the process keeps the
+    /// leadership until it exits.
     ///
     /// # Cancel safety
-    /// Dropping the future is like [dropping a worker](Worker#dropping-it).
+    /// Dropping the future has the same effect as [dropping a worker](Worker#dropping-a-worker).
     pub fn run<W, F, E>(self, work: W) -> impl Future<Output = Result<()>> + Send
     where
         W: FnMut(LeadershipHandle) -> F + Send,
@@ -127,7 +139,8 @@ impl WorkerBuilder {
         WorkerContext::run(self, |context| lead(context, work))
     }
 
-    /// Starts a [`Worker`] without work, which only holds the leadership. Your own tasks ask its status whether they lead.
+    /// Starts a [`Worker`] that holds the leadership but runs no work. Its [status](Worker::status) serves as
+    /// a flag, which your own tasks check to find out whether this process leads.
     ///
     /// ```
     /// # tokio::runtime::Runtime::new().unwrap().block_on(async {
@@ -140,26 +153,29 @@ impl WorkerBuilder {
     ///     println!("a short action");
     /// }
     /// if let Some(_guard) = status.leadership() {
-    ///     send_report().await; // a longer one: the next leader waits for it
+    ///     send_report().await; // a longer action, which the next leader waits for
     /// }
     /// worker.shutdown().await
     /// # }).unwrap();
     /// ```
     ///
-    /// At a shutdown or a transfer, [`is_leader`](crate::LeaderStatus::is_leader) turns `false` first. The worker resigns
-    /// after a [pause](Self::flag_pause), in which an action that has just begun can finish. Only a
-    /// [guard](crate::LeaderStatus::leadership) protects a longer action. A leadership that is lost has no pause.
+    /// At a shutdown or a transfer, [`is_leader`](crate::LeaderStatus::is_leader) turns `false` first. The
+    /// worker resigns after a [pause](Self::flag_pause), which lets an action that has just begun finish. To
+    /// protect a longer action, hold a [guard](crate::LeaderStatus::leadership). There is no pause if the
+    /// leadership is lost.
     ///
-    /// The worker sets a [watchdog](LeadershipHandle::restart_watchdog) of 30 s plus the pause, which gives up the leadership
-    /// if the runtime hangs. It does not limit the wait for guards. To set such a limit, call `restart_watchdog` on a guard.
-    /// All guards share that watchdog, so use the same timeout everywhere.
+    /// The worker sets a [watchdog](LeadershipHandle::restart_watchdog) of 30 s plus the pause, which gives
+    /// up the leadership if the runtime hangs. This watchdog does not limit how long the worker waits for
+    /// guards. To set such a limit, call `restart_watchdog` on a guard. All guards share one watchdog, so use
+    /// the same timeout everywhere.
     ///
     /// # Errors
     /// As [`spawn`](Self::spawn).
     pub fn spawn_flag(self) -> Result<Worker> {
         let (status, pause) = (self.elector.clone()?.status(), self.flag_pause);
         self.spawn(move |leadership| {
-            // A guard on the library's runtime keeps the pause also if the worker or its runtime is dropped.
+            // Implement the pause by holding a guard on the library's runtime. The pause then applies even if
+            // the worker or the application's runtime is dropped.
             if let Some(guard) = status.leadership() {
                 status.election.registry.runtime.spawn(async move {
                     guard.cancelled().await;
@@ -175,7 +191,8 @@ impl WorkerBuilder {
     }
 }
 
-/// The main function of a plain worker.
+/// Runs `work` whenever the candidate is elected, until the worker stops. Scheduled jobs and shard groups
+/// replace this loop with their own.
 async fn lead<W, F, E>(context: WorkerContext, mut work: W) -> Result<()>
 where
     W: FnMut(LeadershipHandle) -> F + Send,
@@ -187,7 +204,8 @@ where
 }
 
 impl WorkerContext {
-    /// Starts a [`Worker`] with the settings of `builder`, whose task is the future that `main` returns.
+    /// Starts a [`Worker`] with the settings of `builder`. The worker's task runs the future that `main`
+    /// returns.
     ///
     /// # Errors
     /// Those of [`WorkerBuilder::spawn`] and `main`.
@@ -201,7 +219,7 @@ impl WorkerContext {
         })
     }
 
-    /// Like [`spawn`](Self::spawn), in the caller's task.
+    /// Like [`spawn`](Self::spawn), but runs the worker in the caller's task.
     ///
     /// # Errors
     /// As [`WorkerBuilder::run`].
@@ -229,8 +247,11 @@ impl WorkerContext {
     }
 }
 
-/// Runs `main`, and polls `stop` beside it. A stop request must start the stop timeout and reach the backend even while `main`
-/// does not look for one, as when it waits for guards. Box a large `main`: an `async fn` stores its argument twice.
+/// Runs `main`, and polls `stop` concurrently.
+///
+/// A stop request must start the stop timeout and reach the backend even while `main` is not checking for
+/// stop requests, for example while `main` waits for guards. Callers should box a large `main`, because an
+/// `async fn` stores its argument twice.
 async fn noticing<T>(stop: impl Future<Output = ()>, main: impl Future<Output = T>) -> T {
     tokio::select! {
         biased;

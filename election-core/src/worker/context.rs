@@ -1,4 +1,4 @@
-//! [`WorkerContext`]: the inside of a running worker, and its loop.
+//! [`WorkerContext`]: the internal state of a running worker, and the worker's loop.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -11,7 +11,7 @@ use tokio::task::unconstrained;
 
 use super::failure::{Failure, lost_at_shutdown};
 use super::lead::{Exit, campaign_until_elected, work_and_resign};
-use super::signals::hurried;
+use super::signals::force_stop_requested;
 use crate::candidate::{Candidate, CandidateExt};
 use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, Result};
@@ -26,14 +26,14 @@ use crate::util::backoff::Backoff;
 /// The maximum backoff after repeated failures of the work.
 pub const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The pauses before work that has ended by itself starts again.
+/// The backoff before the worker campaigns again, after the work has ended without being told to stop.
 pub const WORK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), MAX_BACKOFF);
 
 /// A future that tells a worker to stop.
 pub(super) type Trigger = Shared<BoxFuture<'static, ()>>;
 
-/// What a recipe's main function gets when its worker [starts](Self::spawn). The coordinator cannot close until all clones are
-/// dropped.
+/// The context that a recipe's main function receives when its worker [starts](Self::spawn). The coordinator
+/// cannot close until all clones of the context are dropped.
 #[derive(Clone)]
 pub struct WorkerContext {
     pub(super) elector: Arc<dyn Elector>,
@@ -57,7 +57,7 @@ impl WorkerContext {
                 () = progress.reached(Phase::Stopping) => {}
                 () = trigger => progress.stop(),
             }
-            shared_notice.give();
+            shared_notice.notify();
         };
         Ok(Self { elector, candidate, status, registration, notice, stop: stop.boxed().shared() })
     }
@@ -81,13 +81,14 @@ impl WorkerContext {
         self.stop.clone()
     }
 
-    /// Completes at Ctrl-C or a second signal, if the library [handles the signals](crate::shutdown_signal). A person then
-    /// wants the process to stop without waiting for work to finish.
+    /// Completes on Ctrl-C or on a second signal, which indicate that the process should stop without waiting
+    /// for work to finish. This requires the library's [signal handlers](crate::shutdown_signal) to be
+    /// installed.
     ///
     /// # Cancel safety
     /// Cancel safe.
-    pub async fn hurried() {
-        hurried().await;
+    pub async fn force_stop_requested() {
+        force_stop_requested().await;
     }
 
     /// Makes the status of `elector` [recognise](LeaderStatus::is_self) records with the value of `candidate` as this
@@ -96,11 +97,14 @@ impl WorkerContext {
         elector.status().set_candidate(candidate);
     }
 
-    /// Runs `work` once under a leadership that the recipe has won from `elector`, and then resigns. The worker's status
-    /// shows the leadership meanwhile.
+    /// Runs `work` once under a leadership that the recipe has won from `elector`, and then resigns. While
+    /// the work runs, the worker's status reflects the leadership.
     ///
-    /// If the work has failed or the leadership was lost, this returns the error with which a worker ends if that happens
-    /// during its shutdown. A failure is also logged.
+    /// Returns an error if the work failed or panicked, or if the leadership was lost for a retryable reason.
+    /// A non-retryable loss, such as [`Loss::Closed`](crate::Loss::Closed), returns `None`.
+    ///
+    /// The error is the one that a worker ends with if the failure or loss happens during its shutdown. A
+    /// failure or panic of the work is also logged.
     ///
     /// # Cancel safety
     /// As [`lead`](crate::ElectorExt::lead).
@@ -131,8 +135,8 @@ impl WorkerContext {
 
     /// Runs `work` each time this process is elected, until the worker is told to stop or `done` completes.
     ///
-    /// At a shutdown or a request to step down, the work is told to stop once `drain` has completed. Each campaign first waits
-    /// for `pause`.
+    /// At a shutdown or a request to step down, the worker awaits `drain`, and then tells the work to stop.
+    /// Before each campaign, the worker awaits `pause`.
     ///
     /// # Errors
     /// Those of [`Worker::shutdown`](crate::Worker::shutdown).
@@ -158,7 +162,7 @@ impl WorkerContext {
             tokio::select! {
                 biased;
                 () = self.stop_requested() => {}
-                () = done => self.notice.give(),
+                () = done => self.notice.notify(),
             }
         };
         let shutdown = shutdown.shared();
@@ -176,7 +180,8 @@ impl WorkerContext {
                     () = shutdown.clone() => StopReason::Shutdown,
                     why = handle.step_down_requested() => StopReason::StepDown(why),
                 };
-                // A shutdown that begins while the leader steps down must be noticed too.
+                // Keep polling `shutdown`, to notice a shutdown that begins while the leader is stepping
+                // down.
                 tokio::join!(drain(why).map(|()| handle.stop(why)), shutdown.clone());
                 pending().await
             };
@@ -185,14 +190,15 @@ impl WorkerContext {
                 tokio::select! {
                     biased;
                     returned = work(handle) => returned,
-                    // Work that is always ready uses up the task's budget, and `stop` would never be seen to complete.
+                    // Work that is always ready exhausts the task's coop budget, which would starve `stop`.
                     never = unconstrained(stop) => never,
                 }
             };
             let exit =
                 work_and_resign(elector, Some((&self.status, &self.registration)), leadership, work).await;
             let was_shutting_down = shutdown.peek().is_some();
-            // Work that watches the same signal, or the same request, returns before it is told to stop.
+            // Check again why the work may have returned. If the work itself waits for the same signal or
+            // step-down request, it can return before the worker has told it to stop.
             let asked = match unconstrained(shutdown.clone()).now_or_never() {
                 Some(()) => Some(StopReason::Shutdown),
                 None => handle.step_down().map(StopReason::StepDown),
@@ -229,10 +235,11 @@ impl WorkerContext {
         }
     }
 
-    /// Tells the status whether the service is reachable, while the worker has no record that would show it.
+    /// Observes the election during a backoff, to keep `LeaderStatus::is_ready` up to date. Normally the session
+    /// of the worker's record shows whether the service is reachable, but during a backoff there is no record.
     async fn follow_connection(&self) -> Infallible {
         loop {
-            // Most backoffs are over by then.
+            // Most backoffs end within a second, and then need no observer.
             tokio::time::sleep(Duration::from_secs(1)).await;
             let mut events = self.elector.observe();
             while let Some(event) = events.next().await {

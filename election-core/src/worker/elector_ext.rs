@@ -21,15 +21,15 @@ pub trait ElectorExt: Elector {
     ///
     /// Two processes never run the work at the same time, provided that:
     ///
-    /// - The work does not outlive its future. Tasks, threads and request handlers that act as the leader must finish
-    ///   before the work returns, or hold a guard from [`Elector::status`]; keep tasks in a [`JoinSet`]. `lead` then
-    ///   resigns, and the next leader starts within milliseconds, even if a
-    ///   [`check`](LeadershipHandle::check) has just succeeded here.
-    /// - No administrator deletes the leader's record or session. The next leader could start before this process
-    ///   notices.
-    /// - The work is not in the middle of a step when the leadership ends. A process that was paused, or that blocks
-    ///   its thread, continues to its next `await` while its successor leads. Only a [fence](crate::fencing) can reject
-    ///   what it writes in that time.
+    /// - The work does not outlive its future. Tasks, threads and request handlers that act as the leader
+    ///   must either finish before the work returns, or hold a guard from [`Elector::status`]. A [`JoinSet`]
+    ///   helps with tasks. Once the work returns, `lead` resigns and the next leader starts within
+    ///   milliseconds, even if a [`check`](LeadershipHandle::check) has just succeeded in this process.
+    /// - No administrator deletes the leader's record or session. Otherwise the next leader could start
+    ///   before this process notices the deletion.
+    /// - The work is not in the middle of a step when the leadership ends. Work that was paused, or that
+    ///   blocks its thread, runs until its next `await` while the successor already leads. Only a
+    ///   [fence](crate::fencing) can reject its writes during that time.
     ///
     /// [`LeadershipGuard`]: crate::LeadershipGuard
     /// [`JoinSet`]: https://docs.rs/tokio/1/tokio/task/struct.JoinSet.html
@@ -57,7 +57,8 @@ pub trait ElectorExt: Elector {
     /// logged, because the work has completed.
     ///
     /// # Panics
-    /// If the work panics. The panic continues after the resignation, which waits for every [`LeadershipGuard`].
+    /// If the work panics, `lead` waits until every [`LeadershipGuard`] is dropped, resigns, and then resumes
+    /// the panic.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, and checks fail from then on. The leadership is resigned in the background,

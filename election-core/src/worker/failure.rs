@@ -33,7 +33,8 @@ impl Failure {
         Self(error.into())
     }
 
-    /// Says why a leader starts no work. A worker logs and retries this like any failure, but its shutdown does not fail.
+    /// Wraps the reason why a leader declines to start its work. A worker logs and retries this like any
+    /// other failure, but it does not make the worker's shutdown fail.
     #[must_use]
     pub fn declined(why: Error) -> Self {
         Self::new(Declined(why))
@@ -44,10 +45,10 @@ impl Failure {
     pub fn of_panic(panic: &(dyn Any + Send)) -> Self {
         let message = panic.downcast_ref::<&str>().copied();
         let message = message.or_else(|| panic.downcast_ref::<String>().map(String::as_str));
-        Self::new(format!("it panicked: {}", message.unwrap_or("no message")))
+        Self::new(format!("the work panicked: {}", message.unwrap_or("no message")))
     }
 
-    /// Whether the work has only passed on that it was told to stop, as `leadership.check()?` does.
+    /// Returns whether the work merely propagated a request to stop, for example with `leadership.check()?`.
     ///
     /// This compares text, because `anyhow`, `io::Error` and transparent wrappers hide the type of what they wrap.
     #[must_use]
@@ -64,7 +65,7 @@ impl Failure {
         tracing::error!(%election, error = %self, "the leader's work failed");
     }
 
-    /// What a worker returns if this happens during the shutdown.
+    /// Returns the error that a worker ends with if this failure occurs during its shutdown.
     pub(crate) fn at_shutdown(&self, election: &ElectionName) -> Error {
         Error::new(ErrorKind::Unexpected, Operation::Lead)
             .with_election(election)
@@ -72,7 +73,7 @@ impl Failure {
     }
 }
 
-/// What a worker returns if a leadership is lost during the shutdown.
+/// Returns the error that a worker ends with if its leadership is lost during its shutdown.
 pub(crate) fn lost_at_shutdown(loss: Error) -> Error {
     loss.with_message("the leadership was lost before the work had shut down")
 }

@@ -21,13 +21,15 @@ use crate::leadership::status::LeaderStatus;
 use crate::session::shutdowns::ShutdownNotice;
 use crate::util::runtime::task_stopped;
 
-/// How long a campaign may take to return after an observer has seen its record lead.
+/// How long `first_verdict` waits for this worker's campaign to return, after it has observed a leader with
+/// this worker's candidate id.
 const CAMPAIGN_LAG: Duration = Duration::from_secs(1);
 
 /// A task that campaigns in the background, and runs the leader's work whenever it is elected.
 ///
-/// Start one with [`Coordinator::spawn`](crate::Coordinator::spawn), or with a [`WorkerBuilder`](crate::WorkerBuilder) for
-/// more settings or for a flag without work. Recipes return this type too.
+/// Start a worker with [`Coordinator::spawn`](crate::Coordinator::spawn). Use a
+/// [`WorkerBuilder`](crate::WorkerBuilder) for more settings, or for a worker that only provides a leadership
+/// flag. Recipes, such as scheduled jobs and shard groups, also return this type.
 ///
 /// ```no_run
 /// # use election_core::{Coordinator, LeadershipHandle, Result};
@@ -41,32 +43,41 @@ const CAMPAIGN_LAG: Duration = Duration::from_secs(1);
 /// ```
 ///
 /// # Work that does not stop
-/// A worker does not resign while its work runs or a [guard](LeaderStatus::leadership) is held, because the next leader would
-/// run beside them. It waits, and warns every ten seconds. Only a watchdog gives up the leadership meanwhile: one that
-/// [you have set](crate::LeadershipHandle::restart_watchdog), or the built-in watchdog of a flag or recipe whose runtime hangs.
+/// A worker does not resign while its work is running or a [guard](LeaderStatus::leadership) is held, because
+/// the next leader would then run concurrently with them. Instead, the worker waits, and logs a warning every
+/// ten seconds. During this wait, only a watchdog can give up the leadership: either a watchdog that
+/// [you have set](crate::LeadershipHandle::restart_watchdog), or the built-in watchdog of a `spawn_flag`
+/// worker or a recipe, which fires if the runtime hangs.
 ///
-/// The *stop timeout* is five minutes plus the timeout of the watchdog, which a recipe may set to no limit. It applies to the
-/// work at a shutdown, unless the work blocks its task, and again to guards whenever the work has ended. When it expires, or at
-/// another Ctrl-C, the worker fails: [`stopping`](Self::stopping) completes, and [`shutdown`](Self::shutdown) returns an error.
-/// The work is not dropped, and the process keeps the leadership, even if you close the coordinator. So exit the process. If
-/// the work and the guards end while the runtime still runs, the worker resigns after all.
+/// The wait is limited by the *stop timeout*, which is five minutes plus the watchdog's timeout. A recipe may
+/// make the watchdog's timeout unlimited. The stop timeout applies separately to two waits:
 ///
-/// # Dropping it
-/// Call [`shutdown`](Self::shutdown) before `main` returns. Dropping the handle instead drops the work at its current
-/// `await`, resigns in the background, and logs a warning: if the process exits first, the next leader waits for a TTL.
+/// - The wait for the work to return at a shutdown. The timeout cannot fire while the work blocks its task.
+/// - The wait for guards to be dropped, whenever the work has ended.
+///
+/// If the stop timeout expires, or the user presses Ctrl-C again, the worker fails:
+/// [`stopping`](Self::stopping) completes, and [`shutdown`](Self::shutdown) returns an error. Exit the
+/// process in that case. The work is not dropped, and the process keeps the leadership even if you close the
+/// coordinator. If the work and the guards do finish while the runtime is still running, the worker resigns.
+///
+/// # Dropping a worker
+/// Call [`shutdown`](Self::shutdown) before `main` returns. If you drop the worker instead, it drops the work
+/// at its current `await`, resigns in the background, and logs a warning. If the process exits before the
+/// resignation completes, the next leader has to wait for one TTL.
 #[must_use = "dropping a worker stops it: keep it, and await its `shutdown` before the process exits"]
 pub struct Worker {
     elector: Arc<dyn Elector>,
     candidate: Candidate,
     status: LeaderStatus,
     progress: Progress,
-    /// Sent when the loop ends. The task then waits until the records are removed.
+    /// Receives the result when the worker's loop ends. The task then waits until the records are removed.
     outcome: oneshot::Receiver<Result<()>>,
     task: JoinHandle<()>,
-    /// Polls the application's trigger even after a failure, in case the future has effects of its own.
+    /// Polls the future passed to `stop_on`, even after the worker has failed, in case it has side effects.
     trigger: JoinHandle<()>,
     runtime: Handle,
-    /// Outlasts the loop, so that the other members of an embedded group keep the quorum until this one has closed.
+    /// Tells the other members of an embedded Raft or Paxos group that this process is shutting down. It is
+    /// kept after the worker's loop ends, so that they maintain the quorum until this member has closed.
     _notice: Arc<ShutdownNotice>,
 }
 
@@ -82,7 +93,7 @@ impl Worker {
     {
         let runtime = Handle::try_current().map_err(|_| {
             Error::invalid_config(
-                "a worker needs a tokio runtime: spawn it in async code, or after Runtime::enter",
+                "a worker needs a tokio runtime: spawn it in async code, or after `Runtime::enter`",
             )
         })?;
         let WorkerContext { elector, candidate, status, notice, .. } = context.clone();
@@ -96,7 +107,8 @@ impl Worker {
         Ok(Self { elector, candidate, status, progress, outcome, task, trigger, runtime, _notice: notice })
     }
 
-    /// Returns a view that tells whether this worker leads. It can be cloned, and moved into other tasks.
+    /// Returns a [`LeaderStatus`] that tells whether this worker leads. The status can be cloned and moved
+    /// into other tasks.
     #[must_use]
     pub fn status(&self) -> LeaderStatus {
         self.status.clone()
@@ -104,13 +116,17 @@ impl Worker {
 
     /// Waits until this worker has become the leader or a standby for the first time, and returns whether it leads.
     ///
-    /// Right after a worker starts, [`is_leader`](LeaderStatus::is_leader) is `false` even if it is about to win. Await this
-    /// first where the difference matters, as before a first periodic task. The worker is a standby if another candidate leads,
-    /// if it is [unfit](crate::Health), or if it has ended. A leader that has crashed counts as leading until its session has
-    /// ended, so a standby may be elected a moment later.
+    /// Right after a worker starts, [`is_leader`](LeaderStatus::is_leader) is `false` even if the worker is
+    /// about to be elected. Await this method first if that matters, for example before the first run of a
+    /// periodic task.
     ///
-    /// This waits for as long as the service is unreachable. If the leader has the same id as this worker's candidate, the
-    /// answer takes another second. For a recipe with several leaderships, use [`LeaderStatus::changed`] instead.
+    /// The worker is a standby if another candidate leads, if the worker is [unfit](crate::Health), or if the
+    /// worker has ended. A crashed leader counts as leading until its session ends, so a standby may be
+    /// elected a moment later.
+    ///
+    /// This method waits for as long as the service is unreachable. If the leader has the same id as this
+    /// worker's candidate, it waits up to one more second for this worker's campaign to return. For a recipe
+    /// with several leaderships, use [`LeaderStatus::changed`] instead.
     ///
     /// # Cancel safety
     /// Cancel safe.
@@ -141,7 +157,8 @@ impl Worker {
     /// Completes when the worker has been told to stop, or has failed with an error that no retry can fix. Then call
     /// [`shutdown`](Self::shutdown), which returns that error.
     ///
-    /// This installs no signal handler. An application with its own shutdown token connects the two in both directions:
+    /// This method installs no signal handler. If your application has its own shutdown token, connect the
+    /// token and the worker in both directions:
     ///
     /// ```
     /// # use election_core::{Coordinator, LeadershipHandle, Result};
@@ -163,8 +180,9 @@ impl Worker {
 
     /// Installs handlers for Ctrl-C and SIGTERM, makes this worker stop at either signal, and returns [`stopping`](Self::stopping).
     ///
-    /// The worker begins to stop at the signal, whether or not the future is polled. So the next leader does not wait until
-    /// your server has closed its connections. See [`shutdown_signal`] for the handlers.
+    /// The worker begins to stop when the signal arrives, whether or not the future is polled. The next
+    /// leader therefore does not have to wait until your server has closed its connections. See
+    /// [`shutdown_signal`] for details of the handlers.
     ///
     /// # Panics
     /// If a signal handler cannot be installed.
@@ -185,26 +203,29 @@ impl Worker {
     /// Stops the worker, and waits until it has resigned or left the queue.
     ///
     /// The work is told to stop, and the worker resigns once the work has returned and every
-    /// [guard](LeaderStatus::leadership) is dropped. This waits until the [stop timeout](Self#work-that-does-not-stop).
+    /// [guard](LeaderStatus::leadership) is dropped. The wait is limited by the
+    /// [stop timeout](Self#work-that-does-not-stop).
     ///
-    /// The coordinator stays open. [Close](crate::Coordinator::close) it before the process exits: that ends the session, and
-    /// lets a member of a Raft or Paxos group leave without taking the quorum from others that are stopping.
+    /// The coordinator stays open. [Close](crate::Coordinator::close) it before the process exits. Closing
+    /// ends the session, and lets a member of a Raft or Paxos group leave without breaking the quorum for
+    /// other members that are still shutting down.
     ///
     /// # Errors
-    /// The error that has ended the worker, or that occurs while it stops. Exit the process with it; otherwise the process
-    /// would keep running and never lead again.
+    /// Returns the error that ended the worker, or an error that occurs while the worker stops. Exit the
+    /// process on such an error. Otherwise the process would keep running and never lead again.
     ///
     /// - The non-retryable errors of [`campaign`](Elector::campaign), and those of the worker's recipe.
-    /// - [`Unexpected`](crate::ErrorKind::Unexpected) at the stop timeout, or if the work fails or panics during the shutdown, for
-    ///   example in its last flush. Returning the error of `leadership.check()?` is not a failure, nor is any error that has
-    ///   that [`Loss`](crate::Loss) as a cause or includes its message.
+    /// - [`Unexpected`](crate::ErrorKind::Unexpected) if the stop timeout expires, or if the work fails or
+    ///   panics during the shutdown, for example in its final flush. Returning the error of
+    ///   `leadership.check()?` does not count as a failure. Neither does an error that has that
+    ///   [`Loss`](crate::Loss) as a cause or includes its message.
     /// - [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership is lost during the shutdown, for example while the work's
     ///   last save waits for an unreachable service.
     ///
     /// An unconfirmed resignation is only logged, because the session then expires.
     ///
     /// # Cancel safety
-    /// Dropping the future [drops the worker](Self#dropping-it).
+    /// Dropping the future [drops the worker](Self#dropping-a-worker).
     pub async fn shutdown(mut self) -> Result<()> {
         self.progress.stop();
         let outcome = tokio::select! {
@@ -224,14 +245,14 @@ impl Worker {
     /// Those of [`shutdown`](Self::shutdown).
     ///
     /// # Cancel safety
-    /// Dropping the future [drops the worker](Self#dropping-it).
+    /// Dropping the future [drops the worker](Self#dropping-a-worker).
     pub async fn join(self) -> Result<()> {
         self.stopping().await;
         self.shutdown().await
     }
 }
 
-/// The worker's task.
+/// Runs the worker's loop, reports its result, and then waits until the worker's records are removed.
 async fn run(
     main: impl Future<Output = Result<()>>,
     running: Running,
@@ -240,18 +261,20 @@ async fn run(
 ) {
     let outcome = main.await;
     if let Err(error) = &outcome {
-        tracing::error!(%election, %error, "the worker has failed, and campaigns no more");
+        tracing::error!(%election, %error, "the worker has failed and will not campaign again");
     }
     let registry = running.0.election.registry.clone();
     drop(running);
     let _ = report.send(outcome);
-    // A waiting record that outlives its process would hold up the candidates behind it.
+    // Wait until this process's records have left the queue. If the process exited first, they would block
+    // the candidates behind them until the session expires.
     if timeout(registry.timeout, registry.withdrawals.finished()).await.is_err() {
-        tracing::warn!(%election, "leaving the queue is not confirmed: the next leader may wait for a TTL");
+        tracing::warn!(%election, "the service did not confirm that this candidate left the queue: the next leader may wait for a TTL");
     }
 }
 
-/// Held while the loop runs. Ends the status also if the task panics, or its runtime shuts down.
+/// A guard that marks the status as ended when the loop ends, even if the task panics or its runtime shuts
+/// down.
 struct Running(LeaderStatus);
 
 impl Drop for Running {
@@ -262,7 +285,8 @@ impl Drop for Running {
 
 impl Drop for Worker {
     fn drop(&mut self) {
-        // After the stop timeout the task stays, to resign if the work ends before the process does.
+        // If the stop timeout has expired, leave the task running, so that it can still resign if the work
+        // ends before the process exits.
         if self.progress.timeout_error().is_none() {
             self.task.abort();
         }
@@ -280,7 +304,8 @@ impl fmt::Debug for Worker {
     }
 }
 
-/// Awaits a worker's loop, and warns if it is dropped before its end, as when `main` returns.
+/// Awaits a worker's loop, and logs a warning if the future is dropped before it completes, for example
+/// because the application's `main` returns.
 pub(super) fn warn_if_dropped<F: Future>(
     election: Option<ElectionName>,
     worker: F,
@@ -293,7 +318,7 @@ pub(super) fn warn_if_dropped<F: Future>(
             tracing::warn!(
                 %election,
                 "the worker was dropped, which stops its work. If the process exits now, the next leader may wait for a \
-                 TTL: keep the worker, and await its shutdown"
+                 TTL: keep the `Worker`, and await `shutdown()` before exiting"
             );
         }
     }

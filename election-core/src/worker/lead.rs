@@ -20,9 +20,9 @@ use crate::leadership::status::LeaderStatus;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::session::deadline::Loss;
 use crate::util::backoff::Backoff;
-use crate::util::log_throttle::{log_due, warn_while_waiting};
+use crate::util::log_throttle::{should_log, warn_while_waiting};
 
-/// How late the leader's task may be without a warning.
+/// How long the leader's task may be delayed before a warning is logged.
 const LATE: Duration = Duration::from_millis(300);
 
 /// How one run of work has ended.
@@ -33,7 +33,7 @@ pub(crate) enum Exit<T> {
     Lost(Error),
 }
 
-/// Campaigns, and retries what is retryable.
+/// Campaigns until elected, and retries retryable errors with backoff.
 pub(super) async fn campaign_until_elected<E: Elector + ?Sized>(
     elector: &E,
     candidate: Candidate,
@@ -46,7 +46,7 @@ pub(super) async fn campaign_until_elected<E: Elector + ?Sized>(
             Err(error) if error.is_retryable() => {
                 let delay = backoff.next_delay();
                 // Rate-limited by reason, not by election: an outage affects all elections.
-                if log_due(&error.reason()) {
+                if should_log(&error.reason()) {
                     let retry_in = rounded(delay);
                     tracing::warn!(election = %elector.election(), %error, ?retry_in, "campaign failed, retrying");
                 }
@@ -57,7 +57,7 @@ pub(super) async fn campaign_until_elected<E: Elector + ?Sized>(
     }
 }
 
-/// Runs the work under a leadership, then resigns. To end the work early, stop a handle of the
+/// Runs the work under a leadership, then resigns. To end the work early, call `stop` on a handle of the
 /// leadership.
 pub(crate) async fn work_and_resign<L, W, F, T>(
     elector: &L,
@@ -74,7 +74,7 @@ where
     let handle = leadership.handle();
     let election = handle.election();
     let token = handle.token();
-    // Logging blocks if the standard error has filled up during the wait.
+    // Log under a watchdog, because logging blocks if the stderr pipe has filled up during the campaign.
     handle.under_watchdog(
         || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
     );
@@ -92,7 +92,7 @@ where
             done = &mut work => done,
             Loss::Stopped(why) = handle.cancelled() => {
                 tracing::info!(%election, %token, "{why}: telling the work to stop");
-                let what = format!("{why}: still waiting for the work, which must return when leadership.check() fails");
+                let what = format!("{why}: still waiting for the work, which must return when `leadership.check()` fails");
                 tokio::select! {
                     biased;
                     never = stop_timeout.for_work(&published, why) => match never {},
@@ -111,11 +111,14 @@ where
     match elector.resign(published.into_leadership()).await {
         Ok(()) => tracing::info!(%election, %token, "resigned"),
         Err(error) if error.kind() == ErrorKind::NotLeader => {
-            // The error speaks of a resignation that the application has not asked for.
+            // Log the loss instead of `error`, which describes a resignation that the application never
+            // requested.
             let loss = claim.check().err().filter(|loss| *loss != Loss::Resigned).unwrap_or(Loss::Deposed);
             tracing::warn!(%election, %token, error = %loss, "leadership was lost");
         }
-        Err(error) => tracing::warn!(%election, %token, %error, "resignation not confirmed"),
+        Err(error) => {
+            tracing::warn!(%election, %token, %error, "resignation not confirmed: the next leader may wait for a TTL")
+        }
     }
     match done {
         Ok(Ok(returned)) => Exit::Returned(returned),
@@ -124,8 +127,8 @@ where
     }
 }
 
-/// Awaits `future`, which wakes at the leadership's deadline. Warns if one poll blocks the thread, or if the task runs
-/// only well after that deadline.
+/// Awaits `future`, which must wake at the leadership's deadline. Logs a warning if a single poll blocks the
+/// thread, or if the task is not polled until well after the deadline.
 async fn warn_if_late<F: Future>(handle: &LeadershipHandle, future: F) -> F::Output {
     tokio::pin!(future);
     let mut deadline = None;
@@ -133,13 +136,14 @@ async fn warn_if_late<F: Future>(handle: &LeadershipHandle, future: F) -> F::Out
         let began = handle.now();
         let polled = future.as_mut().poll(context);
         let late = handle.now().saturating_duration_since(deadline.unwrap_or(began).min(began));
-        if late > LATE && log_due("busy runtime") {
+        if late > LATE && should_log("busy runtime") {
             tracing::warn!(
-                // A target of its own, for programs whose users cannot change the code.
+                // A separate target lets binaries filter this warning out if their users cannot change the
+                // code.
                 target: "election_core::blocking",
                 election = %handle.election(),
-                "the runtime was busy for {:?}, or the process was paused: the work may notice a lost leadership that \
-                 late. Move blocking work to tokio::task::spawn_blocking",
+                "the runtime was busy for {:?}, or the process was paused. Such a delay can keep the work running after the \
+                 leadership is lost: move blocking work to `tokio::task::spawn_blocking`",
                 rounded(late)
             );
         }

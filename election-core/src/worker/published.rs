@@ -17,9 +17,9 @@ use crate::util::mutex::Mutex;
 pub(super) struct PublishedLeadership {
     handle: LeadershipHandle,
     leadership: Arc<Mutex<Option<Leadership>>>,
-    /// Has a receiver in each guard.
+    /// Each guard holds a receiver, so the channel closes when the last guard is dropped.
     guards: watch::Sender<()>,
-    /// Empty once it is withdrawn.
+    /// Keeps the leadership visible in the statuses. Cleared by `withdraw`.
     shown: Vec<Shown>,
     /// Keeps the coordinator from closing. `None` without a worker.
     registration: Option<Arc<Registration>>,
@@ -42,8 +42,8 @@ impl PublishedLeadership {
         if let Some(before) = before.filter(|before| *before > handle.token()) {
             tracing::error!(
                 election = %handle.election(), token = %handle.token(), %before,
-                "the token is lower than this process's last: the service was re-created or restored from a backup, and \
-                 resources that have seen the higher token refuse this one"
+                "the fencing token is lower than this process's previous token: the service was re-created or restored from \
+                 a backup, and resources that have seen the higher token will reject this leader"
             );
         }
         Self { handle, leadership, guards, shown, registration: registration.cloned() }
@@ -61,7 +61,7 @@ impl PublishedLeadership {
             let (election, released) = (self.handle.election().clone(), self.released());
             let (what, registration) =
                 ("waiting for leadership guards to be dropped before resigning", self.registration.clone());
-            // The guards may outlast the worker.
+            // Wait on the library's runtime, because the guards may outlive the worker.
             self.handle.wait_in_background(async move {
                 warn_while_waiting(&election, what, released).await;
                 drop(registration);
@@ -75,8 +75,10 @@ impl PublishedLeadership {
         async move { guards.closed().await }
     }
 
-    /// From now on, dropping this and the guards does not resign. When `main` returns, tokio drops all tasks, and only then
-    /// waits for the threads that they have started.
+    /// Keeps the leadership alive, so that dropping `self` and the guards no longer resigns.
+    ///
+    /// When `main` returns, tokio drops all tasks first, and only then waits for the blocking threads that
+    /// they started. Resigning on drop would let the next leader start while those threads are still running.
     pub(super) fn keep(&self) {
         let kept = (self.leadership.clone(), self.registration.clone());
         self.handle.wait_in_background(async move {
@@ -85,7 +87,7 @@ impl PublishedLeadership {
         });
     }
 
-    /// Takes the leadership away from the guards that are left.
+    /// Takes ownership of the leadership, even if some guards remain.
     pub(super) fn into_leadership(self) -> Leadership {
         let leadership = self.leadership.lock().take();
         leadership.expect("it is taken only here")

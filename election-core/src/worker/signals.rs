@@ -1,4 +1,4 @@
-//! How each system asks a process to stop.
+//! Shutdown signals on Unix and Windows.
 
 use std::io;
 use std::sync::LazyLock;
@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 use crate::util::mutex::Mutex;
 use crate::util::runtime::{Process, try_runtime};
 
-/// What the signals have asked of this process so far.
+/// The kind of shutdown that the signals received so far have requested.
 #[derive(Clone, Copy, Default, PartialEq, PartialOrd)]
 enum Request {
     #[default]
@@ -19,19 +19,21 @@ enum Request {
     StopNow,
 }
 
-/// Like the signals, it belongs to the process.
+/// The shutdown request so far. A static, because signals apply to the whole process.
 static REQUEST: LazyLock<watch::Sender<Request>> = LazyLock::new(watch::Sender::default);
 
 static CTRL_C: Notify = Notify::const_new();
 
 /// Installs signal handlers, and completes once the process has received Ctrl-C or SIGTERM (as sent by systemd, Docker and Kubernetes).
 ///
-/// From the first call on, these signals no longer terminate the process, and they are remembered: a future that is
-/// created after the signal completes at once. A worker stops at the signal only if it is told to,
-/// with [`stopping_on_signal`](crate::Worker::stopping_on_signal) or [`stop_on`](crate::WorkerBuilder::stop_on).
+/// After the first call, these signals no longer terminate the process. A received signal is remembered, so a
+/// future that is created after the signal completes immediately.
 ///
-/// On Windows it completes on Ctrl-C and Ctrl-Break, when the console is closed, and when the system or the container
-/// shuts down.
+/// Workers do not stop on a signal by default. Opt in with
+/// [`stopping_on_signal`](crate::Worker::stopping_on_signal) or [`stop_on`](crate::WorkerBuilder::stop_on).
+///
+/// On Windows, the future completes on Ctrl-C and Ctrl-Break, when the console is closed, and when the system
+/// or the container shuts down.
 ///
 /// # Panics
 /// If a signal handler cannot be installed.
@@ -42,7 +44,8 @@ pub fn shutdown_signal() -> impl Future<Output = ()> + Send + 'static {
     static LISTENING: Mutex<Option<Process>> = Mutex::new(None);
     let mut listening = LISTENING.lock();
     if !listening.as_ref().is_some_and(Process::is_current) {
-        // The library's runtime outlives the application's. If it cannot start, `connect` says why.
+        // Prefer the library's runtime, which outlives the application's runtime. If it cannot start, ignore
+        // the error here: `connect` reports it.
         let runtime = try_runtime().unwrap_or_else(|_| Handle::current());
         let _entered = runtime.enter();
         runtime.spawn(listen().expect("failed to install a signal handler"));
@@ -51,12 +54,12 @@ pub fn shutdown_signal() -> impl Future<Output = ()> + Send + 'static {
     async { drop(REQUEST.subscribe().wait_for(|request| *request >= Request::Stop).await) }
 }
 
-/// Waits until a person wants the process to stop without delay.
-pub(crate) async fn hurried() {
+/// Waits until Ctrl-C or a second signal asks the process to stop immediately.
+pub(crate) async fn force_stop_requested() {
     let _ = REQUEST.subscribe().wait_for(|request| *request == Request::StopNow).await;
 }
 
-/// Waits for a Ctrl-C that has not come yet.
+/// Waits for the next Ctrl-C. Earlier signals are ignored.
 pub(crate) async fn next_ctrl_c() {
     CTRL_C.notified().await;
 }

@@ -1,7 +1,9 @@
-//! How long a [`Worker`](crate::Worker) waits for work that was told to stop, and for the guards that outlast it.
+//! How long a [`Worker`](crate::Worker) waits for work that was told to stop, and for guards that outlive the
+//! work.
 //!
-//! It cannot resign at the timeout, because a thread or a guard's holder may still act. Only the end of the process stops
-//! those. So the worker fails, which makes the application exit, and it keeps the leadership until then.
+//! The worker cannot resign when the timeout expires, because a thread or the holder of a guard may still act
+//! as the leader, and only the exit of the process stops them. The worker therefore fails, which makes the
+//! application exit, and keeps the leadership until the exit.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -19,7 +21,8 @@ use crate::worker::signals::next_ctrl_c;
 /// One Ctrl-C can arrive twice within this time: from the terminal, and from a parent that forwards it.
 const SAME_CTRL_C: Duration = Duration::from_secs(1);
 
-/// The stop timeout of one leadership. `None` without a worker, and once it has expired.
+/// Limits how long a worker waits for the work and the guards of one leadership. Holds `None` if the
+/// leadership has no worker, or once the timeout has expired.
 pub(super) struct StopTimeout<'a>(Option<Awaited<'a>>);
 
 impl<'a> StopTimeout<'a> {
@@ -27,17 +30,20 @@ impl<'a> StopTimeout<'a> {
         Self(worker.map(Progress::awaited))
     }
 
-    /// A step-down can wait, because the work is still being done. It counts only from a shutdown on.
+    /// Runs the stop timeout for work that was told to stop. During a step-down, the timeout starts only if a
+    /// shutdown begins. A slow step-down needs no limit, because this process keeps doing the leader's work
+    /// in the meantime.
     pub(super) async fn for_work(&mut self, leadership: &PublishedLeadership, why: StopReason) -> Infallible {
         if let (Some(Awaited(worker)), StopReason::StepDown(_)) = (&self.0, why) {
             worker.reached(Phase::Stopping).await;
         }
-        let remedy =
-            "Return when leadership.check() fails, and wait with leadership.sleep or leadership.idle";
+        let remedy = "Make the work return when `leadership.check()` fails, and do its waiting in `leadership.sleep` \
+                      or `leadership.idle`";
         self.run(leadership, "the work has not returned", remedy).await
     }
 
-    /// Counts however the work has ended, because no process does it meanwhile.
+    /// Runs the stop timeout for the remaining guards. It applies regardless of why the work ended, because
+    /// no process does the work while the guards delay the resignation.
     pub(super) async fn for_guards(&mut self, leadership: &PublishedLeadership) -> Infallible {
         self.run(leadership, "a leadership guard is still held", "Drop each guard after its action").await
     }
@@ -61,13 +67,13 @@ impl<'a> StopTimeout<'a> {
         let error = Error::new(ErrorKind::Unexpected, Operation::Lead)
             .with_election(handle.election())
             .with_message(format!(
-                "{fault} after {:?} of waiting, so no other process can lead until this one exits (with \
-                 std::process::exit, if a thread hangs). {remedy}. If stopping takes more than {STOP_TIMEOUT:?}, \
-                 pass that time to restart_watchdog",
+                "{fault} after {:?} of waiting, so no other process can lead until this process exits (use \
+                 `std::process::exit` if a thread hangs). {remedy}. If stopping needs more than {STOP_TIMEOUT:?}, \
+                 pass the required time to `restart_watchdog`, whose timeout is added to this limit",
                 rounded(began.elapsed())
             ));
         leadership.keep();
-        tracing::error!(election = %handle.election(), %error, "the worker has failed, and campaigns no more");
+        tracing::error!(election = %handle.election(), %error, "the worker has failed and will not campaign again");
         worker.time_out(error);
         self.0 = None;
         pending().await

@@ -1,4 +1,4 @@
-//! [`Embedded`]: the backend, as core's coordinator sees it.
+//! [`Embedded`]: the implementation of `election-core`'s `Backend` trait for Raft and Paxos.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -31,45 +31,47 @@ use crate::host::host;
 use crate::network::{Answer, ClusterClient, LocalNode, Request, Security};
 use crate::state_machine::{CandidacyId, NodeId, QueueEntry};
 
-/// The settings of an embedded backend. They are all that the client side knows of the engine.
+/// The settings of an embedded backend. The client side depends on the engine only through this trait.
 pub trait GroupConfig: Send + Sync + 'static {
     /// The backend's name in errors and logs.
     const BACKEND: &'static str;
 
-    /// The settings that every embedded backend has.
+    /// Returns the settings that all embedded backends share.
     fn group(&self) -> Group<'_>;
 
-    /// Checks all settings.
+    /// Validates all settings.
     fn validate(&self) -> Result<()>;
 
-    /// Starts the member that the settings describe, if any. It does not wait for the other members.
+    /// Starts the local member without waiting for the other members. Returns `None` if the settings describe
+    /// a client.
     fn start_member(&self, security: &Security) -> impl Future<Output = Result<Option<LocalMember>>> + Send;
 }
 
 /// The member that runs in a coordinator's process.
 pub struct LocalMember {
-    /// Its id.
+    /// The member's id.
     pub id: NodeId,
-    /// The name of the group in the handshakes of this process's client.
+    /// The cluster name that this process's client sends in its handshakes.
     pub cluster: String,
-    /// Serves requests without the network.
+    /// Serves requests in process, bypassing the network.
     pub node: Arc<dyn LocalNode>,
     /// Completes with the reason if the member stops permanently, and with `None` after a shutdown.
     pub failure: BoxFuture<'static, Option<Error>>,
-    /// Stops the member. Dropping it does so in the background.
+    /// Stops the member when awaited. Dropping the future stops the member in the background.
     pub shutdown: BoxFuture<'static, ()>,
 }
 
-/// The backend of a coordinator on an embedded group: a member of it, or a client. `C` is the engine's `Config`.
+/// The backend of a coordinator that uses an embedded Raft or Paxos group, either as a member or as a client.
+/// `C` is the backend's `Config`.
 pub struct Embedded<C> {
     config: C,
     client: SessionClient,
     campaigns: Arc<Campaigns>,
-    /// Checks and follows the member list.
+    /// The task that verifies that the configured members form one group, and tracks membership changes.
     following: AbortOnDropHandle<()>,
     /// The state of the newest session.
     session: Mutex<Option<Arc<SessionState>>>,
-    /// `None` in a client.
+    /// The local member, or `None` if this process is only a client.
     member: Option<RunningMember>,
 }
 
@@ -81,15 +83,19 @@ struct RunningMember {
 }
 
 impl<C: GroupConfig> Embedded<C> {
-    /// Returns the settings that it was connected with.
+    /// Returns the configuration that the coordinator was connected with.
     #[must_use]
     pub fn config(&self) -> &C {
         &self.config
     }
 
-    /// For a readiness probe: whether a quorum has just confirmed the group's leader, and this process's member has the
-    /// current state. In a rolling restart, stop the next member only when this one is ready, or the group may lose its
-    /// quorum. A client is ready when it has a session.
+    /// Returns whether this process is ready, for use in a readiness probe.
+    ///
+    /// A member is ready if a quorum has just confirmed the group leader, and the member's state is up to
+    /// date. A client is ready if it has a valid session.
+    ///
+    /// In a rolling restart, wait until the restarted member is ready before you stop the next member.
+    /// Otherwise the group may lose its quorum.
     ///
     /// # Cancel safety
     /// Cancel safe: it changes nothing.
@@ -101,10 +107,13 @@ impl<C: GroupConfig> Embedded<C> {
         matches!(confirmed, Ok(Answer::Once(Ok(_))))
     }
 
-    /// Waits until this process's member has stopped permanently, and returns why: for example, it was removed, its
-    /// data is damaged, or it may not listen at its address. The coordinator keeps working as a client of the other
-    /// members, as it does while a member waits to restart after a transient failure such as a full disk. In a client,
-    /// and after the coordinator is closed, this never returns.
+    /// Waits until this process's member has stopped permanently, and returns the reason. For example, the
+    /// member was removed, its data is corrupt, or it lacks permission to bind its address.
+    ///
+    /// The coordinator then keeps working as a client of the other members. It also works as a client while
+    /// the member waits to restart after a transient failure, such as a full disk.
+    ///
+    /// This never returns if the process is only a client, or if the coordinator has been closed.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
@@ -155,7 +164,8 @@ impl<C: GroupConfig> Backend for Embedded<C> {
         self.config.group().session
     }
 
-    /// A member does not wait for its group, so that the members can start one after another.
+    /// Waits for the first session, unless this process is a member. A member does not wait for its group, so
+    /// that the members can be started one after another.
     async fn connected(&self, sessions: &Sessions<Self>) -> Result<()> {
         if self.member.is_none() {
             sessions.current(Operation::Connect).await?;
@@ -208,14 +218,15 @@ impl<C: GroupConfig> Backend for Embedded<C> {
     }
 
     async fn send(&self, _: &Sessions<Self>, election: &ElectionName, to: &str, request: &str) -> Result<()> {
-        // No candidacy has such a key.
+        // A key that does not parse cannot belong to any candidacy, so there is nobody to notify.
         let Some(to) = CandidacyId::parse(to) else { return Ok(()) };
         let request = Request::Send { election: election.as_str().into(), to, request: request.into() };
         let sent = self.client.group.call(request, self.client.timeout).await;
         sent.map(drop).map_err(|failed| error::group(&failed, Operation::Transfer))
     }
 
-    /// Connects as a client, even if the dead process was a member. With TLS it needs a certificate of the same name.
+    /// Creates the client that revokes a dead process's session. It connects as a client even if the dead
+    /// process was a member. With TLS, its certificate must have the same name as the dead process's.
     async fn revoker(config: C) -> Result<impl Revoke> {
         config.validate()?;
         let group = Group { node: None, listen: None, ..config.group() };
@@ -255,7 +266,9 @@ impl<C: GroupConfig> SessionService for Embedded<C> {
         self.client.end_if_exists(handle).await
     }
 
-    /// A certificate that the group accepts may still lack an administrator's permissions.
+    /// Returns whether a `PermissionDenied` error is worth retrying. It is if the certificate was rejected,
+    /// because certificates can be replaced at run time. It is not if the request needs an administrator's
+    /// permissions.
     fn is_temporary_refusal(&self, error: &Error) -> bool {
         crate::error::is_rejected_certificate(error)
     }
@@ -270,7 +283,7 @@ impl<C: GroupConfig> SessionService for Embedded<C> {
         }
     }
 
-    /// The member stops only now, because closing the session may have needed it for a quorum.
+    /// Stops the local member. This comes last, because closing the session may need the member for a quorum.
     async fn stop(&self) {
         self.following.abort();
         if let Some(member) = &self.member {
@@ -297,8 +310,8 @@ impl<C> fmt::Debug for Embedded<C> {
 /// Creates this process's client of the group. It does not connect yet.
 fn client(group: Group<'_>, member: Option<&LocalMember>, security: &Security) -> SessionClient {
     let timing = group.timing();
-    // Allow for a slow disk: a request that times out is sent again, which adds to the load. Renewals detect a hanging
-    // member sooner.
+    // Use a timeout that allows for a slow disk, because a request that times out is sent again, which adds
+    // to the load. A hung member is still detected early, by the session's renewals.
     let attempt = timing.attempt_timeout.max(group.election_timeout);
     let cluster = member.map_or(group.cluster, |member| &member.cluster);
     let local = member.map(|member| (member.id, member.node.clone()));

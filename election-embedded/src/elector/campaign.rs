@@ -27,13 +27,15 @@ use crate::state_machine::{CandidacyId, Command, Outcome};
 /// How long a candidate waits before it starts to log the leader.
 const LOG_AFTER: Duration = Duration::from_secs(1);
 
-/// How many waiting candidates may log the leader at once. Each needs a stream from the group.
+/// How many waiting candidates may log the current leader at once. Each of them holds a stream from the
+/// group.
 const LOGGED_WAITERS: usize = 10;
 
-/// What the campaigns of a coordinator share.
+/// The state that all campaigns of a coordinator share.
 pub(super) struct Campaigns {
     group: Arc<ClusterClient>,
-    /// Campaigns queue here and not in the group's client, so that one that is dropped meanwhile sends nothing.
+    /// Limits the concurrent `Campaign` requests. Campaigns wait here rather than in `ClusterClient`, so that
+    /// a campaign that is cancelled while it waits sends no request at all.
     joins: RequestLimiter,
     logged_waiters: Semaphore,
 }
@@ -54,11 +56,11 @@ pub struct Record {
     session: Arc<Session>,
     election: ElectionName,
     candidate: Candidate,
-    /// See [`id`](Self::id).
+    /// The candidacy's number within the session, assigned on first use: see [`id`](Self::id).
     number: OnceLock<u64>,
     /// Sequence number of the last `SetValue`, so that a delayed request cannot undo a later one.
     changes: AtomicU64,
-    /// Whether an earlier withdrawal, whose response was lost, may have removed the record.
+    /// Whether an earlier withdrawal, whose response was lost, may have removed the candidate from the queue.
     withdrawn: AtomicBool,
     mailbox: Mailbox,
 }
@@ -82,16 +84,25 @@ impl Record {
         }
     }
 
-    /// The candidacy is registered with its first request and no sooner: a record that is
-    /// dropped before that is not removed, and its number would hold back the session's floor.
+    /// Returns the candidacy's id, and registers the candidacy on the first call.
+    ///
+    /// The candidacy is registered only when its first request is sent. A `Record` that is dropped before
+    /// then is never withdrawn, so an earlier registration would count as in flight forever. The group could
+    /// then never forget the later candidacies that were withdrawn. It keeps a tombstone for each of them
+    /// until no earlier request is in flight (see `Candidacies::floor`).
     fn id(&self) -> CandidacyId {
         let number = *self.number.get_or_init(|| self.session.candidacies.register(self.mailbox.clone()));
         CandidacyId { session: self.session.id, number }
     }
 
-    /// Waits for the token, from the response to the campaign or from the session's watch.
+    /// Waits until the candidate is elected, and returns its token. The token arrives either in the response
+    /// to the campaign or on the session's watch.
     async fn granted(&self) -> Result<FencingToken> {
-        let deleted = || session_lost("the candidacy's record was deleted while it waited: campaign again");
+        let deleted = || {
+            session_lost(
+                "the waiting candidate's record was deleted from the election's queue: campaign again",
+            )
+        };
         let mut status = self.session.candidacies.status(self.id().number).ok_or_else(deleted)?;
         match status.wait_for(|status| *status != CandidacyStatus::Waiting).await.map(|status| *status) {
             Ok(CandidacyStatus::Granted(token)) => Ok(FencingToken::new(token)),
@@ -113,7 +124,8 @@ impl Record {
             Ok(Response::Written { outcome: Outcome::Queued { position, token }, .. }) => {
                 self.session.candidacies.queued(candidacy.number, position);
                 let Some(token) = token else { return Ok(Joined::Behind(())) };
-                // The session's watch may have shown that the record is gone again.
+                // Go through `candidacies` instead of returning the token, because the session's watch may
+                // already have reported that the record was removed.
                 self.session.candidacies.granted(candidacy.number, token);
                 return self.granted().await.map(Joined::First);
             }
@@ -135,7 +147,7 @@ impl Record {
         })
     }
 
-    /// Sends a command that takes effect only while the record is queued.
+    /// Sends a command that takes effect only while the candidate is in the election's queue.
     async fn update(&self, command: Command, operation: Operation) -> Result<()> {
         let request = Request::Write { key: self.session.key, command };
         let not_leader = || Error::new(ErrorKind::NotLeader, operation);
@@ -151,8 +163,8 @@ impl Record {
         })
     }
 
-    /// Logs the election's leader while the candidate waits. Other backends log the candidate directly ahead in the
-    /// queue, but the group does not report that one.
+    /// Logs the election's leader while the candidate waits. Other backends log the candidate's predecessor
+    /// in the queue, but the group does not report the predecessor.
     async fn log_leaders(&self) -> Infallible {
         sleep(LOG_AFTER).await;
         let Ok(_permit) = self.campaigns.logged_waiters.try_acquire() else { return pending().await };
@@ -180,8 +192,11 @@ fn session_lost(why: impl Into<String>) -> Error {
 impl CandidateRecord for Record {
     type Position = ();
 
-    /// The group's client repeats the request. It may be abandoned for a grant that arrives first: the withdrawal
-    /// leaves a tombstone, which refuses a late copy.
+    /// Queues the candidate. `ClusterClient` does the retrying, so this never asks the caller to retry.
+    ///
+    /// If the session's watch reports that the candidate was elected before the response arrives, the request
+    /// is abandoned. A late copy of the request cannot queue the candidate again after it has resigned: the
+    /// withdrawal leaves a tombstone, which makes the group refuse that copy.
     async fn join(&self) -> ControlFlow<Result<Joined<()>>, Error> {
         ControlFlow::Break(tokio::select! {
             biased;
@@ -221,7 +236,7 @@ impl CandidateRecord for Record {
         checkpoint::read(&self.campaigns.group, &self.election, self.session.timeout, drift).await
     }
 
-    /// The state machine takes the token from the record.
+    /// Saves the checkpoint. The token is not sent, because the state machine reads it from the record.
     async fn save_checkpoint(&self, _: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
         let election = self.election.as_str().into();
         let command = Command::SaveCheckpoint { candidacy: self.id(), sequence, election, value };
@@ -252,10 +267,11 @@ impl CandidateRecord for Record {
             Ok(Response::Written { outcome: Outcome::Removed, .. }) => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) if repeated => Ok(()),
             Ok(Response::Written { outcome: Outcome::Absent, .. }) => {
-                not_leader("the record was already removed".into())
+                not_leader("the candidate had already been removed from the election's queue".into())
             }
-            // Refused: the record is not queued, and the session has no room for a tombstone. Without one, a campaign
-            // request that is still in flight could create the record later. So retry.
+            // The record is not queued, and the session has no room for a tombstone. Without a tombstone, a
+            // campaign request that is still in flight could create the record later, so retry the
+            // withdrawal.
             Ok(Response::Written { outcome: Outcome::Refused(refusal), .. }) => {
                 return ControlFlow::Continue(error::refusal(refusal, Operation::Resign));
             }

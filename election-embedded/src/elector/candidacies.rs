@@ -10,15 +10,15 @@ use crate::state_machine::{CandidacyState, SessionEvent};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CandidacyStatus {
-    /// In the queue behind others, or not queued yet.
+    /// The candidacy is behind others in the queue, or is not queued yet.
     Waiting,
-    /// Leads with this token.
+    /// The candidacy is the leader, with this token.
     Granted(u64),
-    /// Its record was removed, and not by this client.
+    /// The candidacy's record was removed by someone other than this client.
     Deposed,
 }
 
-/// What is notified when the record changes.
+/// The campaign or leadership to notify when a candidacy's record changes.
 #[derive(Debug)]
 enum Owner {
     Campaign(watch::Sender<CandidacyStatus>),
@@ -30,8 +30,9 @@ struct Slot {
     owner: Owner,
     /// The log position of the entry that queued the record, once known.
     queued_at: Option<u64>,
-    /// The log position of the newest `SessionEvent::State` that lacked the record. At or after `queued_at` that means
-    /// "removed"; before it, "not queued yet". Either may be learned first: responses race with the session's watch.
+    /// The log position of the newest `SessionEvent::State` that lacked the record. If this position is at or
+    /// after `queued_at`, the record was removed. If it is earlier, the record was not queued yet. The client
+    /// can learn the two positions in either order, because responses race with the session's watch.
     missing_at: Option<u64>,
     mailbox: Mailbox,
 }
@@ -44,7 +45,8 @@ impl Slot {
         }
     }
 
-    /// Deposes the candidacy if its record was missing after it had been queued.
+    /// Marks the candidacy as deposed if the group reported it missing from the queue after it had been
+    /// queued.
     fn depose_if_gone(&self) {
         if self.queued_at.is_some() && self.queued_at <= self.missing_at {
             self.depose();
@@ -84,14 +86,16 @@ impl Candidacies {
         }
     }
 
-    /// The lowest candidacy number whose `Campaign` may still be in flight. It is sent with campaigns and withdrawals:
-    /// the state machine then refuses all lower numbers, and so can drop their tombstones.
+    /// Returns the floor: the lowest candidacy number whose `Campaign` request may still be in flight.
+    ///
+    /// Campaigns and withdrawals carry the floor. The state machine refuses new campaigns with lower numbers,
+    /// so it no longer has to remember which of those numbers were withdrawn (their tombstones).
     pub(super) fn floor(&self) -> u64 {
         let inner = self.0.lock();
         inner.in_flight.first().copied().unwrap_or(inner.next)
     }
 
-    /// Notes that the candidacy was queued by the log entry at position `index`.
+    /// Records that the candidacy was queued by the log entry at position `index`.
     pub(super) fn queued(&self, number: u64, index: u64) {
         let mut inner = self.0.lock();
         inner.in_flight.remove(&number);
@@ -108,7 +112,7 @@ impl Candidacies {
         inner.slots.remove(&number);
     }
 
-    /// Attaches the leadership, so that it ends when the record is removed.
+    /// Attaches `leadership` to the candidacy, so that the leadership ends when the record is removed.
     pub(super) fn attach(&self, number: u64, leadership: LeadershipHandle) {
         let mut inner = self.0.lock();
         let Some(slot) = inner.slots.get_mut(&number) else { return };
@@ -118,8 +122,9 @@ impl Candidacies {
         slot.owner = Owner::Leader(leadership);
     }
 
-    /// Notes that the candidacy leads. If the response to the campaign was lost, the token stands in for `queued_at`:
-    /// a token is the log position of the grant, and the record was queued no later than that.
+    /// Records that the candidacy was elected. If the response to the campaign was lost, `queued_at` is
+    /// unknown, and the token is used as an upper bound. A token is the log position at which the candidacy
+    /// was elected, and the candidacy must have been queued by then.
     pub(super) fn granted(&self, number: u64, token: u64) {
         let mut inner = self.0.lock();
         inner.in_flight.remove(&number);
@@ -161,7 +166,7 @@ impl Candidacies {
     /// Catches up with the session's full state at log position `at`, which a watch sends when it is (re)opened.
     fn reconcile(&self, at: u64, candidacies: &[CandidacyState]) {
         let present: BTreeSet<u64> = candidacies.iter().map(|state| state.number).collect();
-        // A missing record is no proof of removal: it may have been queued after `at`.
+        // A record that is missing was not necessarily removed: it may have been queued after `at`.
         for (_, slot) in self.0.lock().slots.iter_mut().filter(|(number, _)| !present.contains(number)) {
             slot.missing_at = slot.missing_at.max(Some(at));
             slot.depose_if_gone();
@@ -194,7 +199,8 @@ mod tests {
         candidacies.queued(0, 10);
         candidacies.queued(1, 11);
         candidacies.queued(2, 30);
-        // At index 20: 0 is missing, 1 was granted, 2 was queued later, and 3 has no response yet.
+        // At position 20, candidacy 0 is missing, 1 is elected, 2 is not queued yet, and 3 has had no
+        // response.
         assert!(candidacies.apply(SessionEvent::State { at: 20, candidacies: vec![state(1, Some(15))] }));
         let read: Vec<CandidacyStatus> = status.iter().map(|status| *status.borrow()).collect();
         assert_eq!(
@@ -233,7 +239,7 @@ mod tests {
             assert_eq!(read(30, 30, &[30], answer_first), CandidacyStatus::Deposed);
             // A deposed group leader may still send an older state.
             assert_eq!(read(30, 30, &[40, 20], answer_first), CandidacyStatus::Deposed);
-            // Queued after the state was taken.
+            // The candidacy was queued after the state was read, so the grant stands.
             assert_eq!(read(30, 30, &[29], answer_first), CandidacyStatus::Granted(30));
             assert_eq!(read(30, 35, &[29], answer_first), CandidacyStatus::Granted(35));
         }

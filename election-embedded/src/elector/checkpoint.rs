@@ -1,4 +1,5 @@
-//! Reads and removes checkpoints. A save is a request of the leader's [`Record`](super::campaign::Record).
+//! Reads, lists and removes checkpoints. The leader saves them through its
+//! [`Record`](super::campaign::Record).
 
 use std::time::Duration;
 
@@ -12,7 +13,9 @@ async fn call(group: &ClusterClient, request: Request, timeout: Duration) -> Res
     group.call(request, timeout).await.map_err(|failed| error::group(&failed, Operation::Checkpoint))
 }
 
-/// The member's clock may run faster than ours, so the epoch's age is reduced by `drift`.
+/// Reads an election's checkpoint, together with its `epoch_age`, which is a lower bound on the time since the
+/// group was last recreated. The age that the member reports is reduced by the fraction `drift`, because the
+/// member's clock may run faster than this process's clock.
 pub(super) async fn read(
     group: &ClusterClient,
     election: &ElectionName,
@@ -29,7 +32,7 @@ pub(super) async fn read(
     }
 }
 
-/// The elections that have a checkpoint. Each page may take up to `timeout`.
+/// Lists the elections that have a checkpoint. Each page may take up to `timeout`.
 pub(super) async fn list(group: &ClusterClient, timeout: Duration) -> Result<Vec<ElectionName>> {
     let mut names: Vec<String> = Vec::new();
     loop {
@@ -43,14 +46,17 @@ pub(super) async fn list(group: &ClusterClient, timeout: Duration) -> Result<Vec
     Ok(names.iter().filter_map(|name| ElectionName::new(name).ok()).collect())
 }
 
-/// False if the election has candidates, or another leader has saved since the checkpoint was read.
+/// Removes an election's checkpoint. Returns false if the election has candidates, or if another leader has
+/// saved a checkpoint since this function read it.
 pub(super) async fn remove(
     group: &ClusterClient,
     election: &ElectionName,
     timeout: Duration,
 ) -> Result<bool> {
     let token = read(group, election, timeout, 0.0).await?.token.map(FencingToken::get);
-    // The command may arrive late, and names only the token. So that leadership must have made its last save by now.
+    // The removal identifies the checkpoint only by its token, and may arrive late. If the leader with that
+    // token were still leading, it could save again and resign, and the removal would delete that newer save.
+    // So check first that the election has no leader.
     match call(group, Request::Read { election: election.as_str().into() }, timeout).await? {
         Response::View(view) if view.leader.is_some() => return Ok(false),
         Response::View(_) => {}

@@ -1,9 +1,10 @@
-//! [`LeaderWatch`]: follows an election with one stream of views, plus a linearizable read for each new observer.
+//! [`LeaderWatch`]: follows an election's leader over one stream, and adds a linearizable read for each new
+//! observer.
 
 use std::convert::Infallible;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, LeaderFeed, log_due};
+use election_core::backend::{ErrorExt, LeaderFeed, should_log};
 use election_core::clock::Instant;
 use election_core::{Backoff, Error, ErrorKind, FencingToken, Leader, Operation, Result};
 use futures::FutureExt;
@@ -20,19 +21,25 @@ pub(super) struct LeaderWatch<'a> {
 }
 
 impl LeaderWatch<'_> {
-    /// Reopens the stream itself after an outage, because it compares log positions across streams. All its errors end
-    /// the observation.
+    /// Publishes the election's leaders to `feed`. Every error that this returns ends the observation.
+    ///
+    /// After an outage this function reopens the stream itself, rather than leave that to the caller, because
+    /// it compares log positions across streams.
     pub(super) async fn run(&self, feed: &mut LeaderFeed) -> Result<Infallible> {
         // Keep the delay short, so that observers learn quickly that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
-        // The newest view given to the observers, and the log position that the stream must not fall below.
+        // `published` is the newest election state that the observers have received. `streamed` is the lowest
+        // log position that the stream's next item may have. An item with a lower position means that the
+        // group has lost its data.
         let mut published = View { at: 0, leader: None };
         let mut streamed = 0;
         loop {
             if feed.read_requested().now_or_never().is_some() {
                 self.read(feed, &mut published).await?;
             }
-            // A stream is as linearizable as a read when it opens. Only later can it lag behind one.
+            // The first item of a new stream is linearizable, so it cannot be older than any earlier read.
+            // Raise `streamed` to the position of those reads. Do this only before opening a stream, because
+            // a stream that is already open may lag behind a read.
             streamed = streamed.max(published.at);
             let request = Request::Observe { election: self.election.into() };
             match self.group.stream(request, self.timeout).await {
@@ -50,10 +57,9 @@ impl LeaderWatch<'_> {
                         };
                         let Some(Item::View(view)) = item else { break };
                         // Even a reopened stream starts with everything committed so far. So the log position can go
-                        // backwards only if the group has lost its data and was formed again.
+                        // backwards only if the group has lost its data and was recreated.
                         if view.at < streamed {
-                            let why =
-                                "the group was formed again, and its tokens have restarted: observe again";
+                            let why = "the group lost its data and was recreated, so fencing tokens have restarted: observe again";
                             return Err(feed.fail(
                                 Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(why),
                             ));
@@ -96,8 +102,8 @@ impl LeaderWatch<'_> {
         if !error.is_retryable() {
             return Err(error);
         }
-        if log_due("cannot observe") {
-            tracing::warn!(%error, "cannot observe: trying again");
+        if should_log("cannot observe") {
+            tracing::warn!(%error, "cannot observe the election: retrying");
         }
         feed.disconnected(since);
         Ok(())
@@ -105,8 +111,9 @@ impl LeaderWatch<'_> {
 }
 
 fn replace_if_newer(published: &mut View, view: View) {
-    // One log entry can both remove a leader and grant the leadership, so a vacant view may carry the same log position
-    // as the new leader's token. Such a view is from before the grant, and must not replace that leader.
+    // One log entry can remove the old leader and elect a new one. A view without a leader may therefore have
+    // a log position equal to the new leader's token. Such a view describes the moment before that election,
+    // and must not replace the new leader.
     let before_the_grant =
         view.leader.is_none() && published.leader.as_ref().is_some_and(|leader| view.at <= leader.token);
     if view.at >= published.at && !before_the_grant {

@@ -29,7 +29,8 @@ pub(crate) async fn read_queue(
             other => return Err(error::unexpected(Operation::Observe, other).with_election(election)),
         }
         if queue.len() == length {
-            // A candidate elected since the first page must not appear as a second leader.
+            // Leadership may have changed between two pages, so a later entry may also have a token. Clear
+            // such tokens, so that the result does not show two leaders.
             queue.iter_mut().skip(1).for_each(|(entry, _)| entry.token = None);
             return Ok(queue);
         }

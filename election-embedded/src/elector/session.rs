@@ -15,7 +15,8 @@ use crate::network::{ClusterClient, ClusterError, Item, Request, Response, Sessi
 use crate::state_machine::{Command, Outcome, SessionEvent, SessionId};
 use crate::{error, metrics};
 
-/// Timeout for opening the session's watch. Short, because no grant is delivered until it is open.
+/// The timeout for opening the session's watch. It is short, because the session's waiting candidates cannot
+/// learn that they were elected until the watch is open.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A session, shared by the candidacies and leaderships under it.
@@ -39,7 +40,8 @@ impl AsRef<Arc<SessionState>> for Session {
 }
 
 impl Session {
-    /// What a session file holds: the id and the key.
+    /// Returns the session's id and key as text, which a session file stores so that the session can be
+    /// revoked.
     pub(super) fn handle(&self) -> String {
         format!("{} {:032x}", self.id, u128::from_be_bytes(self.key.to_bytes()))
     }
@@ -48,7 +50,7 @@ impl Session {
     /// `error` is such a rejection.
     pub(super) fn end_if_rejected(&self, error: &ClusterError) -> bool {
         if error.is_session_rejected() && self.state.valid().is_ok() {
-            tracing::error!(session = self.id, %error, "the group rejects this session's key");
+            tracing::error!(session = self.id, %error, "the group rejects this session: ending it and its leaderships");
             self.state.end(Loss::SessionExpired);
         }
         error.is_session_rejected()
@@ -59,7 +61,7 @@ impl Session {
 pub(super) struct SessionClient {
     pub(super) group: Arc<ClusterClient>,
     pub(super) timing: Timing,
-    /// Takes the place of `timing` if renewals are too slow for that.
+    /// The timings with a longer TTL, which replace `timing` if renewals are too slow.
     pub(super) slow_timing: Option<Timing>,
     /// How long a request is retried.
     pub(super) timeout: Duration,
@@ -69,8 +71,9 @@ pub(super) struct SessionClient {
 
 impl SessionClient {
     pub(super) async fn open(&self) -> Result<Session> {
-        // A campaign waits `timeout` for a session. The first attempt gives up sooner, so that there is an error to
-        // report. The later ones must outlast a slow network.
+        // A campaign waits up to `timeout` for a session. The first attempt gives up sooner, so that the
+        // campaign has a specific error to report. Later attempts get more time, so that they succeed on a
+        // slow network.
         let is_retry = self.has_failed.swap(true, Ordering::Relaxed);
         let session = self.try_open(if is_retry { self.timeout * 2 } else { self.timeout / 3 }).await?;
         self.has_failed.store(false, Ordering::Relaxed);
@@ -82,15 +85,16 @@ impl SessionClient {
         let (Some(took), Some(longer)) = (slow_renewal, self.slow_timing) else { return Ok(session) };
         let (took, ttl) = (rounded(took), self.timing.ttl);
         tracing::warn!(
-            "a renewal takes {took:?}, which is too long for a ttl of {ttl:?}, so this session gets {:?}, and a takeover \
-             takes as long: if the network is always that slow, raise ttl",
+            "renewing the session takes {took:?}, which is too long for a `ttl` of {ttl:?}. This session uses a TTL of {:?} \
+             instead, so failover is slower: raise `ttl` if the network is always this slow",
             longer.ttl
         );
-        // The first session is left to expire: nothing waits for it.
+        // Leave the first session to expire. It has no candidacies, so it blocks nobody.
         Ok(self.open_with(longer, self.timeout * 2).await?.0)
     }
 
-    /// Opens a session. Also returns how long a renewal takes, if that is above the timeout of an attempt.
+    /// Opens a session. If renewals take longer than `timing.attempt_timeout`, also returns a renewal's
+    /// duration.
     async fn open_with(&self, timing: Timing, within: Duration) -> Result<(Session, Option<Duration>)> {
         // Retries of this request reuse the key, so they open only one session.
         let key = SessionKey::random();
@@ -113,10 +117,12 @@ impl SessionClient {
         }
     }
 
-    /// Returns the instant from which a new session's TTL counts: when its request was first `sent`.
+    /// Returns the instant from which a new session's TTL counts. Normally this is `sent`, the time when the
+    /// request to open the session was first sent.
     ///
-    /// If that is more than `limit` ago, as after a search for the group leader, the session is renewed first, and the
-    /// TTL counts from there. If two renewals in a row take more than `limit` too, it also returns the last one's time.
+    /// If `sent` is more than `limit` ago, for example after a search for the group leader, this function
+    /// renews the session, and the TTL counts from that renewal. If two renewals in a row also take more than
+    /// `limit`, the duration of the second renewal is returned too.
     async fn first_proof(
         &self,
         session: SessionId,
@@ -133,7 +139,8 @@ impl SessionClient {
             let began = Instant::now();
             match self.group.call(Request::Renew { session, key }, self.timeout).await {
                 Ok(Response::Renewed(true)) => sent = began,
-                // The session has expired. That proves nothing, but still shows how long a renewal takes.
+                // The session has already expired, so keep `sent`. The response still shows how long a
+                // renewal takes.
                 Ok(Response::Renewed(false)) => {}
                 _ => return (sent, None),
             }
@@ -142,8 +149,8 @@ impl SessionClient {
         (sent, (took > limit).then_some(took))
     }
 
-    /// Hedges a slow attempt with another one instead of cancelling it. On a busy machine a late response still extends
-    /// the deadline, counted from when its own request was sent.
+    /// Renews the session. A slow attempt is hedged with another attempt rather than cancelled, because a
+    /// late response on a busy machine still extends the deadline, counted from when its request was sent.
     pub(super) async fn renew(&self, session: &Session) -> Result<()> {
         let attempt = || async {
             // Read the clock before sending: the deadline counts from here.
@@ -157,7 +164,8 @@ impl SessionClient {
                 Some(answered) = attempts.next() => answered,
                 () = tokio::time::sleep(session.timing.attempt_timeout) => {
                     self.group.suspect_leader();
-                    // Leaves time to connect before the attempt after this one.
+                    // Wait only a quarter of the timeout for the ping, so that a new connection can be ready
+                    // for the following attempt.
                     self.group.replace_silent_connections(session.timing.attempt_timeout / 4);
                     attempts.push(attempt());
                     continue;
@@ -184,9 +192,9 @@ impl SessionClient {
         }
     }
 
-    /// Watches the session on the current group leader. If the watch cannot be opened for a long time, this returns,
-    /// which stops renewal and lets the session expire. Without a watch, its campaigns would never hear of their grant,
-    /// and its leaders would not learn that they were deposed.
+    /// Watches the session's events on the current group leader. If the watch cannot be opened for a long
+    /// time, this function returns, which stops renewal and lets the session expire. Without a watch, the
+    /// session's candidates would never learn that they were elected, nor its leaders that they were deposed.
     pub(super) async fn watch(&self, session: &Session) {
         let mut last_watched = Instant::now();
         let give_up_after = (session.timing.ttl * 2).max(WATCH_TIMEOUT * 3);
@@ -206,10 +214,10 @@ impl SessionClient {
                 }
                 Err(error) if session.end_if_rejected(&error) => return,
                 Err(error) if Instant::now().saturating_duration_since(last_watched) > give_up_after => {
-                    tracing::warn!(%error, session = session.id, "cannot watch the session, so renewal stops");
+                    tracing::warn!(%error, session = session.id, "letting the session expire, because its events cannot be received");
                     return;
                 }
-                Err(error) => tracing::debug!(%error, "cannot watch the session"),
+                Err(error) => tracing::debug!(%error, "cannot receive the session's events: retrying"),
             }
             // Avoid a busy loop if streams end immediately.
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -223,7 +231,7 @@ impl SessionClient {
         self.close_by_id(session.id, session.key, session.timing.ttl.max(Duration::from_millis(500))).await
     }
 
-    /// Ends a session of this process or of another.
+    /// Closes a session, which may belong to another process.
     async fn close_by_id(&self, session: SessionId, key: SessionKey, timeout: Duration) -> Result<()> {
         let request = Request::Write { key, command: Command::CloseSession { session } };
         match self.group.call(request, timeout).await {
@@ -234,7 +242,8 @@ impl SessionClient {
 }
 
 impl Revoke for SessionClient {
-    /// Another group may have a session with this id, but rejects the key.
+    /// Returns whether the session in `handle` exists. Another group may have a session with the same id, but
+    /// that group rejects the key, which counts as "does not exist".
     async fn exists(&self, handle: &str) -> Result<bool> {
         let (session, key) = parse_handle(handle).ok_or_else(malformed_handle)?;
         let mut items = match self.group.stream(Request::WatchSession { session, key }, self.timeout).await {
@@ -244,7 +253,7 @@ impl Revoke for SessionClient {
         match tokio::time::timeout(self.timeout, items.next()).await {
             Ok(Some(Item::Session(event))) => Ok(event != SessionEvent::Gone),
             _ => Err(Error::new(ErrorKind::Unavailable, Operation::Close)
-                .with_message("the group's leader has not answered")),
+                .with_message("cannot check whether the session exists: the group's leader did not answer")),
         }
     }
 
@@ -254,7 +263,7 @@ impl Revoke for SessionClient {
     }
 }
 
-/// The inverse of [`Session::handle`].
+/// Parses the text that [`Session::handle`] returns.
 fn parse_handle(handle: &str) -> Option<(SessionId, SessionKey)> {
     let (id, key) = handle.split_once(' ')?;
     Some((id.parse().ok()?, SessionKey::from_bytes(u128::from_str_radix(key, 16).ok()?.to_be_bytes())))
@@ -273,7 +282,8 @@ mod tests {
     const TTL: Duration = Duration::from_millis(100);
     const OPENED: Response = Response::Written { position: 1, outcome: Outcome::Opened { session: 1 } };
 
-    /// Opens a session in a group that first answers at `found`, and takes `renewal` for each renewal.
+    /// Opens a session in a fake group that has no leader until `found`, and whose renewals each take
+    /// `renewal`.
     async fn open(found: Instant, renewal: Duration) -> Session {
         let due = Mutex::new(None);
         let answers = move |request| match request {

@@ -1,7 +1,9 @@
-//! [`GracefulShutdown`]: a member that closes stays while others that are stopping need it for their quorum.
+//! [`GracefulShutdown`]: keeps a closing member running while other stopping members need it for their
+//! quorum.
 //!
-//! Members ask each other directly, because the last ones leave without a quorum. Each sets its own [`Lifecycle`] before
-//! it reads the others', so two that close at once never both count on the other to stay.
+//! Members poll each other directly rather than through the log, because the last members to stop have no
+//! quorum. Each member sets its own [`Lifecycle`] before it reads the others', so two members that close at
+//! the same time never both rely on the other to keep running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,13 +19,16 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::network::{Answer, ClusterClient, Lifecycle, LocalNode, Request, Response};
 use crate::state_machine::NodeId;
 
-/// Longer than a job's default drain time, and shorter than the 30 s after which Kubernetes kills.
+/// The longest that a member delays its shutdown for other members. This exceeds the default time that a
+/// scheduled job gets to finish at shutdown, and is less than the 30 s after which Kubernetes kills a pod.
 const MAX_STAY: Duration = Duration::from_secs(20);
-/// How far apart the shutdowns of members that are stopped together may begin.
+/// The longest expected delay between the shutdown signals of members that are stopped together.
 const SIGNAL_SKEW: Duration = Duration::from_millis(500);
-/// A process that has not begun to close this long after its workers' shutdowns counts as running again.
+/// If a process has shut down its workers but does not start to close its coordinator within this time, its
+/// member reports `Running` again.
 const CLOSE_WITHIN: Duration = Duration::from_secs(1);
-/// A member counts as dead if it is silent for this long, and for an election timeout.
+/// The minimum timeout for polling another member. A longer election timeout takes precedence. A member that
+/// does not answer in time counts as dead.
 const MIN_POLL_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
@@ -41,13 +46,14 @@ impl GracefulShutdown {
         Self { id, node, shutdowns, announcing }
     }
 
-    /// Closing the session needs a quorum too.
+    /// Marks the member as `Stopping` when the coordinator starts to close, because closing the session also
+    /// needs a quorum.
     pub(super) fn closing(&self) {
         self.announcing.abort();
         self.node.set_lifecycle(Lifecycle::Stopping);
     }
 
-    /// Returns when the member may stop. Call it after the session is closed.
+    /// Waits until the member may stop. Call this after the session is closed.
     pub(super) async fn stay(&self, group: &ClusterClient, election_timeout: Duration) {
         self.node.set_lifecycle(Lifecycle::Closed);
         let within = election_timeout.max(MIN_POLL_TIMEOUT);
@@ -65,14 +71,14 @@ impl GracefulShutdown {
             if Instant::now() >= deadline {
                 tracing::warn!(
                     ?nodes,
-                    "this member leaves after {MAX_STAY:?}, although others still need it for their quorum: \
-                     make their work stop sooner, or stop one member at a time"
+                    "this member waited {MAX_STAY:?} for other members to stop, and now stops although they still need it for a quorum: \
+                     make those processes shut down faster, or stop one member at a time"
                 );
                 break peers;
             }
             let awaited = Some((why, nodes.to_vec()));
             if logged != awaited {
-                tracing::info!(?nodes, at_most = ?MAX_STAY, "this member stays for the quorum of others that {why}");
+                tracing::info!(?nodes, at_most = ?MAX_STAY, "delaying shutdown to keep a quorum for members that {why}");
                 logged = awaited;
             }
             sleep(POLL_INTERVAL).await;
@@ -82,7 +88,8 @@ impl GracefulShutdown {
         }
     }
 
-    /// `None` if this member does not vote.
+    /// Returns the ids of the other voters, or `None` if this member is not a voter or its status is
+    /// unavailable.
     async fn other_voters(&self, group: &ClusterClient, within: Duration) -> Option<Vec<NodeId>> {
         let answer = timeout(within, self.node.clone().call(Request::Status)).await.ok()?;
         let Answer::Once(Ok(Response::Status(status))) = answer else { return None };
@@ -93,7 +100,7 @@ impl GracefulShutdown {
     }
 }
 
-/// Shows the workers' shutdowns to the other members.
+/// Reports the member as `Stopping` to the other members while this process's workers are shutting down.
 async fn announce(node: Arc<dyn LocalNode>, mut shutdowns: watch::Receiver<Shutdowns>) {
     while shutdowns.changed().await.is_ok() {
         node.set_lifecycle(Lifecycle::Stopping);
@@ -114,7 +121,7 @@ struct Peers {
 }
 
 impl Peers {
-    /// Does not wait for the rest once a quorum is running.
+    /// Asks the other voters for their lifecycle. Returns early once a quorum of them has reported `Running`.
     async fn poll(group: &ClusterClient, others: &[NodeId], within: Duration) -> Self {
         let voters = others.len() + 1;
         let mut peers = Self { quorum: voters / 2 + 1, ..Self::default() };
@@ -139,7 +146,8 @@ impl Peers {
         peers
     }
 
-    /// Why this member stays, and for which others. While `is_early`, their signals may still be on the way.
+    /// Returns the reason to delay the shutdown and the members to wait for, or `None` if this member may
+    /// stop. While `is_early` is true, running members may be about to receive their own shutdown signal.
     fn awaited(&self, is_early: bool) -> Option<(&'static str, &[NodeId])> {
         let up = 1 + self.running.len() + self.stopping.len() + self.closed;
         if self.running.len() >= self.quorum || up < self.quorum {
@@ -159,7 +167,8 @@ mod tests {
 
     #[test]
     fn a_member_stays_only_while_that_keeps_a_quorum_for_one_that_stops() {
-        // Of five members. The pair says whether it stays at first, and after the skew.
+        // The group has five members. `expected` says whether this member keeps running before and after
+        // `SIGNAL_SKEW` has passed.
         for (case, running, stopping, closed, expected) in [
             ("a rolling restart", 4, 0, 0, [false, false]),
             ("a quorum goes on", 3, 1, 0, [false, false]),

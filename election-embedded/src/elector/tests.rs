@@ -1,4 +1,4 @@
-//! The client against fake members.
+//! Tests of the client against fake members.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -73,8 +73,8 @@ impl GroupConfig for Fake {
     }
 }
 
-/// The group is reachable but renews nothing. Closing the session lets the next candidate lead, so it must wait until
-/// the margin has passed.
+/// The group is reachable, but every renewal fails. Closing the session lets the next candidate lead, so the
+/// client must not close the session until the safety margin after its deadline has passed.
 #[tokio::test]
 async fn an_unrenewed_session_is_closed_no_sooner_than_a_margin_after_its_deadline() {
     let ttl = Duration::from_secs(1);
@@ -101,7 +101,7 @@ async fn an_unrenewed_session_is_closed_no_sooner_than_a_margin_after_its_deadli
     assert!(ended >= deadline + margin, "{:?} before", deadline.saturating_duration_since(ended));
 }
 
-/// For example because a limit on streams is reached.
+/// Opening the session's watch can fail persistently, for example because a limit on streams is reached.
 #[tokio::test]
 async fn a_session_that_cannot_be_watched_ends() {
     let answers = |request| match request {
@@ -117,7 +117,8 @@ async fn a_session_that_cannot_be_watched_ends() {
     assert_eq!(ended, Ok(Loss::Unproven));
 }
 
-/// If the client gave up, a campaign request still in flight could create a record that stays as long as the session.
+/// If the client gave up on the withdrawal, a campaign request that is still in flight could create a record
+/// that stays until the session ends.
 #[tokio::test]
 async fn a_refused_withdrawal_is_retried() {
     let refused = AtomicBool::new(false);
@@ -145,7 +146,7 @@ async fn a_refused_withdrawal_is_retried() {
     tokio::time::timeout(Duration::from_secs(30), told.recv()).await.unwrap().unwrap();
 }
 
-/// Happens when the group was formed again, and another process has opened a session with the same id.
+/// The group rejects the key if it was recreated, and another process has opened a session with the same id.
 #[tokio::test]
 async fn a_rejected_session_key_fails_the_campaign_with_session_lost() {
     let answers = |request| match request {
@@ -163,7 +164,8 @@ async fn a_rejected_session_key_fails_the_campaign_with_session_lost() {
     assert_eq!((error.kind(), session.state.valid()), (ErrorKind::SessionLost, Err(Loss::SessionExpired)));
 }
 
-/// The floor lets the group forget the tombstones of a session.
+/// The floor is the lowest candidacy number in flight. It must keep rising, so that the group can drop the
+/// session's tombstones.
 #[tokio::test]
 async fn a_record_that_never_joins_does_not_hold_back_the_floor() {
     let answers = |_| Ok(Response::Written { outcome: Outcome::Opened { session: 1 }, position: 1 });
@@ -174,7 +176,8 @@ async fn a_record_that_never_joins_does_not_hold_back_the_floor() {
     assert_eq!(session.candidacies.register(Mailbox::default()), session.candidacies.floor());
 }
 
-/// It could arrive after that leader has saved again and resigned.
+/// A checkpoint removal could arrive after the leader has saved again and resigned, and would delete the
+/// newer save.
 #[tokio::test]
 async fn no_removal_is_sent_while_the_checkpoints_writer_leads() {
     let answers = |request| match request {

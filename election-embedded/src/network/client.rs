@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use election_core::backend::{Mutex, log_due};
+use election_core::backend::{Mutex, should_log};
 use election_core::clock::Instant;
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -23,21 +23,22 @@ use crate::host::Socket;
 use crate::spawn;
 use crate::state_machine::NodeId;
 
-/// How long connecting may take after name resolution, and then the handshake.
+/// The timeout for the TCP connect, which excludes name resolution. The handshake then gets the same time.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a direct connection may take before a relay is tried too. It is also the least time between two such
-/// attempts, so that the clients of a dead leader do not flood the other members with handshakes.
+/// How long a direct connection attempt may take before the client also tries a relay through another member.
+/// This is also the minimum interval between relay attempts, so that the clients of a dead leader do not
+/// flood the other members with handshakes.
 const RELAY_DELAY: Duration = Duration::from_millis(250);
 /// A connection error is cached for this long, so that a node that is down is not hammered.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// Like `RETRY_DELAY`, for TLS errors and for refusals that will not pass soon. Each attempt costs the server a
-/// handshake, and during an upgrade a thousand clients may have the wrong version.
+/// Replaces `RETRY_DELAY` after TLS errors and after rejections that are likely to persist. Each attempt
+/// costs the server a handshake, and during an upgrade a thousand clients may have the wrong version.
 const SLOW_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A replaced connection stays open for this long, so that its requests can finish.
 const DRAIN_PERIOD: Duration = Duration::from_secs(10);
 
-/// The addresses that were logged as unreachable and have not answered since. Shared, because a member has several
-/// clients for each of its peers.
+/// The addresses that were logged as unreachable and have not answered since. The set is global, because a
+/// member has several `NodeClient`s for each of its peers.
 static UNREACHABLE: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 /// Checks that the process at a member's address is that member, and has lost no data.
@@ -47,13 +48,13 @@ pub type VerifyPeer =
 /// How to connect to a node.
 #[derive(Clone)]
 pub struct NodeClientConfig {
-    /// `host:port`.
+    /// The node's address, as `host:port`.
     pub address: String,
     /// The first message of each connection.
     pub hello: Hello,
     /// TLS or plaintext.
     pub security: Security,
-    /// Runs after each handshake. Only members have one.
+    /// Verifies the node after each handshake. Set only when this process connects as a member.
     pub verify_peer: Option<VerifyPeer>,
     /// Runs the connection's tasks.
     pub runtime: Handle,
@@ -100,7 +101,8 @@ struct Inner {
 /// Another member through which the node may be reached.
 #[derive(Default)]
 struct Relay {
-    /// Each offer is good for one attempt, until this time. Later that member may hang, and hold up a failover.
+    /// The member to relay through, and when that offer expires. An offer is valid for one attempt. It
+    /// expires because the member may hang later, and relaying through a hung member would delay a failover.
     offered: Option<(NodeClientConfig, Instant)>,
     last_tried: Option<Instant>,
 }
@@ -132,12 +134,13 @@ impl NodeClient {
         }))
     }
 
-    /// The node's `host:port`.
+    /// Returns the node's `host:port`.
     pub fn address(&self) -> &str {
         &self.0.config.address
     }
 
-    /// Why the node refused this process, if it did on the last attempt.
+    /// Returns the node's reason for rejecting this process, if the node rejected the last connection
+    /// attempt.
     pub fn refused(&self) -> Option<HandshakeError> {
         self.0.refused.lock().clone()
     }
@@ -146,12 +149,12 @@ impl NodeClient {
         *self.0.refused.lock() = refused.cloned();
     }
 
-    /// How long the node takes to answer, judged by the last requests. Zero without a connection.
+    /// Returns the node's response time, estimated from the last requests, or zero if there is no connection.
     pub fn round_trip(&self) -> Duration {
         if self.is_connected() { self.0.round_trip.lock().get() } else { Duration::ZERO }
     }
 
-    /// Lets the next connection go through `member` if no direct one can be made.
+    /// Offers `member` as a relay for the next connection attempt, in case the direct connection fails.
     pub(super) fn offer_relay(&self, member: &Self) {
         self.0.relay.send_modify(|relay| {
             relay.offered = Some((member.0.config.clone(), Instant::now() + RELAY_DELAY * 2))
@@ -169,7 +172,8 @@ impl NodeClient {
         Ok(self.send(request, within).await?.0)
     }
 
-    /// Like [`call`](Self::call), for a request that the node holds on purpose. It says nothing of the round trip.
+    /// Like [`call`](Self::call), for a request whose response the node delays on purpose. The request's
+    /// duration does not count towards the round-trip estimate.
     pub async fn long_poll(&self, request: Request, within: Duration) -> Result<Response, CallError> {
         Ok(self.exchange(request, within).await?.0.0)
     }
@@ -181,36 +185,38 @@ impl NodeClient {
         Ok(reply)
     }
 
-    /// Also returns how long the reply took, without connecting.
+    /// Sends a request, and returns the reply and its latency. The latency excludes the time to connect.
     async fn exchange(&self, request: Request, within: Duration) -> Result<(Reply, Duration), CallError> {
         let send = async {
             let connection = self.connection().await?;
             let sent = Instant::now();
             let reply = connection.send(request).await;
-            // The node says that this process's member was removed from the group after it connected. Close the
-            // connection, so that the next handshake confirms or refutes that.
+            // The node reports that this process's member has been removed from the group since this
+            // connection was opened. Close the connection, so that the next handshake checks that report.
             if let Err(CallError::Failure(Failure::Removed(refused))) = &reply {
                 self.set_refused(Some(refused));
-                connection.close("the node refuses this process".into());
+                connection.close("the node no longer accepts this member".into());
             }
             Ok((reply?, Instant::now().saturating_duration_since(sent)))
         };
         timeout(within, send).await.unwrap_or(Err(CallError::Timeout(within)))
     }
 
-    /// Connects, unless there is a connection. A failure is not reported.
+    /// Connects unless a connection is already open. Ignores errors.
     pub async fn ensure_connected(&self) {
         self.connection().await.ok();
     }
 
-    /// Whether there is a connection. A silent one is closed within seconds.
+    /// Returns whether a connection is open. A connection to an unresponsive node closes within seconds.
     pub(crate) fn is_connected(&self) -> bool {
         self.open_connection().is_some()
     }
 
-    /// Pings the node, and connects anew if nothing arrives `within` this time: a firewall or a NAT may have dropped the
-    /// connection without a reset. The node may also be slow, so the old connection stays in use until the new one is
-    /// ready, and is kept if anything arrives on it before that.
+    /// Pings the node, and reconnects if no frame arrives within the given time. A firewall or a NAT may have
+    /// dropped the connection without a reset.
+    ///
+    /// The node may also just be slow. So the old connection stays in use until the new connection is ready,
+    /// and is kept if a frame arrives on it before then.
     pub(super) fn replace_if_silent(&self, within: Duration) {
         let Some(connection) = self.open_connection() else { return };
         let Some(heard) = connection.ping() else { return };
@@ -227,7 +233,7 @@ impl NodeClient {
             };
             if is_replaced {
                 sleep(DRAIN_PERIOD).await;
-                connection.close("replaced because it was silent".into());
+                connection.close("the connection was replaced because the node did not answer a ping".into());
             }
         };
         self.0.config.runtime.spawn(replace.boxed());
@@ -240,7 +246,8 @@ impl NodeClient {
         }
     }
 
-    /// Returns the open connection, or makes one. Connecting runs on its own task, so it survives a caller's timeout.
+    /// Returns the open connection, or connects. The connection attempt runs on its own task, so it continues
+    /// after a caller times out.
     async fn connection(&self) -> Result<Arc<Connection>, CallError> {
         if let Some(connection) = self.open_connection() {
             return Ok(connection);
@@ -299,20 +306,20 @@ impl NodeClient {
         Ok(())
     }
 
-    /// Finds out which process answers at the node's address now, on a connection that is closed after its handshake.
-    /// If the connection in use leads to another process, that is closed too.
+    /// Returns the identity of the process that now listens at the node's address, by running a handshake on
+    /// a temporary connection. Closes the regular connection if it leads to a different process.
     pub async fn identify(&self) -> Result<BootInfo, CallError> {
         let (_, boot) = self.open().await?;
         if let Some(connection) = self.open_connection()
             && *self.0.process.lock() != Some(boot)
         {
-            connection.close("another process answers at the node's address now".into());
+            connection.close("the node has restarted, or its address now leads to another process".into());
         }
         Ok(boot)
     }
 
-    /// Connects and runs the handshake: directly or, if that fails or is slow, through a relay. An error is that of the
-    /// direct attempt.
+    /// Connects and runs the handshake. Falls back to a relay if the direct attempt fails or is slow. If both
+    /// fail, returns the error of the direct attempt.
     async fn open(&self) -> Result<(Transport, BootInfo), CallError> {
         let direct = async { self.0.config.handshake(self.0.config.dial().await?).await };
         let relayed = async {
@@ -340,7 +347,8 @@ impl NodeClient {
         }
     }
 
-    /// Uses up the offer of a relay, if there is one.
+    /// Connects through the offered relay, which consumes the offer. Returns `None` if there is no usable
+    /// offer or the attempt fails.
     async fn open_through_relay(&self) -> Option<(Transport, BootInfo)> {
         let mut offered = None;
         self.0.relay.send_if_modified(|relay| {
@@ -355,31 +363,33 @@ impl NodeClient {
             config.handshake(transport.into_socket()).await.inspect_err(|error| self.warn(error))
         };
         let opened =
-            open.await.inspect_err(|error| tracing::debug!(node, through, %error, "no relay")).ok()?;
-        if log_due(&format!("{address} relayed")) {
+            open.await.inspect_err(|error| tracing::debug!(node, through, %error, "relay failed")).ok()?;
+        if should_log(&format!("{address} relayed")) {
             tracing::warn!(
                 node,
                 address,
                 through,
-                "the group's leader is reached only through another member: check the network to its address"
+                "cannot reach the group's leader directly, so relaying through another member: check the network path to the leader"
             );
         }
         Some(opened)
     }
 
-    /// Logs the connection errors that need an operator. Only members report a node that is down: clients use another node.
+    /// Logs the connection errors that need an operator's attention. Only members log that a node is down,
+    /// because a client simply tries another node.
     fn warn(&self, error: &CallError) {
         let NodeClientConfig { address, hello, .. } = &self.0.config;
         let is_member = matches!(hello.sender, Sender::Member { .. });
         let key = match error {
-            // The key for `log_due`. A TLS error's message may contain the current time, which would defeat the limit.
+            // Key the log's rate limit on the variant. A TLS error's message may contain the current time,
+            // which would make every key unique.
             CallError::Tls(error) => format!("{:?}", std::mem::discriminant(error)),
             CallError::Refused(_) | CallError::WrongDataDirectory(_) => error.to_string(),
             _ if is_member => "unreachable".to_owned(),
             _ => return,
         };
         let is_new_outage = is_member && UNREACHABLE.lock().insert(address.clone());
-        if log_due(&format!("{address} {key}")) || is_new_outage {
+        if should_log(&format!("{address} {key}")) || is_new_outage {
             tracing::warn!(node = hello.target, address, why = %error, "cannot connect to a member");
         }
     }
@@ -392,7 +402,7 @@ fn watch_certificates(
     watched: Weak<Connection>,
     mut certificates: PeerCertificates,
 ) -> BoxFuture<'static, ()> {
-    // Boxed, because it is recursive through `connect`.
+    // The future is boxed, because this function and `connect` call each other.
     Box::pin(async move {
         loop {
             sleep(REVALIDATE_INTERVAL).await;
@@ -412,10 +422,11 @@ fn watch_certificates(
                         );
                         drop(client);
                         sleep(DRAIN_PERIOD).await;
-                        return connection.close("replaced to rotate a certificate".into());
+                        return connection
+                            .close("the connection was replaced to rotate a certificate".into());
                     }
                     // Keep the old connection for as long as it is valid.
-                    Err(_) if !log_due("certificate rotation") => {}
+                    Err(_) if !should_log("certificate rotation") => {}
                     Err(error) => tracing::warn!(%error, "cannot reconnect to rotate a certificate"),
                 },
             }

@@ -20,7 +20,7 @@ use super::limits::READ_TIMEOUT;
 use super::protocol::{ClientMessage, Failure, Item, Request, Response, Sender, ServerMessage};
 use crate::spawn;
 
-/// How many unread items a stream may buffer. Beyond that it ends, and its reader must reopen it.
+/// How many unread items a stream may buffer. If the buffer overflows, the stream ends and must be reopened.
 const STREAM_BUFFER: usize = 4096;
 
 /// A response, and the items that follow it if the request opened a stream.
@@ -31,7 +31,7 @@ pub(crate) type Reply = (Response, Subscription);
 pub(crate) struct Subscription(pub(crate) Option<BoxStream<'static, Item>>);
 
 impl Subscription {
-    /// The next item; `None` once the stream has ended, for whatever reason. Cancel safe.
+    /// Returns the next item, or `None` once the stream has ended for any reason. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Item> {
         let item = self.0.as_mut()?.next().await;
         self.0.take_if(|_| item.is_none());
@@ -39,19 +39,20 @@ impl Subscription {
     }
 }
 
-/// Where the response to a request goes, and the items of its stream.
+/// The channels that deliver a request's response and, if the request opens a stream, the stream's items.
 struct Waiter {
     response: Option<oneshot::Sender<Result<Response, Failure>>>,
     items: Option<mpsc::Sender<Item>>,
 }
 
-/// The pending requests by id or, once the connection is closed, the reason.
+/// The pending requests by id or, once the connection is closed, the reason why it closed.
 type Pending = Mutex<Result<HashMap<u64, Waiter>, String>>;
 
 /// Set by [`Connection::ping`], and dropped when the next frame arrives or the connection ends.
 type Pinged = Mutex<Option<oneshot::Sender<()>>>;
 
-/// Fails all pending requests by dropping their senders. The first reason is kept.
+/// Fails all pending requests by dropping their senders. Keeps the earlier reason if the connection is
+/// already closed.
 fn fail_all(pending: &Pending, why: String) {
     let mut pending = pending.lock();
     if pending.is_ok() {
@@ -111,14 +112,14 @@ impl Connection {
         self.stop.cancel();
     }
 
-    /// Sends a ping, unless nothing has arrived since the last call. The receiver completes when any frame arrives, or
-    /// the connection ends.
+    /// Sends a ping, and returns a receiver that completes when any frame arrives or the connection ends.
+    /// Returns `None` without sending if an earlier ping is still unanswered.
     pub(crate) fn ping(&self) -> Option<oneshot::Receiver<()>> {
         let mut pinged = self.pinged.lock();
         if pinged.is_some() {
             return None;
         }
-        // If the queue is full, its requests serve as pings.
+        // If the send queue is full, drop the ping: the queued requests will also draw a response.
         self.frames.try_send(frame::encode(&ClientMessage::Ping).ok()?).ok();
         let (sender, receiver) = oneshot::channel();
         *pinged = Some(sender);
@@ -212,8 +213,8 @@ async fn read_responses(mut reader: FrameReader, pending: &Pending, pinged: &Pin
                 }
             }
             ServerMessage::End { id } => drop(pending.remove(&id)),
-            ServerMessage::Bye { why } => return Ok(format!("the node closed it: {why}")),
+            ServerMessage::Bye { why } => return Ok(format!("closed by the node: {why}")),
         }
     }
-    Ok("the node closed it".into())
+    Ok("closed by the node".into())
 }

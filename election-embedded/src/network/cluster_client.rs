@@ -1,4 +1,5 @@
-//! [`ClusterClient`]: sends requests to the group leader. It finds that leader, follows redirects, and retries.
+//! [`ClusterClient`]: sends requests to the group leader. It discovers the leader, follows redirects, and
+//! retries.
 
 #[cfg(test)]
 mod tests;
@@ -27,7 +28,9 @@ use super::seed_reports::SeedReports;
 use super::tls::Security;
 use crate::state_machine::{Command, Member, NodeId};
 
-/// Campaigns in flight per process; withdrawals have the same limit. A node would not accept more from one principal.
+/// The limit of campaigns in flight per process. Withdrawals have a separate limit of the same size. The
+/// value matches the number of pending writes that a node accepts from one principal (certificate name or
+/// address).
 const MAX_WRITES: usize = limits::QUOTA_WRITES;
 /// A request with a value counts against `MAX_WRITES` once for every `BYTES_PER_WRITE` bytes of the value, rounded up.
 const BYTES_PER_WRITE: usize = 2048;
@@ -36,31 +39,32 @@ const MAX_READS: usize = 256;
 // Campaigns, withdrawals and reads together must not fill a connection: renewals must always find a free slot.
 const _: () = assert!(2 * MAX_WRITES + MAX_READS < limits::MAX_IN_FLIGHT);
 
-/// How long opening the stream of members may take.
+/// The timeout for opening the stream of membership changes.
 const WATCH_MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the first session waits for [`ClusterClient::verify_single_cluster`].
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(250);
-/// How many times its configured length the timeout of an attempt may become.
+/// An attempt's timeout may grow to at most this multiple of the configured timeout.
 const MAX_TIMEOUT_GROWTH: u32 = 8;
 /// Every n-th redirect is ignored in favour of a member that has not been tried.
 const IGNORE_EVERY_NTH_REDIRECT: u32 = 3;
 
 /// The member that runs in this process.
 pub trait LocalNode: Send + Sync {
-    /// Whether it runs. If not, another process with the same URL may have its port, and be the member.
+    /// Returns whether the member is running. If it is not, another process with the same URL may hold the
+    /// port and act as this member.
     fn is_running(&self) -> bool;
 
-    /// Whether it is the group leader and ready to serve.
+    /// Returns whether the member is the group leader and is ready to serve requests.
     fn is_serving(&self) -> bool;
 
-    /// Yields each group leader that the member learns of from now on, but not the current one, which may be dead.
-    /// Never ends.
+    /// Returns an endless stream of the group leaders that the member learns of from now on. The stream omits
+    /// the current leader, which may be dead.
     fn leaders(&self) -> BoxStream<'static, NodeId>;
 
-    /// Sets its response to [`Request::Lifecycle`].
+    /// Sets the member's response to [`Request::Lifecycle`].
     fn set_lifecycle(&self, lifecycle: Lifecycle);
 
-    /// Serves a request without the network.
+    /// Serves a request in process, bypassing the network.
     fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer>;
 }
 
@@ -68,10 +72,11 @@ pub trait LocalNode: Send + Sync {
 pub struct ClusterClient {
     members: MemberList,
     local: Option<(NodeId, Arc<dyn LocalNode>)>,
-    /// How long one member may take to respond before the next one is tried, at least.
+    /// The minimum time that a member gets to respond before the client tries the next member.
     attempt_timeout: Duration,
-    /// How long the last attempt took until its answer or its timeout. The next may take twice as long, so that a group that is
-    /// always slow still answers. Writes have their own, because only they wait for disks.
+    /// How long the last write attempt took to succeed or time out. The next attempt may take twice as long,
+    /// so that requests to a consistently slow group still succeed. Writes are tracked separately from reads
+    /// (`last_read`), because only writes wait for disks.
     last_write: Mutex<Duration>,
     last_read: Mutex<Duration>,
     /// The member to try first. A wrong guess costs a round trip.
@@ -80,20 +85,23 @@ pub struct ClusterClient {
     leader: watch::Sender<NodeId>,
     has_answered: AtomicBool,
     watermark: Watermark,
-    /// Set if the seeds (the configured member addresses) turn out to belong to two clusters, and while they could.
+    /// If set, requests fail with this error. It is set if the configured member addresses belong to two
+    /// clusters. It is also set while those members have different member lists, and could form two clusters.
     refusal: watch::Sender<Option<CallError>>,
-    /// Used as a one-time signal: "cancelled" means that every seed has been asked once for its members.
+    /// Used as a one-time signal: "cancelled" means that every configured member has been asked once for its
+    /// member list.
     verified: CancellationToken,
-    // The three limiters bound the work that this process can queue ahead of its own renewals.
+    // The three limiters bound this process's requests in flight, so that its renewals never wait behind many
+    // of them.
     campaigns: RequestLimiter,
     /// Separate, so that withdrawals do not wait behind campaigns.
     withdrawals: RequestLimiter,
-    /// Needed because a leader change reopens all observations at once.
+    /// Limits reads, because a change of group leader reopens all observations at once.
     reads: RequestLimiter,
 }
 
 impl ClusterClient {
-    /// A client that starts from the configured `seeds`. It does not connect yet.
+    /// Creates a client that starts from the configured member addresses, `seeds`. Does not connect yet.
     pub fn new(
         cluster: &str,
         seeds: &BTreeMap<NodeId, String>,
@@ -128,8 +136,8 @@ impl ClusterClient {
 
     /// Like [`call`](Self::call), for a request that opens a stream.
     ///
-    /// The stream ends when another request finds a new leader, because it may hang on the old one. It also ends when
-    /// the seeds turn out to belong to two clusters.
+    /// The stream ends when another request finds a new group leader, because a stream from the old leader
+    /// may hang. The stream also ends when the configured members turn out to belong to two clusters.
     pub(crate) async fn stream(
         &self,
         request: Request,
@@ -137,7 +145,8 @@ impl ClusterClient {
     ) -> Result<Subscription, ClusterError> {
         let (_, Subscription(items)) = self.send(request, within, &mut false).await?;
         let mut leader = self.leader.subscribe();
-        // Two clusters may have been found while the request was in flight, before we subscribed.
+        // Check again: the configured addresses may have turned out to belong to two clusters while the
+        // request was in flight. The subscription above would have missed that notification.
         self.check_single_cluster()?;
         let changed = async move { leader.changed().await };
         Ok(Subscription(items.map(|items| items.take_until(changed).boxed())))
@@ -165,8 +174,9 @@ impl ClusterClient {
         let mut redirects = 0;
         let mut visited = BTreeSet::new();
         let mut rejected_by = BTreeSet::new();
-        // The error to return if time runs out. It is never one member's rejection of the handshake: callers would take
-        // that as permanent, although the other members may only be electing a leader.
+        // `reported` is the error to return if time runs out. A handshake rejection is never stored in it,
+        // because callers would treat the rejection as permanent. One member's rejection need not be
+        // permanent: the other members may accept the request once they have elected a leader.
         let mut reported = CallError::Timeout(within);
         let mut new_leaders = None;
         let reply = loop {
@@ -230,8 +240,8 @@ impl ClusterClient {
                 self.members.restore_seeds();
                 return Err(self.error(within, if fatal { error } else { reported }));
             }
-            // No backoff until there was one attempt per member: an early failure is usually a redirect or a crashed
-            // leader, and the next member may answer at once.
+            // Start to back off only after one attempt per member. An early failure is usually a redirect or
+            // a crashed leader, and the next member may answer at once.
             if attempts >= members.len() {
                 tokio::select! {
                     () = tokio::time::sleep(backoff.next_delay().min(time_left / 2)) => {}
@@ -255,18 +265,22 @@ impl ClusterClient {
         Ok(reply)
     }
 
-    /// Waits for the request's limiter, for as long as the requests ahead of it are being answered.
+    /// Waits for a permit from the request's limiter, if it has one. Keeps waiting for as long as earlier
+    /// requests are being answered. Fails if the configured member addresses belong, or could belong, to two
+    /// clusters.
     async fn admit(
         &self,
         request: &Request,
         within: Duration,
     ) -> Result<Option<RequestPermit<'_>>, ClusterError> {
-        // Giving up a candidacy or a session is safe even with two clusters.
+        // Exempt withdrawals and session closes from the check for two clusters, because they cannot create a
+        // second leader.
         if !matches!(
             request,
             Request::Write { command: Command::Withdraw { .. } | Command::CloseSession { .. }, .. }
         ) {
-            // Callers retry this error at once, so it takes as long as that of a group that does not answer.
+            // Differing member lists can be corrected, so wait up to the request timeout before failing.
+            // Callers retry this error immediately, so failing at once would cause a busy loop.
             let may_pass = |refusal: &Option<CallError>| matches!(refusal, Some(CallError::ListsDiffer(_)));
             if may_pass(&self.refusal.borrow()) {
                 timeout(within, self.refusal.subscribe().wait_for(|refusal| !may_pass(refusal))).await.ok();
@@ -286,8 +300,8 @@ impl ClusterClient {
             | Request::Checkpoint { .. }
             | Request::Checkpoints { .. }
             | Request::Send { .. } => (&self.reads, 1),
-            // Not limited. That includes `CloseSession`: it removes all the session's candidacies, so it need not queue
-            // behind their withdrawals.
+            // Other requests are not limited. `CloseSession` removes all the session's candidacies, so it
+            // need not queue behind their withdrawals.
             _ => return Ok(None),
         };
         let permit = limiter.acquire_many(weight, within).await;
@@ -298,7 +312,7 @@ impl ClusterClient {
         self.local.as_ref().filter(|(_, node)| node.is_running())
     }
 
-    /// Sends a request to one member, with a timeout that fits the last attempt.
+    /// Sends a request to one member, with a timeout that adapts to the duration of the last attempt.
     async fn attempt(
         &self,
         target: NodeId,
@@ -306,15 +320,18 @@ impl ClusterClient {
         request: Request,
         time_left: Duration,
     ) -> Result<Reply, CallError> {
-        // A large value may take long on a slow link. If it were sent again, the copy would queue behind it, and take
-        // even longer. The session's renewals notice a member that hangs.
+        // Give a large value all the remaining time, because it may be slow to send on a slow link. A retry
+        // would queue behind the first copy and take even longer. The session's renewals still detect a hung
+        // member.
         if value_bytes(&request) > BYTES_PER_WRITE {
             return self.send_to(target, client, request, time_left).await;
         }
         let is_write =
             matches!(request, Request::Open { .. } | Request::Write { .. } | Request::Administer(_));
         let last = if is_write { &self.last_write } else { &self.last_read };
-        // The last answer may have needed no quorum. This one's round may have to wait for a heartbeat's answer.
+        // Twice the last request's duration may be too short, because that request may have needed no quorum.
+        // This request may need a quorum round, which may first have to wait for the response to a heartbeat.
+        // So add two round trips to the minimum timeout.
         let least = self.attempt_timeout + client.round_trip() * 2;
         let within = (*last.lock() * 2).max(least).min(self.attempt_timeout * MAX_TIMEOUT_GROWTH);
         let sent = Instant::now();
@@ -322,7 +339,8 @@ impl ClusterClient {
         let is_local = self.running_member().is_some_and(|(own, _)| *own == target);
         match reply {
             Ok(_) => *last.lock() = Instant::now().saturating_duration_since(sent),
-            // A member without a connection is not slow, but gone.
+            // Lengthen the next timeout only if the member is connected. Otherwise it is down rather than
+            // slow.
             Err(CallError::Timeout(waited)) if waited == within && (is_local || client.is_connected()) => {
                 *last.lock() = waited;
             }
@@ -331,8 +349,8 @@ impl ClusterClient {
         reply
     }
 
-    /// A local member that runs is called directly, which also saves a TLS handshake: a process's first one takes tens
-    /// of milliseconds.
+    /// Sends a request to member `target`. If the target is the running local member, calls it in process.
+    /// That also avoids a TLS handshake, and a process's first handshake takes tens of milliseconds.
     async fn send_to(
         &self,
         target: NodeId,
@@ -349,8 +367,10 @@ impl ClusterClient {
         }
     }
 
-    /// The member to try after `from` has redirected to `leader`. If `leader` is unknown, asks `from` for its address.
-    /// If it turns out to be out of reach, the connection goes through `from`.
+    /// Returns the member to try after member `from` has redirected a request to `leader`.
+    ///
+    /// If the leader's address is unknown, asks `from` for the address. Also offers `from` as a relay, in
+    /// case the leader cannot be reached directly.
     async fn follow_redirect(
         &self,
         from: NodeId,
@@ -365,14 +385,15 @@ impl ClusterClient {
             self.update_members(&status.members);
         }
         let Some(to_leader) = self.members().get(&leader).cloned() else { return self.members.after(from) };
-        // This process's own member has no other way to the leader than this client.
+        // The local member is useless as a relay, because it has the same network path to the leader as this
+        // client.
         if self.running_member().is_none_or(|(own, _)| *own != from) {
             to_leader.offer_relay(client);
         }
         leader
     }
 
-    /// Changes the guess from `old` to `new`, unless another request has already changed it.
+    /// Changes the leader guess from `old` to `new`, unless another request has already changed the guess.
     fn replace_guess(&self, old: NodeId, new: NodeId) {
         self.leader_guess.compare_exchange(old, new, Ordering::Relaxed, Ordering::Relaxed).ok();
     }
@@ -388,8 +409,8 @@ impl ClusterClient {
         self.replace_guess(guess, self.members.after(guess));
     }
 
-    /// Replaces the connections that do not answer a ping `within` this time. It checks those to all members, because
-    /// a request may try any of them first.
+    /// Replaces the connections that do not answer a ping within the given time. Checks the connections to
+    /// all members, because a request may try any member first.
     pub(crate) fn replace_silent_connections(&self, within: Duration) {
         self.members().values().for_each(|client| client.replace_if_silent(within));
     }
@@ -399,12 +420,12 @@ impl ClusterClient {
         self.watermark.raise(position);
     }
 
-    /// A client for each known member.
+    /// Returns a client for each known member.
     pub fn members(&self) -> Arc<BTreeMap<NodeId, NodeClient>> {
         self.members.current()
     }
 
-    /// The members' addresses, for messages.
+    /// Returns the members' addresses as a comma-separated list, for use in messages.
     pub fn addresses(&self) -> String {
         self.members().values().map(NodeClient::address).collect::<Vec<_>>().join(", ")
     }
@@ -428,9 +449,12 @@ impl ClusterClient {
         }
     }
 
-    /// Checks that all seeds belong to one cluster, since two clusters would elect two leaders in each election.
-    /// Returns when all seeds have answered, and agree. A process whose member runs skips this check, because the
-    /// members compare their lists: on Raft when they form the cluster, on Paxos in every handshake, this client's too.
+    /// Checks that all seeds (the configured members) belong to one cluster, because two clusters would each
+    /// elect a leader. Returns once all seeds have answered and agree, or once two clusters are found.
+    ///
+    /// A process that runs a member skips this check, because members compare their member lists themselves.
+    /// Raft members compare them when they bootstrap the cluster. Paxos members compare them in every
+    /// handshake, including the handshakes of this client.
     pub(crate) async fn verify_single_cluster(&self) {
         if self.running_member().is_none()
             && let Err(why) = self.compare_seeds().await
@@ -440,18 +464,21 @@ impl ClusterClient {
         self.verified.cancel();
     }
 
-    /// Makes requests fail with `refusal`, or lets them pass again.
+    /// Makes requests fail with `refusal`, or allows requests again if `refusal` is `None`.
     fn set_refusal(&self, refusal: Option<CallError>) {
         let why = refusal.as_ref().map(CallError::to_string);
         let before = self.refusal.send_replace(refusal);
         if let Some(why) = why.filter(|why| before.is_none_or(|before| before.to_string() != *why)) {
-            tracing::error!("elections are disabled, because they could have two leaders: {why}");
-            // Signal a leader change: every stream then reopens, and so runs into this error.
+            tracing::error!(
+                "this process refuses to take part in elections, because they could have two leaders: {why}"
+            );
+            // Signal a leader change, so that every stream is reopened and then fails with this error.
             self.leader.send_modify(|_| {});
         }
     }
 
-    /// Asks the seeds for their members until they agree. Fails with the evidence if they belong to two clusters.
+    /// Asks the configured members (the seeds) for their member lists until the lists agree. Fails with the
+    /// evidence if the seeds belong to two clusters.
     async fn compare_seeds(&self) -> Result<(), String> {
         let mut reports = SeedReports::default();
         let mut pending = Clients::new();
@@ -469,7 +496,8 @@ impl ClusterClient {
                 let (id, seed) = (*id, seed.clone());
                 let mut must_know = reports.unknown_to(id);
                 async move {
-                    // Without a confirmation, a seed that does not know a member may merely lag.
+                    // A seed that does not know a member may just be lagging. The missing member is evidence
+                    // of a second cluster only after the seed has completed a linearizable read.
                     if !must_know.is_empty()
                         && seed.call(Request::Confirm, self.attempt_timeout).await.is_err()
                     {
@@ -486,7 +514,8 @@ impl ClusterClient {
                 }
             }
             self.set_refusal(reports.other_list().map(|why| CallError::ListsDiffer(why.into())));
-            // Seeds that differ get a second round before the first session.
+            // `verified` lets the first session open. If the seeds disagree in the first round, one may just
+            // be lagging, so hold the session back until a second round has run.
             if !is_first_round || pending.keys().all(|id| reports.unknown_to(*id).is_empty()) {
                 self.verified.cancel();
             }
@@ -499,7 +528,8 @@ impl ClusterClient {
         timeout(VERIFY_TIMEOUT, self.verified.cancelled()).await.ok();
     }
 
-    /// Fails if the seeds are known to belong to two clusters, or their lists differ.
+    /// Fails if the configured member addresses are known to belong to two clusters, or if a member that has
+    /// not joined a group yet reports a different member list.
     pub(crate) fn check_single_cluster(&self) -> Result<(), ClusterError> {
         let refusal = self.refusal.borrow().clone();
         refusal.map_or(Ok(()), |refusal| Err(self.error(Duration::ZERO, refusal)))
@@ -511,13 +541,13 @@ impl ClusterClient {
 enum Retry {
     /// The request had no effect. Another member may be the leader.
     NextMember,
-    /// The same, but the request may have taken effect.
+    /// The request may have taken effect. Another member may be the leader.
     NextMemberMaybeApplied,
     /// The request had no effect, and the member named this leader.
     Redirect(NodeId),
-    /// The leader is at a limit.
+    /// The leader has reached a limit, so retry there.
     SameMember,
-    /// The member rejected the handshake. It may be the only misconfigured one.
+    /// The member rejected the handshake. The other members may still be configured correctly.
     Rejected,
     /// Every member would give the same error.
     Never,
@@ -561,7 +591,8 @@ fn value_bytes(request: &Request) -> usize {
     command.value().map_or(0, bytes::Bytes::len)
 }
 
-/// An exceeded limit tells the user more than a later "not leader" or timeout.
+/// Returns whether `error` is less useful to the user than the earlier error `than`. An exceeded limit says
+/// more than a later "not leader" or timeout.
 fn is_less_informative(error: &CallError, than: &CallError) -> bool {
     matches!(error, CallError::Failure(Failure::NotLeader { .. }) | CallError::Timeout(_))
         && matches!(
@@ -573,9 +604,10 @@ fn is_less_informative(error: &CallError, than: &CallError) -> bool {
 
 /// The highest log position that this process has seen.
 ///
-/// A write always gets a higher log position than any seen before it was sent, unless the cluster lost all its disks
-/// and was recreated. Fencing tokens are log positions, so they would then go backwards. Such responses are rejected
-/// until the operator raises the epoch, which forms the high bits of every position.
+/// Log positions only grow, so a write gets a higher position than any seen before it was sent. A lower
+/// position means that the cluster lost all its disks and was recreated. Fencing tokens are log positions, so
+/// they have gone backwards too. This client rejects such responses until the operator raises the `epoch`
+/// setting, which forms the high bits of every position.
 #[derive(Debug, Default)]
 struct Watermark {
     highest: AtomicU64,
@@ -591,7 +623,8 @@ impl Watermark {
         self.highest.fetch_max(position, Ordering::SeqCst);
     }
 
-    /// Checks the position of a response against the watermark from `before` its request was sent.
+    /// Fails if a response's log `position` is below `before`, the highest position seen before the request
+    /// was sent.
     fn check(&self, before: u64, position: u64) -> Result<(), CallError> {
         if position < before {
             let error = CallError::ClusterRecreated { before, now: position };

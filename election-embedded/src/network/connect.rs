@@ -16,10 +16,10 @@ use tokio::time::timeout;
 use super::error::CallError;
 use crate::host::{Socket, host};
 
-/// The delay before a second connect attempt is started. It doubles for each further one.
+/// The delay before a second connection attempt starts. The delay doubles for each further attempt.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(50);
-/// A resolver waits 5 s for a dead name server before it tries the next (resolv.conf(5)), and always starts with the
-/// same one.
+/// The timeout for a DNS lookup. It is long because the system resolver always starts with the same name
+/// server, and waits 5 s for a dead server before it tries the next (resolv.conf(5)).
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// How long to wait for a lookup when a cached result exists.
@@ -37,7 +37,7 @@ struct CacheEntry {
 
 type Lookup = Shared<BoxFuture<'static, Result<Vec<SocketAddr>, String>>>;
 
-/// Resolves `host:port`, and then connects `within` this time.
+/// Resolves `host:port` and connects. The timeout `within` applies only to connecting.
 pub(crate) async fn dial(address: &str, within: Duration) -> Result<Socket, CallError> {
     let unreachable = |error: io::Error| CallError::Connection(error.to_string());
     let addresses = resolve(address).await.map_err(unreachable)?;
@@ -61,7 +61,7 @@ where
         let mut cache = CACHE.lock();
         let entry = cache.entry(address.to_owned()).or_default();
         let pending = entry.pending.get_or_insert_with(|| {
-            // Spawned, so that it updates the cache even if all callers time out.
+            // Spawn the lookup, so that it updates the cache even if all callers time out.
             let pending =
                 host().runtime().spawn(update_cache(address.to_owned(), lookup(address.to_owned())));
             pending.map(|found| found.map_err(|error| error.to_string()).flatten()).boxed().shared()
@@ -94,15 +94,17 @@ async fn update_cache(
     found
 }
 
-/// Connects to any of `addresses`. While attempts hang it starts more, round robin, and takes the first that succeeds.
-/// The kernel retransmits a SYN only after a second, which would prolong every short partition.
+/// Connects to any of `addresses`, and returns the first connection that succeeds.
+///
+/// While attempts are pending, this starts further attempts in round-robin order. The kernel retransmits a
+/// SYN only after a second, so relying on a single attempt would prolong every short partition.
 async fn connect(addresses: &[SocketAddr]) -> io::Result<Socket> {
     let mut left = VecDeque::from_iter(addresses.iter().copied());
     let mut attempts = FuturesUnordered::new();
     let mut pause = FIRST_RETRY_DELAY;
     loop {
         let Some(address) = left.pop_front() else {
-            return Err(io::Error::other("the name has no address"));
+            return Err(io::Error::other("the host name does not resolve to any address"));
         };
         left.push_back(address);
         attempts.push(async move { host().connect(address).await.map_err(|error| (address, error)) });
@@ -128,8 +130,8 @@ mod tests {
 
     use super::*;
 
-    /// A listener whose backlog is full, so that it drops SYNs as a partition would. Also returns the connections that
-    /// fill it.
+    /// Returns a listener whose backlog is full, so that it drops SYNs as a partition would. Also returns the
+    /// connections that fill the backlog.
     async fn silent() -> (TcpListener, Vec<TcpStream>) {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! The errors of the client side. Those that travel on the wire are in [`protocol`](super::protocol).
+//! Client-side errors. The errors that are sent over the wire are in [`protocol`](super::protocol).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,11 +16,12 @@ pub enum CallError {
     /// Connecting failed, or the connection broke. The request may have taken effect.
     #[error("{0}")]
     Connection(String),
-    /// No response in time. The request may have taken effect.
+    /// No response arrived in time. The request may have taken effect.
     #[error("no answer within {:?}", rounded(*.0))]
     Timeout(Duration),
-    /// Not sent: this process is at its limit of requests in flight, and none of them is being answered.
-    #[error("no request of this process was answered for {:?}: is a majority of the members up?", rounded(*.0))]
+    /// The request was not sent, because this process is at its limit of requests in flight, and none of
+    /// those requests is being answered.
+    #[error("none of this process's requests got an answer in {:?}: check that a majority of the members is up", rounded(*.0))]
     Stalled(Duration),
     /// The node rejected the handshake.
     #[error(transparent)]
@@ -30,8 +31,8 @@ pub enum CallError {
     WrongDataDirectory(HandshakeError),
     /// The cluster's log position went backwards.
     #[error(
-        "the group was formed anew, and its tokens are lower than before ({now} after {before}), so resources reject its \
-         leaders: restart all members with epoch={}; or, if nothing compares tokens, restart this process",
+        "the group was recreated, and its tokens went backwards (from {before} to {now}), so resources that check fencing tokens \
+         will reject its leaders: restart all members with `epoch={}`, or, if no resource checks tokens, just restart this process",
         State::epoch_of(*before) + 1
     )]
     ClusterRecreated {
@@ -43,7 +44,8 @@ pub enum CallError {
     /// The configured addresses belong to two different clusters.
     #[error("{0}")]
     TwoClusters(Arc<str>),
-    /// A member that has no group yet has another list than the others. This passes when it is corrected or stopped.
+    /// A member that has not joined a group yet has a different member list from the other members. The error
+    /// clears when that member is reconfigured or stopped.
     #[error("{0}")]
     ListsDiffer(Arc<str>),
     /// The TLS handshake failed.
@@ -59,21 +61,21 @@ pub enum CallError {
 pub enum TlsError {
     /// The node does not use TLS.
     #[error(
-        "the node answers without TLS: start it with rafts:// or paxos+tls:// and its certificate (or use plaintext here)"
+        "the node answers without TLS: start it with `rafts://` or `paxos+tls://` and a certificate, or connect without TLS"
     )]
     Plaintext,
     /// The node's certificate is invalid.
     #[error("the node's certificate is not accepted: {0}")]
-    Theirs(String),
+    InvalidPeerCertificate(String),
     /// The node's certificate is not valid yet.
     #[error("the clock of this machine is not set, or the node's certificate is not valid yet: {0}")]
     Clock(String),
     /// The node rejects this process's certificate.
     #[error(
-        "the node does not accept this process's certificate ({0}): it must be signed by the node's CA, not be expired, \
-         and name a member or a client of this cluster"
+        "the node does not accept this process's certificate ({0}): the certificate must be signed by the node's CA, \
+         must not have expired, and must name a member or a client of this cluster"
     )]
-    Ours(String),
+    CertificateRejected(String),
 }
 
 /// Classifies an I/O error during the handshake.
@@ -94,7 +96,9 @@ impl From<io::Error> for CallError {
             rustls::Error::InvalidCertificate(why @ CertificateError::NotValidYetContext { .. }) => {
                 TlsError::Clock(why.to_string()).into()
             }
-            rustls::Error::InvalidCertificate(why) => TlsError::Theirs(why.to_string()).into(),
+            rustls::Error::InvalidCertificate(why) => {
+                TlsError::InvalidPeerCertificate(why.to_string()).into()
+            }
             rustls::Error::AlertReceived(
                 alert @ (AlertDescription::BadCertificate
                 | AlertDescription::UnsupportedCertificate
@@ -105,7 +109,7 @@ impl From<io::Error> for CallError {
                 | AlertDescription::UnknownCA
                 | AlertDescription::AccessDenied
                 | AlertDescription::DecryptError),
-            ) => TlsError::Ours(format!("{alert:?}")).into(),
+            ) => TlsError::CertificateRejected(format!("{alert:?}")).into(),
             other => Self::Connection(other.to_string()),
         }
     }
@@ -125,15 +129,18 @@ pub struct ClusterError {
 }
 
 impl ClusterError {
-    /// Whether the session must be given up. Either the cluster says that it belongs to another client (this process's
-    /// certificate has changed, or a recreated cluster has reused the id), or there are two clusters, each of which
-    /// could elect a leader.
+    /// Returns whether the session must be given up. There are two cases:
+    ///
+    /// - The cluster says that the session belongs to another client, because this process's certificate has
+    ///   changed or a recreated cluster has reused the session id.
+    /// - The configured members belong to two clusters, each of which could elect a leader.
     pub(crate) fn is_session_rejected(&self) -> bool {
         matches!(self.last, CallError::Failure(Failure::Forbidden { .. }) | CallError::TwoClusters(_))
     }
 
-    /// Whether an error that looks like misconfiguration is likely to pass, because the same configuration worked
-    /// before. In Kubernetes, for example, restarted members may swap IP addresses before DNS catches up.
+    /// Returns whether an error that looks like a misconfiguration is probably transient, because the same
+    /// configuration worked before. In Kubernetes, for example, restarted members may swap IP addresses
+    /// before DNS catches up.
     pub(crate) fn is_transient(&self) -> bool {
         let wrong_peer = matches!(
             self.last,
@@ -142,12 +149,12 @@ impl ClusterError {
                     | HandshakeError::Node { .. }
                     | HandshakeError::Version { .. }
                     | HandshakeError::Plaintext
-            ) | CallError::Tls(TlsError::Plaintext | TlsError::Theirs(_))
+            ) | CallError::Tls(TlsError::Plaintext | TlsError::InvalidPeerCertificate(_))
         );
         self.has_answered && wrong_peer
     }
 
-    /// Whether the request exceeded a limit of the node.
+    /// Returns whether the request exceeded one of the node's limits.
     pub(crate) fn is_limit(&self) -> bool {
         matches!(self.last, CallError::Failure(Failure::LimitExceeded { .. }))
     }
@@ -158,7 +165,8 @@ impl fmt::Display for ClusterError {
         let members = &self.members;
         let within = rounded(self.within);
         match &self.last {
-            // "No member answered" would be wrong for these: the group leader did answer, or was never asked.
+            // Show these errors without the prefix "no member answered as the group's leader". That would be
+            // wrong, because the group leader did answer, or was never asked.
             last @ (CallError::ClusterRecreated { .. }
             | CallError::TwoClusters(_)
             | CallError::ListsDiffer(_)

@@ -4,7 +4,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use election_core::backend::about;
+use election_core::backend::align_nearest;
 use futures::StreamExt;
 use postcard::ser_flavors::Size;
 use serde::Serialize;
@@ -24,14 +24,16 @@ const HEADER: usize = size_of::<u32>();
 pub(crate) const SEND_QUEUE: usize = 1024;
 /// Small frames are batched into writes of up to this many bytes.
 const BATCH_BYTES: usize = 16 * 1024;
-/// More than an honest peer sends before it reads its rejection. A stranger must not keep a member reading.
+/// How many bytes a member reads and discards from a rejected peer. A well-behaved peer sends less before it
+/// reads the rejection, and the limit stops an unauthenticated peer from keeping the member busy.
 const DRAIN_BYTES: u64 = 16 * 1024;
 /// The side that opened a connection sends a `Ping` after this long without a frame.
 pub(crate) const PING_AFTER: Duration = Duration::from_millis(500);
-/// The other side sends a `Pong` unasked after this long. It is longer, so that it is not due while pings are answered.
+/// The side that accepted a connection sends an unsolicited `Pong` after this long without sending a frame.
+/// This exceeds `PING_AFTER`, so that no extra `Pong` is sent while pings are being answered.
 pub(crate) const PONG_AFTER: Duration = Duration::from_millis(700);
 
-/// The error for a peer that violates the protocol.
+/// Returns the error for a peer that violates the protocol.
 pub(crate) fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, why.into())
 }
@@ -41,7 +43,7 @@ pub(crate) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
     postcard::from_bytes(frame).map_err(|error| invalid(format!("malformed message: {error}")))
 }
 
-/// The length of a message's frame, without encoding it.
+/// Returns the length of a message's frame, without encoding the message.
 pub(crate) fn length(message: &impl Serialize) -> io::Result<usize> {
     let length = postcard::serialize_with_flavor(message, Size::default()).map_err(io::Error::other)?;
     Ok(HEADER + length)
@@ -62,7 +64,8 @@ pub(crate) fn split(socket: Socket, max_length: usize) -> (FrameReader, FrameWri
     (FrameReader(FramedRead::new(read, codec)), FrameWriter(write))
 }
 
-/// Undoes [`split`]. What the reader has buffered is lost, so the peer must be waiting for this side.
+/// Reverses [`split`]. Buffered input is lost, so call this only while the peer is waiting for this side to
+/// send.
 pub(crate) fn unsplit(reader: FrameReader, writer: FrameWriter) -> Socket {
     reader.0.into_inner().unsplit(writer.0)
 }
@@ -74,8 +77,8 @@ impl FrameReader {
         self.0.decoder_mut().set_max_frame_length(max_length);
     }
 
-    /// The next frame. `within` this time it must be complete, or have grown by [`MIN_PROGRESS`]. `None` at the end of
-    /// the stream.
+    /// Returns the next frame, or `None` at the end of the stream. Times out if a period of `within` passes
+    /// in which the frame neither completes nor grows by [`MIN_PROGRESS`] bytes.
     pub(crate) async fn next_frame(&mut self, within: Duration) -> io::Result<Option<BytesMut>> {
         let frame = loop {
             let buffered = self.0.read_buffer().len();
@@ -89,7 +92,7 @@ impl FrameReader {
         frame.transpose().map_err(|error| {
             match error.get_ref().is_some_and(|inner| inner.is::<LengthDelimitedCodecError>()) {
                 true => {
-                    invalid(format!("a message of more than {} bytes", self.0.decoder().max_frame_length()))
+                    invalid(format!("message is larger than {} bytes", self.0.decoder().max_frame_length()))
                 }
                 false => error,
             }
@@ -128,8 +131,8 @@ impl FrameWriter {
         self.0.shutdown().await
     }
 
-    /// Writes the frames of `queue` in batches until it is closed, and `keepalive` after `idle` without one.
-    /// `opened_by` is the side that opened the connection.
+    /// Writes the frames from `queue` in batches until the queue is closed. Writes `keepalive` whenever there
+    /// was no frame to send for `idle`. `opened_by` is the side that opened the connection.
     pub(crate) async fn run(
         mut self,
         mut queue: mpsc::Receiver<Bytes>,
@@ -140,7 +143,7 @@ impl FrameWriter {
         let mut ready = Vec::new();
         let mut batch = Vec::new();
         loop {
-            match timeout(about(idle), queue.recv_many(&mut ready, SEND_QUEUE)).await {
+            match timeout(align_nearest(idle), queue.recv_many(&mut ready, SEND_QUEUE)).await {
                 Ok(0) => return self.shutdown().await,
                 // Many tasks share a client's connection, and a write is expensive at both ends. Yield, so that other
                 // runnable tasks can add their frames to this batch. Members send one message at a time, so for them

@@ -39,7 +39,7 @@ impl Transport {
         Self { reader, writer, certificates }
     }
 
-    /// The socket of a relay, whose bytes are no longer frames for this peer.
+    /// Returns the raw socket, for a relayed connection whose further bytes are forwarded rather than parsed.
     pub(crate) fn into_socket(self) -> Socket {
         frame::unsplit(self.reader, self.writer)
     }
@@ -64,7 +64,7 @@ impl Transport {
     }
 }
 
-/// The client side. Returns the server's [`BootInfo`].
+/// Runs the client side of the handshake. Returns the transport and the server's [`BootInfo`].
 pub(crate) async fn connect(
     socket: Socket,
     hello: &Hello,
@@ -74,14 +74,16 @@ pub(crate) async fn connect(
         Security::Plaintext => Transport::new(socket, MAX_MEMBER_FRAME, None),
         Security::Tls(credentials) => {
             let config = credentials.current().await.map_err(|error| io::Error::other(error.reason()))?;
-            let (connector, name) = config.connector(hello.target).map_err(TlsError::Theirs)?;
+            let (connector, name) =
+                config.connector(hello.target).map_err(TlsError::InvalidPeerCertificate)?;
             let stream = connector.connect(name, socket).await?;
             let chain = stream.get_ref().1.peer_certificates().unwrap_or_default().to_vec();
             let mut certificates =
                 PeerCertificates::new(credentials.clone(), config, chain, PeerRole::Server(hello.target));
-            // rustls accepts a certificate that is valid for several nodes. Reject it before sending anything.
+            // rustls accepts a certificate that is valid for several nodes. Reject such a certificate before
+            // sending anything.
             if let Verdict::Invalid(why) = certificates.revalidate().await {
-                return Err(TlsError::Theirs(why).into());
+                return Err(TlsError::InvalidPeerCertificate(why).into());
             }
             Transport::new(Box::new(stream), MAX_MEMBER_FRAME, Some(certificates))
         }
@@ -91,7 +93,7 @@ pub(crate) async fn connect(
     let response = tokio::select! {
         biased;
         response = transport.reader.next_frame(HANDSHAKE_TIMEOUT) => response?,
-        // A relay would pass the pings on.
+        // Do not ping a relay, because it would forward the pings to the target member.
         never = keep_pinging(&mut transport.writer, frame::encode(&ClientMessage::Ping)?),
             if hello.relay_to.is_none() => match never {},
     };
@@ -101,8 +103,9 @@ pub(crate) async fn connect(
     Ok((transport, welcome.boot))
 }
 
-/// Pings while the client waits for the response to `Hello`. If the server's machine rebooted after it accepted the
-/// connection, only data sent to it triggers the TCP reset that tells the client.
+/// Pings while the client waits for the response to `Hello`. The server's machine may have rebooted after it
+/// accepted the connection. The client finds out only by sending data, which that machine answers with a TCP
+/// reset.
 async fn keep_pinging(writer: &mut FrameWriter, ping: bytes::Bytes) -> Infallible {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
@@ -110,9 +113,11 @@ async fn keep_pinging(writer: &mut FrameWriter, ping: bytes::Bytes) -> Infallibl
     }
 }
 
-/// The server side, up to the peer's `Hello`. The caller then calls [`Transport::welcome`] or [`Transport::reject`].
+/// Runs the server side of the handshake, up to receiving the peer's `Hello`. The caller must then call
+/// [`Transport::welcome`] or [`Transport::reject`].
 ///
-/// Also returns the peer's principal or, if its certificate has no identity in this cluster, the names in it.
+/// The third value is the peer's principal. If the peer's certificate has no identity in this cluster, the
+/// value is an error that lists the certificate's names.
 pub(crate) async fn accept(
     socket: Socket,
     from: IpAddr,
@@ -134,7 +139,7 @@ pub(crate) async fn accept(
             (transport, identity.map(Principal::Certificate))
         }
         (Security::Plaintext, true) => {
-            // The peer cannot decode this, but it notices that the response is not TLS.
+            // The peer cannot decode this rejection, but it can tell that the response is not TLS.
             let why = "this node does not use TLS".into();
             plaintext(socket).reject(HandshakeError::Unavailable { why }).await;
             return Err(frame::invalid(
@@ -153,6 +158,6 @@ pub(crate) async fn accept(
     match frame::decode::<(u32, u16)>(&frame)? {
         (MAGIC, VERSION) => Ok((transport, frame::decode(&frame)?, principal)),
         (MAGIC, _) => Err(transport.reject(HandshakeError::Version { theirs: VERSION }).await),
-        _ => Err(frame::invalid("the peer speaks another protocol")),
+        _ => Err(frame::invalid("the peer does not speak this library's Raft or Paxos protocol")),
     }
 }

@@ -1,12 +1,13 @@
-//! [`Latency`]: how long something takes when nothing disturbs it.
+//! [`Latency`]: a latency estimate that ignores outliers.
 
 use std::time::Duration;
 
-use election_core::backend::{about, log_due};
+use election_core::backend::{align_nearest, should_log};
 use election_core::clock::rounded;
 use tokio::time::sleep;
 
-/// The shortest of the last three samples, so that a pause or a retransmission does not count. Zero before the third.
+/// A latency estimate: the minimum of the last three samples, so that a single pause or retransmission does
+/// not affect it. The estimate is zero until there are three samples.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Latency([Duration; 3]);
 
@@ -16,14 +17,14 @@ impl Latency {
         self.0 = [self.0[1], self.0[2], took];
     }
 
-    /// The current estimate.
+    /// Returns the current estimate.
     pub fn get(self) -> Duration {
         self.0.into_iter().min().unwrap_or_default()
     }
 }
 
-/// Calls `warn` with the result of `measure` whenever that rises above `limit`, unless it has just done so for `topic`.
-/// Never returns.
+/// Polls `measure` about once a second, and calls `warn` with the result whenever it rises above `limit`. The
+/// warnings are rate limited per `topic`. Never returns.
 pub async fn warn_while_slow(
     topic: &str,
     limit: Duration,
@@ -32,9 +33,9 @@ pub async fn warn_while_slow(
 ) {
     let mut was_slow = false;
     loop {
-        sleep(about(Duration::from_secs(1))).await;
+        sleep(align_nearest(Duration::from_secs(1))).await;
         let took = rounded(measure());
-        if took > limit && !was_slow && log_due(topic) {
+        if took > limit && !was_slow && should_log(topic) {
             warn(took);
         }
         was_slow = took > limit;

@@ -1,6 +1,8 @@
 //! Limits on frames and requests, which keep one client from starving the others. Every queue is bounded.
 //!
-//! | scope | limit | beyond it |
+//! A *principal* is a client's certificate name or, without TLS, its IP address.
+//!
+//! | scope | limit | when exceeded |
 //! | --- | --- | --- |
 //! | frame | size | the connection is closed |
 //! | connection | requests in flight, queued response bytes | backpressure |
@@ -26,36 +28,39 @@ pub(crate) const MAX_MEMBER_FRAME: usize = 8 * MIB;
 
 /// How long a handshake may take, TLS included.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
-/// A connection is closed if for this long neither a complete frame arrives, nor [`MIN_PROGRESS`] of one.
+/// A connection is closed if this time passes without a complete frame or [`MIN_PROGRESS`] bytes of a frame.
 pub(crate) const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// The bytes by which a large frame on a slow link differs from a peer that trickles to hold a connection.
+/// How many bytes of an incomplete frame must arrive per read timeout. This distinguishes a large frame on a
+/// slow link from a peer that trickles bytes to keep a connection open.
 pub(crate) const MIN_PROGRESS: usize = 16 * KIB;
 /// A connection is closed if one write blocks for this long.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Requests in flight per connection.
+/// The limit of requests in flight per connection.
 pub(crate) const MAX_IN_FLIGHT: usize = 1024;
-/// Open streams per connection.
+/// The limit of open streams per connection.
 pub(crate) const MAX_STREAMS: usize = 16 * 1024;
-/// Bytes of large responses queued per connection.
+/// The limit of queued bytes of large responses, per connection.
 pub(crate) const MAX_QUEUED_BYTES: usize = 4 * MIB;
-/// Writes waiting for the log on one node. This bounds the work ahead of a renewal.
+/// The limit of writes that wait for the log on one node. This bounds the work that can precede a renewal.
 pub const MAX_PENDING_WRITES: usize = 2048;
 
-/// Writes waiting for the log per principal.
+/// The limit of writes that wait for the log, per principal.
 pub(crate) const QUOTA_WRITES: usize = 256;
-/// Bytes of requests in flight, open streams, and large values that wait for a send queue, per principal. Each is
-/// counted with [`REQUEST_OVERHEAD`].
+/// The memory budget per principal (certificate name or address), in bytes. It covers requests in flight,
+/// open streams, and large values that wait for a send queue. Each of these is charged its size plus
+/// [`REQUEST_OVERHEAD`].
 pub(crate) const QUOTA_MEMORY: usize = 128 * MIB;
-/// The part of [`QUOTA_MEMORY`] that only essential requests may use: renewing, watching or closing a session, and
-/// withdrawing. So a busy client keeps its sessions.
+/// The part of [`QUOTA_MEMORY`] that is reserved for essential requests, so that a busy client keeps its
+/// sessions. The essential requests renew, watch or close a session, or withdraw a candidacy.
 pub(crate) const QUOTA_MEMORY_RESERVE: usize = 16 * MIB;
 /// The memory of the task that serves a request, in bytes.
 pub(crate) const REQUEST_OVERHEAD: usize = KIB;
-/// The further memory of a session's watch, in bytes: even an empty channel keeps up to four blocks of 32 events.
+/// The additional memory of a session's watch, in bytes. Even an empty channel keeps up to four blocks of 32
+/// events.
 pub(crate) const SESSION_WATCH_OVERHEAD: usize = 7 * KIB;
-/// List queries and readiness checks in progress per principal. A list may have several MiB, and its size is
-/// unknown until it is built.
+/// The limit of concurrent list queries and readiness checks per principal. Lists are limited by count rather
+/// than by size, because a list may have several MiB and its size is unknown until it is built.
 pub(crate) const QUOTA_LISTS: usize = 16;
-/// Bytes of large responses queued per principal.
+/// The limit of queued bytes of large responses, per principal.
 pub(crate) const QUOTA_QUEUED_BYTES: usize = 64 * MIB;

@@ -1,4 +1,5 @@
-//! [`MemberList`]: the members that a client knows. It starts with the configured seeds, then follows the cluster.
+//! [`MemberList`]: the members that a client knows. The list starts with the configured members (the seeds),
+//! and then follows the membership that the cluster reports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -57,7 +58,8 @@ impl MemberList {
         client
     }
 
-    /// Makes `clients` hold a separate client for each seed that is `wanted`, and closes the connections of the others.
+    /// Updates `clients` to hold a dedicated client for each configured member that `wanted` selects. Drops
+    /// the other clients, which closes their connections.
     pub(super) fn keep_seed_clients(&self, clients: &mut Clients, wanted: impl Fn(NodeId) -> bool) {
         clients.retain(|id, _| wanted(*id));
         for (id, seed) in self.seeds.iter().filter(|(id, _)| wanted(**id)) {
@@ -69,12 +71,12 @@ impl MemberList {
         self.state.lock().current.clone()
     }
 
-    /// The member after `id`, wrapping around.
+    /// Returns the member after `id`, wrapping around.
     pub(super) fn after(&self, id: NodeId) -> NodeId {
         self.first_from(Bound::Excluded(id)).0
     }
 
-    /// The member `id` or, if it is no longer a member, the next one.
+    /// Returns member `id`, or the next member if `id` is no longer in the list.
     pub(super) fn get_or_next(&self, id: NodeId) -> (NodeId, NodeClient) {
         self.first_from(Bound::Included(id))
     }
@@ -102,8 +104,8 @@ impl MemberList {
         *current = Arc::new(members);
     }
 
-    /// Adds back the seeds that are not known to be removed. Called when a request has failed for good, in case the
-    /// current list is out of date.
+    /// Adds the configured members back to the list, except those known to have been removed from the group.
+    /// Called when a request has failed and will not be retried, in case the current list is out of date.
     pub(super) fn restore_seeds(&self) {
         let State { current, removed, .. } = &mut *self.state.lock();
         let seeds = self.seeds.iter().filter(|(id, _)| !removed.contains(*id));

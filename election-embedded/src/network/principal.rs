@@ -18,7 +18,7 @@ pub enum Principal {
 }
 
 impl Principal {
-    /// The principal of a plaintext connection from `address`.
+    /// Returns the principal of a plaintext connection from `address`.
     pub fn address(address: IpAddr) -> Self {
         Self::Address(match address {
             // An IPv6 machine can choose any address in its /64, so the whole /64 is one principal.
@@ -31,7 +31,8 @@ impl Principal {
         })
     }
 
-    /// Whether it may remove other clients' candidacies and sessions. Without TLS every peer may.
+    /// Returns whether the peer may remove other clients' candidacies and sessions. Without TLS, every peer
+    /// may.
     pub(crate) fn is_admin(&self) -> bool {
         match self {
             Self::Certificate(Identity::Node(_) | Identity::Admin(_)) | Self::Address(_) => true,
@@ -39,7 +40,7 @@ impl Principal {
         }
     }
 
-    /// The member id in its certificate, if any.
+    /// Returns the member id in the peer's certificate, if any.
     pub fn node(&self) -> Option<NodeId> {
         match self {
             Self::Certificate(Identity::Node(id)) => Some(*id),
@@ -47,7 +48,7 @@ impl Principal {
         }
     }
 
-    /// Whether it may act as member `id`.
+    /// Returns whether the peer may act as member `id`. Without TLS, every peer may.
     pub fn is_node(&self, id: NodeId) -> bool {
         match self {
             Self::Certificate(identity) => *identity == Identity::Node(id),
@@ -67,25 +68,27 @@ impl fmt::Display for Principal {
 
 /// The role and name that a certificate gives its holder in one cluster.
 ///
-/// It is a DNS name among the subject alternative names, because every CA tool can issue one and every TLS library can
-/// verify one. The name need not resolve. Other names in the certificate are ignored.
+/// The identity is a DNS name among the certificate's subject alternative names, because every CA tool can
+/// issue DNS names and every TLS library can verify them. The name need not resolve. Other names in the
+/// certificate are ignored.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Identity {
     /// `node-<id>.<cluster>`: a member.
     Node(NodeId),
-    /// `<who>.client.<cluster>`: may campaign and observe.
+    /// `<who>.client.<cluster>`: a client, which may campaign and observe.
     Client(String),
-    /// `<who>.admin.<cluster>`: may also remove other clients' candidacies and sessions.
+    /// `<who>.admin.<cluster>`: an administrator, who may also remove other clients' candidacies and
+    /// sessions.
     Admin(String),
 }
 
 impl Identity {
-    /// The DNS name.
+    /// Returns the DNS name of this identity in `cluster`.
     pub fn name(&self, cluster: &str) -> String {
         format!("{self}.{cluster}")
     }
 
-    /// Parses a DNS name; `None` if it is no identity in this cluster.
+    /// Parses a DNS name. Returns `None` if the name is not a valid identity in `cluster`.
     fn parse(name: &str, cluster: &str) -> Option<Self> {
         let name = name.to_ascii_lowercase();
         let of_group = name.strip_suffix(cluster)?.strip_suffix('.')?;
@@ -94,7 +97,7 @@ impl Identity {
             // Require the canonical spelling, or `node-01` would be an alias of `node-1`.
             return id.parse().ok().filter(|read: &NodeId| read.to_string() == id).map(Self::Node);
         };
-        // No wildcard: an identity names one holder.
+        // Reject wildcards, because an identity must name exactly one holder.
         let plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         if who.is_empty() || !who.chars().all(plain) {
             return None;
@@ -106,13 +109,13 @@ impl Identity {
         }
     }
 
-    /// The certificate's identity in `cluster`.
+    /// Returns the certificate's identity in `cluster`.
     ///
     /// # Errors
-    /// If it does not have exactly one. The error lists the names that it has.
+    /// Fails unless the certificate has exactly one identity in `cluster`. The error lists the certificate's
+    /// names.
     pub fn of(certificate: &CertificateDer<'_>, cluster: &str) -> Result<Self, String> {
-        let parsed =
-            EndEntityCert::try_from(certificate).map_err(|error| format!("no certificate: {error}"))?;
+        let parsed = EndEntityCert::try_from(certificate).map_err(|error| format!("unreadable ({error})"))?;
         let names: Vec<&str> = parsed.valid_dns_names().collect();
         let mut found = names.iter().filter_map(|name| Self::parse(name, cluster));
         match (found.next(), found.next()) {

@@ -16,10 +16,11 @@ use crate::state_machine::{
     SessionEvent, SessionId, View,
 };
 
-/// Starts every connection, so that a client of another protocol is detected at once.
+/// The first field of every connection's `Hello`, so that a peer that speaks another protocol is detected at
+/// once.
 pub const MAGIC: u32 = 0x454c_5246;
-/// The protocol version; a node refuses any other. A release that raises it must also speak that of the release before,
-/// because members are upgraded one at a time.
+/// The protocol version. A node rejects any other version. A release that raises the version must also
+/// support the previous release's version, because members are upgraded one at a time.
 pub const VERSION: u16 = 5;
 
 /// The role of the process that opens a connection.
@@ -27,9 +28,9 @@ pub const VERSION: u16 = 5;
 pub enum Sender {
     /// A member of the group.
     Member {
-        /// Its id.
+        /// The member's id.
         id: NodeId,
-        /// Its process and data directory.
+        /// Identifies the member's process and data directory.
         boot: BootInfo,
     },
     /// A process that campaigns or observes.
@@ -49,13 +50,13 @@ pub struct Hello {
     pub sender: Sender,
     /// The id of the node that the sender expects at this address.
     pub target: NodeId,
-    /// Asks that node to connect to this member. After the [`Welcome`] it passes on all bytes in both directions, and
-    /// the sender begins a second handshake, with that member.
+    /// Asks the `target` node to relay the connection to this member. After the [`Welcome`], the target
+    /// forwards all bytes in both directions, and the sender starts a second handshake with this member.
     pub relay_to: Option<NodeId>,
 }
 
 impl Hello {
-    /// A `Hello` of this version.
+    /// Creates a `Hello` with the current protocol version.
     pub fn new(cluster: &str, sender: Sender, target: NodeId) -> Self {
         Self { magic: MAGIC, version: VERSION, cluster: cluster.into(), sender, target, relay_to: None }
     }
@@ -64,8 +65,8 @@ impl Hello {
 /// A node's response to an accepted [`Hello`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Welcome {
-    /// Identifies the responding node's process and data directory. From this a connecting member detects that the node
-    /// has lost its disk, before it counts the node's vote.
+    /// Identifies the responding node's process and data directory. A connecting member uses this to detect
+    /// that the node has lost its disk, before the member counts the node's vote.
     pub boot: BootInfo,
 }
 
@@ -77,20 +78,20 @@ pub type HandshakeResult = Result<Welcome, HandshakeError>;
 pub enum MembershipChange {
     /// Adds a node, which must be up and waiting to join.
     Add {
-        /// Its id.
+        /// The new node's id.
         node: NodeId,
-        /// `host:port`.
+        /// The new node's address, as `host:port`.
         address: String,
-        /// The member that it replaces.
+        /// The member to remove in the same step, if any.
         replaces: Option<NodeId>,
-        /// The incarnation of the new node's data directory, if that node itself sends the request.
+        /// The random id of the new node's data directory. Set only if the new node itself sends the request.
         incarnation: Option<Incarnation>,
     },
     /// Removes a member.
     Remove {
-        /// Its id.
+        /// The member's id.
         node: NodeId,
-        /// Proceed even if no majority of the remaining members is up.
+        /// Whether to proceed even if no majority of the remaining members is up.
         force: bool,
     },
 }
@@ -104,7 +105,7 @@ pub enum Request {
     Open {
         /// A random secret of the client.
         key: SessionKey,
-        /// How long the session lives without a proven renewal, in milliseconds.
+        /// How long the session lives without a successful renewal, in milliseconds.
         ttl_ms: u64,
     },
     /// Proposes a command for the caller's own session, and responds once it is applied.
@@ -121,7 +122,7 @@ pub enum Request {
     Renew {
         /// The session.
         session: SessionId,
-        /// Its key.
+        /// The session's key.
         key: SessionKey,
     },
     /// Reads an election's current state, confirmed by a quorum.
@@ -133,10 +134,10 @@ pub enum Request {
     WatchSession {
         /// The session.
         session: SessionId,
-        /// Its key.
+        /// The session's key.
         key: SessionKey,
     },
-    /// Opens a stream of an election's states. The first one is confirmed by a quorum.
+    /// Opens a stream of an election's states. The first state is confirmed by a quorum.
     Observe {
         /// The election.
         election: String,
@@ -147,7 +148,7 @@ pub enum Request {
     Confirm,
     /// Changes the membership, and responds when the change is complete.
     ChangeMembership(MembershipChange),
-    /// Opens a stream of the membership, starting with the current one.
+    /// Opens a stream that yields the current member list, and then every change.
     WatchMembers,
     /// Reads one page of the elections, sorted by name.
     Elections {
@@ -161,14 +162,14 @@ pub enum Request {
         /// The `QueueEntry::position` of the previous page's last entry; 0 for the first page.
         after: u64,
     },
-    /// Opens a stream that has an item at once, and whenever the election's queue has changed.
+    /// Opens a stream that yields one item immediately, and another whenever the election's queue changes.
     WatchQueue {
         /// The election.
         election: String,
     },
     /// Reads one page of the elections' leaders, sorted by name, and confirmed by a quorum.
     Leaders {
-        /// What the elections' names begin with.
+        /// Only elections whose names start with this prefix are listed.
         prefix: String,
         /// The last name of the previous page; empty for the first page.
         after: String,
@@ -183,23 +184,25 @@ pub enum Request {
         /// The last name of the previous page; empty for the first page.
         after: String,
     },
-    /// Passes a request to yield to a candidacy's owner. It writes nothing.
+    /// Forwards a request to yield (step down or requeue) to the client that owns a candidacy. Nothing is
+    /// written to the log.
     Send {
         /// The election.
         election: String,
         /// The candidacy.
         to: CandidacyId,
-        /// Opaque to the group.
+        /// The encoded request to yield, which the group does not interpret.
         request: String,
     },
-    /// Reads the node's [`Lifecycle`]. It needs no quorum.
+    /// Reads the node's [`Lifecycle`]. This request needs no quorum.
     Lifecycle,
-    /// Asks for the same bytes back, to find out whether large packets pass. Only for members.
+    /// Asks the node to send the same bytes back, to test whether large packets get through. Only members may
+    /// send this request.
     Echo(Bytes),
 }
 
 impl Request {
-    /// Whether it opens a stream.
+    /// Returns whether the request opens a stream.
     pub(crate) fn is_stream(&self) -> bool {
         matches!(
             self,
@@ -208,29 +211,30 @@ impl Request {
     }
 }
 
-/// A session's secret. The client draws it at random, and sends it with every request about the session. The session's
-/// id cannot serve as one, because administrators see it and it is easy to guess.
+/// A session's secret. The client generates the key at random, and sends it with every request about the
+/// session. The session id cannot serve as the secret, because administrators can see it and it is easy to
+/// guess.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionKey(u128);
 
 impl SessionKey {
-    /// A random key.
+    /// Generates a random key.
     pub fn random() -> Self {
         Self(rand::rng().random())
     }
 
-    /// A fixed key, for tests.
+    /// Creates a fixed key, for tests.
     #[cfg(any(test, feature = "testing"))]
     pub const fn of(bits: u128) -> Self {
         Self(bits)
     }
 
-    /// The key with these bytes.
+    /// Creates a key from its big-endian bytes.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(u128::from_be_bytes(bytes))
     }
 
-    /// The key's bytes.
+    /// Returns the key's big-endian bytes.
     pub(crate) fn to_bytes(self) -> [u8; 16] {
         self.0.to_be_bytes()
     }
@@ -246,12 +250,13 @@ impl fmt::Debug for SessionKey {
 /// Identifies one run of a member's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BootInfo {
-    /// The incarnation of its data directory.
+    /// The incarnation (random id) of the member's data directory.
     pub incarnation: Incarnation,
-    /// Random for each start. Distinguishes two processes that run on copies of one data directory.
+    /// A random number, drawn at each start. It distinguishes two processes that run on copies of one data
+    /// directory.
     pub nonce: u64,
     /// How many disk commits (synced writes to its log file, not Raft commits) the data directory had when the process
-    /// started. If the member had acknowledged more than that before, the directory is an old copy.
+    /// started. If the member had previously acknowledged more commits, the directory is an old copy.
     pub commits: u64,
 }
 
@@ -262,15 +267,15 @@ pub struct Status {
     pub formed: bool,
     /// Whether the node has neither voted nor logged anything.
     pub pristine: bool,
-    /// Whether it was started to join a cluster rather than to bootstrap one.
+    /// Whether the node was started to join a cluster rather than to bootstrap a new cluster.
     pub joins: bool,
-    /// The incarnation of its data directory.
+    /// The incarnation (random id) of the node's data directory.
     pub incarnation: Incarnation,
     /// See [`BootInfo::nonce`].
     pub nonce: u64,
-    /// How many disk commits its data directory has now: see `BootInfo::commits`.
+    /// The current number of disk commits in the node's data directory: see `BootInfo::commits`.
     pub commits: u64,
-    /// The member list that it was started with.
+    /// The member list that the node was started with.
     pub list: BTreeMap<NodeId, String>,
     /// The members, as far as this node knows.
     pub members: Vec<Member>,
@@ -280,9 +285,9 @@ pub struct Status {
     pub leader: Option<NodeId>,
     /// Raft's term.
     pub term: u64,
-    /// The index of the last entry in its log.
+    /// The index of the last entry in the node's log.
     pub last: u64,
-    /// The index of the last entry that it knows to be committed.
+    /// The index of the last entry that the node knows to be committed.
     pub committed: u64,
     /// The index of the last entry applied.
     pub applied: u64,
@@ -297,77 +302,80 @@ pub struct Status {
 /// The response to a [`Request`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Response {
-    /// To `Peer` and `Echo`.
+    /// Answers `Peer` and `Echo`.
     Peer(Bytes),
-    /// To `Send`, and to a request that opens a stream.
+    /// Answers `Send`, and any request that opens a stream.
     Done,
-    /// To `Open`, `Write` and `Administer`.
+    /// Answers `Open`, `Write` and `Administer`.
     Written {
         /// The log position (epoch and index) of the command's entry; 0 if the command was never proposed.
         position: u64,
         /// The command's result.
         outcome: Outcome,
     },
-    /// To `Renew`: false if the session has ended or is expiring.
+    /// Answers `Renew`. The value is false if the session has ended or is expiring.
     Renewed(bool),
-    /// To `Read`.
+    /// Answers `Read`.
     View(View),
-    /// To `Status`.
+    /// Answers `Status`.
     Status(Status),
-    /// To `Confirm`: the node's applied index.
+    /// Answers `Confirm` with the node's applied index.
     Confirmed(u64),
-    /// To `ChangeMembership`: the new members.
+    /// Answers `ChangeMembership` with the new member list.
     Members(Vec<Member>),
-    /// To `Elections`.
+    /// Answers `Elections`.
     Elections(Vec<ElectionSummary>),
-    /// To `Queue`: each entry with its attributes. Empty after the last page.
+    /// Answers `Queue` with a page of entries and their attributes. The list is empty after the last page.
     Queue(Vec<(QueueEntry, String)>),
-    /// To `Leaders`.
+    /// Answers `Leaders`.
     Leaders {
         /// The elections' names and leaders.
         page: Vec<(String, LeaderRecord)>,
         /// Whether another page follows.
         more: bool,
     },
-    /// To `Checkpoint`.
+    /// Answers `Checkpoint`.
     Checkpoint {
         /// The token and the value of the last save.
         saved: Option<(u64, Bytes)>,
-        /// Whether the group may have lost a later one.
+        /// Whether the group may have lost a later save.
         may_be_stale: bool,
-        /// For how long the member has known the epoch or founding, on its own clock.
+        /// The time since the member last applied an increase of the group's `epoch` or installed a snapshot,
+        /// in milliseconds on the member's clock. This is a lower bound on the time since the group was last
+        /// recreated.
         epoch_age_ms: u64,
     },
-    /// To `Checkpoints`: empty after the last page.
+    /// Answers `Checkpoints` with a page of election names. The list is empty after the last page.
     Checkpoints(Vec<String>),
-    /// To `Lifecycle`.
+    /// Answers `Lifecycle`.
     Lifecycle(Lifecycle),
 }
 
-/// How far a member's process is in its shutdown.
+/// The shutdown phase of a member's process.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lifecycle {
-    /// It is not shutting down.
+    /// The process is not shutting down.
     #[default]
     Running,
-    /// It needs a quorum to finish its work and to close its session.
+    /// The process is shutting down, and still needs a quorum to finish its work and to close its session.
     Stopping,
-    /// It needs the group no more, and may leave at any time.
+    /// The process no longer needs the group, and may stop at any time.
     Closed,
-    /// It leaves, and no quorum remains to which it could transfer the group's leadership.
+    /// The member is stopping, and too few members remain for a quorum, so no other member can take over as
+    /// group leader.
     LeavesNoQuorum,
 }
 
 /// One item of a stream.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Item {
-    /// Of `WatchSession`.
+    /// An item of a `WatchSession` stream.
     Session(SessionEvent),
-    /// Of `Observe`.
+    /// An item of an `Observe` stream.
     View(View),
-    /// Of `WatchMembers`.
+    /// An item of a `WatchMembers` stream.
     Members(Vec<Member>),
-    /// Of `WatchQueue`.
+    /// An item of a `WatchQueue` stream.
     QueueChanged,
 }
 
@@ -383,7 +391,7 @@ pub enum ClientMessage {
     },
     /// Cancels a stream.
     Cancel {
-        /// The request that opened it.
+        /// The id of the request that opened the stream.
         id: u64,
     },
     /// A keepalive.
@@ -426,7 +434,7 @@ pub enum ServerMessage {
 pub enum HandshakeError {
     /// The protocol versions differ.
     #[error(
-        "the node speaks version {theirs} of the protocol, this process version {VERSION}: upgrade the older one"
+        "the node speaks version {theirs} of the protocol, but this process speaks version {VERSION}: upgrade the older side"
     )]
     Version {
         /// The node's version.
@@ -443,7 +451,7 @@ pub enum HandshakeError {
     /// A different member listens at this address.
     #[error(
         "the node at this address is node {theirs}, not {ours}: every process must list the members in the \
-         same order, or write their ids, as in {theirs}@host:port"
+         same order, or specify their ids, as in `{theirs}@host:port`"
     )]
     Node {
         /// The node's id.
@@ -462,8 +470,8 @@ pub enum HandshakeError {
     },
     /// The member was removed.
     #[error(
-        "node {id} was removed from the group, and no id is ever used twice: to come back it must join as node \
-         {free}, with an empty data directory"
+        "node {id} was removed from the group, and no id is ever used twice: to add the member again, let it join as node \
+         {free} with an empty data directory"
     )]
     Removed {
         /// The member's id.
@@ -473,9 +481,9 @@ pub enum HandshakeError {
     },
     /// The member runs on an old copy of its data directory: it lacks writes that it had acknowledged to other members.
     #[error(
-        "node {id} has lost data: {commits} commits that it had acknowledged are missing, so its data directory is an older \
-         copy. It must not vote again: replace it by a new member, with an empty data directory, a new id, join=yes and \
-         replaces={id}"
+        "node {id} has lost data: its data directory lacks {commits} synced writes (disk commits) that the node had acknowledged, \
+         so the directory is an older copy. The node must not vote again: replace it with a new member that has an empty \
+         data directory, a new id, `join=yes` and `replaces={id}`"
     )]
     DataLost {
         /// The id of the member that has lost data.
@@ -485,7 +493,8 @@ pub enum HandshakeError {
     },
     /// Another process already runs as this member.
     #[error(
-        "another process runs as node {id}, at {address}, so this one was started on a copy of its data directory. To add a member, give it an empty data directory, a new id and join=yes"
+        "another process runs as node {id}, at {address}, so this process was evidently started on a copy of that node's data \
+         directory. To add a member, start the new member with an empty data directory, a new id and `join=yes`"
     )]
     DuplicateProcess {
         /// The member's id.
@@ -493,10 +502,11 @@ pub enum HandshakeError {
         /// The address of that process.
         address: String,
     },
-    /// The node called the connecting member back at that member's address, to check that the same process answers
-    /// there, and could not reach it.
+    /// The node could not connect back to the connecting member's address. The node connects back to check
+    /// that the same process listens at that address.
     #[error(
-        "the node cannot reach node {id} at {address}, which is its address for the other members ({why}): check that it listens there, and that the network between them works"
+        "the remote node cannot reach node {id} at {address}, its address in the member list ({why}): check that \
+         node {id} listens there, and that the network between the two nodes works"
     )]
     Unreachable {
         /// The member's id.
@@ -513,12 +523,12 @@ pub enum HandshakeError {
         why: String,
     },
     /// The node requires TLS.
-    #[error("the node accepts TLS only: give rafts:// or paxos+tls://, with ca=FILE&cert=FILE&key=FILE")]
+    #[error("the node accepts TLS only: use `rafts://` or `paxos+tls://`, with `ca=FILE&cert=FILE&key=FILE`")]
     Plaintext,
     /// The certificate does not match the claimed identity.
     #[error(
-        "the certificate shown to the node is for {shown}, and this process speaks as {claimed}: give it its own \
-         certificate"
+        "the node rejects this process's certificate, which is for {shown}: this process connects as {claimed}, and needs \
+         a certificate with that name"
     )]
     Identity {
         /// The name in the certificate.
@@ -535,7 +545,7 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether retrying cannot help.
+    /// Returns whether the rejection is permanent, so that retrying cannot help.
     pub fn is_permanent(&self) -> bool {
         match self {
             Self::Version { .. }
@@ -545,8 +555,8 @@ impl HandshakeError {
             | Self::Removed { .. }
             | Self::DataLost { .. }
             | Self::DuplicateProcess { .. } => true,
-            // These can pass. For example, certificates are rotated at run time, and a cluster switches to TLS one
-            // member at a time.
+            // These can be transient. For example, certificates are rotated at run time, and a cluster
+            // switches to TLS one member at a time.
             Self::Unreachable { .. }
             | Self::Unavailable { .. }
             | Self::Plaintext
@@ -560,13 +570,13 @@ impl HandshakeError {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Failure {
     /// The node is not the group leader, or not yet ready to serve as one.
-    #[error("node is not the group's leader")]
+    #[error("the node cannot serve the request, because it is not the group's leader")]
     NotLeader {
         /// The leader, if the node knows it.
         leader: Option<NodeId>,
     },
     /// The group leader could not reach a quorum.
-    #[error("the group's leader reaches no quorum")]
+    #[error("the group's leader cannot reach a quorum")]
     NoQuorum,
     /// No quorum has confirmed a leader to this node, or the node lags behind.
     #[error("{why}")]
@@ -575,10 +585,12 @@ pub enum Failure {
         why: String,
     },
     /// The write may or may not have taken effect. It is safe to retry.
-    #[error("the write was not confirmed: the group's leader changed, or a majority is slow to store it")]
+    #[error(
+        "the write was not confirmed, and may or may not have been applied: the group's leader changed, or the members are slow to store it"
+    )]
     OutcomeUnknown,
     /// A node that has just started does not vote yet.
-    #[error("the node has restarted and does not vote before one election timeout has passed")]
+    #[error("the node has just restarted, and will not vote until one election timeout has passed")]
     VotingSuspended,
     /// The caller is not authorised, or the request is invalid.
     #[error("the node refuses the request: {why}")]
@@ -593,7 +605,7 @@ pub enum Failure {
         why: String,
     },
     /// A limit is reached. The request had no effect.
-    #[error("a limit of the node is reached: {what}")]
+    #[error("the node has reached a limit: {what}")]
     LimitExceeded {
         /// Which limit, and what to do.
         what: String,
@@ -615,7 +627,7 @@ pub enum Failure {
     Removed(HandshakeError),
 }
 
-/// A member's answer to a request, before it is put into messages.
+/// A member's answer to a request, before it is converted into `ServerMessage`s.
 pub enum Answer {
     /// A single response.
     Once(Result<Response, Failure>),

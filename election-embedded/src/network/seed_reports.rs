@@ -1,12 +1,15 @@
 //! [`SeedReports`]: compares what the seeds (the configured member addresses) report about their group's members.
 //!
-//! Two things hold within one group, so a report that contradicts either shows two groups:
+//! Two invariants hold within one group, so reports that contradict either invariant must come from two
+//! groups:
 //!
-//! - An id never changes its address.
-//! - An id is never forgotten. A member may lag and not know a new id yet, but not after a quorum has confirmed it.
+//! - A member id never changes its address.
+//! - A member id is never forgotten. A lagging member may not know a new id yet, but it must know the id
+//!   after it has completed a linearizable read.
 //!
-//! A Paxos member reports its configured list before it has a group. If that list differs, it may yet become a second
-//! group, or be corrected. So such a report counts only until the seed's next one.
+//! A Paxos member that has not joined a group yet reports its configured member list. If that list differs
+//! from the others, the member may still bootstrap a second group, or the operator may correct the list. So
+//! such a report counts only until the seed's next report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +18,12 @@ use crate::state_machine::{Member, NodeId};
 
 #[derive(Default)]
 pub(super) struct SeedReports {
-    /// Every member that any seed with a group has reported.
+    /// Every member that has been reported by a seed (a configured member) that has joined a group.
     members: BTreeMap<NodeId, Reported>,
     /// The ids that each seed knew in its latest report.
     known: BTreeMap<NodeId, BTreeSet<NodeId>>,
-    /// The address and the list of each seed that had a list but no group in its latest report.
+    /// The seeds that have not joined a group yet, according to their latest reports. Each value is the
+    /// seed's address and its configured member list.
     unformed: BTreeMap<NodeId, (String, List)>,
 }
 
@@ -28,12 +32,12 @@ type List = BTreeMap<NodeId, String>;
 
 struct Reported {
     address: String,
-    /// The address of the seed that reported it first.
+    /// The address of the seed that first reported this member.
     by: String,
 }
 
 impl SeedReports {
-    /// Whether `seed` has reported, and knows every member that any other has reported.
+    /// Returns whether `seed` has reported, and knows every member that any other seed has reported.
     pub(super) fn agrees(&self, seed: NodeId) -> bool {
         if self.unformed.contains_key(&seed) {
             return self.other_list().is_none();
@@ -41,7 +45,8 @@ impl SeedReports {
         self.known.contains_key(&seed) && self.unknown_to(seed).is_empty()
     }
 
-    /// The evidence, if a seed without a group has another list than the group, or than another such seed.
+    /// Checks the seeds that have not joined a group yet. Returns an error message if such a seed's member
+    /// list differs from the group's list, or from the list of another such seed.
     pub(super) fn other_list(&self) -> Option<String> {
         let group = self.members.values().next().map(|Reported { by, .. }| {
             (by.clone(), self.members.iter().map(|(id, member)| (*id, member.address.clone())).collect())
@@ -49,24 +54,27 @@ impl SeedReports {
         let (first, ours) = group.as_ref().or(self.unformed.values().next())?;
         let (address, theirs) = self.unformed.values().find(|(_, list)| list != ours)?;
         Some(format!(
-            "{first} and {address} could become two groups (their lists are {ours:?} and {theirs:?}): give all \
-             members one list"
+            "the members at {first} and {address} could split into two groups (their member lists differ: {ours:?} and {theirs:?}): \
+             configure all members with the same list"
         ))
     }
 
-    /// Notes that `seed` has not answered. If it had no group, it may have been stopped for its list.
+    /// Records that `seed` did not answer. If the seed had no group, its list is forgotten, because the
+    /// operator may have stopped the seed to correct that list.
     pub(super) fn add_silence(&mut self, seed: NodeId) {
         self.unformed.remove(&seed);
     }
 
-    /// The reported members that `seed` did not know. Empty if it has not reported yet.
+    /// Returns the reported members that `seed` did not know, or nothing if `seed` has not reported yet.
     pub(super) fn unknown_to(&self, seed: NodeId) -> Vec<NodeId> {
         let Some(known) = self.known.get(&seed) else { return Vec::new() };
         self.members.keys().copied().filter(|id| !known.contains(id)).collect()
     }
 
-    /// Adds the status of the seed at `address`. `must_know` are members that were reported before a quorum confirmed
-    /// this seed. Fails with the evidence if there are two groups.
+    /// Adds the status of the seed at `address`. Fails with the evidence if there are two groups.
+    ///
+    /// `must_know` has the members that were reported before this seed completed a linearizable read. If the
+    /// seed is in the same group, it must know all of them.
     pub(super) fn add(
         &mut self,
         seed: NodeId,
@@ -98,14 +106,14 @@ impl SeedReports {
             if *first != theirs {
                 return two_groups(
                     by,
-                    format!("node {id} is at {first} in one and at {theirs} in the other"),
+                    format!("node {id} is at {first} in one group and at {theirs} in the other"),
                 );
             }
         }
         if let Some((id, Reported { by, .. })) =
             self.members.iter().find(|(id, _)| must_know.contains(id) && !known.contains(id))
         {
-            return two_groups(by, format!("node {id} is a member of one, and unknown to the other"));
+            return two_groups(by, format!("node {id} is a member of one group, but unknown to the other"));
         }
         self.known.insert(seed, known);
         Ok(())
@@ -129,7 +137,7 @@ mod tests {
         reports.add(2, "h2:1", status(&[1, 2, 4], &[1, 2, 3, 4]), &[]).unwrap();
         assert!(reports.agrees(2) && !reports.agrees(1) && !reports.agrees(3));
         assert_eq!(reports.unknown_to(1), [4]);
-        // By the time that it is confirmed, node 4 has been removed again.
+        // By the time that seed 1 has caught up, node 4 has been removed again.
         reports.add(1, "h1:1", status(&[1, 2], &[1, 2, 3, 4]), &[4]).unwrap();
         assert!(reports.agrees(1));
     }

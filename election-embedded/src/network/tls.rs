@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Credentials, ErrorExt, Mutex, Secrets, log_due};
+use election_core::backend::{Credentials, ErrorExt, Mutex, Secrets, should_log};
 use election_core::clock::Instant;
 use election_core::{Error, ErrorKind, Operation, Result, TlsOptions};
 use tokio_rustls::rustls::pki_types::UnixTime;
@@ -35,7 +35,8 @@ pub(crate) const REVALIDATE_INTERVAL: Duration = Duration::from_secs(3);
 const VALIDATION_CACHE: Duration = Duration::from_secs(300);
 /// A client reconnects when a certificate of its connection expires within this time.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
-/// The certificates are read at most this often, because every stranger at the port causes a read.
+/// The certificates are reloaded at most this often, because any unauthenticated connection can trigger a
+/// reload.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the remaining validity of this process's certificate is computed.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
@@ -57,9 +58,9 @@ pub struct Certificates {
     credentials: Credentials<TlsConfig>,
     /// This process's member id, if it is a member.
     node: Option<NodeId>,
-    /// `None` until the first connection needs them.
+    /// The current TLS configuration, or `None` until the first connection needs it.
     loaded: Mutex<Option<Loaded>>,
-    /// `None` in a client.
+    /// The thread for incoming handshakes, or `None` if this process is only a client.
     handshakes: Option<HandshakeThread>,
 }
 
@@ -72,7 +73,8 @@ struct Loaded {
 }
 
 impl Certificates {
-    /// Checks the certificates, unless they come from a callback. The error names the setting and its file.
+    /// Loads and validates the certificates. Certificates that come from a callback are not fetched until
+    /// first use. An error names the setting and its file.
     pub(crate) async fn load(options: &TlsOptions, cluster: &str, node: Option<NodeId>) -> Result<Self> {
         let cluster = cluster.to_owned();
         let has_previous = AtomicBool::new(false);
@@ -81,11 +83,12 @@ impl Certificates {
             match (&config.not_yet_valid, has_previous.swap(true, Ordering::Relaxed)) {
                 (None, false) => {}
                 (None, true) => tracing::info!(own = %config.own, "new certificate files are in use"),
-                // It is read again each time, and adopted once it is valid.
+                // The replacement certificate is not valid yet, so keep the previous one. Every reload checks
+                // the replacement again, and adopts it once it is valid.
                 (Some(why), true) => return Err(Error::invalid_config(why)),
                 (Some(why), false) => {
                     tracing::warn!(
-                        "{why}: is the clock of this machine set? No connection can succeed until it is"
+                        "{why}: no connection can succeed until the certificate is valid, so check this machine's clock"
                     );
                 }
             }
@@ -100,24 +103,30 @@ impl Certificates {
         Ok(Self { credentials, node, loaded: Mutex::default(), handshakes })
     }
 
-    /// A member's side of the TLS handshake with a peer at the address `from`.
+    /// Runs the server side of the TLS handshake with a peer at the address `from`.
     pub(crate) async fn accept(
         &self,
         config: &TlsConfig,
         socket: Socket,
         from: IpAddr,
     ) -> io::Result<TlsStream<Socket>> {
-        let thread = self.handshakes.as_ref().ok_or_else(|| io::Error::other("only a member accepts"))?;
+        let thread = self
+            .handshakes
+            .as_ref()
+            .ok_or_else(|| io::Error::other("a client cannot accept TLS connections"))?;
         thread.run(from, config.acceptor().accept(socket)).await
     }
 
-    /// The identity that a member's certificate must have. `None` in a client.
+    /// Returns the identity that the local member's certificate must have, or `None` in a client.
     pub(crate) fn member(&self) -> Option<Identity> {
         self.node.map(Identity::Node)
     }
 
-    /// The current configuration. Reads the certificates at most every [`RELOAD_INTERVAL`], and keeps the previous
-    /// configuration if that fails. So it fails only until a callback has first supplied valid ones.
+    /// Returns the current TLS configuration.
+    ///
+    /// Reloads the certificates at most every [`RELOAD_INTERVAL`], and keeps the previous configuration if
+    /// the reload fails. So this fails only if no valid certificates have been loaded yet, for example from a
+    /// callback.
     pub(crate) async fn current(&self) -> Result<Arc<TlsConfig>> {
         let now = Instant::now();
         let mut patience = Duration::MAX;
@@ -129,18 +138,20 @@ impl Certificates {
             // A slow callback must not hold up the revalidation of open connections.
             patience = RELOAD_INTERVAL;
         }
-        let late =
-            |_| Err(Error::new(ErrorKind::Timeout, Operation::Connect).with_message("reading them is slow"));
+        let late = |_| {
+            Err(Error::new(ErrorKind::Timeout, Operation::Connect)
+                .with_message("reading the certificates took too long"))
+        };
         let read = tokio::time::timeout(patience, self.credentials.load()).await.unwrap_or_else(late);
         let mut loaded = self.loaded.lock();
         let config = match (read, &*loaded) {
             (Ok(config), _) => config,
             (Err(error), None) => return Err(error),
             (Err(error), Some(previous)) => {
-                if log_due(&error.reason()) {
+                if should_log(&error.reason()) {
                     tracing::error!(
                         why = error.reason(),
-                        "cannot get the certificates: the previous ones stay in use"
+                        "cannot reload the certificates: continuing with the previous certificates"
                     );
                 }
                 previous.config.clone()
@@ -157,7 +168,7 @@ impl Certificates {
     }
 }
 
-/// Returns the days until this process's certificate expires, and warns if they are few.
+/// Returns the number of days until this process's certificate expires, and logs a warning if expiry is near.
 fn check_expiry(config: &TlsConfig) -> u64 {
     let days = config.days_left(UnixTime::now());
     if days < EXPIRY_WARNING_DAYS && config.not_yet_valid.is_none() {
@@ -188,21 +199,21 @@ pub(crate) struct PeerCertificates {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Valid,
-    /// Still valid, but the client should replace the connection.
+    /// The certificates are still valid, but the client should replace the connection.
     Reconnect,
     /// The connection must be closed.
     Invalid(String),
 }
 
 impl PeerCertificates {
-    /// For a connection that was just made with `config`.
+    /// Creates the state for a connection that was just established with `config`.
     pub(crate) fn new(
         credentials: Arc<Certificates>,
         config: Arc<TlsConfig>,
         chain: Chain,
         role: PeerRole,
     ) -> Self {
-        // In the past, so that the first revalidation is a full one.
+        // Start with an expired cache, so that the first revalidation verifies the whole chain.
         let cached_until = UnixTime::since_unix_epoch(Duration::ZERO);
         Self { credentials, config, chain, role, cached_until }
     }
@@ -214,8 +225,8 @@ impl PeerCertificates {
         }
     }
 
-    /// Revalidates the certificates. This uses the wall clock, because certificates state their validity in it. No
-    /// leadership deadline depends on that clock.
+    /// Revalidates the certificates. This uses the wall clock, because a certificate's validity period is in
+    /// wall-clock time. No leadership deadline depends on the wall clock.
     pub(crate) async fn revalidate(&mut self) -> Verdict {
         let config = self.credentials.current().await.unwrap_or_else(|_| self.config.clone());
         self.revalidate_at(config, UnixTime::now())

@@ -21,7 +21,7 @@ use crate::network::limits::{MAX_PENDING_WRITES, QUOTA_WRITES};
 use crate::network::{Answer, Failure, Item, Lifecycle, Request, Response, SessionKey};
 use crate::state_machine::{Command, MemberState, Outcome, QueueEntry, Refusal, Replica, SessionId, State};
 
-/// Elections per page.
+/// The number of elections per page of a listing.
 const ELECTIONS_PAGE: usize = 1000;
 
 /// Serves clients on one member. Requests fail with [`Failure::NotLeader`] unless the member is the group leader.
@@ -29,7 +29,7 @@ pub struct ClientService {
     engine: Arc<dyn Engine>,
     replica: Replica,
     reads: ReadIndex,
-    /// See [`MAX_PENDING_WRITES`]. Renewals need no permit.
+    /// Limits the pending writes to [`MAX_PENDING_WRITES`]. Renewals need no permit.
     writes: Arc<Semaphore>,
     /// Held during an expensive query.
     expensive: Mutex<()>,
@@ -79,8 +79,9 @@ impl ClientService {
                 if self.authorize(caller, session, key).await? {
                     self.write(caller, command).await?
                 } else {
-                    // No such session. Do not propose the command: session ids are predictable, and another client's
-                    // session could get this id before the entry is applied. The command would then act on that one.
+                    // The session does not exist. Do not propose the command: session ids are predictable,
+                    // and another client's session could get this id before the entry is applied. The command
+                    // would then act on that client's session.
                     Response::Written { position: 0, outcome: if_missing }
                 }
             }
@@ -124,11 +125,12 @@ impl ClientService {
                 self.reads.confirm().await?;
                 Response::Checkpoints(self.query(|state| state.checkpoints(&after, ELECTIONS_PAGE)).await)
             }
-            // Any client may send one, as any may campaign. The receiver decides whether it yields.
+            // Any client may ask a candidate to yield, just as any client may campaign. The recipient decides
+            // whether to comply.
             Request::Send { election, to, request } => {
                 if request.len() > MAX_REQUEST_BYTES {
                     return forbidden(format!(
-                        "a request to yield may have at most {MAX_REQUEST_BYTES} bytes"
+                        "a request that asks a candidate to step down or requeue may have at most {MAX_REQUEST_BYTES} bytes"
                     ));
                 }
                 self.confirm_read(&election).await?;
@@ -141,8 +143,9 @@ impl ClientService {
                 return Ok(Answer::Stream(changes(queue).map(|()| Item::QueueChanged).boxed()));
             }
             Request::WatchSession { session, key } => {
-                // `authorize` runs a quorum round before an unknown session is reported as gone. A deposed group leader
-                // does not know the sessions that its successor opened, and a false report would end their leaderships.
+                // For an unknown session, `authorize` first confirms with a quorum that this member is still
+                // the group leader. A deposed group leader does not know the sessions that its successor
+                // opened. Reporting such a session as gone would wrongly end the session's leaderships.
                 self.authorize(caller, session, key).await?;
                 let events = self.replica.watch_session(session).ok_or_else(|| self.not_leader())?;
                 return Ok(Answer::Stream(events.map(Item::Session).boxed()));
@@ -162,7 +165,7 @@ impl ClientService {
             | Request::ChangeMembership(_)
             | Request::Peer(_)
             | Request::Echo(_) => {
-                return forbidden("it is for members of the group only");
+                return forbidden("only members of the group may send this request");
             }
         };
         Ok(Answer::Once(Ok(response)))
@@ -173,12 +176,13 @@ impl ClientService {
         let (saved, has_new_epoch) =
             self.replica.with_state(|state| (state.checkpoint(election), state.has_new_epoch(election)));
         let may_be_stale = has_new_epoch || (saved.is_none() && !self.engine.is_durable());
-        // Read last, so that it is of no earlier epoch than the checkpoint.
+        // Read the epoch's age after the checkpoint. If the epoch changes in between, the age is then too
+        // low, which is safe, rather than too high.
         let epoch_age_ms = u64::try_from(self.replica.epoch_age().as_millis()).unwrap_or_default();
         Ok(Response::Checkpoint { saved, may_be_stale, epoch_age_ms })
     }
 
-    /// Whether this replica knows the session. Fails if it belongs to another client.
+    /// Returns whether this replica knows the session. Fails if the session belongs to another client.
     fn check_owner(
         &self,
         caller: &ConnectionInfo,
@@ -193,7 +197,8 @@ impl ClientService {
         }
     }
 
-    /// Whether the session exists. Fails if it belongs to another client.
+    /// Returns whether the session exists. The answer is confirmed with a quorum if this replica does not
+    /// know the session. Fails if the session belongs to another client.
     async fn authorize(
         &self,
         caller: &ConnectionInfo,
@@ -204,7 +209,8 @@ impl ClientService {
         if self.check_owner(caller, session, key)? {
             return Ok(true);
         }
-        // This replica may be stale and not know a session that was just opened. Prove it current, then look again.
+        // A stale replica may not know a session that was just opened. Confirm with a quorum that this
+        // replica is current, then look again.
         self.reads.confirm().await?;
         self.check_owner(caller, session, key)
     }
@@ -213,11 +219,13 @@ impl ClientService {
     /// been compromised.
     pub fn require_admin(&self, caller: &ConnectionInfo) -> Result<(), Failure> {
         if !caller.principal.is_admin() {
-            return forbidden("its certificate is a client's; an administrator's, or a member's, is needed");
+            return forbidden(
+                "an administrator's or a member's certificate is required, but the caller has a client's certificate",
+            );
         }
         match caller.principal.node().map(|id| (id, self.replica.member_state(id))) {
             Some((id, Some(MemberState::Removed))) => forbidden(format!(
-                "its certificate is that of node {id}, which was removed; an administrator's, or a member's, is needed"
+                "an administrator's or a member's certificate is required, but the caller's is for node {id}, which was removed"
             )),
             _ => Ok(()),
         }
@@ -225,15 +233,17 @@ impl ClientService {
 
     /// Proposes a command, and waits until it is applied.
     async fn write(&self, caller: &ConnectionInfo, command: Command) -> Result<Response, Failure> {
-        // The engine may accept writes before its leader has raised the epoch. Their tokens would repeat earlier ones.
+        // Refuse writes until this member is fully serving. The engine may accept writes before a new group
+        // leader has applied the configured `epoch` (the high bits of tokens), and those writes could repeat
+        // a lost group's tokens.
         if self.replica.serving().is_none() {
             return Err(self.not_leader());
         }
         if let Err(refusal) = command.check().and_then(|()| check_names(&command)) {
             return Ok(Response::Written { position: 0, outcome: Outcome::Refused(refusal) });
         }
-        // Take the caller's own permit before the node-wide one. A busy client's excess writes then wait in its own
-        // queue, not in the one that all clients share.
+        // Acquire the caller's own permit before the node-wide permit. A busy client's excess writes then
+        // wait in that client's queue, not in the queue that all clients share.
         let acquire = async {
             let own = caller.quota.writes.clone().acquire_owned().await?;
             Ok::<_, AcquireError>((own, self.writes.clone().acquire_owned().await?))
@@ -241,8 +251,8 @@ impl ClientService {
         let Ok(Ok(permits)) = tokio::time::timeout(self.queue_timeout, acquire).await else {
             metrics::refused("requests");
             let what = format!(
-                "{} has {QUOTA_WRITES} requests waiting for the log, or all clients together have {MAX_PENDING_WRITES}: \
-                 send fewer at once",
+                "too many writes are waiting for the log (the limit is {QUOTA_WRITES} for {}, and {MAX_PENDING_WRITES} \
+                 for all clients): send fewer at once",
                 caller.principal
             );
             return Err(Failure::LimitExceeded { what });
@@ -250,7 +260,8 @@ impl ClientService {
         let engine = self.engine.clone();
         let quota = caller.quota.clone();
         let written = async move {
-            // Held until the write is done, so that a client cannot reset its quota by disconnecting or timing out.
+            // Hold the permits until the write is done, so that a client cannot reset its quota by
+            // disconnecting or timing out.
             let _held = (permits, quota);
             engine.write(command).await
         };
@@ -267,10 +278,11 @@ impl ClientService {
         Ok(Response::Written { position: self.replica.position(index), outcome })
     }
 
-    /// Runs expensive queries one at a time, with I/O in between, so that many of them cannot delay heartbeats.
+    /// Runs an expensive query. Such queries run one at a time, and the runtime polls for I/O between them,
+    /// so that a burst of queries cannot delay heartbeats.
     pub async fn run_expensive<T>(&self, query: impl FnOnce() -> T) -> T {
         let _guard = self.expensive.lock().await;
-        // Resumes after the runtime has polled its sockets and timers.
+        // Yield, so that the runtime polls its sockets and timers before the query runs.
         tokio::task::yield_now().await;
         query()
     }
@@ -279,7 +291,7 @@ impl ClientService {
         self.run_expensive(|| self.replica.with_state(query)).await
     }
 
-    /// Validates the election's name, and has a quorum confirm that this replica is current.
+    /// Validates the election's name, and confirms with a quorum that this replica is current.
     async fn confirm_read(&self, election: &str) -> Result<(), Failure> {
         if let Err(error) = check_election(election) {
             return forbidden(error.to_string());
@@ -292,7 +304,7 @@ impl ClientService {
     }
 }
 
-/// One page of an election's queue, with the attributes.
+/// Returns one page of an election's queue, with each entry's attributes.
 fn queue(state: &State, election: &str, after: u64) -> Vec<(QueueEntry, String)> {
     let with_attributes = |entry: QueueEntry| {
         let attributes = state.attributes(entry.candidacy).to_owned();
@@ -301,12 +313,13 @@ fn queue(state: &State, election: &str, after: u64) -> Vec<(QueueEntry, String)>
     state.candidates(election, after).into_iter().map(with_attributes).collect()
 }
 
-/// Accepts a user's name, and one of the library's own elections, which has a dot in front.
+/// Validates an election name. Also accepts the library's internal elections, whose names start with a dot.
 fn check_election(election: &str) -> election_core::Result<()> {
     ElectionName::new(election.strip_prefix('.').unwrap_or(election)).map(drop)
 }
 
-/// The current value of a watch channel, then its changes. Intermediate values may be skipped.
+/// Returns a stream of a watch channel's current value and then its changes. Intermediate values may be
+/// skipped.
 fn changes<T: Clone + Send + Sync + 'static>(
     values: tokio::sync::watch::Receiver<T>,
 ) -> impl stream::Stream<Item = T> + Send {
@@ -319,8 +332,9 @@ fn changes<T: Clone + Send + Sync + 'static>(
     })
 }
 
-/// Rejects a campaign whose election name or candidate id has invalid characters, and a checkpoint of one of the
-/// library's own elections, which could be neither listed nor removed.
+/// Rejects a campaign whose election name or candidate id has invalid characters. Also rejects a checkpoint
+/// for one of the library's internal elections, because such a checkpoint could be neither listed nor
+/// removed.
 fn check_names(command: &Command) -> Result<(), Refusal> {
     match command {
         Command::Campaign { election, id, .. }
@@ -335,8 +349,8 @@ fn check_names(command: &Command) -> Result<(), Refusal> {
     }
 }
 
-/// A future that is spawned to completion if it is dropped early. Spawning every write would be simpler, but would cost
-/// two task switches in the common case.
+/// A future that finishes in a spawned task if it is dropped before completion. Spawning every write would be
+/// simpler, but would cost two task switches in the common case.
 struct SpawnOnDrop<T: Send + 'static>(Option<BoxFuture<'static, T>>);
 
 impl<T: Send + 'static> Future for SpawnOnDrop<T> {
@@ -367,7 +381,8 @@ mod tests {
     use crate::state_machine::{CandidacyId, NodeId, SessionEvent};
     use crate::testing::messages::campaign_with_attributes;
 
-    /// Accepts every write, as a new leader's log does even before the leader's barrier.
+    /// A fake engine that accepts every write, as a new leader's log does even before the leader is ready to
+    /// serve.
     #[derive(Default)]
     struct Log {
         replica: Replica,

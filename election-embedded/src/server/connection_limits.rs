@@ -1,4 +1,5 @@
-//! Admission of connections: no client can take the slots of the other clients, or of the members.
+//! Admission control for connections, so that no client can use up the slots of other clients or of the
+//! members.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,20 +16,21 @@ use crate::metrics;
 use crate::network::{HandshakeError, Principal, Sender};
 use crate::state_machine::NodeId;
 
-/// Warnings about connections per minute. A peer with a rejected certificate retries every second.
+/// The rate limit for warnings about connections. A peer with a rejected certificate retries every second.
 const WARNINGS_PER_MINUTE: usize = 8;
-/// A quarter of the handshakes is reserved for addresses with fewer than this, so that a few flooding addresses cannot keep
-/// the members out.
+/// A quarter of the handshake slots is reserved for addresses that have fewer than this many handshakes in
+/// progress, so that a few flooding addresses cannot lock the members out.
 const FEW_HANDSHAKES: usize = 8;
 
 /// How many connections a node accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Connections of all clients. One principal may have half of them.
+    /// The limit of client connections in total. One principal (certificate name or address) may use half of
+    /// it.
     pub clients: usize,
-    /// Connections of one member.
+    /// The limit of connections from each other member.
     pub per_member: usize,
-    /// Connections that have not finished the handshake. One address may have a quarter of them.
+    /// The limit of connections that have not finished the handshake. One address may use a quarter of it.
     pub handshakes: usize,
 }
 
@@ -39,9 +41,9 @@ impl Default for ConnectionLimits {
 }
 
 impl ConnectionLimits {
-    /// The defaults, lowered to fit the process's limit of open files. A node without free file descriptors could not
-    /// reach the other members.
-    pub fn fitting() -> Self {
+    /// Returns the default limits, lowered to fit the process's limit of open files. A node without free file
+    /// descriptors could not reach the other members.
+    pub fn for_open_file_limit() -> Self {
         #[cfg(unix)]
         let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
         #[cfg(windows)]
@@ -52,14 +54,14 @@ impl ConnectionLimits {
             tracing::info!(
                 files,
                 connections = limits.clients,
-                "the limit of open files is low, so fewer connections are accepted: raise LimitNOFILE, or ulimit -n, \
+                "accepting fewer connections, because the limit of open files is low: raise `LimitNOFILE` or `ulimit -n` \
                  to 16384"
             );
         }
         limits
     }
 
-    /// Uses at most half of `files`.
+    /// Lowers the limits so that connections use at most half of `files` file descriptors.
     fn within(self, files: usize) -> Self {
         Self { clients: self.clients.min(files / 3), handshakes: self.handshakes.min(files / 6), ..self }
     }
@@ -69,13 +71,13 @@ impl ConnectionLimits {
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Class {
     Handshakes,
-    /// Handshakes of addresses that already have [`FEW_HANDSHAKES`].
+    /// Handshakes from addresses that already have [`FEW_HANDSHAKES`] handshakes in progress.
     BulkHandshakes,
     HandshakesOf(Principal),
     Clients,
     Client(Principal),
     Member(NodeId),
-    /// Relays whose clients may still be in their handshakes with the other member.
+    /// Relayed connections whose client may still be in its handshake with the target member.
     NewRelays,
     NewRelaysOf(Principal),
 }
@@ -87,7 +89,7 @@ impl fmt::Display for Class {
             Self::Clients => f.write_str("all clients"),
             Self::Client(principal) => principal.fmt(f),
             Self::Member(id) => write!(f, "node {id}"),
-            Self::NewRelays | Self::NewRelaysOf(_) => f.write_str("new relays"),
+            Self::NewRelays | Self::NewRelaysOf(_) => f.write_str("new relayed connections"),
         }
     }
 }
@@ -103,9 +105,10 @@ pub struct ConnectionLimiter {
 #[derive(Default)]
 struct State {
     open: HashMap<Class, usize>,
-    /// A quota outlives its connections while writes still hold it, so reconnecting does not reset it.
+    /// The quota of each principal. Pending writes keep a quota alive after its connections have closed, so a
+    /// client cannot reset its quota by reconnecting.
     quotas: HashMap<Principal, Weak<Quota>>,
-    /// When the current minute began, and the warnings in it.
+    /// The start of the current minute, and the number of warnings since then.
     warnings: Option<(Instant, usize)>,
     /// See [`ConnectionLimiter::note_silent_connection`].
     has_seen_silence: bool,
@@ -118,22 +121,23 @@ pub(super) struct ConnectionPermit {
 }
 
 impl ConnectionLimiter {
-    /// A limiter with no connections.
+    /// Creates a limiter with no open connections.
     pub fn new(limits: ConnectionLimits) -> Arc<Self> {
         Arc::new(Self { limits, state: Mutex::default(), member_left: Notify::new() })
     }
 
-    /// The number of client connections.
+    /// Returns the number of client connections.
     pub fn clients(&self) -> usize {
         self.state.lock().open.get(&Class::Clients).copied().unwrap_or(0)
     }
 
-    /// Whether member `id` has a connection to this one. A silent connection is closed within seconds.
+    /// Returns whether member `id` has a connection to this node. An unresponsive connection closes within
+    /// seconds.
     pub fn has_member(&self, id: NodeId) -> bool {
         self.state.lock().open.contains_key(&Class::Member(id))
     }
 
-    /// Waits until member `id` has no connection to this one.
+    /// Waits until member `id` has no connection to this node.
     pub async fn member_disconnected(&self, id: NodeId) {
         loop {
             let left = self.member_left.notified();
@@ -144,17 +148,18 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Notes that a connection was closed because nothing arrived on it.
+    /// Records that a connection was closed because no data arrived on it.
     pub(super) fn note_silent_connection(&self) {
         self.state.lock().has_seen_silence = true;
     }
 
-    /// Whether that has happened since the last call.
+    /// Returns whether a connection was closed for lack of data since the last call.
     pub(super) fn take_silent_connection(&self) -> bool {
         std::mem::take(&mut self.state.lock().has_seen_silence)
     }
 
-    /// Admits a new connection to the handshake. On `None` it must be closed without a response.
+    /// Reserves a handshake slot for a new connection. If this returns `None`, the caller must close the
+    /// connection without a response.
     pub(super) fn begin_handshake(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionPermit> {
         let own = Class::HandshakesOf(Principal::address(from));
         let is_bulk = self.state.lock().open.get(&own).is_some_and(|open| *open >= FEW_HANDSHAKES);
@@ -175,9 +180,12 @@ impl ConnectionLimiter {
         self.acquire_or_refuse(classes)
     }
 
-    /// Admits the second connection of a relay, which counts as one more of its client. Keep the second permit only for
-    /// as long as a handshake may take. The other member counts that handshake against this member's address, and must
-    /// have some left for this member's own connections.
+    /// Admits a relay's outgoing connection to the target member, and returns two permits.
+    ///
+    /// The first permit counts the outgoing connection as another connection of `client`. The second permit
+    /// limits the relayed handshakes, and must be held only for as long as a handshake may take. The target
+    /// member limits handshakes per source address, and relayed handshakes come from this member's address.
+    /// Too many of them would lock out this member's own connections.
     pub(super) fn admit_relay(
         self: &Arc<Self>,
         client: &Principal,
@@ -210,7 +218,7 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Counts a connection in all `classes`, or returns the first one that is full.
+    /// Counts a connection in all `classes`, or returns the first class that is full.
     fn acquire(self: &Arc<Self>, classes: Vec<Class>) -> Result<ConnectionPermit, Class> {
         let open = &mut self.state.lock().open;
         let is_full = |class: &&Class| open.get(class).copied().unwrap_or(0) >= self.limit(class);
@@ -223,13 +231,14 @@ impl ConnectionLimiter {
         Ok(ConnectionPermit { limiter: self.clone(), classes })
     }
 
-    /// The quota that the connections of `principal` share.
+    /// Returns the quota that all connections of `principal` share.
     pub(super) fn quota(&self, principal: &Principal) -> Arc<Quota> {
         let State { open, quotas, .. } = &mut *self.state.lock();
         if let Some(quota) = quotas.get(principal).and_then(Weak::upgrade) {
             return quota;
         }
-        // Drop the entries of quotas that no longer exist, but only when they are the majority, to amortise the cost.
+        // Drop the map entries of quotas that no longer exist. To amortise the cost, do so only when the map
+        // has grown to more than twice the size of `open`.
         if quotas.len() > 2 * open.len() + 64 {
             quotas.retain(|_, quota| quota.strong_count() > 0);
         }
@@ -238,7 +247,7 @@ impl ConnectionLimiter {
         quota
     }
 
-    /// Whether a warning about a connection may be logged now.
+    /// Returns whether the rate limit allows another warning about a connection, and counts that warning.
     pub(super) fn may_warn(&self) -> bool {
         let warnings = &mut self.state.lock().warnings;
         let now = Instant::now();

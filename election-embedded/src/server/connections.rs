@@ -33,15 +33,16 @@ use crate::state_machine::{Command, NodeId};
 
 /// How long a closing connection gets to flush its send queue.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
-/// Frames up to this size skip the limits on queued bytes. Such a frame takes no more memory than the task that would
-/// wait to send it, and the response to a renewal must not wait behind large frames.
+/// Frames up to this size are exempt from the limits on queued bytes, so that the response to a renewal never
+/// waits for large frames to free the budget. Delaying a small frame would save nothing, because the waiting
+/// task takes as much memory as the frame.
 pub(super) const SMALL_FRAME: usize = 1024;
 
 /// The application behind a server.
 #[async_trait]
 pub trait Handler: Send + Sync + 'static {
-    /// Decides whether to accept the peer that sent `hello`. `principal` is the peer's, or the names in its certificate
-    /// if that has no identity in this cluster.
+    /// Decides whether to accept the peer that sent `hello`. If the peer's certificate has no identity in
+    /// this cluster, `principal` is an error that lists the certificate's names.
     async fn authenticate(
         &self,
         hello: &Hello,
@@ -51,7 +52,7 @@ pub trait Handler: Send + Sync + 'static {
     /// Identifies this process to its peers.
     fn boot(&self) -> BootInfo;
 
-    /// The address of another member of the group, to which a client may be relayed.
+    /// Returns the address of another member of the group, so that a client can be relayed to that member.
     fn address_of(&self, _member: NodeId) -> Option<String> {
         None
     }
@@ -60,8 +61,8 @@ pub trait Handler: Send + Sync + 'static {
     async fn handle(&self, caller: Arc<ConnectionInfo>, request: Request) -> Answer;
 }
 
-/// The checks that every [`Handler::authenticate`] begins with: `hello` is meant for member `own` of `cluster`, and a
-/// peer that claims to be a member has that member's certificate.
+/// Runs the checks that every [`Handler::authenticate`] starts with: `hello` must be addressed to member
+/// `own` of `cluster`, and a peer that claims to be a member must have that member's certificate.
 pub fn authenticate(
     hello: &Hello,
     origin: &Result<Principal, String>,
@@ -89,22 +90,23 @@ pub fn authenticate(
 /// The authenticated peer of a connection.
 #[derive(Debug, Clone)]
 pub struct ConnectionInfo {
-    /// Whether it connected as a member or as a client.
+    /// Whether the peer connected as a member or as a client.
     pub sender: Sender,
-    /// Its authenticated name.
+    /// The peer's authenticated name.
     pub principal: Principal,
-    /// Shared with the principal's other connections.
+    /// The quota, which is shared with the principal's other connections.
     pub quota: Arc<Quota>,
 }
 
 impl ConnectionInfo {
-    /// A peer with a quota of its own.
+    /// Creates a peer that does not share its quota.
     pub fn new(sender: Sender, principal: Principal) -> Self {
         Self { sender, principal, quota: Arc::default() }
     }
 
-    /// The identity of in-process requests. It is the identity that other members see when this process connects to
-    /// them, because the process's session is served by whichever member is the leader.
+    /// Returns the caller for in-process requests. The caller has the identity that other members see when
+    /// this process connects to them, so that the process keeps its session when another member becomes group
+    /// leader.
     pub fn local(security: &Security) -> Self {
         let own = match security {
             Security::Plaintext => Principal::address(Ipv4Addr::LOCALHOST.into()),
@@ -116,7 +118,7 @@ impl ConnectionInfo {
     }
 }
 
-/// What all connections of a server share.
+/// The state that all connections of a server share.
 pub struct ServerContext {
     /// Serves the requests.
     pub handler: Arc<dyn Handler>,
@@ -146,7 +148,8 @@ pub async fn serve(mut listener: Listener, context: Arc<ServerContext>, stop: Ca
                 continue;
             }
         };
-        // An excess connection is accepted and closed. Left in the kernel's backlog, it would block everyone else's.
+        // Accept and close an excess connection. If it stayed in the kernel's backlog, it would block the
+        // connections behind it.
         let Some(permit) = context.limiter.begin_handshake(from) else {
             if context.limiter.may_warn() {
                 tracing::warn!(%from, "too many handshakes in progress: closing a new connection");
@@ -161,7 +164,7 @@ pub async fn serve(mut listener: Listener, context: Arc<ServerContext>, stop: Ca
             if !matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe)
                 && context.limiter.may_warn()
             {
-                tracing::warn!(%from, %error, "a connection was refused or ended");
+                tracing::warn!(%from, %error, "an incoming connection was rejected or failed");
             } else {
                 tracing::debug!(%from, %error, "a connection ended");
             }
@@ -197,7 +200,7 @@ pub(super) async fn serve_connection(
 /// What an admitted connection is for.
 enum Purpose {
     Requests(Arc<ConnectionInfo>),
-    /// See [`ConnectionLimiter::admit_relay`] for the permits.
+    /// A relay to another member. [`ConnectionLimiter::admit_relay`] explains the permits.
     Relay {
         member: Socket,
         permits: [ConnectionPermit; 2],
@@ -289,8 +292,9 @@ async fn read_requests(
     let mut streams = HashMap::<u64, AbortHandle>::new();
     while let Some(frame) = reader.next_frame(limits::READ_TIMEOUT).await? {
         while let Some(finished) = tasks.try_join_next() {
-            // `Err` is an aborted task: a cancelled stream, which the `Cancel` arm below has already removed.
-            // The id of a finished request may belong to a later stream by now.
+            // Forget the streams whose tasks have finished. Ignore `Err`: that is a cancelled stream, which
+            // the `Cancel` arm below has already removed. Check `is_finished`, because a client may have
+            // reused a finished request's id for a new stream.
             if let Ok(id) = finished
                 && streams.get(&id).is_some_and(AbortHandle::is_finished)
             {
@@ -300,7 +304,7 @@ async fn read_requests(
         // The buffer may hold many small frames. Yield now and then, so that they do not delay heartbeats.
         consume_budget().await;
         let (id, request) = match frame::decode(&frame)? {
-            // Streams are counted and cancelled by their ids.
+            // Reject a duplicate id, because streams are counted and cancelled by id.
             ClientMessage::Call { id, .. } if streams.contains_key(&id) => {
                 return Err(frame::invalid(format!("request {id} has the id of an open stream")));
             }
@@ -310,7 +314,8 @@ async fn read_requests(
                 continue;
             }
             ClientMessage::Ping => {
-                // If the queue is full, its frames serve as keepalives.
+                // If the send queue is full, the `Pong` is dropped, and the queued frames serve as
+                // keepalives.
                 queue.try_send(&ServerMessage::Pong)?;
                 continue;
             }
@@ -349,7 +354,8 @@ fn charge(
     bytes: usize,
     open_streams: usize,
 ) -> Result<Option<OwnedSemaphorePermit>, Failure> {
-    // Without these a client would lose its sessions, miss its grants, or block an election that it wants to leave.
+    // These requests may use the reserved memory. If they were refused, a client would lose its sessions,
+    // miss that it was elected, or block an election that it wants to leave.
     let essential = matches!(
         request,
         Request::Renew { .. }
@@ -359,14 +365,14 @@ fn charge(
     if request.is_stream() && !essential && open_streams >= limits::MAX_STREAMS {
         return Err(refuse(
             "streams",
-            format!("a connection may have {} streams: end some", limits::MAX_STREAMS),
+            format!("a connection may have at most {} streams: observe fewer elections", limits::MAX_STREAMS),
         ));
     }
     if caller.sender != Sender::Client {
         return Ok(None);
     }
     let bytes = match request {
-        // A list of numbers is larger in memory than in its frame.
+        // A list of session ids takes more space in memory than in its varint-encoded frame.
         Request::Write { command, .. } | Request::Administer(command) => bytes.max(command.size()),
         Request::WatchSession { .. } => bytes + limits::SESSION_WATCH_OVERHEAD,
         _ => bytes,
@@ -374,8 +380,8 @@ fn charge(
     caller.quota.try_charge(bytes, essential).map(Some).ok_or_else(|| refuse_memory(caller))
 }
 
-/// Charges the value in a message that is about to be sent, if it is large. While the message waits for the send queue,
-/// it keeps the value in memory, even after the state machine has replaced it.
+/// Charges a large value in an outgoing message to the caller's quota. While the message waits for the send
+/// queue, it keeps the value in memory, even after the state machine has replaced the value.
 fn charge_value<'a>(
     caller: &'a ConnectionInfo,
     value: Option<&Bytes>,
@@ -384,7 +390,8 @@ fn charge_value<'a>(
     caller.quota.try_charge_value(value).map(Some).ok_or_else(|| refuse_memory(caller))
 }
 
-/// Lists are left out: [`limits::QUOTA_LISTS`] bounds them.
+/// Returns the value in a response that must be charged to the quota. List responses are not charged, because
+/// [`limits::QUOTA_LISTS`] bounds them.
 fn response_value(response: &Response) -> Option<&Bytes> {
     match response {
         Response::View(view) => view.leader.as_ref().map(|leader| &leader.value),
@@ -408,7 +415,7 @@ fn refuse_memory(caller: &ConnectionInfo) -> Failure {
     let mib = limits::QUOTA_MEMORY >> 20;
     refuse(
         "request_bytes",
-        format!("{principal} may have {mib} MiB of requests and streams: send fewer at once"),
+        format!("{principal} may have at most {mib} MiB of requests and streams: send fewer at once"),
     )
 }
 
@@ -430,7 +437,8 @@ async fn respond(
         | Request::Checkpoints { .. }
         | Request::WatchSession { .. }
         | Request::Status => caller.quota.lists.acquire().await.ok(),
-        // A follower passes this one on, over the connection that also carries its votes.
+        // Limit readiness checks too. A follower forwards them to the group leader over the connection that
+        // also carries its votes, so a flood could delay the votes.
         Request::Confirm if caller.sender == Sender::Client => caller.quota.lists.acquire().await.ok(),
         _ => None,
     };
@@ -448,7 +456,8 @@ async fn respond(
         }
         Answer::Stream(items) => items.peekable(),
     };
-    // An election's first view is ready at once. It is charged before the reply, which can still tell of a refusal.
+    // The first item of an `Observe` stream is available immediately. Charge its value to the quota before
+    // sending the reply, while the request can still be refused.
     let first = Pin::new(&mut items).peek().now_or_never().flatten().and_then(item_value);
     let mut until_first_item = match charge_value(caller, first) {
         Ok(charged) => Some((charged, list_permit)),
@@ -461,7 +470,7 @@ async fn respond(
     drop(slot);
     reply(Ok(Response::Done)).await?;
     while let Some(item) = items.next().await {
-        // The client reopens a stream that has ended.
+        // If the quota is exhausted, end the stream. The client will reopen it.
         let Ok(_charged) = charge_value(caller, item_value(&item)) else { break };
         queue.send(ServerMessage::Item { id, item }).await?;
         drop(until_first_item.take());
@@ -473,8 +482,9 @@ async fn respond(
 #[derive(Clone)]
 pub(super) struct SendQueue {
     frames: mpsc::Sender<Bytes>,
-    /// Permits for queued bytes: the connection's own budget, then the one shared by its principal. They are acquired
-    /// in this order, so that a stalled connection can hold no more of the shared budget than the size of its own.
+    /// Budgets for queued bytes: first the connection's own budget, then the budget that its principal's
+    /// connections share. Permits are acquired in this order, so that a stalled connection can hold no more
+    /// of the shared budget than the size of its own budget.
     budgets: [Arc<Semaphore>; 2],
 }
 

@@ -1,12 +1,13 @@
 //! [`CopyDetector`]: detects members that run on a copy of a data directory.
 //!
-//! Raft assumes that each id is one process that never forgets. A copied data directory violates that, and comparing
-//! incarnations (the random ids of data directories) does not reveal it, because the copy has the same one:
+//! Raft assumes that each id belongs to one process that never loses its state. A copied data directory
+//! violates that assumption. Comparing incarnations (the random ids of data directories) does not reveal a
+//! copy, because the copy has the same incarnation. Copies are detected as follows:
 //!
 //! | fault | how it is detected |
 //! | --- | --- |
-//! | a second process runs on a copy | only one of the two answers at the member's address |
-//! | an old copy was restored | it has fewer disk commits than the member had acknowledged to this node |
+//! | a second process runs on a copy | only one of the two processes answers at the member's address |
+//! | an old copy was restored | the copy has fewer disk commits than the member had acknowledged to this node |
 //!
 //! A disk commit is one synced write to a member's own log file. It is unrelated to Raft's commit index.
 
@@ -24,18 +25,19 @@ struct Known {
     commits: u64,
 }
 
-/// The current process of each other member, and its acknowledged disk commits.
+/// Tracks the current process of every other member, and the disk commits that the member has acknowledged.
 #[derive(Debug, Default)]
 pub struct CopyDetector(Mutex<BTreeMap<NodeId, Known>>);
 
 impl CopyDetector {
-    /// Whether the process with `nonce` is the current one of member `id`; `None` if none is known yet.
+    /// Returns whether the process with `nonce` is the current process of member `id`, or `None` if no
+    /// process is known for that member yet.
     pub fn is_current(&self, id: NodeId, nonce: u64) -> Option<bool> {
         self.0.lock().get(&id).map(|known| known.nonce == nonce)
     }
 
-    /// Notes the process that answers at the address of member `id`. Fails if it is a new process that started with
-    /// fewer disk commits than the member had reported before.
+    /// Records the process that answers at the address of member `id`. Fails if a new process has started
+    /// with fewer disk commits than the member had reported before.
     pub fn register(&self, id: NodeId, boot: &BootInfo) -> Result<(), HandshakeError> {
         let mut all = self.0.lock();
         let known = all.entry(id).or_insert(Known { nonce: boot.nonce, commits: boot.commits });
@@ -49,7 +51,7 @@ impl CopyDetector {
         Ok(())
     }
 
-    /// Notes the number of disk commits that member `id` reported in a response.
+    /// Records the number of disk commits that member `id` reported in a response.
     pub fn record_commits(&self, id: NodeId, commits: u64) {
         if let Some(known) = self.0.lock().get_mut(&id) {
             known.commits = known.commits.max(commits);

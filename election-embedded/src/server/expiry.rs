@@ -1,4 +1,4 @@
-//! The duty of the member that leads the group: it expires sessions.
+//! Session expiry, which runs on the group leader.
 
 use std::time::Duration;
 
@@ -28,7 +28,8 @@ where
                 pending.extend_from_slice(sessions);
             }
         }
-        // One entry removes only a limited number of an ended session's candidacies. Empty expiries remove the rest.
+        // One log entry removes only a limited number of an ended session's candidacies. Propose empty
+        // `ExpireSessions` commands to remove the rest.
         while replica.has_leftovers() && propose(Vec::new()).await {}
         let pause = match next_deadline {
             _ if !pending.is_empty() => Duration::from_millis(5),

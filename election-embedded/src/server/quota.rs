@@ -1,4 +1,4 @@
-//! [`Quota`]: what one principal may hold on a member.
+//! [`Quota`]: the resources that one principal (certificate name or address) may use on a member.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::sync::Arc;
@@ -14,10 +14,11 @@ use crate::network::limits::{
 /// The resources that all connections of one principal share. The semaphores are never closed.
 #[derive(Debug)]
 pub struct Quota {
-    /// See [`QUOTA_WRITES`].
+    /// Limits the principal's pending writes to [`QUOTA_WRITES`].
     pub writes: Arc<Semaphore>,
     memory: Arc<Semaphore>,
-    /// The charged values by address: how many messages share each, and its part of `memory`.
+    /// The large values in outgoing messages that count against `memory`, keyed by their memory address.
+    /// Each entry has the number of messages that share the value, and the value's permit from `memory`.
     values: Mutex<HashMap<usize, (usize, OwnedSemaphorePermit)>>,
     pub(super) lists: Semaphore,
     pub(super) queued_bytes: Arc<Semaphore>,
@@ -36,15 +37,16 @@ impl Default for Quota {
 }
 
 impl Quota {
-    /// Charges a request of `bytes`; `None` if it does not fit. It never waits, because that would also delay the
-    /// renewals behind the request on its connection.
+    /// Charges a request of `bytes` to the memory quota, or returns `None` if the request does not fit. This
+    /// never waits, because waiting would also delay the renewals that follow on the same connection.
     pub(super) fn try_charge(&self, bytes: usize, essential: bool) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(bytes + REQUEST_OVERHEAD).ok()?;
         let permit = self.memory.clone().try_acquire_many_owned(bytes).ok()?;
         (essential || self.memory.available_permits() >= QUOTA_MEMORY_RESERVE).then_some(permit)
     }
 
-    /// Charges a value, once for all the messages that share its memory; `None` if it does not fit.
+    /// Charges a value to the memory quota, or returns `None` if the value does not fit. Messages that share
+    /// the value's memory are charged only once.
     pub(super) fn try_charge_value(&self, value: &Bytes) -> Option<ChargedValue<'_>> {
         match self.values.lock().entry(value.as_ptr().addr()) {
             Entry::Occupied(mut shared) => shared.get_mut().0 += 1,
@@ -59,7 +61,8 @@ impl Quota {
 /// One message's share in the charge for a value. Released on drop.
 pub(super) struct ChargedValue<'a> {
     quota: &'a Quota,
-    /// Kept, so that no other value gets its address.
+    /// Keeps the value alive, so that no other value can reuse its memory address, which is the key in
+    /// `values`.
     value: Bytes,
 }
 

@@ -1,19 +1,21 @@
-//! Detects a group leader that reaches the other members, but that cannot be reached.
+//! Detects a group leader that can reach the other members, but that they cannot reach.
 //!
-//! Heartbeats are small, and travel on connections that the leader opens. So two faults cause no election, although
-//! clients cannot be served:
+//! Heartbeats are small, and travel on connections that the leader opens. So the following two faults make
+//! the group unavailable to clients without triggering an election:
 //!
-//! - A firewall drops what is sent to the leader's port. To reveal that, each follower keeps a connection open to its
-//!   leader.
-//! - The leader's host drops large packets, as with an MTU that is too small even for the segments of [`crate::host`]. A
-//!   connection that carries one falls silent. After any connection has, the followers send the leader a large message.
+//! - A firewall drops traffic to the leader's port. To detect this, each follower keeps its own connection to
+//!   the leader open.
+//! - The leader's host drops large packets, for example because its MTU is too small even for the TCP segment
+//!   size in [`crate::host`]. A connection stalls once it carries a large packet. So after any connection has
+//!   timed out, the leader asks the followers to send it a large test message.
 //!
-//! The fault may be the followers' own, and then they could elect no leader. So the leader first asks them whether they
-//! reach each other. Nothing here is needed for safety.
+//! The fault may also be on the followers' side, in which case they could not elect a new leader. So before
+//! the leader steps down, it asks the followers whether they can reach each other. Safety does not depend on
+//! this module.
 
 use std::time::Duration;
 
-use election_core::backend::{about, log_due};
+use election_core::backend::{align_nearest, should_log};
 use futures::future::join_all;
 use tokio::time::{sleep, timeout};
 
@@ -23,16 +25,16 @@ use crate::network::{NodeClient, Request};
 use crate::state_machine::NodeId;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How many checks in a row must fail: followers need time to connect to a new leader. They are counted rather than
-/// timed, so that a pause of this process counts as one.
+/// How many consecutive checks must fail, which gives the followers time to connect to a new leader. Counting
+/// checks rather than elapsed time means that a pause of this process counts as only one check.
 const CHECKS: u32 = 8;
 
-/// Larger than a jumbo frame.
+/// The test message, which is larger than a jumbo frame.
 static LARGE_MESSAGE: [u8; 10_000] = [0; _];
 
-/// Whether a large message passes to the member behind `client`, and back, within two seconds.
+/// Returns whether a large message reaches the member behind `client`, and comes back, within two seconds.
 pub async fn echoes(client: &NodeClient) -> bool {
-    // A connection that was merely reset is no evidence.
+    // Retry after an error, because a connection reset does not show that large packets are dropped.
     let passes = async {
         while client.call(Request::Echo(LARGE_MESSAGE[..].into()), READ_TIMEOUT).await.is_err() {
             sleep(CHECK_INTERVAL).await;
@@ -41,11 +43,13 @@ pub async fn echoes(client: &NodeClient) -> bool {
     timeout(READ_TIMEOUT, passes).await.is_ok()
 }
 
-/// Completes when a majority of the group accepts the connections of this member, `own`, but cannot reach it, and the
-/// others can elect a leader without it. The caller, which leads the group, must then let them lead.
+/// Completes when the group leader, `own`, must step down because it is unreachable. Two conditions must hold:
 ///
-/// `others` returns the clients of the other voters. `reaches` asks the member behind a client whether another one
-/// [`echoes`], and yields `None` if there is no answer.
+/// - A majority of the group cannot reach the leader, although the leader can connect to those members.
+/// - The other members can elect a new leader among themselves.
+///
+/// `others` returns the clients of the other voters. `reaches(client, id)` asks the member behind `client` to
+/// run [`echoes`] against member `id`, and yields `None` if there is no answer.
 pub async fn unreachable_by_majority<F: Future<Output = Option<bool>>>(
     own: NodeId,
     limiter: &ConnectionLimiter,
@@ -54,7 +58,7 @@ pub async fn unreachable_by_majority<F: Future<Output = Option<bool>>>(
 ) {
     let mut failed = 0;
     loop {
-        sleep(about(CHECK_INTERVAL)).await;
+        sleep(align_nearest(CHECK_INTERVAL)).await;
         let others = others();
         let one_way = others.iter().filter(|(id, client)| client.is_connected() && !limiter.has_member(*id));
         let mut members: Vec<NodeId> = one_way.map(|(id, _)| *id).collect();
@@ -73,28 +77,29 @@ pub async fn unreachable_by_majority<F: Future<Output = Option<bool>>>(
         if can_elect(&others, &reaches).await {
             return tracing::warn!(
                 ?members,
-                "this member reaches the others, but they cannot reach it, so it gives up leading the group: check \
-                 the firewall in front of its port, and its MTU"
+                "this member gives up leading the group, because it reaches the other members but they cannot reach it: \
+                 check this host's firewall and MTU"
             );
         }
         failed = 0;
-        if log_due("members cannot connect") {
+        if should_log("members cannot connect") {
             tracing::warn!(
                 ?members,
-                "the others cannot reach this member, and do not confirm that they reach each other, so it keeps \
-                 leading the group: check their outgoing connections, their name servers and the network's MTU"
+                "the other members cannot reach this member. It keeps leading the group, because they might also be unable to reach each \
+                 other and elect a successor. Check their outgoing connections, their name servers and the network's MTU"
             );
         }
     }
 }
 
-/// Whether `count` members are a majority of the group, which consists of `others` and this member.
+/// Returns whether `count` members are a majority of the group, which consists of `others` and this member.
 pub fn is_majority<T>(count: usize, others: &[T]) -> bool {
     count * 2 > others.len() + 1
 }
 
-/// Whether a majority of the group could each collect a majority's votes without this member. One such member would not
-/// be enough, because its log may lag.
+/// Returns whether the other members can elect a leader without this member. A member can win if it reaches a
+/// majority, and its log is up to date. This function does not know whose logs are up to date, so it requires
+/// that a majority of the members could each reach enough voters to win.
 async fn can_elect<F: Future<Output = Option<bool>>>(
     others: &[(NodeId, NodeClient)],
     reaches: &impl Fn(NodeClient, NodeId) -> F,

@@ -1,10 +1,16 @@
 //! [`ReadIndex`]: batches renewals and reads. For each batch, one quorum round confirms that this member is still the
 //! group leader (Raft thesis, 6.4).
 //!
-//! Why this proves a renewal: the round's messages are sent after every request in the batch has arrived, and a quorum
-//! acknowledges them. Any later group leader needs a vote from a member of that quorum, cast after its acknowledgement.
-//! So that leader commits its first entry after all these requests arrived, and only then gives every session a full
-//! TTL. That TTL therefore ends later than the one promised here, which counts from the request's arrival.
+//! A renewal that is confirmed in this way is safe, even if the group leader changes afterwards:
+//!
+//! 1. The round's messages are sent after every request in the batch has arrived, and a quorum acknowledges
+//!    them.
+//! 2. Any later group leader needs a vote from a member of that quorum, cast after the member's
+//!    acknowledgement.
+//! 3. So the later leader commits its first entry after all these requests arrived, and only then gives every
+//!    session a full TTL.
+//! 4. The later leader's TTL therefore ends after the TTL promised here, which counts from the request's
+//!    arrival.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +29,8 @@ use crate::state_machine::{Replica, SessionId};
 /// How many renewals and reads may wait for the next round.
 const BACKLOG: usize = 64 * 1024;
 
-/// The next round starts when the current one has ended, or has taken this long. On a slow link, a renewal has no time to
-/// wait for an earlier round.
+/// The next quorum round starts when the current round has ended or has taken this long. On a slow link, a
+/// renewal cannot afford to wait for an earlier round.
 const OVERLAP_AFTER: Duration = Duration::from_millis(50);
 
 struct Pending {
@@ -37,7 +43,7 @@ struct Pending {
 
 #[derive(Clone)]
 struct Confirmation {
-    /// Whether the session was renewed; true if there was none to renew.
+    /// Whether the session was renewed. Always true for a read.
     renewed: bool,
     /// Completes when the read index is applied. Shared by all reads of the batch.
     applied: Shared<BoxFuture<'static, Result<(), Failure>>>,
@@ -55,11 +61,13 @@ impl ReadIndex {
         Self(sender)
     }
 
-    /// Renews a session. True if it now lives for at least one more TTL; false if it has ended or is expiring.
+    /// Renews a session. Returns true if the session now lives for at least one more TTL, and false if it has
+    /// ended or is expiring.
     ///
-    /// Unlike a read, a renewal need not wait for committed entries to be applied. It cannot miss the opening of the
-    /// session, because the owner learned the id only after that was applied. Nor can it miss an expiry, because the
-    /// group leader marks a session as expiring before it proposes the expiry.
+    /// Unlike a read, a renewal need not wait for committed entries to be applied, because only two entries
+    /// matter. The entry that opened the session is already applied, or the owner would not know the
+    /// session's id. An entry that expires the session may be pending, but the group leader marks the session
+    /// as expiring before it proposes that entry.
     pub async fn renew(&self, session: SessionId) -> Result<bool, Failure> {
         self.enqueue(Some(session)).await.map(|answer| answer.renewed)
     }

@@ -5,11 +5,11 @@ use sha2::{Digest, Sha256};
 use crate::network::{Principal, SessionKey};
 use crate::state_machine::KEY_BITS;
 
-/// Selects the key's digest from a nonce.
+/// A mask for the low bits of a session's nonce, which hold the digest of the session key.
 const KEY_MASK: u128 = (1 << KEY_BITS) - 1;
 
-/// The nonce that the log stores in place of the session key, so that reading a member's disk reveals no usable key.
-/// Its high bits identify the client, for the per-client quotas.
+/// Returns the nonce that the log stores in place of the session key, so that a member's disk reveals no
+/// usable key. The nonce's high bits identify the client, for the per-client quotas.
 ///
 /// With TLS the digest covers the client's certificate name, so a stolen key is useless on its own.
 pub(crate) fn nonce(key: SessionKey, principal: &Principal) -> u128 {
@@ -17,7 +17,7 @@ pub(crate) fn nonce(key: SessionKey, principal: &Principal) -> u128 {
     opener << KEY_BITS | key_digest(key, principal)
 }
 
-/// Whether `principal` with `key` owns the session that has this nonce.
+/// Returns whether `principal`, presenting `key`, owns the session with this nonce.
 pub(crate) fn is_owner(key: SessionKey, principal: &Principal, nonce: u128) -> bool {
     key_digest(key, principal) == nonce & KEY_MASK
 }
@@ -25,7 +25,7 @@ pub(crate) fn is_owner(key: SessionKey, principal: &Principal, nonce: u128) -> b
 fn key_digest(key: SessionKey, principal: &Principal) -> u128 {
     let name = match principal {
         Principal::Certificate(identity) => identity.to_string(),
-        // A client's address may change during a session.
+        // Leave the address out of the digest, because a client's address may change during a session.
         Principal::Address(_) => String::new(),
     };
     digest(b"session", &[&key.to_bytes(), name.as_bytes()]) & KEY_MASK

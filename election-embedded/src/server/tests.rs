@@ -30,8 +30,9 @@ const EVENTUALLY: Duration = Duration::from_secs(30);
 
 /// A handler that records how many requests it serves concurrently.
 ///
-/// `Read` and `Candidates` return the length of the election's name, after that many milliseconds (from 20 to 200). The
-/// election's name selects the items of `Observe`. `Status` hangs, and `Confirm` and `WatchMembers` fail.
+/// `Read` and `Queue` return the length of the election's name, after that many milliseconds (clamped to
+/// 20..=200). The election's name selects the items of `Observe`. `Status` hangs, and `Confirm` and
+/// `WatchMembers` fail.
 #[derive(Default)]
 struct Fake {
     active: AtomicUsize,
@@ -105,7 +106,7 @@ impl Server {
         Self { handler, context }
     }
 
-    /// A pipe to the server from the address 10.0.0.`host`, and the task that serves it.
+    /// Returns a pipe to the server from the address 10.0.0.`host`, and the task that serves the pipe.
     fn pipe(&self, host: u8) -> (DuplexStream, JoinHandle<io::Result<()>>) {
         let (ours, theirs) = tokio::io::duplex(4096);
         let context = self.context.clone();
@@ -137,7 +138,7 @@ fn view(at: u64) -> View {
     View { at, leader: None }
 }
 
-/// A view with the largest possible value.
+/// Returns a view whose leader has the largest possible value.
 fn large_view() -> View {
     let value = vec![7; election_core::MAX_VALUE_BYTES].into();
     View { at: 1, leader: Some(LeaderRecord { id: "c".into(), value, token: 1 }) }

@@ -1,4 +1,4 @@
-//! [`Checkpoints`]: the value that outlives each election's leaders.
+//! [`Checkpoints`]: stores each election's checkpoint, a value that one leader leaves for the next.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -10,20 +10,21 @@ use serde::{Deserialize, Serialize};
 use super::command::Refusal;
 use super::quotas::{Client, Quotas};
 
-/// An election's latest save.
+/// The most recently saved checkpoint of an election.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Save {
     pub(super) token: u64,
-    /// Counts the saves under `token`.
+    /// The sequence number of this save among the saves with the same `token`.
     pub(super) sequence: u64,
-    /// The group's epoch at the time.
+    /// The group's epoch when the checkpoint was saved. The operator raises the epoch after the group has
+    /// lost data.
     pub(super) epoch: u64,
-    /// The client whose quota the checkpoint counts against: the one that saved first.
+    /// The client whose quota the checkpoint counts against, which is the client that first saved it.
     pub(super) client: Client,
     pub(super) value: Bytes,
 }
 
-/// The checkpoints by election. Cloning copies no value.
+/// The checkpoints by election. Cloning does not copy the values, which are reference counted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Checkpoints(BTreeMap<Arc<str>, Save>);
 
@@ -32,8 +33,8 @@ impl Checkpoints {
         self.0.get(election)
     }
 
-    /// Stores a save of the election's leader, unless it is a late duplicate. The quota counts checkpoints and not their
-    /// bytes, so only an election's first save can be refused.
+    /// Stores a checkpoint from the election's leader, unless the save is a late duplicate. The quota counts
+    /// checkpoints rather than bytes, so only an election's first save can be refused.
     pub(super) fn save(&mut self, election: &str, save: Save, quotas: &mut Quotas) -> Result<(), Refusal> {
         match self.0.get_mut(election) {
             Some(last) if last.token == save.token && last.sequence >= save.sequence => {}
@@ -53,12 +54,12 @@ impl Checkpoints {
         }
     }
 
-    /// Counts all checkpoints, after a snapshot was decoded.
+    /// Adds all checkpoints to `quotas`, which must be rebuilt after a snapshot is decoded.
     pub(super) fn charge(&self, quotas: &mut Quotas) {
         self.0.values().for_each(|save| quotas.add_checkpoint(save.client));
     }
 
-    /// The elections whose names sort after `after`.
+    /// Returns the elections that have a checkpoint and whose names sort after `after`.
     pub(super) fn elections(&self, after: &str) -> impl Iterator<Item = &str> {
         self.0.range::<str, _>((Bound::Excluded(after), Bound::Unbounded)).map(|(name, _)| &**name)
     }
@@ -83,7 +84,7 @@ mod tests {
         machine.state.checkpoint("e").unwrap_or_default().1
     }
 
-    /// A new session that campaigns in `e`.
+    /// Opens a session that campaigns in the election `e`, and returns the session's id.
     fn join(machine: &mut Machine) -> u64 {
         let session = machine.open();
         machine.campaign(session, 0, "e");

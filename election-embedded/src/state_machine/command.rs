@@ -32,7 +32,7 @@ pub struct CandidacyId {
 const MAX_ATTRIBUTES_BYTES: usize = 64;
 
 impl CandidacyId {
-    /// The inverse of `Display`.
+    /// Parses the `session/number` format that `Display` writes.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let (session, number) = text.split_once('/')?;
         Some(Self { session: session.parse().ok()?, number: number.parse().ok()? })
@@ -52,7 +52,7 @@ pub enum Command {
     OpenSession {
         /// Derived from the client's session key: see `session_auth`.
         nonce: u128,
-        /// How long the session lives without a proven renewal, in milliseconds.
+        /// How long the session lives without a successful renewal, in milliseconds.
         ttl_ms: u64,
     },
     /// Closes a session at the request of its owner or an administrator, and removes its candidacies.
@@ -62,15 +62,15 @@ pub enum Command {
     },
     /// Ends sessions whose deadline has passed on the group leader's clock.
     ExpireSessions {
-        /// Sessions that no longer exist are skipped.
+        /// The sessions to end. Sessions that no longer exist are skipped.
         sessions: Vec<SessionId>,
     },
-    /// Queues a candidacy. A retry returns the current state of the existing one.
+    /// Queues a candidacy. A retry returns the current state of the existing candidacy.
     Campaign {
         /// The candidacy.
         candidacy: CandidacyId,
-        /// The client will send no more campaigns with a candidacy number below this, so any that arrives is a stale
-        /// duplicate.
+        /// The lowest candidacy number for which the client may still send a campaign. A campaign that
+        /// arrives later with a lower number is a stale duplicate.
         floor: u64,
         /// The election.
         election: String,
@@ -78,11 +78,11 @@ pub enum Command {
         id: String,
         /// The candidate's value.
         value: Bytes,
-        /// The candidate's attributes, such as its priority. Opaque to the group.
+        /// The candidate's attributes, such as its priority. The group does not interpret them.
         attributes: String,
     },
-    /// Removes a waiting or leading candidacy. It names the candidacy rather than the current leader, so a late
-    /// duplicate cannot remove a successor.
+    /// Removes a waiting or leading candidacy. The command names the candidacy rather than "the current
+    /// leader", so a late duplicate cannot remove a successor.
     Withdraw {
         /// The candidacy.
         candidacy: CandidacyId,
@@ -100,13 +100,13 @@ pub enum Command {
     },
     /// Binds a member id to a data directory permanently. Idempotent.
     Enroll {
-        /// The id.
+        /// The member's id.
         node: NodeId,
-        /// The data directory.
+        /// The random id of the member's data directory.
         incarnation: Incarnation,
     },
-    /// Makes all future tokens higher than those of earlier epochs. Used after a cluster has been recreated without its
-    /// data.
+    /// Raises the epoch, which forms the high bits of tokens, so that all future tokens exceed those of
+    /// earlier epochs. Used after a cluster has been recreated without its data.
     RaiseEpoch {
         /// The new epoch.
         epoch: u64,
@@ -126,7 +126,8 @@ pub enum Command {
     SaveCheckpoint {
         /// The candidacy.
         candidacy: CandidacyId,
-        /// Counts the leadership's saves. One that arrives after a newer one is ignored.
+        /// The sequence number of this save within the leadership. A save that arrives after a newer save is
+        /// ignored.
         sequence: u64,
         /// The election.
         election: String,
@@ -137,7 +138,8 @@ pub enum Command {
     RemoveCheckpoint {
         /// The election.
         election: String,
-        /// The token of the checkpoint that the administrator has read, so that a late duplicate removes no later one.
+        /// The token of the checkpoint that the administrator has read, so that a late duplicate of this
+        /// command cannot remove a later leader's checkpoint.
         token: Option<u64>,
     },
 }
@@ -146,7 +148,7 @@ pub enum Command {
 pub(crate) const TTL_BOUNDS_MS: std::ops::RangeInclusive<u64> = 20..=3_600_000;
 
 impl Command {
-    /// The value that it carries, if any.
+    /// Returns the candidate value or checkpoint value in the command, if any.
     pub(crate) fn value(&self) -> Option<&Bytes> {
         match self {
             Self::Campaign { value, .. }
@@ -156,8 +158,9 @@ impl Command {
         }
     }
 
-    /// Validates the command's arguments. Called before it is proposed, to keep garbage out of the log, and again when
-    /// it is applied, because another version may have written the log.
+    /// Validates the command's arguments. This runs before the command is proposed, to keep invalid commands
+    /// out of the log. It runs again when the command is applied, because another version may have written
+    /// the log.
     pub fn check(&self) -> Result<(), Refusal> {
         let names: &[&str] = match self {
             Self::OpenSession { ttl_ms, .. } if !TTL_BOUNDS_MS.contains(ttl_ms) => return Err(Refusal::Ttl),
@@ -186,7 +189,7 @@ impl Command {
         if names.iter().all(good) { Ok(()) } else { Err(Refusal::Name) }
     }
 
-    /// The approximate encoded size, in bytes.
+    /// Returns the approximate encoded size, in bytes.
     pub fn size(&self) -> usize {
         32 + match self {
             Self::Campaign { election, id, value, attributes, .. } => {
@@ -236,21 +239,22 @@ pub enum Outcome {
     Nothing,
     /// The session is open.
     Opened {
-        /// Its id.
+        /// The session's id.
         session: SessionId,
     },
     /// The candidacy is in the queue.
     Queued {
-        /// Position of the log entry that queued it.
+        /// The position of the log entry that queued the candidacy.
         position: u64,
-        /// The token, if it leads.
+        /// The fencing token, if the candidacy is the leader.
         token: Option<u64>,
     },
     /// The candidacy was already withdrawn; this campaign is a late duplicate.
     Withdrawn,
     /// The candidacy, session or checkpoint was removed.
     Removed,
-    /// The candidacy or session does not exist; or, for a save, the candidacy does not lead.
+    /// The candidacy or session does not exist, or a candidacy that is not the leader tried to save a
+    /// checkpoint.
     Absent,
     /// The campaign's session does not exist.
     NoSession,
@@ -258,9 +262,9 @@ pub enum Outcome {
     Refused(Refusal),
     /// The member id is now bound to the data directory.
     Enrolled,
-    /// The checkpoint has this save, or a later one of the same leadership.
+    /// The checkpoint now holds this save, or a later save from the same leadership.
     Saved,
-    /// The checkpoint stays: its election has candidates, or another leader has saved it.
+    /// The checkpoint was not removed, because its election has candidates or another leader has saved since.
     InUse,
 }
 
@@ -304,7 +308,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// The `limit` label of the metric that counts refusals.
+    /// Returns the `limit` label for the metric that counts refusals.
     pub(crate) fn metric_label(self) -> &'static str {
         match self {
             Self::Sessions => "sessions",
@@ -324,14 +328,14 @@ impl Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Name => "a name must have 1 to 128 bytes of [A-Za-z0-9._-], and not start with '.'",
-            Self::Value => "a value may have at most 64 KiB",
+            Self::Name => "an election name or candidate id must have 1 to 128 bytes of [A-Za-z0-9._-], and not start with '.'",
+            Self::Value => "a candidate's value may have at most 64 KiB",
             Self::Ttl => "a session's TTL must lie between 20 ms and 1 h",
             Self::Sessions => "the group is at its limit of 100,000 sessions: close some",
-            Self::Candidacies => "the session is at its limit of 100,000 candidacies, queued or just withdrawn: open another",
+            Self::Candidacies => "the session is at its limit of 100,000 queued or recently withdrawn candidacies: open another session",
             Self::ClientSessions => {
                 "this client (by certificate name or address) is at its limit of 4,096 sessions: close some, \
-                 or let the coordinators of a process share one"
+                 or share one coordinator within each process"
             }
             Self::Records => "the group is at its limit of 200,000 candidacies: withdraw some",
             Self::ClientRecords => {
@@ -341,27 +345,27 @@ impl fmt::Display for Refusal {
                 "the election is at its limit of 10,000 candidates: withdraw some"
             }
             Self::Bytes => {
-                "the group's candidacies are at their limit of 256 MiB: use shorter values, or withdraw some"
+                "the group's candidacies are at their limit of 256 MiB: use shorter candidate values, or withdraw some candidates"
             }
             Self::IdTaken => {
-                "its id belongs to another data directory, and no id is ever used twice (a node that lost its disk may \
-                 have forgotten a vote): start it under a new id"
+                "the node's id was already used with another data directory, so the node may have lost its disk and \
+                 forgotten a vote: start it under a new id, because no id is ever used twice"
             }
             Self::IdRemoved => {
-                "its id belonged to a member that was removed, and no id is ever used twice: start it under a new id, \
+                "the node's id belonged to a member that was removed, and no id is ever used twice: start it under a new id, \
                  with an empty data directory"
             }
             Self::ClientBytes => {
-                "this client's candidacies are at their limit of 128 MiB: use shorter values, or withdraw some"
+                "this client's candidacies are at their limit of 128 MiB: use shorter candidate values, or withdraw some candidates"
             }
             Self::Attributes => "a candidate's attributes may have at most 64 bytes",
             Self::Checkpoint => "a checkpoint may have at most 4 KiB",
             Self::Checkpoints => {
-                "the group is at its limit of 32,768 checkpoints: remove some of retired elections, as an administrator"
+                "the group is at its limit of 32,768 checkpoints: as an administrator, remove some checkpoints of unused elections"
             }
             Self::ClientCheckpoints => {
-                "this client (by certificate name or address) is at its limit of 16,384 checkpoints: remove some of \
-                 retired elections, as an administrator"
+                "this client (by certificate name or address) is at its limit of 16,384 checkpoints: as an administrator, \
+                 remove some checkpoints of unused elections"
             }
         })
     }
@@ -374,7 +378,7 @@ pub enum Effect {
     SessionOpened {
         /// The session.
         session: SessionId,
-        /// Its TTL in milliseconds.
+        /// The session's TTL in milliseconds.
         ttl_ms: u64,
     },
     /// A session has ended, and its candidacies with it.
@@ -386,7 +390,7 @@ pub enum Effect {
     Granted {
         /// The candidacy.
         candidacy: CandidacyId,
-        /// Its token.
+        /// The new leader's fencing token.
         token: u64,
     },
     /// An administrator has removed a candidacy.

@@ -1,5 +1,5 @@
-//! A corrupt snapshot that still decodes must never cause a panic. Checksums protect the disk and TLS the network; this
-//! guards against a faulty member.
+//! A corrupt snapshot that still decodes must never cause a panic. Checksums protect the disk and TLS
+//! protects the network, so such a snapshot could come only from a faulty member.
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};

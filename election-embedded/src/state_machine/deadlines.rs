@@ -1,7 +1,8 @@
 //! Session deadlines. They exist only in the group leader's memory, on the boot clock.
 //!
-//! Each group leader builds them from scratch (see [`Deadlines::new`]) and discards them when it steps down. They share
-//! the state machine's lock, so a session is either marked as expiring or renewed, never both.
+//! Each group leader builds the deadlines from scratch (see [`Deadlines::new`]), and discards them when it
+//! steps down. The deadlines share the state machine's lock, so a session is either marked as expiring or
+//! renewed, never both.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -14,8 +15,9 @@ use super::command::SessionId;
 struct Deadline {
     ttl: Duration,
     expires: Instant,
-    /// Its expiry has been, or is being, proposed. Renewals are refused from then on: the entry may commit even if the
-    /// proposal seems to fail, and a renewal accepted in between would be a false proof.
+    /// Whether the session's expiry has been, or is being, proposed. Renewals are refused from then on. The
+    /// expiry may commit even if the proposal seems to fail, so an accepted renewal would falsely tell the
+    /// client that its session lives for another TTL.
     expiring: bool,
 }
 
@@ -28,8 +30,9 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
-    /// Gives each session a full TTL from `now`, which must be after this group leader has committed its first entry.
-    /// Every renewal by an earlier group leader was proven before that commit, so no session ends earlier than promised.
+    /// Gives each session a full TTL from `now`, which must be after this group leader has committed its
+    /// first entry. Every renewal by an earlier group leader was confirmed before that commit, so no session
+    /// ends earlier than its client was promised.
     pub(super) fn new(sessions: impl Iterator<Item = (SessionId, u64)>, now: Instant) -> Self {
         let mut deadlines = Self::default();
         for (session, ttl_ms) in sessions {
@@ -51,7 +54,8 @@ impl Deadlines {
         }
     }
 
-    /// Extends the session to `arrival` + TTL. False if it is unknown or expiring.
+    /// Extends the session's deadline to `arrival` + TTL. Returns false if the session is unknown or
+    /// expiring.
     pub(super) fn renew(&mut self, session: SessionId, arrival: Instant) -> bool {
         let Some(deadline) = self.sessions.get_mut(&session) else { return false };
         if deadline.expiring {
@@ -82,7 +86,7 @@ impl Deadlines {
         due
     }
 
-    /// When the next session expires.
+    /// Returns the earliest deadline.
     pub(super) fn next(&self) -> Option<Instant> {
         self.order.first().map(|(expires, _)| *expires)
     }

@@ -42,7 +42,7 @@ impl EventLog {
                     tracing::debug!($($rest)*);
                 } else if *$count == LINES_PER_SECOND {
                     *$count += 1;
-                    tracing::info!("further events of this second are logged at debug level");
+                    tracing::info!("too many session or leader changes: further events in this second are logged at debug level");
                 } else {
                     *$count += 1;
                     tracing::info!($($rest)*);
@@ -70,7 +70,7 @@ impl EventLog {
                     if (!involuntary || *elections > LINES_PER_SECOND)
                         && !tracing::enabled!(tracing::Level::DEBUG) => {}
                 Effect::QueueChanged { .. } => {}
-                Effect::ValueChanged { election } => tracing::debug!(election, "a value has changed"),
+                Effect::ValueChanged { election } => tracing::debug!(election, "a candidate's value changed"),
                 Effect::LeaderChanged { election } => match state.leader(election) {
                     Some(leader) => {
                         let token = leader.token;
@@ -91,7 +91,8 @@ mod tests {
     use super::super::tests::Machine;
     use super::*;
 
-    /// A slow log sink blocks the group's leader, and the other members would elect a new one.
+    /// Logging must be rate limited: a slow log sink would block the group leader until the other members
+    /// elect a new leader.
     #[test]
     fn a_thousand_expired_leaderships_log_few_lines() {
         let mut machine = Machine::default();
@@ -103,7 +104,8 @@ mod tests {
         machine.campaign(waiting, 0, "e0");
         let expiry = Command::ExpireSessions { sessions: vec![leading] };
         machine.apply(expiry.clone());
-        // With only one subscriber, tracing lets a test on another thread disable a log line for all threads.
+        // Register a second subscriber. With only one, `tracing` lets a test on another thread disable a call
+        // site for all threads.
         let _second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
         let log = tempfile::NamedTempFile::new().unwrap();
         let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(log.reopen().unwrap());

@@ -23,7 +23,7 @@ pub enum MemberState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 struct MemberId {
     state: MemberState,
-    /// `None` for a founding member that has not been enrolled yet.
+    /// The id of the member's data directory, or `None` for an initial member that has not been enrolled yet.
     incarnation: Option<Incarnation>,
 }
 
@@ -63,12 +63,12 @@ impl MemberIds {
         }
     }
 
-    /// `None` if the id was never used.
+    /// Returns the state of `id`, or `None` if the id was never used.
     pub fn state(&self, id: NodeId) -> Option<MemberState> {
         self.0.get(&id).map(|entry| entry.state)
     }
 
-    /// The data directory of an id, if it is known.
+    /// Returns the incarnation of the data directory that `id` is bound to, if known.
     pub fn incarnation(&self, id: NodeId) -> Option<Incarnation> {
         self.0.get(&id)?.incarnation
     }
@@ -77,7 +77,7 @@ impl MemberIds {
         self.0.keys().copied()
     }
 
-    /// An id that was never used.
+    /// Returns an id that was never used.
     pub(crate) fn free(&self) -> NodeId {
         self.0.keys().next_back().map_or(1, |last| last.saturating_add(1))
     }

@@ -13,7 +13,8 @@ use super::state::{Queue, QueueEntry, State};
 
 /// The size of a page of candidates or leaders, in bytes. The last record may exceed it.
 const CANDIDATES_BYTES: usize = 1024 * 1024;
-/// How many of a session's candidacies are read under one lock, which takes about a millisecond.
+/// How many of a session's candidacies are read each time the state is locked. A batch takes about a
+/// millisecond.
 const CANDIDACY_BATCH: usize = 500;
 
 /// The leader of an election as observers see it.
@@ -21,18 +22,18 @@ const CANDIDACY_BATCH: usize = 500;
 pub struct LeaderRecord {
     /// The candidate's id.
     pub id: String,
-    /// Its value.
+    /// The candidate's value.
     pub value: Bytes,
-    /// Its fencing token.
+    /// The leader's fencing token.
     pub token: u64,
 }
 
 /// A candidacy as its owner sees it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CandidacyState {
-    /// Its number within the session.
+    /// The candidacy's number within the session.
     pub number: u64,
-    /// The token, if it leads.
+    /// The fencing token, if the candidacy is the leader.
     pub token: Option<u64>,
 }
 
@@ -49,7 +50,7 @@ pub struct Totals {
 /// An entry in the list of elections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ElectionSummary {
-    /// Its name.
+    /// The election's name.
     pub election: String,
     /// The leader's candidate id and token, if there is a leader.
     pub leader: Option<(String, u64)>,
@@ -60,22 +61,22 @@ pub struct ElectionSummary {
 /// A member of the group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its id.
+    /// The member's id.
     pub id: u64,
-    /// `host:port`, as given when it joined.
+    /// The member's `host:port`, as specified when it joined.
     pub address: String,
-    /// False for a learner.
+    /// True for a voter, and false for a learner.
     pub votes: bool,
 }
 
 impl State {
-    /// The current leader of an election.
+    /// Returns the current leader of an election.
     pub fn leader(&self, election: &str) -> Option<LeaderRecord> {
         let leader = self.elections.get(election)?.leader()?;
         Some(LeaderRecord { id: leader.id.clone(), value: leader.value.clone(), token: leader.token? })
     }
 
-    /// The numbers of sessions, elections and candidacies.
+    /// Returns the numbers of sessions, elections and candidacies.
     pub fn totals(&self) -> Totals {
         Totals {
             sessions: self.sessions.len() as u64,
@@ -84,7 +85,8 @@ impl State {
         }
     }
 
-    /// One page of an election's queue: the entries that were queued after log position `after`.
+    /// Returns one page of an election's queue, starting with the first entry queued after log position
+    /// `after`.
     pub fn candidates(&self, election: &str, after: u64) -> Vec<QueueEntry> {
         let queue = self.elections.get(election).into_iter();
         let rest = queue.flat_map(|queue| queue.entries.range((Bound::Excluded(after), Bound::Unbounded)));
@@ -97,13 +99,13 @@ impl State {
         rest.map(|(_, entry)| &**entry).take_while(fits).cloned().collect()
     }
 
-    /// A candidacy's attributes; empty if it has none.
+    /// Returns a candidacy's attributes, or an empty string if it has none.
     pub(crate) fn attributes(&self, candidacy: CandidacyId) -> &str {
         self.attributes.get(&candidacy).map_or("", |it| it)
     }
 
-    /// One page of the leaders of the elections whose names begin with `prefix` and sort after `after`, and whether there
-    /// are more.
+    /// Returns one page of elections with their leaders, and whether another page follows. Includes only the
+    /// elections whose names start with `prefix` and sort after `after`.
     pub(crate) fn leaders(&self, prefix: &str, after: &str) -> (Vec<(String, LeaderRecord)>, bool) {
         let from = if after < prefix { Bound::Included(prefix) } else { Bound::Excluded(after) };
         let names = self.elections.range::<str, _>((from, Bound::Unbounded)).map(|(name, _)| name);
@@ -124,22 +126,23 @@ impl State {
         self.checkpoints.get(election)
     }
 
-    /// The token and the value of an election's checkpoint.
+    /// Returns the token and the value of an election's checkpoint.
     pub(crate) fn checkpoint(&self, election: &str) -> Option<(u64, Bytes)> {
         self.last_save(election).map(|save| (save.token, save.value.clone()))
     }
 
-    /// Whether the epoch was raised since the election's last save, or ever if it has none.
+    /// Returns whether the group's epoch was raised after the election's checkpoint was last saved. If there
+    /// is no checkpoint, returns whether the epoch was ever raised.
     pub(crate) fn has_new_epoch(&self, election: &str) -> bool {
         self.last_save(election).map_or(0, |save| save.epoch) < self.epoch()
     }
 
-    /// Up to `limit` elections that have a checkpoint, and whose names sort after `after`.
+    /// Returns up to `limit` elections that have a checkpoint, and whose names sort after `after`.
     pub(crate) fn checkpoints(&self, after: &str, limit: usize) -> Vec<String> {
         self.checkpoints.elections(after).take(limit).map(str::to_owned).collect()
     }
 
-    /// Up to `limit` elections whose names sort after `after`.
+    /// Returns summaries of up to `limit` elections whose names sort after `after`.
     pub(crate) fn summaries(&self, after: &str, limit: usize) -> Vec<ElectionSummary> {
         let from = (Bound::Excluded(after), Bound::Unbounded);
         let summary = |(name, queue): (&Arc<str>, &Arc<Queue>)| ElectionSummary {
@@ -150,12 +153,12 @@ impl State {
         self.elections.range::<str, _>(from).take(limit).map(summary).collect()
     }
 
-    /// Every session and its TTL in milliseconds.
+    /// Returns every session with its TTL in milliseconds.
     pub(crate) fn sessions(&self) -> impl Iterator<Item = (SessionId, u64)> + '_ {
         self.sessions.iter().map(|(id, session)| (*id, session.ttl_ms))
     }
 
-    /// A session's nonce.
+    /// Returns a session's nonce, or `None` if the session does not exist.
     pub(crate) fn nonce(&self, id: SessionId) -> Option<u128> {
         self.sessions.get(&id).map(|session| session.nonce)
     }

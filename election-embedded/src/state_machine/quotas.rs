@@ -1,25 +1,30 @@
 //! [`Quotas`]: limits on sessions, candidacies and checkpoints, for the cluster and for each client.
 //!
-//! All members apply the same entries and therefore count alike, so they all refuse the same commands.
+//! All members apply the same entries and therefore compute the same usage, so they all refuse the same
+//! commands.
 
 use std::collections::HashMap;
 
 use super::command::Refusal;
 
-/// Sessions per cluster, and per client.
+/// The limits of sessions, as (per cluster, per client).
 const SESSIONS: (usize, usize) = (100_000, 4_096);
-/// Candidacies (records) per cluster, and per client.
+/// The limits of candidacies (records), as (per cluster, per client).
 const RECORDS: (usize, usize) = (200_000, 100_000);
-/// Bytes of records per cluster, and per client.
+/// The limits of the records' total size in bytes, as (per cluster, per client).
 const BYTES: (usize, usize) = (256 * 1024 * 1024, 128 * 1024 * 1024);
 /// The overhead of a record, beyond the candidate's id and value.
 const RECORD_BYTES: usize = 128;
-/// Tombstones of withdrawn candidacies per cluster, and per client. A correct client has few: it raises its floor.
+/// The limits of tombstones, as (per cluster, per client). A tombstone remembers a withdrawn candidacy, so
+/// that a late duplicate of its campaign is refused. A well-behaved client has few tombstones, because it
+/// keeps reporting which campaigns can no longer arrive (its session's `floor`).
 const TOMBSTONES: (usize, usize) = (1_000_000, 100_000);
-/// Checkpoints per cluster, and per client. With the largest values they take 128 MiB.
+/// The limits of checkpoints, as (per cluster, per client). At the maximum size, a cluster's checkpoints take
+/// 128 MiB.
 pub(super) const CHECKPOINTS: (usize, usize) = (32_768, 16_384);
 
-/// Identifies a client: the high bits of its sessions' nonces.
+/// Identifies a client by a hash of its certificate name or address. The hash forms the high bits of the nonce
+/// of each session that the client opens.
 pub(super) type Client = u64;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -31,14 +36,14 @@ struct Usage {
     checkpoints: usize,
 }
 
-/// The current usage.
+/// The current usage of the whole cluster and of each client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Quotas {
     all: Usage,
     by_client: HashMap<Client, Usage>,
 }
 
-/// The size that a record is charged.
+/// Returns the number of bytes that a record counts against the quotas.
 pub(super) fn record_bytes(id: &str, value: &[u8]) -> usize {
     RECORD_BYTES + id.len() + value.len()
 }

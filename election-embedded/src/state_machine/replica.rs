@@ -16,22 +16,24 @@ use super::queries::{ElectionSummary, Member, Totals};
 use super::state::State;
 use super::watchers::{SessionEvent, View, Watchers};
 
-/// The deadlines share the state's lock, because marking a session as expiring, renewing it, and applying its end must
-/// be mutually exclusive.
+/// The data behind a replica's lock. The deadlines share this lock with the state, because marking a session
+/// as expiring, renewing the session, and applying its end must be mutually exclusive.
 #[derive(Debug, Default)]
 pub(super) struct Inner {
     pub(super) state: State,
     watchers: Watchers,
     /// The index of the last entry applied.
     index: u64,
-    /// When this member last raised the epoch or installed a state, which may be of another epoch or founding.
+    /// When this member last raised the epoch or installed a snapshot. A snapshot counts because it may come
+    /// from another epoch or, on Paxos, from a newly bootstrapped group.
     epoch_seen: Option<Instant>,
     /// Present while this member serves as group leader.
     leading: Option<Leading>,
     effects: Vec<Effect>,
 }
 
-/// Identifies one period in which this member serves as group leader. It is a local counter, not the term.
+/// Identifies one period in which this member serves as group leader. This is a local counter, not the Raft
+/// term.
 pub type Term = u64;
 
 #[derive(Debug)]
@@ -42,7 +44,7 @@ struct Leading {
 }
 
 impl Inner {
-    /// The log position (epoch and index) of the last entry applied.
+    /// Returns the log position (epoch and index) of the last entry applied.
     pub(super) fn at(&self) -> u64 {
         self.state.position(self.index)
     }
@@ -120,8 +122,8 @@ impl Replica {
     pub fn set_members(&self, index: u64, members: Vec<Member>) {
         self.lock().state.set_members(members.iter().map(|member| member.id));
         self.skip(index);
-        // Notify without holding the state's lock. This waits for readers of `members`, so a reader that goes on to
-        // lock the state would deadlock with it.
+        // Notify without holding the state's lock. `send_replace` waits for the readers of `members`, so a
+        // reader that then locks the state would cause a deadlock.
         self.members.send_replace(members);
     }
 
@@ -165,14 +167,16 @@ impl Replica {
         inner.watchers.clear();
     }
 
-    /// Identifies this member's current period as group leader; `None` if it does not serve as one.
+    /// Returns this member's current period as group leader, or `None` if it is not serving as group leader.
     pub fn serving(&self) -> Option<Term> {
         self.lock().leading.as_ref().map(|leading| leading.term)
     }
 
-    /// Renews sessions. A quorum must have confirmed this member as group leader after each arrival time. Returns
-    /// whether each renewal succeeded, or `None` if the member has stepped down since `term` began. An item without a
-    /// session (a read) always succeeds.
+    /// Renews sessions. Each item has a session and the time at which its request arrived. A quorum must have
+    /// confirmed this member as group leader after all of the requests arrived.
+    ///
+    /// Returns whether each renewal succeeded, or `None` if the member has stepped down since `term` began.
+    /// An item without a session is a read, and always succeeds.
     pub fn renew(
         &self,
         term: Term,
@@ -198,9 +202,10 @@ impl Replica {
         self.changed.notified().await;
     }
 
-    /// Watches a session: first its state, then its changes. The state may already include some of those changes. The
-    /// stream ends when the session ends, when this node steps down as group leader, or when the stream's reader lags.
-    /// `None` if this node does not serve as group leader.
+    /// Returns a stream of a session's state followed by its changes, or `None` if this node is not serving
+    /// as group leader. The state may already include some of the changes that follow it.
+    ///
+    /// The stream ends when the session ends, when this node steps down, or when the stream's reader lags.
     pub(crate) fn watch_session(
         &self,
         session: SessionId,
@@ -220,7 +225,7 @@ impl Replica {
         Some(first.chain(events))
     }
 
-    /// The state of a session, as of log position `at` or later.
+    /// Returns the state of a session, as of log position `at` or later.
     async fn session(&self, session: SessionId, at: u64) -> SessionEvent {
         // Read in batches, since there may be 100,000 candidacies. Concurrent changes also arrive as events.
         let mut candidacies = Vec::new();
@@ -236,7 +241,7 @@ impl Replica {
         if exists { SessionEvent::State { at, candidacies } } else { SessionEvent::Gone }
     }
 
-    /// Watches an election. `None` if this node does not serve as group leader.
+    /// Watches an election. Returns `None` if this node is not serving as group leader.
     pub(crate) fn watch_election(&self, election: &str) -> Option<watch::Receiver<View>> {
         let mut guard = self.lock();
         let inner = &mut *guard;
@@ -245,14 +250,15 @@ impl Replica {
         Some(inner.watchers.watch_election(election, view))
     }
 
-    /// Watches an election's queue. `None` if this node does not serve as group leader.
+    /// Watches an election's queue. Returns `None` if this node is not serving as group leader.
     pub(crate) fn watch_queue(&self, election: &str) -> Option<watch::Receiver<()>> {
         let mut inner = self.lock();
         inner.leading.as_ref()?;
         Some(inner.watchers.watch_queue(election))
     }
 
-    /// Passes a request to yield to the watchers of the candidacy's session, if it is queued in this election.
+    /// Forwards a request to yield (step down or requeue) to the watchers of the session that owns candidacy
+    /// `to`. Does nothing unless the candidacy is queued in `election`.
     pub(crate) fn deliver(&self, election: &str, to: CandidacyId, request: String) {
         let inner = self.lock();
         if inner.state.elections.get(election).is_some_and(|queue| queue.get(to).is_some()) {
@@ -260,12 +266,12 @@ impl Replica {
         }
     }
 
-    /// The numbers of sessions, elections and candidacies.
+    /// Returns the numbers of sessions, elections and candidacies.
     pub fn totals(&self) -> Totals {
         self.lock().state.totals()
     }
 
-    /// A copy of the state, as of the last entry applied.
+    /// Returns a copy of the state, as of the last entry applied.
     pub fn state(&self) -> State {
         self.lock().state.clone()
     }
@@ -275,7 +281,7 @@ impl Replica {
         self.lock().state.has_leftovers()
     }
 
-    /// The position of a log entry: see [`State::position`].
+    /// Returns the position of the log entry at `index`: see [`State::position`].
     pub fn position(&self, index: u64) -> u64 {
         self.lock().state.position(index)
     }
@@ -285,13 +291,17 @@ impl Replica {
         self.lock().state.epoch()
     }
 
-    /// For how long this member has known the current epoch or founding, at least. The leaderships of a lost group had
-    /// ended before: Paxos waits for that, and on Raft the operator must.
+    /// Returns a lower bound on the time since the group was last recreated: with a higher `epoch` on Raft,
+    /// or by a bootstrap on Paxos.
+    ///
+    /// If an earlier group was lost, all its leaderships ended at least this long ago. Paxos waits for them
+    /// to end before it bootstraps again. On Raft, the operator must wait before recreating the group.
     pub(crate) fn epoch_age(&self) -> Duration {
         self.lock().epoch_seen.map_or(Duration::ZERO, |seen| Instant::now().saturating_duration_since(seen))
     }
 
-    /// An election's state in this replica. It may be stale unless a quorum has just confirmed this group leader.
+    /// Returns an election's state in this replica. The state may be stale unless a quorum has just confirmed
+    /// this member as group leader.
     pub(crate) fn view(&self, election: &str) -> View {
         let inner = self.lock();
         View { at: inner.at(), leader: inner.state.leader(election) }
@@ -302,33 +312,33 @@ impl Replica {
         self.members.subscribe()
     }
 
-    /// The state of a member's id; `None` if it was never used.
+    /// Returns the state of a member id, or `None` if the id was never used.
     pub fn member_state(&self, id: NodeId) -> Option<MemberState> {
         self.lock().state.members().state(id)
     }
 
-    /// The data directory that a member id is bound to, if known.
+    /// Returns the incarnation of the data directory that a member id is bound to, if known.
     pub fn incarnation(&self, id: NodeId) -> Option<Incarnation> {
         self.lock().state.members().incarnation(id)
     }
 
-    /// An unused member id, and all used ones.
+    /// Returns an unused member id, and all ids that were ever used.
     pub fn used_ids(&self) -> (NodeId, Vec<NodeId>) {
         let inner = self.lock();
         (inner.state.members().free(), inner.state.members().used().collect())
     }
 
-    /// Up to `limit` elections whose names sort after `after`.
+    /// Returns summaries of up to `limit` elections whose names sort after `after`.
     pub(crate) fn summaries(&self, after: &str, limit: usize) -> Vec<ElectionSummary> {
         self.lock().state.summaries(after, limit)
     }
 
-    /// The number of observers that this node serves.
+    /// Returns the number of observers that this node serves.
     pub fn observers(&self) -> u64 {
         self.lock().watchers.observers() as u64
     }
 
-    /// A session's nonce, if this replica knows the session.
+    /// Returns a session's nonce, if this replica knows the session.
     pub(crate) fn nonce(&self, session: SessionId) -> Option<u128> {
         self.lock().state.nonce(session)
     }
@@ -350,7 +360,7 @@ mod tests {
         let read = members.borrow();
         let changing = replica.clone();
         std::thread::spawn(move || changing.set_members(1, Vec::new()));
-        // Let the change complete, or block.
+        // Give the membership change time to complete or to block.
         std::thread::sleep(Duration::from_millis(100));
         let (sender, answer) = channel();
         let reading = replica.clone();

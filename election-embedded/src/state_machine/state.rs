@@ -16,21 +16,23 @@ use super::members::MemberIds;
 
 use super::quotas::{Client, Quotas};
 
-/// The limits of candidacies per session and of candidates per election. [`Quotas`] has the others.
+/// The limits of candidacies per session and of candidates per election. [`Quotas`] enforces the other
+/// limits.
 pub(super) const MAX_CANDIDACIES: usize = 100_000;
 pub(super) const MAX_CANDIDATES: usize = 10_000;
 
-/// One entry removes at most this many candidacies of ended sessions, which takes a few milliseconds. A member cannot
-/// answer heartbeats while it applies an entry.
+/// One log entry removes at most this many candidacies of ended sessions, which takes a few milliseconds. The
+/// limit exists because a member cannot answer heartbeats while it applies an entry.
 pub(super) const CLEANUP_BATCH: usize = 1000;
 
-/// How far the epoch is shifted left in a token. The 44 bits below it hold the log index, and last seven years at
-/// 70,000 entries a second.
+/// The number of low bits in a token that hold the log index. The epoch is in the bits above. 44 bits last
+/// for seven years at 70,000 entries a second.
 pub const INDEX_BITS: u32 = 44;
 /// The highest epoch whose tokens fit into a signed 64-bit database column.
 pub const MAX_EPOCH: u64 = (1 << (63 - INDEX_BITS)) - 1;
 
-/// The low bits of a session's nonce hold the digest of its key. The high bits identify its client.
+/// The number of low bits in a session's nonce that hold the digest of the session key. The high bits
+/// identify the client.
 pub(crate) const KEY_BITS: u32 = 80;
 
 /// Sessions and elections.
@@ -49,10 +51,10 @@ pub struct State {
     /// Elections with at least one candidate.
     pub(super) elections: BTreeMap<Arc<str>, Arc<Queue>>,
     members: MemberIds,
-    /// Of the queued candidacies that have any.
+    /// The attributes of the queued candidacies. Candidacies without attributes have no entry.
     pub(super) attributes: BTreeMap<CandidacyId, Arc<str>>,
     pub(super) checkpoints: Checkpoints,
-    /// Derived from the rest, so it is not in snapshots.
+    /// The quota usage. It is derived from the other fields, so snapshots omit it.
     #[serde(skip)]
     quotas: Quotas,
 }
@@ -99,17 +101,17 @@ fn client(nonce: u128) -> Client {
 /// A candidacy in an election's queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueEntry {
-    /// Position of the log entry that queued it.
+    /// The position of the log entry that queued the candidacy.
     pub position: u64,
     /// The candidacy's id.
     pub candidacy: CandidacyId,
     /// The candidate's id.
     pub id: String,
-    /// Its value.
+    /// The candidate's value.
     pub value: Bytes,
-    /// The token, if it leads. Only the head of a queue does.
+    /// The fencing token, if the candidacy is the leader. Only the head of a queue can have a token.
     pub token: Option<u64>,
-    /// The sequence number of its value: see [`Command::SetValue`].
+    /// The sequence number of `value`: see [`Command::SetValue`].
     pub change: u64,
 }
 
@@ -117,9 +119,11 @@ pub struct QueueEntry {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "Vec<QueueEntry>", into = "Vec<QueueEntry>")]
 pub(super) struct Queue {
-    /// Boxed, because a B-tree node has room for eleven entries and most queues hold one.
+    /// The entries by log position. They are boxed, because a B-tree node has room for eleven entries and
+    /// most queues hold only one.
     pub(super) entries: BTreeMap<u64, Box<QueueEntry>>,
-    /// Each candidacy's key in `entries`. Never iterated, so its random order cannot reach the replicated state.
+    /// Each candidacy's key in `entries`. This map is never iterated, so its random order cannot affect the
+    /// replicated state.
     positions: HashMap<CandidacyId, u64>,
 }
 
@@ -181,18 +185,21 @@ impl State {
         Ok(state)
     }
 
-    /// The position of a log entry: the epoch in the high bits, its index in the low bits. Tokens and session ids are
-    /// positions, so they keep growing when a cluster that lost all its disks is recreated with a higher epoch.
+    /// Returns the position of the log entry at `index`: the epoch in the high bits, and the index in the low
+    /// bits.
+    ///
+    /// Tokens and session ids are positions, so they keep growing when a cluster that lost all its disks is
+    /// recreated with a higher epoch.
     pub fn position(&self, index: u64) -> u64 {
         self.epoch << INDEX_BITS | index
     }
 
-    /// The epoch of a position.
+    /// Returns the epoch of a log position.
     pub(crate) fn epoch_of(position: u64) -> u64 {
         position >> INDEX_BITS
     }
 
-    /// The epoch, which the operator raises when the cluster is recreated without its data.
+    /// Returns the epoch, which the operator raises when the cluster is recreated without its data.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
@@ -211,8 +218,8 @@ impl State {
                 if existed { Outcome::Removed } else { Outcome::Absent }
             }
             Command::ExpireSessions { sessions } => {
-                // End all the sessions before removing any candidacy. Otherwise a leadership that one of them
-                // vacates could be granted to another that expires in this same entry.
+                // End all the sessions before removing any candidacy. Otherwise a leadership that one session
+                // vacates could be granted to another session that expires in this same entry.
                 for session in sessions {
                     self.end(*session, effects);
                 }
@@ -221,7 +228,8 @@ impl State {
             }
             Command::Campaign { candidacy, floor, election, id, value, attributes } => {
                 let outcome = self.campaign(position, *candidacy, *floor, election, id, value, effects);
-                // A retry changes nothing.
+                // Store the attributes only for a new candidacy, because a retried campaign must change
+                // nothing.
                 let is_new =
                     matches!(outcome, Outcome::Queued { position: queued, .. } if queued == position);
                 if is_new && !attributes.is_empty() {
@@ -301,7 +309,8 @@ impl State {
         Outcome::Opened { session: position }
     }
 
-    /// Ends a session; false if it does not exist. [`clean_up`](Self::clean_up) removes its candidacies.
+    /// Ends a session, and returns false if it does not exist. [`clean_up`](Self::clean_up) then removes the
+    /// session's candidacies.
     fn end(&mut self, id: SessionId, effects: &mut Vec<Effect>) -> bool {
         let Some(session) = self.sessions.remove(&id) else { return false };
         self.nonces.remove(&session.nonce);
@@ -312,8 +321,8 @@ impl State {
         true
     }
 
-    /// Whether ended sessions still have candidacies. If so, the group leader continues the clean-up by proposing an
-    /// empty `ExpireSessions`.
+    /// Returns whether ended sessions still have candidacies. If so, the group leader continues the clean-up
+    /// by proposing an empty `ExpireSessions`.
     pub(crate) fn has_leftovers(&self) -> bool {
         !self.ended.is_empty()
     }
@@ -360,7 +369,8 @@ impl State {
         if candidacy.number < session.floor || session.tombstones.contains(&candidacy.number) {
             return Outcome::Withdrawn;
         }
-        // Its withdrawal will leave a tombstone, and a withdrawal is never refused.
+        // Withdrawing this candidacy will add a tombstone (a record of the withdrawal). Check the limit on
+        // tombstones now, because a withdrawal must not be refused: a queued candidate may always leave.
         if session.candidacies.len() >= MAX_CANDIDACIES
             || !self.quotas.has_room_for_tombstone(session.client())
         {
@@ -450,8 +460,8 @@ impl State {
         Outcome::Queued { position: entry.position, token: entry.token }
     }
 
-    /// Removes a candidacy permanently and, if it led, grants the leadership to the next one. False if it is not
-    /// queued.
+    /// Removes a candidacy permanently. If the candidacy was the leader, grants the leadership to the next
+    /// candidacy. Returns false if the candidacy is not queued.
     fn remove_candidacy(
         &mut self,
         position: u64,
@@ -478,13 +488,15 @@ impl State {
         true
     }
 
-    /// If the election has no leader, grants the leadership to the head of the queue and returns it. Drops an empty
-    /// queue. It grants at most once per log entry and election, which makes the entry's position a unique token.
+    /// If the election has no leader, grants the leadership to the head of the queue and returns that
+    /// candidacy. Drops an empty queue. The token is the log entry's `position`. It is unique within the
+    /// election, because one entry grants each election's leadership at most once.
     fn grant(&mut self, position: u64, election: &str, effects: &mut Vec<Effect>) -> Option<CandidacyId> {
         let queue = Arc::make_mut(self.elections.get_mut(election)?);
         let granted = match queue.entries.values_mut().next() {
             Some(first) if first.token.is_some() => return None,
-            // Its session has ended. The election stays vacant until `clean_up` removes it, which grants again.
+            // The first candidacy's session has ended. The election stays vacant until `clean_up` removes
+            // that candidacy, and so calls `grant` again.
             Some(first) if self.ended.contains_key(&first.candidacy.session) => None,
             Some(first) => {
                 first.token = Some(position);
@@ -505,12 +517,12 @@ impl State {
         self.members.set(ids);
     }
 
-    /// The number of candidacies in all queues.
+    /// Returns the number of candidacies in all queues.
     pub(super) fn records(&self) -> usize {
         self.quotas.records()
     }
 
-    /// Every member id that was ever used.
+    /// Returns every member id that was ever used.
     pub fn members(&self) -> &MemberIds {
         &self.members
     }

@@ -27,7 +27,7 @@ impl Machine {
         self.open_as(0)
     }
 
-    /// A session of the client `opener`.
+    /// Opens a session for the client `opener`.
     fn open_as(&mut self, opener: u64) -> u64 {
         let nonce = u128::from(opener) << KEY_BITS | u128::from(self.index);
         match self.apply(Command::OpenSession { nonce, ttl_ms: 1000 }) {
@@ -123,7 +123,8 @@ fn a_command_beyond_a_limit_is_refused_and_changes_nothing() {
     assert!(matches!(machine.campaign(session, 0, "f"), Outcome::Queued { token: Some(_), .. }));
 }
 
-/// A member cannot answer heartbeats while it applies an entry.
+/// The clean-up is split over several entries, because a member cannot answer heartbeats while it applies an
+/// entry.
 #[test]
 fn a_large_session_ends_in_several_entries_and_never_leads_again() {
     let mut machine = Machine::default();
@@ -157,8 +158,8 @@ fn a_large_session_ends_in_several_entries_and_never_leads_again() {
     assert_eq!(machine.state.totals().candidacies, elections);
 }
 
-/// Otherwise the quotas would differ from those of a member that was restored from a snapshot, and the two members would
-/// later refuse different campaigns.
+/// If an ended session's candidacy could change its value, this member's quota usage would differ from the
+/// usage on a member restored from a snapshot. The two members would later refuse different campaigns.
 #[test]
 fn a_candidacy_of_an_ended_session_keeps_its_value() {
     let mut machine = Machine::default();
@@ -191,7 +192,8 @@ fn a_client_that_never_raises_its_floor_cannot_grow_the_state_without_bound() {
     assert!(matches!(machine.apply(campaign(sessions[0], 50_000, 50_000, "e")), Outcome::Queued { .. }));
 }
 
-/// For a cluster that is recreated after losing all its disks.
+/// A cluster that is recreated after losing all its disks needs a higher epoch, so that its tokens keep
+/// growing.
 #[test]
 fn a_higher_epoch_makes_tokens_grow() {
     let mut machine = Machine::default();
@@ -396,7 +398,7 @@ fn an_out_of_order_value_update_is_ignored() {
     assert_eq!(machine.state.leader("e"), None);
 }
 
-/// Commands over few names, so that they interact.
+/// Generates commands that use only a few ids and names, so that the commands interact.
 fn any_command() -> impl Strategy<Value = Command> {
     let candidacy = || (1..6u64, 0..6u64).prop_map(|(session, number)| CandidacyId { session, number });
     let election = || prop_oneof!["e", "ee"].prop_map(String::from);

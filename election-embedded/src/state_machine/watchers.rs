@@ -1,4 +1,4 @@
-//! [`Watchers`] of sessions, elections and queues. Only the group leader has any.
+//! [`Watchers`] of sessions, elections and queues. Only the group leader has watchers.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -10,26 +10,29 @@ use super::command::{CandidacyId, Effect, SessionId};
 use super::queries::{CandidacyState, LeaderRecord};
 use super::state::State;
 
-/// How far a session's watcher may lag before its stream is ended. The client then reopens it and reads the whole
-/// state, which is cheaper than an unbounded queue.
+/// How many events a session's watcher may lag behind before its stream is ended. The client then reopens the
+/// stream and reads the whole state, which is cheaper than an unbounded queue.
 const BACKLOG: usize = 4096;
 
-/// How many events may wait in all backlogs together, before each is limited to [`MIN_BACKLOG`]. It fits a grant for
-/// every candidacy of the group.
+/// The limit of events in all watchers' backlogs together. Above this limit, each backlog may hold only
+/// [`MIN_BACKLOG`] events. The limit is high enough to hold one `Granted` event for every candidacy in the
+/// group.
 const MAX_WAITING_EVENTS: usize = 256 * 1024;
 
-/// How far a watcher may always lag, so that a client that does not read cannot cut off the others. A channel allocates
-/// this many slots anyway.
+/// The number of events that every watcher may queue, even when all backlogs together exceed
+/// [`MAX_WAITING_EVENTS`]. Without this minimum, one client that stops reading could use up that limit, and
+/// other clients' watchers would be evicted. A channel allocates this many slots anyway.
 const MIN_BACKLOG: usize = 32;
 
-/// A request to yield is larger than other events, so it is queued only while fewer than this many wait: about 10 MB.
+/// Requests to yield (step down or requeue) are larger than other events, so they are queued only while all
+/// backlogs together hold fewer than this many events. That bounds their memory to about 10 MB.
 const MAX_WAITING_REQUESTS: usize = 32 * 1024;
 
 /// An event in a watcher's backlog.
 #[derive(Debug)]
 pub(super) struct Waiting {
     pub(super) event: SessionEvent,
-    /// A clone of [`Watchers::waiting`].
+    /// A clone of [`Watchers::waiting`], whose reference count tracks the number of queued events.
     _counted: Arc<()>,
 }
 
@@ -45,29 +48,31 @@ pub enum SessionEvent {
     },
     /// A candidacy has become the leader.
     Granted {
-        /// Its number within the session.
+        /// The candidacy's number within the session.
         number: u64,
-        /// Its token.
+        /// The new leader's fencing token.
         token: u64,
     },
     /// An administrator has removed a candidacy.
     Deposed {
-        /// Its number within the session.
+        /// The candidacy's number within the session.
         number: u64,
     },
-    /// The session is gone. The last item.
+    /// The session has ended. This is the last item.
     Gone,
-    /// A request to yield. It is not in the log.
+    /// Another client asks a candidacy to yield (step down or requeue). The request is not written to the
+    /// log.
     Request {
         /// The number of the candidacy within the session.
         number: u64,
-        /// Opaque to the group.
+        /// The encoded request, which the group does not interpret.
         request: String,
     },
 }
 
 impl SessionEvent {
-    /// The log position that the event carries, if any. A token is one: that of the entry that granted it.
+    /// Returns the log position that the event carries, if any. A token is the position of the entry that
+    /// granted the leadership.
     pub(crate) fn at(&self) -> Option<u64> {
         match self {
             Self::State { at, .. } | Self::Granted { token: at, .. } => Some(*at),
@@ -89,7 +94,8 @@ pub struct View {
 #[derive(Debug, Default)]
 pub(super) struct Watchers {
     sessions: HashMap<SessionId, Vec<mpsc::Sender<Waiting>>>,
-    /// Its reference count is one more than the number of events in all backlogs, including those of evicted watchers.
+    /// Counts the events in all backlogs, including the backlogs of evicted watchers. Each event holds a
+    /// clone, so the reference count is the number of events plus one.
     waiting: Arc<()>,
     elections: Channels<View>,
     queues: Channels<()>,
@@ -115,8 +121,8 @@ impl<T> Default for Channels<T> {
 impl<T> Channels<T> {
     fn subscribe(&mut self, election: &str, current: T) -> watch::Receiver<T> {
         if let Some(sender) = self.senders.get(election) {
-            // Store the newer log position for the new subscriber, without waking the existing ones: they have already
-            // been told of this state.
+            // Store the newer log position for the new subscriber. Do not wake the existing subscribers,
+            // because they have already been notified of this state.
             sender.send_if_modified(|known| {
                 *known = current;
                 false
@@ -168,9 +174,12 @@ impl Watchers {
         self.queues.subscribe(election, ())
     }
 
-    /// Passes on a request to yield. It is dropped if the watcher lags, so that other clients cannot crowd out a grant.
-    /// Beyond [`MAX_WAITING_REQUESTS`] only a watcher with an empty backlog gets it, so that a client that does not read
-    /// can neither fill the memory nor cut off the others.
+    /// Forwards a request to yield (step down or requeue) to the watchers of the candidacy's session.
+    ///
+    /// The request is dropped if the watcher lags, so that other clients' requests cannot fill the backlog
+    /// and leave no room for a `Granted` event. If all backlogs together hold more than
+    /// [`MAX_WAITING_REQUESTS`] events, only a watcher with an empty backlog receives the request. So a client
+    /// that stops reading cannot exhaust the memory, and other clients still receive their requests.
     pub(super) fn deliver(&self, to: CandidacyId, request: String) {
         let event = SessionEvent::Request { number: to.number, request };
         for watcher in self.sessions.get(&to.session).into_iter().flatten() {
@@ -218,14 +227,14 @@ impl Watchers {
         }
     }
 
-    /// The number of election watchers.
+    /// Returns the number of election watchers.
     pub(super) fn observers(&self) -> usize {
         self.elections.senders.values().map(watch::Sender::receiver_count).sum()
     }
 
     /// Ends all streams, because this node is no longer the group leader and its state may be stale.
     pub(super) fn clear(&mut self) {
-        // A backlog outlives its sender until the client has read it.
+        // Keep the event counter, because queued events stay in memory until the client has read them.
         *self = Self { waiting: self.waiting.clone(), ..Self::default() };
     }
 }

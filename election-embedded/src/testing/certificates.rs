@@ -20,18 +20,18 @@ pub struct Files {
 }
 
 impl Files {
-    /// The files as a backend's `Config` takes them.
+    /// Returns the files as `TlsOptions`, for a backend's `Config`.
     pub fn options(&self) -> TlsOptions {
         let [ca, cert, key] = [&self.ca, &self.cert, &self.key].map(Credential::file);
         TlsOptions::new(ca).with_identity(cert, key)
     }
 
-    /// The files as URL parameters.
+    /// Returns the files as URL parameters.
     pub fn query(&self) -> String {
         format!("ca={}&cert={}&key={}", self.ca.display(), self.cert.display(), self.key.display())
     }
 
-    /// The same certificate, trusting another authority.
+    /// Returns the same certificate and key, with `other` as the trusted authority.
     pub fn trusting(&self, other: &Authority) -> Self {
         Self { ca: other.ca.clone(), ..self.clone() }
     }
@@ -41,50 +41,51 @@ impl Files {
 #[derive(Debug, Clone, Copy)]
 pub struct Validity(pub i64, pub i64);
 
-/// An hour around now.
+/// Valid from half an hour ago until half an hour from now.
 pub const VALID: Validity = Validity(-1800, 1800);
 /// Expired a minute ago.
 pub const EXPIRED: Validity = Validity(-1800, -60);
 
-/// An authority, with its files in one folder.
+/// A certificate authority that writes its files to one directory.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    folder: PathBuf,
+    dir: PathBuf,
     pub ca: PathBuf,
 }
 
 impl Authority {
-    /// An authority whose certificate is `<folder>/<name>.pem`.
-    pub fn new(folder: &Path, name: &str) -> Self {
+    /// Creates an authority, and writes its certificate to `<dir>/<name>.pem`.
+    pub fn new(dir: &Path, name: &str) -> Self {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().unwrap();
-        let ca = folder.join(format!("{name}.pem"));
+        let ca = dir.join(format!("{name}.pem"));
         fs::write(&ca, params.self_signed(&key).unwrap().pem()).unwrap();
-        Self { issuer: Issuer::new(params, key), folder: folder.into(), ca }
+        Self { issuer: Issuer::new(params, key), dir: dir.into(), ca }
     }
 
-    /// A member's certificate.
+    /// Issues a member's certificate.
     pub fn node(&self, id: u64, cluster: &str) -> Files {
         let name = format!("node-{id}.{cluster}");
         self.issue(&name, &[&name], VALID)
     }
 
-    /// A client's certificate.
+    /// Issues a client's certificate.
     pub fn client(&self, who: &str, cluster: &str) -> Files {
         let name = format!("{who}.client.{cluster}");
         self.issue(&name, &[&name], VALID)
     }
 
-    /// An administrator's certificate.
+    /// Issues an administrator's certificate.
     pub fn admin(&self, who: &str, cluster: &str) -> Files {
         let name = format!("{who}.admin.{cluster}");
         self.issue(&name, &[&name], VALID)
     }
 
-    /// Writes `<file>.pem` and `<file>.key`, each replaced by a rename.
+    /// Issues a certificate for `names`. Writes `<file>.pem` and `<file>.key`, replacing each file
+    /// atomically.
     pub fn issue(&self, file: &str, names: &[&str], validity: Validity) -> Files {
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let mut params = CertificateParams::new(names).unwrap();
@@ -99,7 +100,7 @@ impl Authority {
         (params.not_before, params.not_after) = (at(validity.0), at(validity.1));
         let key = KeyPair::generate().unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap().pem();
-        let place = |end: &str| self.folder.join(format!("{file}.{end}"));
+        let place = |end: &str| self.dir.join(format!("{file}.{end}"));
         let files = Files { ca: self.ca.clone(), cert: place("pem"), key: place("key") };
         for (path, contents) in [(&files.cert, certificate), (&files.key, key.serialize_pem())] {
             let new = path.with_extension("new");

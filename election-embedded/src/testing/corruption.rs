@@ -23,14 +23,14 @@ pub struct Kind {
     pub checked: bool,
 }
 
-/// Messages of one type.
+/// Returns the encodings of `samples` together with their type's decoder.
 pub fn messages<T: Serialize + DeserializeOwned>(name: &'static str, samples: Vec<T>) -> Kind {
     let samples = samples.iter().map(|sample| postcard::to_stdvec(sample).unwrap()).collect();
     let decode = |bytes: &[u8]| frames::decode::<T>(bytes).map(drop).map_err(|error| error.to_string());
     Kind { name, samples, decode, checked: false }
 }
 
-/// Typical corruptions: bit flips, truncation, and wrong length prefixes.
+/// Returns corrupted copies of `sample`, with bit flips, truncations, and wrong length prefixes.
 fn mangled(sample: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
     let flipped = (0..sample.len() * 8).map(|bit| {
         let mut copy = sample.to_vec();
@@ -51,23 +51,23 @@ fn mangled(sample: &[u8]) -> impl Iterator<Item = Vec<u8>> + '_ {
     flipped.chain(cut).chain(swollen)
 }
 
-/// Corrupts every sample in every way.
+/// Decodes every corrupted copy of every sample.
 ///
 /// # Panics
-/// If a corruption that must be detected is not, or if none is detected.
+/// Panics if a `checked` type accepts a corrupted copy, or if a type detects no corruption at all.
 pub fn damage(kinds: Vec<Kind>) {
     for Kind { name, samples, decode, checked } in kinds {
         let mut errors = 0;
         for sample in samples {
-            decode(&sample).unwrap_or_else(|error| panic!("a {name} as it was written: {error}"));
+            decode(&sample).unwrap_or_else(|error| panic!("cannot decode an intact {name}: {error}"));
             for bytes in mangled(&sample) {
                 match decode(&bytes) {
-                    Ok(()) => assert!(!checked, "a damaged {name} is taken for a good one: {bytes:?}"),
+                    Ok(()) => assert!(!checked, "a corrupt {name} was decoded without an error: {bytes:?}"),
                     Err(error) => {
                         errors += 1;
                         assert!(
                             error.contains("malformed message")
-                                || error.contains("a message of more than")
+                                || error.contains("message is larger than")
                                 || error.contains("bytes remaining on stream")
                                 || error.contains("a damaged record"),
                             "{name}: {error}"
@@ -83,7 +83,7 @@ pub fn damage(kinds: Vec<Kind>) {
 /// Runs the named test in a process limited to one gigabyte, where allocating for a corrupt length prefix would abort.
 ///
 /// # Panics
-/// If the test fails there.
+/// Panics if the test fails in that process.
 pub fn damage_with_little_memory(test: &str) {
     let own = std::env::current_exe().unwrap();
     let ran = Process::new("sh")

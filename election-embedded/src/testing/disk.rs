@@ -38,7 +38,7 @@ impl Change {
 
 #[derive(Debug, Clone, Default)]
 struct File {
-    /// As the process sees it.
+    /// The contents as the running process sees them.
     live: Vec<u8>,
     /// The contents if a power loss discards all of `pending`.
     synced: Vec<u8>,
@@ -85,9 +85,9 @@ pub struct Faults {
     pub power_loss_at: Option<u64>,
     /// From this step on, writes fail because the disk is full.
     pub full_at: Option<u64>,
-    /// A planted bug: syncing the directory does nothing.
+    /// A deliberate bug: syncing the directory does nothing.
     pub forgets_names: bool,
-    /// A planted bug: syncing a file does nothing.
+    /// A deliberate bug: syncing a file does nothing.
     pub forgets_bytes: bool,
 }
 
@@ -106,7 +106,7 @@ struct Inner {
 }
 
 impl Inner {
-    /// Counts a step. False if power is lost during it.
+    /// Counts a step. Returns false if power is lost during this step.
     fn step(&mut self, writes: bool) -> io::Result<bool> {
         if self.dead {
             return Err(power_loss());
@@ -189,34 +189,35 @@ impl SimulatedDisk {
         self
     }
 
-    /// The number of steps so far.
+    /// Returns the number of steps (writes, syncs and directory changes) so far.
     pub fn steps(&self) -> u64 {
         self.lock().steps
     }
 
-    /// How many writes failed because the disk was full.
+    /// Returns the number of writes that failed because the disk was full.
     pub fn refusals(&self) -> u64 {
         self.lock().refusals
     }
 
-    /// Whether power has been lost.
+    /// Returns whether power has been lost.
     pub fn is_dead(&self) -> bool {
         self.lock().dead
     }
 
-    /// The disk after its process is killed: all writes are visible, but a later power loss can still lose unsynced ones.
+    /// Returns the disk as it is after its process is killed. All writes are visible, but a later power loss
+    /// can still lose the unsynced writes.
     pub fn killed(&self) -> Self {
         let after =
             Inner { steps: 0, refusals: 0, dead: false, faults: Faults::default(), ..self.lock().clone() };
         Self(Arc::new(Mutex::new(after)))
     }
 
-    /// The disk after a power loss. `self` fails from now on.
+    /// Returns the disk as it is after a power loss. Writes to `self` fail from now on.
     pub fn after_power_loss(&self, seed: u64) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let mut inner = self.lock();
         inner.dead = true;
-        // Directory changes are journalled, so only a suffix of them is lost.
+        // A journal stores directory changes in order, so keep the oldest unsynced changes and lose the rest.
         let kept = rng.random_range(0..=inner.pending_names.len());
         let names =
             kept.checked_sub(1).map_or(&inner.synced_names, |last| &inner.pending_names[last]).clone();
@@ -227,14 +228,14 @@ impl SimulatedDisk {
         Self(Arc::new(Mutex::new(after)))
     }
 
-    /// The files by name.
+    /// Returns the name and contents of every file.
     pub fn files(&self) -> Vec<(String, Vec<u8>)> {
         let inner = self.lock();
         inner.names.iter().map(|(name, file)| (name.clone(), inner.files[file].live.clone())).collect()
     }
 
     /// Corrupts one byte of a file.
-    pub fn rot(&self, name: &str, at: usize, change: u8) {
+    pub fn corrupt(&self, name: &str, at: usize, change: u8) {
         let mut inner = self.lock();
         let file = inner.names[name];
         let file = inner.file(file);
@@ -243,7 +244,7 @@ impl SimulatedDisk {
     }
 
     /// Deletes a file, bypassing the store.
-    pub fn vanish(&self, name: &str) {
+    pub fn delete(&self, name: &str) {
         let mut inner = self.lock();
         inner.names.remove(name);
         inner.synced_names.remove(name);
@@ -311,7 +312,7 @@ impl Directory for SimulatedDisk {
         Ok(Box::new(OpenFile { disk: self.clone(), file }))
     }
 
-    /// Small, so that a test with a few commits makes the file grow several times.
+    /// Returns a small increment, so that a test with a few commits makes the file grow several times.
     fn growth(&self) -> usize {
         128
     }

@@ -89,10 +89,10 @@ impl Format {
         self.0.iter().map(|(name, bytes)| format!("{name} {}", hex(bytes))).collect()
     }
 
-    /// Compares with the golden file of this `version` of `what`, in the crate at `folder`. `constant` says where the
-    /// version is defined.
-    pub fn compare(&self, folder: &str, what: &str, version: u32, constant: &str) {
-        let file = Path::new(folder).join(format!("tests/fixtures/formats/{what}-{version}.txt"));
+    /// Compares the encodings with the golden file for this `version` of `what`, in the crate at `dir`.
+    /// `constant` names the constant that defines the version, for the failure message.
+    pub fn compare(&self, dir: &str, what: &str, version: u32, constant: &str) {
+        let file = Path::new(dir).join(format!("tests/fixtures/formats/{what}-{version}.txt"));
         let again = format!(
             "write {} with\n  WRITE_FORMATS=1 cargo test --lib format\nin that crate, and commit it",
             file.display()
@@ -112,7 +112,7 @@ impl Format {
         let golden = line(golden);
         panic!(
             "the format of {what} version {version} has changed.\n  it was {golden}\n  it is  {ours}\nProcesses from before \
-             this change cannot read that, or read something else and do not notice. Either revert the change, or \
+             this change would fail to read the new format, or misread it without noticing. Either revert the change, or \
              raise {constant}, say so in CHANGELOG.md, and {again}. (If only names or samples have changed, or no \
              version with this number was ever released: just delete that file and regenerate it.)"
         );

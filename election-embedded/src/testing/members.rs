@@ -57,7 +57,7 @@ pub async fn answering(
     answering_at(ANYWHERE, answers).await
 }
 
-/// The same, at a given address.
+/// Like [`answering`], but listens at `address`.
 pub async fn answering_at(
     address: &str,
     answers: impl Fn(Request) -> Result<Response, Failure> + Send + Sync + 'static,
@@ -70,7 +70,7 @@ pub async fn refusing(refused: HandshakeError) -> String {
     refusing_at(ANYWHERE, refused).await
 }
 
-/// The same, at a given address.
+/// Like [`refusing`], but listens at `address`.
 pub async fn refusing_at(address: &str, refused: HandshakeError) -> String {
     let answers = |_| unreachable!("every handshake is rejected");
     listening(address, Member { refuses: Some(refused), answers }).await

@@ -12,7 +12,7 @@ use crate::state_machine::{
     Refusal, SessionEvent, State, View,
 };
 
-/// A candidacy.
+/// The candidacy that the sample messages refer to.
 pub const CANDIDACY: CandidacyId = CandidacyId { session: 300, number: 2 };
 
 pub fn text(text: &str) -> String {
@@ -23,7 +23,7 @@ pub fn boot(incarnation: u128) -> BootInfo {
     BootInfo { incarnation, nonce: u64::MAX / 3, commits: 300 }
 }
 
-/// A state with sessions, queues and tombstones.
+/// Returns a state with sessions, queues and tombstones.
 pub fn state() -> State {
     let mut state = State::default();
     let mut index = 0;
@@ -53,7 +53,7 @@ pub fn state() -> State {
     state
 }
 
-/// The same, with a member id in each state.
+/// Returns [`state`] plus member ids that are current, removed and only enrolled.
 pub fn state_with_members() -> State {
     let mut state = state();
     for node in 2..=3 {
@@ -65,7 +65,7 @@ pub fn state_with_members() -> State {
     state
 }
 
-/// The same, with a checkpoint and attributes.
+/// Returns [`state`] plus a checkpoint and a candidacy with attributes.
 pub fn state_with_checkpoint() -> State {
     let mut state = state();
     let candidacy = CandidacyId { session: 1, number: 0 };
@@ -155,7 +155,7 @@ pub fn requests() -> Vec<Request> {
     requests
 }
 
-pub fn ups() -> Vec<ClientMessage> {
+pub fn client_messages() -> Vec<ClientMessage> {
     let calls = requests().into_iter().map(|request| ClientMessage::Call { id: 300, request });
     calls.chain([ClientMessage::Cancel { id: 300 }, ClientMessage::Ping]).collect()
 }
@@ -185,7 +185,7 @@ pub fn refused() -> Vec<HandshakeError> {
     ]
 }
 
-pub fn greetings() -> Vec<HandshakeResult> {
+pub fn handshake_results() -> Vec<HandshakeResult> {
     let welcome = Welcome { boot: boot(u128::MAX / 3) };
     std::iter::once(Ok(welcome)).chain(refused().into_iter().map(Err)).collect()
 }
@@ -332,7 +332,7 @@ pub fn items() -> Vec<Item> {
     session.chain([Item::View(view()), Item::Members(vec![member()]), Item::QueueChanged]).collect()
 }
 
-pub fn downs() -> Vec<ServerMessage> {
+pub fn server_messages() -> Vec<ServerMessage> {
     let mut downs = vec![
         ServerMessage::End { id: 300 },
         ServerMessage::Pong,

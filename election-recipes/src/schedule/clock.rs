@@ -1,4 +1,4 @@
-//! [`WallClock`]: the clock that says when a tick is due.
+//! [`WallClock`]: the clock that determines when a tick is due.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use election_core::recipe::Mutex;
 use tokio::time::Instant;
 
-/// The wall clock of a [`Job`](super::Job): the system's, or one for tests.
+/// The wall clock of a [`Job`](super::Job): either the system clock, or a simulated clock for tests.
 ///
 /// ```
 /// # use std::time::Duration;
@@ -21,7 +21,7 @@ use tokio::time::Instant;
 /// ```
 #[derive(Debug, Clone, Default)]
 pub struct WallClock {
-    /// What this clock showed at an instant of tokio's clock. `None` for the system's clock.
+    /// The simulated clock's start time, and tokio's time at that moment. `None` for the system clock.
     origin: Option<(SystemTime, Instant)>,
     steps: Arc<Mutex<Steps>>,
 }
@@ -33,13 +33,14 @@ struct Steps {
 }
 
 impl WallClock {
-    /// Returns the system's clock, which is the default.
+    /// Returns the system clock, which is the default.
     #[must_use]
     pub fn system() -> Self {
         Self::default()
     }
 
-    /// Creates a clock for tests that starts at `start` and follows tokio's clock, also when that is paused.
+    /// Creates a clock for tests. The clock starts at `start` and advances with tokio's clock, including in
+    /// paused time.
     #[must_use]
     pub fn starting_at(start: SystemTime) -> Self {
         Self { origin: Some((start, Instant::now())), steps: Arc::default() }

@@ -14,23 +14,23 @@ use jiff::tz::TimeZone;
 
 use super::tick::Tick;
 
-/// With this limit, the schedule and the rest of the state fit into a checkpoint beside the longest cursor.
+/// This limit ensures that the schedule, the rest of the state and the longest cursor fit into a checkpoint.
 const MAX_EXPRESSION_BYTES: usize = 512;
 
 const SYNTAX: &str = "write five fields (minute, hour, day of month, month, day of week) as in \"0 3 * * MON-FRI\", \
                       \"@daily\", or \"@every 90s\"";
 
-const RANGES: &str = "let each range go upwards within its field: write \"22-23,0-2\" for \"22-2\", and \
-                      \"FRI-SAT,SUN-MON\" for \"FRI-MON\"; before a step, write Sunday as 0";
+const RANGES: &str = "each range must be ascending and within its field's limits: write \"22-23,0-2\" instead of \"22-2\", and \
+                      \"FRI-SAT,SUN-MON\" instead of \"FRI-MON\"; in a range with a step, write Sunday as 0";
 
-/// The instants at which a job runs.
+/// The times at which a job runs: either a cron expression in a time zone, or a fixed period.
 ///
 /// | parsed from, and displayed as | ticks |
 /// | --- | --- |
 /// | `0 3 * * MON-FRI` | at 3:00 UTC on weekdays |
-/// | `CRON_TZ=Europe/Berlin 0 3 * * *` | at 3:00 in Berlin; `TZ=` is read too |
-/// | `*/10 * * * * *` | every ten seconds: an optional leading field gives the seconds |
-/// | `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly` | at the start of each |
+/// | `CRON_TZ=Europe/Berlin 0 3 * * *` | at 3:00 in Berlin; `TZ=` is also accepted |
+/// | `*/10 * * * * *` | every ten seconds: an optional leading field specifies the seconds |
+/// | `@hourly`, `@daily`, `@weekly`, `@monthly`, `@yearly` | at the start of each hour, day, week, month or year |
 /// | `@every 90s` | at each multiple of 90 s since the Unix epoch |
 ///
 /// Expressions follow Vixie cron, the usual cron on Linux. Sunday is 0 or 7. If neither the day of the month nor the
@@ -43,9 +43,9 @@ const RANGES: &str = "let each range go upwards within its field: write \"22-23,
 /// odd date; in Kubernetes, on all odd dates and all Mondays. Vixie cron's rule applies, unless the expression uses one
 /// of the two extensions. To get all odd dates and all Mondays in either dialect, write `0 0 1-31/2 * MON`.
 ///
-/// Quartz and AWS number the days of the week differently, with Sunday as 1. So an expression in their style (six
-/// fields, with a `?`) must give those days by name, as in `0 0 12 ? * MON-FRI`, `FRI#3` (the third Friday) or `FRIL`
-/// (the last Friday). A field for the year is refused.
+/// Quartz and AWS number the days of the week differently, with Sunday as 1. An expression in their style
+/// (six fields, with a `?`) must therefore specify the days of the week by name, as in `0 0 12 ? * MON-FRI`,
+/// `FRI#3` (the third Friday) or `FRIL` (the last Friday). A year field is rejected.
 ///
 /// # Summer time
 /// When the clocks go back, a local time that occurs twice fires only the first time. When they go forward, a local
@@ -83,8 +83,8 @@ impl Schedule {
     pub fn cron(expression: &str, time_zone: &str) -> Result<Self> {
         if expression.trim_start().starts_with("@every") {
             return Err(Error::invalid_config(format!(
-                "the schedule {expression:?} is a period, which has no time zone: leave out the time zone, or write a \
-                 cron expression"
+                "the schedule {expression:?} is a fixed period, which cannot have a time zone: remove the time zone, or \
+                 use a cron expression"
             )));
         }
         let zone = TimeZone::get(time_zone).map_err(|_| {
@@ -96,7 +96,7 @@ impl Schedule {
         let expression = fields.join(" ");
         if expression.len() > MAX_EXPRESSION_BYTES {
             return Err(Error::invalid_config(format!(
-                "the schedule has {} bytes, the limit is {MAX_EXPRESSION_BYTES}: use ranges and steps in place of lists",
+                "the schedule has {} bytes, the limit is {MAX_EXPRESSION_BYTES}: use ranges and steps instead of lists",
                 expression.len()
             )));
         }
@@ -115,18 +115,18 @@ impl Schedule {
             name => format!("CRON_TZ={name} {expression}"),
         };
         let schedule = Self { text, rule: Rule::Cron(Arc::new(cron), zone) };
-        // An expression has no year, so one that fires once fires again.
+        // An expression has no year field, so if it has fired once since 1970, it will fire again.
         match schedule.after(Tick::EPOCH) {
             Some(_) => Ok(schedule),
             None => Err(Error::invalid_config(format!(
-                "the schedule \"{schedule}\" {NeverFires}: name a day that its months have"
+                "the schedule \"{schedule}\" {NeverFires}: specify a day that exists in the selected months"
             ))
             .with_source(NeverFires)),
         }
     }
 
-    /// Creates a schedule whose ticks are the multiples of `period` since the Unix epoch. So all processes have the same
-    /// ticks, whenever they start.
+    /// Creates a schedule whose ticks are the multiples of `period` since the Unix epoch. All processes
+    /// therefore compute the same ticks, regardless of when they start.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) unless `period` is whole seconds, from one second to ten years.
@@ -169,16 +169,17 @@ impl Schedule {
         (next > time).then_some(next)
     }
 
-    /// The ticks after `from` and up to `until`.
+    /// Returns the ticks after `from`, up to and including `until`.
     pub(super) fn ticks(&self, from: Tick, until: Tick) -> impl Iterator<Item = Tick> {
         successors(self.after(from), |tick| self.after(*tick)).take_while(move |tick| *tick <= until)
     }
 
-    /// The last of those.
+    /// Returns the last tick after `from`, up to and including `until`.
     pub(super) fn latest(&self, from: Tick, until: Tick) -> Option<Tick> {
         self.oldest_of_latest(1, from, until)
     }
 
+    /// Returns whether the schedule fires at `tick`.
     pub(super) fn names(&self, tick: Tick) -> bool {
         self.after(tick.minus(1)) == Some(tick)
     }
@@ -187,7 +188,7 @@ impl Schedule {
         matches!(&self.rule, Rule::Cron(cron, _) if cron.determine_job_type() == JobType::FixedTime)
     }
 
-    /// Its text without the time zone.
+    /// Returns the schedule's text without the time zone.
     pub(super) fn expression(&self) -> &str {
         self.text
             .strip_prefix("CRON_TZ=")
@@ -195,30 +196,33 @@ impl Schedule {
             .map_or(&self.text, |(_, rest)| rest)
     }
 
-    /// What a clock in the schedule's zone shows at `tick`, in seconds since it showed 1970, by this host's rules.
+    /// Returns the local time at `tick` in the schedule's time zone, in seconds since local 1970-01-01 00:00,
+    /// according to this host's time zone rules. Returns `None` for a fixed period.
     pub(super) fn local_time(&self, tick: Tick) -> Option<i64> {
         let Rule::Cron(_, zone) = &self.rule else { return None };
         Some(tick.unix_seconds() + i64::from(zone.to_offset(tick.timestamp()).seconds()))
     }
 
-    /// The last tick after `from` that would repeat a time of day up to the [local time](Self::local_time) `done`. There
-    /// is one only if `done` is by another zone, or by other rules for this one.
+    /// Returns the last tick after `from` that would repeat a time of day that has already run. `done` is the
+    /// latest [local time](Self::local_time) that has run.
+    ///
+    /// Such a tick exists only if `done` was computed in another time zone, or with different zone rules.
     pub(super) fn last_repetition(&self, from: Tick, done: i64) -> Option<Tick> {
-        /// No two offsets differ by more.
+        /// An upper bound on the difference between any two UTC offsets.
         const TWO_DAYS: u64 = 2 * 24 * 60 * 60;
         let is_fixed = self.has_fixed_times();
         let repeats = |tick: &Tick| is_fixed && self.local_time(*tick) <= Some(done);
         self.ticks(from, from.plus(TWO_DAYS)).take_while(repeats).last()
     }
 
-    /// Stands for the schedule where its text would not fit.
+    /// Returns a checksum that identifies the schedule where there is no room to store its full text.
     pub(super) fn checksum(&self) -> u32 {
         crc32fast::hash(self.text.as_bytes())
     }
 
     /// Of the latest `count` ticks after `from` and up to `until`, returns the oldest.
     ///
-    /// It bisects, because years of missed ticks are too many to walk through.
+    /// This uses a binary search, because iterating over years of missed ticks would take too long.
     pub(super) fn oldest_of_latest(&self, count: u32, mut from: Tick, until: Tick) -> Option<Tick> {
         let ticks = |from| self.ticks(from, until);
         let too_many =
@@ -240,8 +244,11 @@ fn next_match(cron: &Cron, zone: TimeZone, time: Tick) -> Option<Tick> {
     Some(Tick::clamped(cron.find_next_occurrence(&local, false).ok()?.timestamp().as_second()))
 }
 
-/// The end of the first gap between two instants that hides a fixed time. The parser's own search drops it if the gap
-/// ends on a day that does not match, as Saturday 23:00 to 24:00 does in Greenland.
+/// Finds the first forward clock change between `from` and `until` that skips a fixed time of the schedule,
+/// and returns the time of that change.
+///
+/// croner's own search misses such a tick if the skipped interval ends on a day that does not match. For
+/// example, Greenland skips Saturday 23:00 to 24:00.
 fn match_in_gap(cron: &Cron, zone: &TimeZone, from: Tick, until: Tick) -> Option<Tick> {
     if cron.determine_job_type() != JobType::FixedTime {
         return None;
@@ -256,32 +263,35 @@ fn match_in_gap(cron: &Cron, zone: &TimeZone, from: Tick, until: Tick) -> Option
     })
 }
 
-/// Says what is wrong with an expression of Quartz or AWS, and what to write. Both need `?` in one of the day fields.
+/// Detects an unsupported expression in the style of Quartz or AWS, and returns the problem and its remedy.
+/// Both dialects are recognised by the `?` that they require in one of the day fields.
 fn other_dialect(fields: &[&str]) -> Option<String> {
     let (weekday, year) = match *fields {
         [_, _, "?", _, weekday, year] | [_, _, _, _, weekday @ "?", year] => (weekday, Some(year)),
         [_, _, _, "?", _, weekday, year] | [_, _, _, _, _, weekday @ "?", year] => (weekday, Some(year)),
         [_, _, _, "?", _, weekday] => (weekday, None),
-        // Kubernetes has neither `#` nor `L`.
+        // Five fields with `#` or `L` cannot be a Kubernetes expression, because Kubernetes supports neither.
         [_, _, "?", _, weekday] if weekday.contains(['#', 'L', 'l']) => (weekday, None),
         _ => return None,
     };
     let names = quartz_names(weekday).filter(|names| names != weekday);
     match (year, names) {
-        (Some(year), None) => Some(format!("ends with {year:?}, the year of Quartz and AWS: leave it out")),
+        (Some(year), None) => {
+            Some(format!("ends with {year:?}, the year field of Quartz and AWS: remove it"))
+        }
         (Some(year), Some(names)) => Some(format!(
-            "ends with {year:?}, the year of Quartz and AWS: leave it out, and write {names:?} for {weekday:?}, the \
-             day of the week"
+            "ends with {year:?}, the year field of Quartz and AWS: remove it, and write {names:?} instead of {weekday:?} \
+             as the day of the week"
         )),
         (None, Some(names)) => Some(format!(
-            "is unclear at {weekday:?}, the day of the week: write {names:?} if 1 is Sunday, as in Quartz and AWS, or \
-             \"*\" for \"?\" if 1 is Monday"
+            "is ambiguous at {weekday:?}, the day of the week: write {names:?} if 1 is Sunday, as in Quartz and AWS, or \
+             replace \"?\" with \"*\" if 1 is Monday"
         )),
         (None, None) => None,
     }
 }
 
-/// Puts names in place of Quartz's days of the week. `None` if Quartz has no such day.
+/// Replaces Quartz's weekday numbers (1 is Sunday) with names. Returns `None` if a number is out of range.
 fn quartz_names(weekday: &str) -> Option<String> {
     const NAMES: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
     let mut names = String::new();
@@ -296,30 +306,35 @@ fn quartz_names(weekday: &str) -> Option<String> {
     Some(names)
 }
 
-/// The start and the step of an item such as `5/15`.
+/// Returns the start and the step of a range without an end, such as `5/15`.
 fn open_range(item: &str) -> Option<(&str, &str)> {
     item.split_once('/').filter(|(start, _)| !start.is_empty() && !start.contains(['*', '-']))
 }
 
-/// Rewrites Kubernetes' forms in a field that counts up to `last`.
+/// Rewrites the Kubernetes extensions in `field` as standard cron syntax. `last` is the field's maximum.
 ///
-/// The parser's `sloppy_ranges` would add Sunday to `MON/2`, and take the slip `* /5 * * * *` for six fields.
+/// croner's `sloppy_ranges` option is not suitable: it would add Sunday to `MON/2`, and would accept the typo
+/// `* /5 * * * *` as six fields.
 fn plain_field(field: &str, last: u8) -> String {
     let field = field.replace('?', "*");
     let items = field.split(',').filter(|item| !item.is_empty()).map(|item| match open_range(item) {
-        // In the time of day, it keeps its pace as a `*` does.
+        // In the time fields, treat `0/n` as the wildcard `*/n`, so that it keeps its interval through a
+        // summer time change.
         Some(("0", step)) if matches!(last, 23 | 59) => format!("*/{step}"),
         Some((start, step)) => format!("{start}-{last}/{step}"),
-        // The parser would read 0-7.
+        // croner would read `0-SUN` as `0-7`, which is every day.
         None if item.to_ascii_uppercase().starts_with("0-SUN") => item.replacen('0', "SUN", 1),
         None => item.to_owned(),
     });
-    // A field of only commas must not vanish.
+    // Keep a field that consists only of commas, so that the parser rejects it.
     items.reduce(|list, item| format!("{list},{item}")).unwrap_or(field)
 }
 
-/// Vixie cron has two rules that depend on whether a field *begins* with `*`, as `*/2` does. Kubernetes looks for a `*`
-/// without a step, anywhere in a day field.
+/// Parses the fields of a cron expression.
+///
+/// In Vixie cron, two rules depend on whether a field *begins* with `*`, as `*/2` does: how the two day
+/// fields are combined, and how summer time is handled. To combine the day fields, Kubernetes instead looks
+/// for a `*` without a step anywhere in a day field.
 fn parse(fields: &[&str]) -> Result<Cron, croner::CronError> {
     let is_kubernetes = fields
         .iter()
@@ -348,7 +363,7 @@ fn parse(fields: &[&str]) -> Result<Cron, croner::CronError> {
     parser.build().parse(&fields.join(" "))
 }
 
-/// Names the first field that is invalid by itself, which the parser's errors do not.
+/// Describes the first field that is invalid by itself, because croner's errors do not identify the field.
 fn invalid_field(fields: &[&str]) -> Option<String> {
     const NAMES: [&str; 6] = [
         "second, 0 to 59",
@@ -374,7 +389,7 @@ impl FromStr for Schedule {
         if let Some(period) = text.strip_prefix("@every") {
             return Self::every(duration("the period", period.trim()).map_err(|_| {
                 Error::invalid_config(format!(
-                    "the schedule {text:?} is invalid: give a number and its unit, as in \"@every 90s\", and at most \
+                    "the schedule {text:?} is invalid: specify a number with a unit, as in \"@every 90s\", of at most \
                      ten years"
                 ))
             })?);
@@ -399,7 +414,7 @@ impl fmt::Debug for Schedule {
     }
 }
 
-/// Schedules are equal if they are displayed alike.
+/// Two schedules are equal if they are displayed as the same text.
 impl PartialEq for Schedule {
     fn eq(&self, other: &Self) -> bool {
         self.text == other.text

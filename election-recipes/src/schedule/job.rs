@@ -12,11 +12,11 @@ use super::clock::WallClock;
 use super::expression::Schedule;
 use super::tick::Tick;
 
-/// A [`Schedule`], and how its ticks are run. Start it with [`spawn`](Self::spawn), [`run`](Self::run) or
-/// [`run_once`](Self::run_once).
+/// A scheduled job: a [`Schedule`], and the settings for running its ticks. Start the job with
+/// [`spawn`](Self::spawn), [`run`](Self::run) or [`run_once`](Self::run_once).
 ///
-/// A leader runs one tick at a time. Ticks that come while there is no leader, or while an earlier one still runs, are
-/// *missed*. By default the latest of them is run, however late.
+/// A leader runs one tick at a time. A tick is *missed* if it becomes due while there is no leader, or while
+/// an earlier tick is still running. By default the most recent missed tick is run, however late it is.
 #[derive(Debug, Clone)]
 #[must_use]
 pub struct Job {
@@ -87,11 +87,12 @@ impl Job {
         Self { worker: self.worker.stop_on(future), ..self }
     }
 
-    /// Never starts a tick twice: one that fails or is interrupted is not repeated.
+    /// Makes the job start each tick at most once. A tick that fails or is interrupted is not repeated.
     ///
-    /// If the checkpoint [may be stale](election_core::Checkpoint::may_be_stale), for example after a database failover, it may
-    /// not show all ticks that have run. The job then skips every tick up to the
-    /// [start of the new epoch](election_core::Checkpoint::epoch_age) plus the [tolerance](Self::with_tolerance).
+    /// After an event such as a database failover, the checkpoint
+    /// [may be stale](election_core::Checkpoint::may_be_stale), and may omit ticks that have already run. To
+    /// avoid repeating them, the job skips every tick up to the time at which the
+    /// [service recovered](election_core::Checkpoint::epoch_age), plus the [tolerance](Self::with_tolerance).
     pub fn at_most_once(self) -> Self {
         Self { is_at_most_once: true, ..self }
     }
@@ -101,13 +102,14 @@ impl Job {
     /// An error, a panic, a timeout, a crash and a lost leadership each use up an attempt. A shutdown or a transfer does not,
     /// but the tick also fails when five attempts in a row are stopped without changing the [cursor](super::Run::cursor).
     ///
-    /// After a failed attempt the leader waits out the backoff, resigns and campaigns again. So a waiting process makes the
-    /// next attempt, or runs the next tick, and one broken host does not fail every tick.
+    /// After a failed attempt, the leader waits for the backoff delay, resigns and campaigns again. This lets
+    /// a waiting process make the next attempt or run the next tick, so that one broken host cannot fail
+    /// every tick.
     pub fn with_attempts(self, attempts: u32) -> Self {
         Self { attempts: attempts.max(1), ..self }
     }
 
-    /// Sets the wait after a failed attempt. The default grows from one second to one minute.
+    /// Sets the delay after a failed attempt. By default the delay grows from one second to one minute.
     pub fn with_backoff(self, backoff: Backoff) -> Self {
         Self { backoff, ..self }
     }
@@ -115,14 +117,15 @@ impl Job {
     /// Sets how long an attempt may run before it is [told to stop](super::Run::cancelled). An attempt that is stopped this
     /// way counts as failed.
     ///
-    /// By default there is no limit, so work that hangs holds up all later ticks. The leader logs a warning when work
-    /// runs for longer than the schedule's period. Without a timeout, it also warns after an hour.
+    /// By default there is no limit, so work that hangs blocks all later ticks. The leader logs a warning
+    /// when work runs for longer than the schedule's period. Without a timeout, it also warns after an hour.
     pub fn with_timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
-    /// Sets how long after its timeout the work is dropped. The default is 10 s; `Duration::MAX` means never. Work that
-    /// blocks its thread cannot be dropped, and loses the leadership a little later.
+    /// Sets the grace period: how long the work may continue after its timeout before it is dropped. The
+    /// default is 10 s, and `Duration::MAX` means that the work is never dropped. Work that blocks its thread
+    /// cannot be dropped, so the process loses the leadership shortly after the grace period.
     pub fn with_grace(self, grace: Duration) -> Self {
         Self { grace, ..self }
     }
@@ -136,8 +139,9 @@ impl Job {
         Self { drain, ..self }
     }
 
-    /// Sets how long after its tick an attempt may start, in whole seconds. After that time, a tick that has not
-    /// started is skipped, and one that failed or was interrupted is not repeated. By default there is no limit.
+    /// Sets how long after its tick an attempt may start, in whole seconds. After that time, a tick that has
+    /// not started is skipped, and a tick that failed or was interrupted is not repeated. By default there is
+    /// no limit.
     pub fn with_max_lateness(self, max_lateness: Duration) -> Self {
         Self { max_lateness, ..self }
     }
@@ -161,15 +165,16 @@ impl Job {
         Self { clock, ..self }
     }
 
-    /// Sets a function that returns the job's *cutover*: the instant at which this job, with this schedule, was put in force.
-    /// Ticks up to that instant do not run, and later ticks [are made up](Self::with_catch_up) if they were missed.
+    /// Sets a function that returns the job's *cutover*: the time at which this job, with this schedule, took
+    /// effect. Ticks up to the cutover do not run. Later ticks that were missed are
+    /// [caught up](Self::with_catch_up).
     ///
-    /// Use this for a set of jobs that changes over time, such as a crontab. Without a cutover, or if the function returns
-    /// `None`, a new or [retired](super::retire) job begins with its next tick.
+    /// Use this for a set of jobs that changes over time, such as a crontab. Without a cutover, or if the
+    /// function returns `None`, a new or [retired](super::retire) job begins with its next tick.
     ///
-    /// Each new leader calls `cutover` before it runs a tick, so the function can delay a job that is not in force. The
-    /// call is dropped if the leadership ends or the job stops. It is repeated after a retryable error, and any other
-    /// error ends the job in this process.
+    /// Each new leader calls `cutover` before it runs a tick, so the function can hold the job back by not
+    /// returning until the job takes effect. The call is cancelled if the leadership ends or the job stops,
+    /// and is repeated after a retryable error. Any other error ends the job in this process.
     pub fn with_cutover<F>(self, cutover: impl Fn() -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = Result<Option<Tick>>> + Send + 'static,
@@ -177,11 +182,13 @@ impl Job {
         Self { cutover: Some(ReadCutover(Arc::new(move || cutover().boxed()))), ..self }
     }
 
-    /// Leaves the election while the next tick is more than four TTLs and 80 s away, so that an idle job costs no
-    /// requests. That is worth it for many jobs on a backend that renews each election, as Kubernetes does.
+    /// Makes this process leave the election while the next tick is more than four TTLs plus 80 s away, so
+    /// that an idle job sends no requests. This is useful if you run many jobs on a backend that renews each
+    /// election separately, as the Kubernetes backend does.
     ///
-    /// The process that comes back first runs the tick. One with a [priority](election_core::Candidate::with_priority) stays.
-    /// Between ticks the election then has no leader, so a job whose processes are all gone shows only as overdue.
+    /// The process that rejoins first runs the tick. A process with a
+    /// [priority](election_core::Candidate::with_priority) never leaves. Because the election has no leader
+    /// between ticks, an overdue tick is the only sign that all of the job's processes are gone.
     pub fn leave_between_ticks(self) -> Self {
         Self { leaves_between_ticks: true, ..self }
     }

@@ -1,4 +1,4 @@
-//! What becomes of a tick, and why.
+//! The outcome of a tick, and the reasons why a tick may not finish.
 
 use std::fmt;
 
@@ -6,20 +6,23 @@ use serde::{Deserialize, Serialize};
 
 use super::tick::Tick;
 
-/// What has become of a tick.
+/// The outcome of a tick.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Outcome {
-    /// It has no result yet: it is running, it awaits its next attempt, or its leader was lost while running it.
+    /// The tick has no result yet: it is running, it is waiting for its next attempt, or its leader was lost
+    /// while running it.
     Started,
     /// An attempt has succeeded.
     Finished,
-    /// Its attempts are used up, or the next would be [too late](super::Job::with_max_lateness).
+    /// The tick has no attempts left, or the next attempt would be [too late](super::Job::with_max_lateness).
     Failed,
-    /// It was cut short, and is not repeated because the job runs at most once, or because it is too late.
+    /// The tick was interrupted, and is not repeated: the job runs at most once, another attempt would be too
+    /// late, or the job was [retired](super::retire) before the tick had an outcome. A tick also has this
+    /// outcome from the start of a [rerun](super::Job::run_manually) until the rerun saves its result.
     Interrupted,
-    /// The schedule has gone on without starting it.
+    /// The schedule moved past the tick without starting it.
     Skipped,
 }
 
@@ -35,35 +38,37 @@ impl fmt::Display for Outcome {
     }
 }
 
-/// Why a tick has not finished.
+/// The reason why a tick did not finish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum Reason {
-    /// Its last attempt has returned an error, panicked or timed out.
+    /// The last attempt returned an error, panicked or timed out.
     Error,
-    /// In its last attempt the process died or lost the leadership.
+    /// During the last attempt, the process died or lost the leadership.
     Crashed,
     /// Five attempts in a row were stopped, and none changed the [cursor](super::Run::cursor).
     NoProgress,
-    /// See [`Outcome::Interrupted`].
+    /// The tick was [interrupted](Outcome::Interrupted), and is not repeated.
     CutShort,
-    /// A [rerun](super::Job::run_manually) has begun, and has saved no outcome.
+    /// A [rerun](super::Job::run_manually) of the tick has started, but has not saved an outcome.
     Rerun,
-    /// It was missed, and more ticks were due than the [catch-up limit](super::Job::with_catch_up) allows.
+    /// The tick was missed, and more ticks were due than the [catch-up limit](super::Job::with_catch_up)
+    /// allows.
     Missed,
-    /// It was [too late](super::Job::with_max_lateness) to start.
+    /// It was [too late](super::Job::with_max_lateness) to start the tick.
     TooLate,
-    /// It was missed, and the schedule was then changed to one that does not include it.
+    /// The tick was missed, and the job then switched to a different schedule.
     ScheduleChanged,
     /// The checkpoint [may be stale](election_core::Checkpoint::may_be_stale), and an earlier leader may have run the tick.
     MayHaveRun,
-    /// Its local time has had a tick already, on a host with another time zone, or other rules for it.
+    /// A tick for the same local time has already run, on a host with a different time zone or different time
+    /// zone rules.
     ZoneRules,
 }
 
 impl Reason {
-    /// Returns the outcome of such a tick: failed, interrupted or skipped.
+    /// Returns the outcome of a tick with this reason: failed, interrupted or skipped.
     #[must_use]
     pub fn outcome(self) -> Outcome {
         match self {
@@ -75,7 +80,8 @@ impl Reason {
         }
     }
 
-    /// Returns whether the work may nevertheless have been done. A rerun must then be [forced](super::Manual::ForcedRerun).
+    /// Returns whether the work may have been done even though the tick is not recorded as finished. A rerun
+    /// of such a tick must be [forced](super::Manual::ForcedRerun).
     #[must_use]
     pub fn is_in_doubt(self) -> bool {
         matches!(self, Self::Crashed | Self::CutShort | Self::Rerun | Self::MayHaveRun | Self::ZoneRules)
@@ -86,15 +92,16 @@ impl fmt::Display for Reason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Error => "the last attempt ended with an error or a timeout",
-            Self::Crashed => "the last attempt lost its process or its leadership",
-            Self::NoProgress => "five attempts in a row were stopped without advancing the cursor",
-            Self::CutShort => "cut short, and the job runs at most once, is retired, or a repeat is too late",
-            Self::Rerun => "a rerun is under way, or was cut short",
-            Self::Missed => "missed, and outside the catch-up",
+            Self::Crashed => "the process crashed or lost the leadership during the last attempt",
+            Self::NoProgress => "five attempts in a row were stopped without saving any progress to the job's cursor",
+            Self::CutShort => "not retried because the job runs at most once, is retired, or is past its maximum lateness",
+            Self::Rerun => "a rerun is in progress, or was interrupted",
+            Self::Missed => "missed, and more ticks were due than the job's catch-up limit allows",
             Self::TooLate => "past the maximum lateness",
-            Self::ScheduleChanged => "missed, and not in the new schedule",
-            Self::MayHaveRun => "the service may have lost the record of an earlier run",
-            Self::ZoneRules => "its local time has had a run, in another time zone or by other rules: give all hosts one zone, and update tzdata",
+            Self::ScheduleChanged => "missed, and then the job switched to a different schedule",
+            Self::MayHaveRun => "the tick may already have run, because the service may have lost the record of a run",
+            Self::ZoneRules => "this local time already ran under another time zone or tzdata version: use the same zone and \
+                                tzdata on all hosts",
         })
     }
 }
@@ -103,11 +110,11 @@ impl fmt::Display for Reason {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Gap {
-    /// The first of them.
+    /// The first of the consecutive ticks that did not finish.
     pub first: Tick,
-    /// The last, which may be the first.
+    /// The last of the consecutive ticks that did not finish. It equals `first` if there is only one.
     pub last: Tick,
-    /// Why they have not finished.
+    /// The reason why the ticks did not finish.
     pub reason: Reason,
 }
 
@@ -138,17 +145,18 @@ impl fmt::Display for Gap {
     }
 }
 
-/// How many ticks have had each outcome. A [rerun](super::Job::run_manually) changes none of these.
+/// The number of ticks with each outcome. A [rerun](super::Job::run_manually) does not change these counts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Counts {
-    /// See [`Outcome::Finished`].
+    /// The number of [finished](Outcome::Finished) ticks.
     pub finished: u64,
-    /// See [`Outcome::Failed`].
+    /// The number of [failed](Outcome::Failed) ticks.
     pub failed: u64,
-    /// See [`Outcome::Interrupted`].
+    /// The number of [interrupted](Outcome::Interrupted) ticks.
     pub interrupted: u64,
-    /// See [`Outcome::Skipped`]. Of the ticks that are skipped at one time, at most 10,000 are counted.
+    /// The number of [skipped](Outcome::Skipped) ticks. When many ticks are skipped at once, at most 10,000
+    /// of them are counted.
     pub skipped: u64,
 }
 

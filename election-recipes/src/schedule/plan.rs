@@ -1,4 +1,5 @@
-//! The rules of a [`Job`]: which tick is due, which are skipped, and which gets another attempt. Nothing here waits or saves.
+//! The scheduling rules of a [`Job`]: which tick is due, which ticks are skipped, and whether a tick gets
+//! another attempt. This module does no I/O and never waits.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,23 +9,23 @@ use super::outcome::{Gap, Outcome, Reason};
 use super::state::{Change, LastTick, State};
 use super::tick::Tick;
 
-/// How many missed ticks are looked at one by one. Years of them would block the thread.
-const LONGEST_WALK: u32 = 10_000;
+/// The maximum number of missed ticks to iterate over. Iterating over years of ticks would block the thread.
+const MAX_SCAN: u32 = 10_000;
 
-/// After this many stopped attempts in a row that leave the cursor as it was, a tick has failed.
+/// A tick fails after this many consecutive attempts were stopped without changing the cursor.
 const MAX_WITHOUT_PROGRESS: u32 = 5;
 
 /// What a leader does next.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// Each with the number of its ticks.
+    /// The ranges of ticks that were just skipped, each with the number of ticks that it contains.
     pub(super) skipped: Vec<(Gap, u64)>,
     pub(super) due: Option<Tick>,
 }
 
 impl Job {
-    /// The tick for which a one-shot process was started: the latest, or the next if that is nearer and within the
-    /// tolerance.
+    /// Returns the tick for which a one-shot process (`run_once`) was started. This is the most recent tick,
+    /// unless the next tick is both nearer and within the tolerance.
     pub(super) fn tick_at(&self, now: SystemTime) -> Option<Tick> {
         let latest = self.schedule.latest(Tick::EPOCH, Tick::floor(now));
         let late = latest.and_then(|tick| now.duration_since(tick.time()).ok()).unwrap_or(Duration::MAX);
@@ -34,9 +35,9 @@ impl Job {
         self.schedule.next_after(now).filter(is_near).or(latest)
     }
 
-    /// Warns if a one-shot process that runs `tick` seems to have been started for the next one.
+    /// Warns if a one-shot process is about to run `tick`, but seems to have been started for the next tick.
     pub(super) fn warn_if_out_of_step(&self, tick: Tick) {
-        /// No two time zones are closer.
+        /// The smallest difference between the UTC offsets of two time zones.
         const QUARTER_HOUR: u64 = 15 * 60;
         let now = self.now();
         let late = now.seconds_since(tick);
@@ -46,20 +47,21 @@ impl Job {
         {
             tracing::warn!(
                 %tick, %next, schedule = %self.schedule,
-                "the tick that is due is long past, and the next is near: if a crontab or a timer has started this \
-                 process, use the same schedule and time zone there and in the job"
+                "running a tick that is long past, although the next tick is near: if cron or a timer started this \
+                 process, use the same schedule and time zone in the crontab or timer as in the job"
             );
         }
     }
 
-    /// The record of this job before its schedule has begun.
+    /// Returns the initial state of this job, before its schedule has begun.
     pub(super) fn unscheduled(&self) -> State {
         let mut state = State::new(&self.schedule, Tick::EPOCH);
         (state.is_retired, state.tolerance) = (true, self.tolerance.as_secs());
         state
     }
 
-    /// Makes a loaded state this job's. A changed schedule has no ticks of its own up to `origin`.
+    /// Applies this job's settings to a loaded state. If the schedule has changed, ticks that exist only in
+    /// the new schedule run only if they are later than `origin`.
     pub(super) fn adopt(&self, election: &str, state: &mut State, origin: Tick) {
         state.tolerance = self.tolerance.as_secs();
         let schedule = self.schedule.to_string();
@@ -71,7 +73,7 @@ impl Job {
                 election,
                 from = state.schedule,
                 to = schedule,
-                "the time zone has changed: all hosts must have the same"
+                "the job's time zone has changed: all hosts must use the same time zone"
             );
             state.move_to_zone_of(&self.schedule, origin);
         }
@@ -79,40 +81,43 @@ impl Job {
         state.change = match state.change {
             _ if state.schedule == schedule => None,
             Some(change) if change.to == to => Some(Change { to, at: change.at.min(origin) }),
-            // With a cutover, only one schedule is in force at a time.
+            // With `with_cutover`, the application ensures that only one schedule is in effect at a time.
+            // Hosts cannot run different schedules then, so no warning is needed.
             _ if self.cutover.is_some() => Some(Change { to, at: origin }),
             _ => {
                 tracing::warn!(
                     election,
                     from = state.schedule,
                     to = schedule,
-                    "the schedule has changed: all hosts must have the same schedule and time zone, or the job runs \
-                     at the ticks of each"
+                    "the schedule has changed: all hosts must use the same schedule and time zone, or the job will run \
+                     at the ticks of both schedules"
                 );
                 Some(Change { to, at: origin })
             }
         };
     }
 
-    /// Says so if the latest tick had another local time on the host that started it.
+    /// Returns a warning if this host computes a different local time for the latest tick than the host that
+    /// started the tick.
     pub(super) fn other_zone_rules(&self, state: &State) -> Option<String> {
         let (tick, saved) = state.local_time.filter(|_| state.schedule == self.schedule.to_string())?;
         (self.schedule.local_time(tick) != Some(saved)).then(|| {
             format!(
-                "the tick {tick} ran in another time zone, or by other rules for it: unless you have changed the zone, \
-                 give all hosts the same, update tzdata on all, and restart the job's processes"
+                "the tick {tick} ran in another time zone or with different zone rules: unless you changed the zone on \
+                 purpose, set the same zone and update tzdata on all hosts, then restart the job's processes"
             )
         })
     }
 
-    /// Finds the tick to start next, of those up to `until`, and records in `state` that the ones before it are skipped.
-    /// The catch-up counts back from `latest`.
+    /// Finds the next tick to start among the ticks up to `until`, and records the earlier ticks as skipped
+    /// in `state`. The catch-up limit is counted backwards from `latest`.
     pub(super) fn plan(&self, state: &mut State, until: Tick, latest: Tick) -> Plan {
         let mut plan = Plan::default();
         if let Some(Change { at, .. }) = state.change {
             if let Some(old) = state.parsed_schedule() {
-                // A missed tick that both schedules name is not invented, and stays due.
-                let from = self.schedule.oldest_of_latest(self.catch_up.max(LONGEST_WALK), state.handled, at);
+                // The schedule has changed. A missed tick from before the change stays due only if both the
+                // old and the new schedule contain it, and the catch-up limit leaves room for it.
+                let from = self.schedule.oldest_of_latest(self.catch_up.max(MAX_SCAN), state.handled, at);
                 let missed = self.schedule.ticks(from.map_or(at, |tick| tick.minus(1)), at);
                 let kept: Vec<_> = missed.filter(|tick| old.names(*tick)).collect();
                 let catch_up = self.catch_up as usize;
@@ -134,7 +139,7 @@ impl Job {
         plan
     }
 
-    /// Of the ticks up to `until`, skips those that must not start. The catch-up begins after `missed`.
+    /// Skips the ticks up to `until` that must not start. Ticks up to `missed` are beyond the catch-up limit.
     fn skip(&self, plan: &mut Plan, state: &mut State, schedule: &Schedule, missed: Tick, until: Tick) {
         if self.is_at_most_once {
             plan.skip(state, schedule, state.in_doubt.min(until), Reason::MayHaveRun);
@@ -150,12 +155,14 @@ impl Job {
         Tick::floor(self.clock.now())
     }
 
-    /// The latest instant whose tick may not be attempted after `pause`.
+    /// Returns a cut-off time. Once `pause` has elapsed, every tick up to the cut-off will be too late to
+    /// start, according to the job's maximum lateness.
     pub(super) fn too_late(&self, pause: Duration) -> Tick {
         Tick::floor(self.clock.now() + pause).minus(self.max_lateness.as_secs()).minus(1)
     }
 
-    /// The wait after the failed attempt `last`. It grows with the tick's attempts, whichever processes have made them.
+    /// Returns the delay after the failed attempt `last`. The delay grows with the number of the tick's
+    /// failed attempts, counted across all processes.
     pub(super) fn pause_after(&self, last: LastTick) -> Duration {
         let mut backoff = self.backoff.clone();
         backoff.reset();
@@ -163,7 +170,8 @@ impl Job {
         (0..last.failures().min(64)).fold(Duration::ZERO, |_, _| backoff.next_delay())
     }
 
-    /// Why a tick whose latest attempt has failed or was cut short gets no other after `pause`. `None` if it gets one.
+    /// Decides whether a tick whose latest attempt failed or was interrupted may be retried after `pause`.
+    /// Returns `None` if it may, or else the reason for giving up.
     pub(super) fn verdict(&self, last: LastTick, has_failed: bool, pause: Duration) -> Option<Reason> {
         let reason = if self.is_at_most_once || last.tick <= self.too_late(pause) {
             Reason::CutShort
@@ -179,10 +187,11 @@ impl Job {
 }
 
 impl Plan {
-    /// Skips all ticks up to `until`. Whatever the reason, one that may have run is recorded as such.
+    /// Skips all ticks up to `until`. A tick that may already have run is recorded as [`Reason::MayHaveRun`]
+    /// instead of with `reason`.
     fn skip(&mut self, state: &mut State, schedule: &Schedule, until: Tick, reason: Reason) {
         for (until, reason) in [(state.in_doubt.min(until), Reason::MayHaveRun), (until, reason)] {
-            let mut ticks = schedule.ticks(state.handled, until).take(LONGEST_WALK as usize);
+            let mut ticks = schedule.ticks(state.handled, until).take(MAX_SCAN as usize);
             let Some(first) = ticks.next() else { continue };
             let gap = Gap { first, last: schedule.latest(first, until).unwrap_or(first), reason };
             let count = 1 + ticks.count() as u64;

@@ -1,4 +1,4 @@
-//! An operator's changes to a job's record: [`Manual`] runs, [`rewind`] and [`retire`].
+//! Operator actions on a job's saved state: [`Manual`] runs, [`rewind`] and [`retire`].
 
 use std::fmt;
 use std::time::Duration;
@@ -17,23 +17,25 @@ use super::{refused, report};
 #[cfg(doc)]
 use election_core::ErrorKind;
 
-/// What [`Job::run_manually`](super::Job::run_manually) runs.
+/// The kind of run that [`Job::run_manually`](super::Job::run_manually) performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Manual {
-    /// One run beside the schedule. That is no tick: only the cursor and the [last run](State::last_run) change.
-    /// [`Run::tick`](super::Run::tick) is the second of the start, which may also be a tick, so use
-    /// [`Run::key`](super::Run::key) as the idempotency key.
+    /// An extra run outside the schedule. The run does not count as a tick, so only the cursor and the
+    /// [last run](State::last_run) change.
+    ///
+    /// [`Run::tick`](super::Run::tick) returns the second in which the run started, which may coincide with a
+    /// real tick. Use [`Run::key`](super::Run::key) as the idempotency key instead.
     Now,
     /// One more attempt at a tick that is known not to have finished. [`State::gaps`] lists the most recent such ticks.
     Rerun(Tick),
-    /// The same, even if the tick has finished, [may have](super::Reason::is_in_doubt), was started by a process that has
-    /// since died, or is too old for its outcome to be known.
+    /// Like `Rerun`, but also allowed if the tick has finished, [may have run](super::Reason::is_in_doubt),
+    /// was started by a process that has since died, or is too old for its outcome to be known.
     ForcedRerun(Tick),
 }
 
-/// What an operator can do about an error of a job. It is the error's [cause](Error::downcast_ref), so that a program can name
-/// its own command for it.
+/// The action that an operator can take to resolve a job's error. The remedy is the error's
+/// [cause](Error::downcast_ref), so that a command-line tool can suggest its own command for the action.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Remedy {
@@ -71,13 +73,14 @@ pub(super) struct Rerun {
 }
 
 impl Rerun {
-    /// Returns the state if it allows this rerun.
+    /// Returns the state if it allows this rerun, or else an error that explains why the rerun is refused.
     pub(super) fn check(self, state: Option<State>, schedule: &Schedule) -> Result<State> {
         let tick = self.tick;
-        let state = state.ok_or_else(|| refused("no job has run in this election: check its name".into()))?;
+        let state = state
+            .ok_or_else(|| refused("no job has run in this election: check the election's name".into()))?;
         if tick > state.handled {
             return Err(refused(format!(
-                "the tick {tick} has no outcome yet, so the schedule may still run it: wait for that, or name an earlier tick"
+                "the tick {tick} has no outcome yet, and the schedule may still run it: wait, or specify an earlier tick"
             )));
         }
         let gap = state.gap_at(tick);
@@ -87,18 +90,18 @@ impl Rerun {
                 format!("{tick} is not a tick of \"{schedule}\"")
             }
             _ if !state.is_done_with(tick) => {
-                format!("the tick {tick} has no outcome yet: it still runs, or its process has died")
+                format!("the tick {tick} has no outcome yet: it is still running, or its process has died")
             }
             Some(gap) if !gap.reason.is_in_doubt() => return Ok(state),
-            Some(gap) => format!("{}, so its work may be done", Gap::of(tick, gap.reason)),
+            Some(gap) => format!("{}, so its work may already be done", Gap::of(tick, gap.reason)),
             None if state.outcome(tick) == Some(Outcome::Finished) => format!("the tick {tick} has finished"),
-            None => format!("the record does not tell whether the tick {tick} has finished"),
+            None => format!("the job's saved state does not show whether the tick {tick} has finished"),
         };
-        Err(Remedy::ForcedRerun(tick).after(format!("{objection}: to run it all the same,")))
+        Err(Remedy::ForcedRerun(tick).after(format!("{objection}: to run it anyway,")))
     }
 }
 
-/// What [`rewind`] has done.
+/// The change that [`rewind`] made to a job's schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Rewound {
@@ -114,12 +117,13 @@ pub struct Rewound {
 /// Correct the clocks first. **The ticks that ran early run again** when their time comes. If `clock` itself is behind,
 /// ticks that finished on time run again too.
 ///
-/// This campaigns, and makes the repair as the leader. The job's processes can keep running, because a leader that
-/// finds a tick in the future resigns. Behind one whose clock is still ahead, it waits and logs that.
+/// This function campaigns, and makes the repair as the leader. The job's processes can keep running, because
+/// a leader that finds a tick in the future resigns. A leader whose clock is still ahead does not resign. In
+/// that case this function keeps waiting, and logs warnings.
 ///
 /// # Errors
-/// [`Refused`](ErrorKind::Refused) if the checkpoint is not a schedule's, and the errors of [`lead`](ElectorExt::lead) and
-/// [`save_checkpoint`](LeadershipHandle::save_checkpoint).
+/// [`Refused`](ErrorKind::Refused) if the checkpoint does not belong to a scheduled job, and the errors of
+/// [`lead`](ElectorExt::lead) and [`save_checkpoint`](LeadershipHandle::save_checkpoint).
 ///
 /// # Cancel safety
 /// If the future is dropped, the schedule may or may not be rewound.
@@ -132,24 +136,25 @@ pub async fn rewind(
     if read(coordinator, election).await?.0.and_then(|state| state.tick_in_future(clock.now())).is_none() {
         return Ok(None);
     }
-    let mend = |state: &mut State| {
+    let repair = |state: &mut State| {
         let (from, to) = (state.tick_in_future(clock.now())?, Tick::floor(clock.now()));
         state.rewind(to);
         state.rewinds = Some(state.rewinds.unwrap_or(0).saturating_add(1));
         Some(Rewound { from, to })
     };
-    let advice = "if it does not resign, its clock is ahead or this one is behind. Correct that clock";
-    edit(coordinator, election, candidate, clock, advice, mend).await
+    let advice = "if that leader does not resign, its clock is ahead or this host's clock is behind; correct the wrong clock";
+    edit(coordinator, election, candidate, clock, advice, repair).await
 }
 
-/// Records that no process runs a job any more, so that it is not reported as failed or overdue, and sets
-/// [`State::retired_at`] to the current time of `clock`. A job without a record is left alone.
+/// Records that no process runs a job any more, so that the job is not reported as failed or overdue. Sets
+/// [`State::retired_at`] to the current time of `clock`. Does nothing if the job has no saved state.
 ///
-/// The record and the cursor are kept. A tick that is half done counts as interrupted. If the job is started again, it
-/// begins with its next tick. This campaigns, so it waits until the job's processes have stopped.
+/// The saved state and the cursor are kept. A tick that was started but has no outcome counts as interrupted.
+/// If the job is started again, it begins with its next tick. This function campaigns, so it waits until the
+/// job's processes have stopped.
 ///
 /// # Errors
-/// As [`rewind`].
+/// The same errors as [`rewind`].
 ///
 /// # Cancel safety
 /// If the future is dropped, the job may or may not be retired.
@@ -165,16 +170,17 @@ pub async fn retire(
             report::gap(election, state.parsed_schedule().as_ref(), Gap::of(last.tick, Reason::CutShort), 1);
         }
         if let Some(tick) = state.next_tick().filter(|tick| tick.time() <= clock.now()) {
-            tracing::warn!(election, %tick, "the job is retired, and does not run this tick or any later one");
+            tracing::warn!(election, %tick, "the job is retired, so this due tick and all later ticks will not run");
         }
         (state.is_retired, state.retired_at) = (true, Some(Tick::floor(clock.now())));
         Some(())
     };
-    let advice = "the job is retired when that process has stopped running it";
+    let advice = "the job can be retired only after that leader stops running it";
     edit(coordinator, election, candidate, clock, advice, retire).await.map(drop)
 }
 
-/// Changes the record as the leader, unless `change` returns `None`. While another leads, it logs that with `advice`.
+/// Campaigns, applies `change` to the job's state, and saves the result unless `change` returns `None`. While
+/// another process leads, this periodically logs a warning that ends with `advice`.
 async fn edit<T: Send>(
     coordinator: &Coordinator,
     election: &str,

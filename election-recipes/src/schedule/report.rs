@@ -1,4 +1,5 @@
-//! The [metrics](super#metrics) of a job. Its leader sets them, and a monitor can set them from the job's [`State`](super::State).
+//! The [metrics](super#metrics) of a job. The job's leader sets them, and a monitoring process can also set
+//! them from the job's [`State`](super::State).
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -11,7 +12,7 @@ use super::job::Job;
 use super::outcome::{Counts, Gap, Outcome};
 use super::tick::Tick;
 
-/// Sets the gauges.
+/// Sets the gauges for the tick that is due and for the last successful tick. `None` is reported as 0.
 pub fn progress(election: &str, due: Option<Tick>, last_success: Option<Tick>) {
     let seconds = |tick: Option<Tick>| tick.map_or(0.0, |tick| tick.unix_seconds() as f64);
     let labels = [("election", election.to_owned())];
@@ -19,12 +20,13 @@ pub fn progress(election: &str, due: Option<Tick>, last_success: Option<Tick>) {
     gauge!("election_job_last_success_timestamp_seconds", &labels).set(seconds(last_success));
 }
 
-/// For a job that no process runs any more. It is never overdue.
+/// Sets the gauge of the due tick to NaN, so that a job that no process runs any more never appears overdue.
 pub fn nothing_due(election: &str) {
     gauge!("election_job_due_timestamp_seconds", "election" => election.to_owned()).set(f64::NAN);
 }
 
-/// Starts the counters at 0: Prometheus sees no increase in one that begins at 1.
+/// Initialises the counters to 0, because Prometheus detects no increase in a counter that first appears
+/// with the value 1.
 pub(super) fn begin(election: &str) {
     Counts::default().by_outcome().into_iter().for_each(|(outcome, zero)| count(election, outcome, zero));
 }
@@ -52,11 +54,13 @@ pub(super) fn gap(election: &str, schedule: Option<&Schedule>, gap: Gap, ticks: 
 
 pub(super) fn tick_in_future(election: &str) {
     counter!("election_job_tick_in_future_total", "election" => election.to_owned()).increment(1);
-    // If this process has reported that tick, its gauges would hide those of the next leader.
+    // Reset the gauges. They are aggregated by maximum, so a future tick that this process has reported would
+    // hide the values of the next leader.
     progress(election, None, None);
 }
 
-/// Warns, ever more rarely, of an attempt that outlasts its period, or an hour if it has no timeout.
+/// Logs warnings at growing intervals once an attempt has run for longer than the schedule's period. If the
+/// job has no timeout, the first warning comes after an hour at the latest.
 pub(super) async fn long_run(election: &str, job: &Job, tick: Tick) -> Infallible {
     const HOUR: Duration = Duration::from_secs(3600);
     let period = job.schedule.after(tick).map_or(HOUR, |next| Duration::from_secs(next.seconds_since(tick)));
@@ -70,11 +74,11 @@ pub(super) async fn long_run(election: &str, job: &Job, tick: Tick) -> Infallibl
         running += pause;
         pause = running.min(HOUR);
         let time = humantime::format_duration(running);
-        tracing::warn!(election, tick = %job.schedule.in_zone(tick), "the tick still runs after {time}, and no other starts before it ends{advice}");
+        tracing::warn!(election, tick = %job.schedule.in_zone(tick), "the tick is still running after {time}, and blocks later ticks{advice}");
     }
 }
 
-/// Adds to the counter of ticks.
+/// Adds `ticks` to the counter `election_job_ticks_total` for `outcome`.
 pub fn count(election: &str, outcome: Outcome, ticks: u64) {
     counter!("election_job_ticks_total", "election" => election.to_owned(), "outcome" => outcome.to_string())
         .increment(ticks);

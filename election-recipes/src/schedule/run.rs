@@ -1,4 +1,4 @@
-//! [`Run`]: one attempt at one tick, as the work sees it.
+//! [`Run`]: the work's handle to one attempt at one tick.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -14,19 +14,19 @@ use super::state::{LastRun, LastTick, MAX_CURSOR_BYTES, State};
 use super::store::Store;
 use super::tick::Tick;
 
-/// What a run reports after the job's timeout.
+/// The stop reason that a run reports once the job's timeout has elapsed.
 pub(super) const TIMED_OUT: Loss = Loss::Stopped(StopReason::TimedOut);
 
-/// One attempt at one tick. Clones refer to the same attempt.
+/// A handle to one attempt at one tick, which is passed to the job's work. Clones refer to the same attempt.
 ///
-/// Long work should [`check`](Self::check) before each step, and save its progress:
+/// Long-running work should call [`check`](Self::check) before each step, and save its progress:
 ///
 /// ```
 /// # use election_recipes::schedule::Run;
 /// # async fn export_page_after(cursor: &[u8]) -> Option<Vec<u8>> { None }
 /// async fn export(run: Run) -> election_core::Result<()> {
 ///     loop {
-///         run.check()?; // if this fails, the next attempt goes on from the cursor
+///         run.check()?; // if this fails, the next attempt resumes from the cursor
 ///         let Some(cursor) = export_page_after(&run.cursor()).await else { return Ok(()) };
 ///         run.save_cursor(cursor).await?;
 ///     }
@@ -38,12 +38,13 @@ pub struct Run(Arc<Attempt>);
 #[derive(Debug)]
 struct Attempt {
     store: Arc<Store>,
-    /// With a stop of its own, so that the attempt's result depends only on what its own work was told.
+    /// A child handle with its own stop signal, so that the attempt's result depends only on whether this
+    /// attempt's work saw a request to stop.
     leadership: LeadershipHandle,
     started: LastTick,
     key: String,
     began: Instant,
-    /// As it was saved with the start.
+    /// The summary of this run that was saved when the attempt started.
     summary: Option<LastRun>,
     took: OnceLock<Duration>,
     exit_code: OnceLock<u8>,
@@ -53,7 +54,7 @@ struct Attempt {
     /// Whether a method has returned [`TIMED_OUT`].
     is_timeout_reported: AtomicBool,
     ending: OnceLock<Ending>,
-    /// Whether nothing about it is left to save.
+    /// Whether everything about this attempt that needs saving has been saved.
     is_settled: AtomicBool,
 }
 
@@ -62,9 +63,9 @@ struct Attempt {
 pub(super) enum Ending {
     Finished,
     Failed,
-    /// It was killed, and it is unknown how far it got.
+    /// A supervisor killed the work, and it is unknown how far the work got.
     Abandoned,
-    /// It was told to stop, and has. The flag says whether it has changed the cursor.
+    /// The work was told to stop, and returned. `has_advanced` is true if the work changed the cursor.
     Stopped {
         has_advanced: bool,
     },
@@ -95,7 +96,8 @@ impl Run {
         self.0.started
     }
 
-    /// The last state that this run's leadership saved, plus the run's success if a later leadership saved that.
+    /// Returns the job's state as last saved under this run's leadership. If the run succeeded, but its
+    /// outcome was saved only after this process was re-elected, that outcome is added to the returned state.
     pub(super) fn saved_state(&self) -> State {
         let mut state = self.0.store.state();
         let is_saved = self.is_settled() && self.ending() == Some(Ending::Finished);
@@ -105,7 +107,7 @@ impl Run {
         state
     }
 
-    /// The reason to stop that a method of this run, or of its leadership, has given the work.
+    /// Returns the stop reason that the work has seen, through a method of this run or of its leadership.
     pub(super) fn reported_stop(&self) -> Option<Loss> {
         let timeout = self.0.is_timeout_reported.load(SeqCst).then_some(TIMED_OUT);
         timeout.or_else(|| self.leadership().reported())
@@ -116,7 +118,7 @@ impl Run {
         self.0.took.get_or_init(|| self.0.began.elapsed());
     }
 
-    /// Adds how this run has ended to `saved`, unless that is about another run.
+    /// Adds this run's duration and exit code to `saved`, unless `saved` describes a different run.
     pub(super) fn complete_summary(&self, saved: &mut Option<LastRun>) {
         if let Some(saved) = saved.as_mut().filter(|saved| Some(&**saved) == self.0.summary.as_ref()) {
             saved.duration_ms = self.0.took.get().and_then(|took| took.as_millis().try_into().ok());
@@ -128,7 +130,8 @@ impl Run {
         self.0.has_given_up.load(SeqCst)
     }
 
-    /// `None` while the work runs, or if it was dropped, unless it has said that it is complete.
+    /// Returns how the work ended. While the work is running, or if it was dropped, this returns `None`
+    /// unless the work has called [`complete`](Self::complete).
     pub(super) fn ending(&self) -> Option<Ending> {
         self.0.ending.get().copied().or(self.0.is_complete.load(SeqCst).then_some(Ending::Finished))
     }
@@ -158,8 +161,10 @@ impl Run {
         self.0.started.tick
     }
 
-    /// Returns the tick as text. A [run by hand](super::Job::run_manually) has a key that no tick has: the time of its start
-    /// with a fraction of a second, as in `2027-01-05T09:30:10.250913Z`.
+    /// Returns an idempotency key, which is normally the tick as text.
+    ///
+    /// A [manual run](super::Job::run_manually) outside the schedule gets a key that differs from every tick:
+    /// its start time with a fraction of a second, as in `2027-01-05T09:30:10.250913Z`.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.0.key
@@ -172,15 +177,18 @@ impl Run {
         self.0.started.attempts
     }
 
-    /// Returns the leadership. It is told to stop when the attempt ends, but not at the job's timeout.
-    /// Its `save_checkpoint` is refused, because the checkpoint holds the schedule's state: use
+    /// Returns the leadership under which this attempt runs.
+    ///
+    /// The handle is told to stop when the attempt ends, but not at the job's timeout. Calling
+    /// `save_checkpoint` on the handle fails, because the checkpoint holds the schedule's state: use
     /// [`save_cursor`](Self::save_cursor) instead.
     #[must_use]
     pub fn leadership(&self) -> &LeadershipHandle {
         &self.0.leadership
     }
 
-    /// As [`LeadershipHandle::check`], but also fails with [`StopReason::TimedOut`] after the [timeout](super::Job::with_timeout).
+    /// Checks that the work may continue, and returns the fencing token. Unlike [`LeadershipHandle::check`],
+    /// this also fails with [`StopReason::TimedOut`] after the job's [timeout](super::Job::with_timeout).
     ///
     /// # Errors
     /// The reason the work should stop, such as [`Loss::Stopped`] at a shutdown or a transfer. If the work returns that
@@ -192,7 +200,8 @@ impl Run {
         self.leadership().check()
     }
 
-    /// As [`LeadershipHandle::cancelled`], but also returns at the timeout.
+    /// Waits until the work should stop. Unlike [`LeadershipHandle::cancelled`], this also returns at the
+    /// job's timeout.
     ///
     /// # Cancel safety
     /// Cancel safe: it holds no state.
@@ -204,10 +213,10 @@ impl Run {
         }
     }
 
-    /// As [`LeadershipHandle::sleep`], but also returns early at the timeout.
+    /// Sleeps for `duration`, like [`LeadershipHandle::sleep`], but also returns early at the job's timeout.
     ///
     /// # Errors
-    /// Those of [`check`](Self::check).
+    /// The same errors as [`check`](Self::check).
     ///
     /// # Cancel safety
     /// Cancel safe: the watchdog continues with the time that it had left.
@@ -219,13 +228,14 @@ impl Run {
         }
     }
 
-    /// As [`LeadershipHandle::token`].
+    /// Returns the leadership's fencing token. See [`LeadershipHandle::token`].
     #[must_use]
     pub fn token(&self) -> FencingToken {
         self.leadership().token()
     }
 
-    /// As [`LeadershipHandle::restart_watchdog`], until the attempt ends. All clones of a run count as one handle.
+    /// Restarts the watchdog, like [`LeadershipHandle::restart_watchdog`]. This has no effect once the
+    /// attempt has ended. All clones of a run count as one handle.
     pub fn restart_watchdog(&self, timeout: Duration) {
         if self.0.ending.get().is_none() {
             self.leadership().restart_watchdog(timeout);
@@ -234,9 +244,10 @@ impl Run {
 
     /// Marks the tick as finished, even though the work has been told to stop.
     ///
-    /// Normally, returning `Ok` is enough. But once a method of this run or its leadership has told the work to stop,
-    /// `Ok` could mean that it returned early. The attempt then counts as stopped, or as failed after a timeout. Call
-    /// this if the work did finish. It takes effect even if the work is dropped afterwards.
+    /// Normally, returning `Ok` is enough. But once a method of this run or its leadership has told the work
+    /// to stop, `Ok` could mean that the work returned early. The attempt then counts as stopped, or as
+    /// failed after a timeout. Call this method if the work did finish. The call takes effect even if the
+    /// work is dropped afterwards.
     ///
     /// Work that returns `Err` never counts as finished. So return an error if the work ends early for a reason that
     /// the scheduler cannot see, such as the application's own shutdown signal.
@@ -244,18 +255,19 @@ impl Run {
         self.0.is_complete.store(true, SeqCst);
     }
 
-    /// Says that another attempt would be useless. If this one fails, its tick has failed.
+    /// Disables retries of this tick. If this attempt fails, the tick counts as failed.
     pub fn give_up(&self) {
         self.0.has_given_up.store(true, SeqCst);
     }
 
-    /// For work that runs a program: notes its exit code for [`LastRun`]. Only the first call counts, and it does not
-    /// change the outcome.
+    /// Records an exit code in [`LastRun`], for work that runs a child process. Only the first call has an
+    /// effect, and the exit code does not change the tick's outcome.
     pub fn set_exit_code(&self, code: u8) {
         self.0.exit_code.get_or_init(|| code);
     }
 
-    /// For a supervisor that has had to kill the work: the attempt counts as one that has crashed, whatever it returns.
+    /// Makes the attempt count as crashed, whatever the work returns. A supervisor calls this if it had to
+    /// kill the work.
     pub fn abandon(&self) {
         self.end(Ending::Abandoned);
     }
@@ -266,14 +278,16 @@ impl Run {
         self.0.store.state().cursor
     }
 
-    /// Returns whether a newer cursor [may have been saved and then lost](election_core::Checkpoint::may_be_stale). It stays
-    /// true, through later leaders and ticks, until the cursor is saved again.
+    /// Returns whether a newer cursor
+    /// [may have been saved and then lost](election_core::Checkpoint::may_be_stale). The result stays true
+    /// for later leaders and ticks, until the cursor is saved again.
     #[must_use]
     pub fn cursor_may_be_stale(&self) -> bool {
         self.0.store.state().cursor_may_be_stale
     }
 
-    /// Saves the job's own cursor, for later attempts and ticks. It also works while the work is being stopped.
+    /// Saves the job's cursor, from which later attempts and ticks can resume. Saving is still allowed after
+    /// the work has been told to stop.
     ///
     /// # Errors
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the cursor exceeds [`MAX_CURSOR_BYTES`].
@@ -286,22 +300,23 @@ impl Run {
         let cursor = cursor.into();
         if cursor.len() > MAX_CURSOR_BYTES {
             return Err(self.error(ErrorKind::InvalidConfig).with_message(format!(
-                "the cursor has {} bytes, the limit is {MAX_CURSOR_BYTES}, and the saved one is unchanged: store the \
-                 data elsewhere and save its address",
+                "the cursor was not saved: it has {} bytes, the limit is {MAX_CURSOR_BYTES}; store the data \
+                 elsewhere and save a reference to it",
                 cursor.len()
             )));
         }
         let saved = self.0.store.update(|state| {
             if self.0.ending.get().is_some() {
                 return Err(self.error(ErrorKind::Refused).with_message(format!(
-                    "the attempt at {} has ended: save the cursor before the work returns",
+                    "cannot save the cursor because the attempt at the tick {} has ended: save it before the work returns",
                     self.tick()
                 )));
             }
             (state.cursor, state.cursor_may_be_stale) = (cursor, false);
             Ok(())
         });
-        // If the leadership has ended, this error tells the work to stop, as a failed check does.
+        // If the save failed because the leadership has ended, the work learns of the loss from this error.
+        // Call `check` only for its side effect: it records that the work has seen the loss.
         saved.await.inspect_err(|_| _ = self.leadership().claim().check())
     }
 

@@ -1,4 +1,4 @@
-//! [`Runner`]: one process's part in a job, through all its leaderships and the waits between them.
+//! [`Runner`]: runs a job in one process, both while the process leads and while it waits to lead.
 
 mod leading;
 mod recovery;
@@ -21,35 +21,37 @@ use super::state::{LastTick, State};
 use super::tick::Tick;
 use super::{refused, report};
 
-/// For this long after its start, a one-shot process does not count its tick as missed.
+/// A process in `run_once` runs for at least this long before it may give up on its tick as overdue.
 const STARTING: Duration = Duration::from_secs(1);
 
-/// How often a wait reads the wall clock, which may have been stepped.
+/// How often a waiting task re-reads the wall clock, in case the clock has been stepped.
 const READ_CLOCK_EVERY: Duration = Duration::from_secs(1);
 
 /// The ticks for which the process was started.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Goal {
+    /// Every tick of the schedule.
     Every,
-    /// This one, and the earlier ones that are due.
+    /// The given tick, and any earlier ticks that are due. Such a process is called *one-shot*.
     One(Tick),
+    /// A manual rerun of an earlier tick.
     Again(Rerun),
-    /// None: it makes one run beside the schedule.
+    /// No tick: one manual run outside the schedule.
     Now,
 }
 
 /// What the process is doing.
 #[derive(Clone, Copy, PartialEq)]
 enum Activity {
-    /// It does not lead.
+    /// The process is not the leader.
     Waiting,
-    /// It stays out of the election until this time, shortly before the next tick.
+    /// The process stays out of the election until this time, which is shortly before the next tick.
     Away(SystemTime),
-    /// It leads, and is between two attempts.
+    /// The process is the leader, and is between two attempts.
     Leading,
-    /// The work runs.
+    /// The work is running.
     Attempting,
-    /// The work runs, and the process stops when it has returned, or when the drain time is over.
+    /// The work is running, and the process will stop once the work returns or the drain time is over.
     Draining(StopReason),
 }
 
@@ -64,14 +66,17 @@ pub(super) struct Runner<'a> {
     candidate: Candidate,
     work: Mutex<Work<'a>>,
     began: Instant,
-    /// This process's latest attempt. It is kept, because its leadership may end before its outcome is saved.
+    /// This process's latest attempt. The attempt is kept because the leadership may end before the outcome
+    /// is saved.
     latest: Mutex<Option<Run>>,
-    /// The record as last seen, in case the service loses it.
+    /// The job's state as this process last saw it, in case the service loses the checkpoint.
     seen: Mutex<Option<State>>,
-    /// The attempt that this process last postponed after an outage. It postpones each attempt only once.
+    /// Before an attempt, this process may wait for another process to save a result for the same tick. This
+    /// field holds the last attempt that was delayed in this way, so that no attempt is delayed twice.
     postponed: Mutex<Option<LastTick>>,
     activity: watch::Sender<Activity>,
-    /// Why it campaigns no more: its goal is reached or out of reach, or an error that no retry mends.
+    /// The final result, set once the process should stop campaigning: its goal is reached or unreachable, or
+    /// a non-retryable error has occurred.
     end: Mutex<Option<Result<()>>>,
     ended: Notify,
 }
@@ -105,7 +110,8 @@ impl<'a> Runner<'a> {
         }
     }
 
-    /// With a tick as the goal, it succeeds only if that has finished.
+    /// Runs the job until it ends. If the goal is a single tick, this returns `Ok` only if that tick
+    /// finished.
     pub(super) async fn run(&self) -> Result<()> {
         let election = self.election;
         report::begin(election);
@@ -119,14 +125,17 @@ impl<'a> Runner<'a> {
         let (lead, drain) = (|leadership| self.lead(leadership), |why| self.drain(why));
         let led = self.context.lead(done, lead, drain, || self.stay_away()).await;
         if let Some(run) = self.unsaved().filter(|run| run.ending() == Some(Ending::Finished)) {
-            tracing::warn!(election, tick = %self.job.schedule.in_zone(run.tick()), "the work has succeeded, but saving that was not confirmed");
+            tracing::warn!(
+                election, tick = %self.job.schedule.in_zone(run.tick()),
+                "the tick succeeded, but saving its outcome was not confirmed: unless the job runs at most once, the tick may run again"
+            );
         }
         let end = self.end.lock().take().or(led.err().map(Err));
         let end = match self.goal {
             Goal::Every => end.unwrap_or(Ok(())),
             Goal::One(tick) | Goal::Again(Rerun { tick, .. }) if self.has_finished(tick) => Ok(()),
             Goal::One(tick) | Goal::Again(Rerun { tick, .. }) => end.unwrap_or_else(|| {
-                let why = format!("the shutdown came before the tick {tick} had finished");
+                let why = format!("the job was shut down before the tick {tick} finished");
                 Err(Error::new(ErrorKind::Closed, Operation::Lead).with_message(why))
             }),
             Goal::Now if self.latest.lock().as_ref().and_then(Run::ending) == Some(Ending::Finished) => {
@@ -134,13 +143,13 @@ impl<'a> Runner<'a> {
             }
             Goal::Now => end.unwrap_or_else(|| {
                 Err(Error::new(ErrorKind::Closed, Operation::Lead)
-                    .with_message("the shutdown came before the run had finished"))
+                    .with_message("the job was shut down before the manual run finished"))
             }),
         };
         end.map_err(|error| error.with_election(election))
     }
 
-    /// Whether the latest attempt of this process was at `tick`, and has succeeded.
+    /// Returns whether this process's latest attempt was for `tick`, and succeeded.
     pub(super) fn has_finished(&self, tick: Tick) -> bool {
         self.latest
             .lock()
@@ -157,39 +166,42 @@ impl<'a> Runner<'a> {
         self.ended.notify_one();
     }
 
-    /// Gives an attempt that runs the drain time, before it is told to stop.
+    /// Lets a running attempt continue for up to the drain time before it is told to stop.
     async fn drain(&self, why: StopReason) {
         let (election, drain) = (self.election, self.job.drain);
         let is_attempting = *self.activity.borrow() == Activity::Attempting;
         if let Some(run) = self.unsaved().filter(|_| is_attempting && !drain.is_zero()) {
             tracing::info!(election, tick = %self.job.schedule.in_zone(run.tick()), ?drain, "stopping: waiting for the tick to finish");
             self.activity.send_replace(Activity::Draining(why));
-            let _ = timeout(drain, WorkerContext::hurried()).await;
+            let _ = timeout(drain, WorkerContext::force_stop_requested()).await;
         }
     }
 
-    /// What a one-shot process returns. `None` while something is left to do for its tick.
+    /// Returns the result of `run_once` for `tick`, or `None` while the tick still needs work.
     fn result(&self, state: &State, tick: Tick) -> Option<Result<()>> {
         if let Err(error) = self.refuse_future(state) {
             return Some(Err(error));
         }
         state.is_done_with(tick).then(|| {
-            // That host's tick may be this one, which must then not be run again.
+            // A host with different time zone rules may have run this same tick at another instant. Do not
+            // suggest a rerun in that case.
             if let Some(why) = self.job.other_zone_rules(state).filter(|_| state.last_success != Some(tick)) {
                 return Err(refused(why));
             }
             match state.gap_at(tick) {
-                // It may be another job, whose success is not this one's.
+                // The state may belong to a different job, whose success must not count for this job.
                 _ if !state.follows(&self.job.schedule, tick) => Err(refused(format!(
-                    "the tick {tick} was left to a leader that {}", self.mismatch(state)
+                    "the tick {tick} was handled by a leader that {}",
+                    self.mismatch(state)
                 ))),
                 Some(Gap { reason, .. }) => {
-                    let remedy = if reason.is_in_doubt() { Remedy::ForcedRerun(tick) } else { Remedy::Rerun(tick) };
+                    let remedy =
+                        if reason.is_in_doubt() { Remedy::ForcedRerun(tick) } else { Remedy::Rerun(tick) };
                     Err(remedy.after(format!("{}: to start it now,", Gap::of(tick, reason))))
                 }
                 None if state.outcome(tick) == Some(Outcome::Finished) => Ok(()),
                 None => Err(Remedy::ForcedRerun(tick).after(format!(
-                    "the schedule \"{}\" is past the tick {tick}, and has no record of it: to run it all the same,",
+                    "the schedule \"{}\" has moved past the tick {tick}, and has no record of its outcome: to run it anyway,",
                     state.schedule
                 ))),
             }
@@ -208,8 +220,8 @@ impl<'a> Runner<'a> {
         let Some(tick) = state.tick_in_future(self.job.clock.now()) else { return Ok(()) };
         report::tick_in_future(self.election);
         Err(Remedy::Rewind.after(format!(
-            "the saved tick {tick} lies in the future (it is {} here), and no tick runs before it: correct the clock \
-             that is wrong, and only if the clock that saved it was ahead,",
+            "the saved tick {tick} lies in the future (this host's time is {}), so no tick runs until then: correct the \
+             wrong clock, and only if the clock that saved the tick was ahead,",
             self.job.now(),
         )))
     }

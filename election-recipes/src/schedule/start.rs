@@ -21,20 +21,23 @@ pub enum Once {
 }
 
 impl Job {
-    /// Starts a [`Worker`] that runs `work` for each tick while this process leads. In a new election, the job starts with the
-    /// next tick, and runs no past ones.
+    /// Starts a [`Worker`] that runs `work` for each tick while this process leads. In a new election, the
+    /// job starts with the next tick, and runs no earlier ticks.
     ///
-    /// The requirements on the work are those of [`lead`](ElectorExt::lead). At a shutdown or a transfer, running work
-    /// may continue for the [drain time](Self::with_drain). It is then [told to stop](Run::cancelled), and the leader waits
-    /// for it to return, within the job's [timeout](Self::with_timeout). If the leadership is lost, the work is dropped.
-    /// Errors of the work are logged, not returned.
+    /// The work must meet the same requirements as for [`lead`](ElectorExt::lead). At a shutdown or a
+    /// transfer, running work may continue for the [drain time](Self::with_drain). The work is then
+    /// [told to stop](Run::cancelled), and the leader waits for it to return, within the job's
+    /// [timeout](Self::with_timeout). If the leadership is lost, the work is dropped. Errors from the work
+    /// are logged, not returned.
     ///
-    /// A waiting process checks once a minute that the leader runs this job, and logs a warning if it does not.
+    /// A waiting process checks once a minute that the leader runs this job, and otherwise logs a warning.
     ///
     /// # Errors
-    /// [`InvalidConfig`](ErrorKind::InvalidConfig) outside a tokio runtime. [`Worker::shutdown`] returns later errors, which include
-    /// [`Refused`](ErrorKind::Refused) if the election's checkpoint is not a schedule's, and
-    /// [`PermissionDenied`](ErrorKind::PermissionDenied) if it may not be saved.
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if called outside a tokio runtime.
+    ///
+    /// [`Worker::shutdown`] returns later errors. These include [`Refused`](ErrorKind::Refused) if the
+    /// election's checkpoint does not belong to a scheduled job, and
+    /// [`PermissionDenied`](ErrorKind::PermissionDenied) if the service denies saving the checkpoint.
     pub fn spawn<W, F, E>(&self, work: W) -> Result<Worker>
     where
         W: FnMut(Run) -> F + Send + 'static,
@@ -50,10 +53,11 @@ impl Job {
     /// Like [`spawn`](Self::spawn), but runs in the caller's task until the job is [told to stop](Self::stop_on).
     ///
     /// # Errors
-    /// Those of [`spawn`](Self::spawn) and [`Worker::shutdown`]. Exit the process on error.
+    /// The errors of [`spawn`](Self::spawn) and [`Worker::shutdown`]. Exit the process on error.
     ///
     /// # Cancel safety
-    /// As [`WorkerBuilder::run`](election_core::WorkerBuilder::run). A running attempt counts as one that has crashed.
+    /// The same as for [`WorkerBuilder::run`](election_core::WorkerBuilder::run). If the future is dropped, a
+    /// running attempt counts as crashed.
     pub fn run<W, F, E>(&self, work: W) -> impl Future<Output = Result<()>> + Send + use<W, F, E>
     where
         W: FnMut(Run) -> F + Send,
@@ -66,29 +70,32 @@ impl Job {
         })
     }
 
-    /// Runs the tick that is due, unless another process has. Returns `Ok` only if that tick has finished, here or
-    /// elsewhere. This is for processes that system cron, systemd timers or CronJobs start on several hosts.
+    /// Runs the tick that is due, unless another process has already run it. Returns `Ok` only if that tick
+    /// has finished, in this process or another. Use this method in processes that system cron, systemd
+    /// timers or CronJobs start on several hosts.
     ///
     /// The due tick is the most recent one, even if the job has never run. To allow for clock differences, the next
     /// tick is chosen instead if it is nearer and within the [tolerance](Self::with_tolerance). The process waits in
     /// the queue until the tick is done or the process is elected. `work` may be called several times: for earlier
     /// ticks that were interrupted or missed, and after a failed attempt.
     ///
-    /// So that waiting processes do not pile up, a process gives up when both of these hold:
+    /// To keep waiting processes from piling up, a process gives up when both of these conditions hold:
     ///
     /// - Its tick is overdue: it is [too late](Self::with_max_lateness) to start, it is beyond the
     ///   [catch-up limit](Self::with_catch_up), or three newer ticks are due.
-    /// - It will not lead soon: another leader is alive, it has been unable to reach the service or join the queue for
-    ///   two TTLs, or it is [unfit](election_core::Candidate::with_health).
+    /// - The process will not lead soon: another leader is alive, the process has been unable to reach the
+    ///   service or join the queue for two TTLs, or it is [unfit](election_core::Candidate::with_health).
     ///
     /// # Errors
-    /// - [`Refused`](ErrorKind::Refused) if the tick has failed, was interrupted or skipped, or has an unknown outcome; or if the
-    ///   saved tick lies [in the future](super::State::tick_in_future). [`State::outcome`](super::State::outcome) tells which.
-    /// - [`Timeout`](ErrorKind::Timeout) if it has given up waiting, and [`Closed`](ErrorKind::Closed) if the job was told to stop first.
-    /// - Those of [`run`](Self::run).
+    /// - [`Refused`](ErrorKind::Refused) if the tick has failed, was interrupted or skipped, or has an
+    ///   unknown outcome; or if the saved tick lies [in the future](super::State::tick_in_future). Use
+    ///   [`State::outcome`](super::State::outcome) to distinguish these cases.
+    /// - [`Timeout`](ErrorKind::Timeout) if the process gave up waiting.
+    /// - [`Closed`](ErrorKind::Closed) if the job was told to stop before the tick finished.
+    /// - The errors of [`run`](Self::run).
     ///
     /// # Cancel safety
-    /// As [`run`](Self::run).
+    /// The same as for [`run`](Self::run).
     pub fn run_once<W, F, E>(&self, work: W) -> impl Future<Output = Result<Once>> + Send + use<W, F, E>
     where
         W: FnMut(Run) -> F + Send,
@@ -99,7 +106,7 @@ impl Job {
         WorkerContext::run(self.worker.clone(), move |context| async move {
             let tick = job.tick_at(job.clock.now()).ok_or_else(|| {
                 Error::invalid_config(format!(
-                    "the schedule \"{}\" has had no tick yet: set the clock",
+                    "the schedule \"{}\" has no tick before this host's current time: correct the system clock",
                     job.schedule
                 ))
             })?;
@@ -109,12 +116,12 @@ impl Job {
         })
     }
 
-    /// Runs `work` once in this process, on an operator's request: again for an earlier tick, or beside the schedule. Returns
-    /// `Ok` if it succeeds.
+    /// Runs `work` once in this process at an operator's request, either to rerun an earlier tick or as an
+    /// extra run outside the schedule. Returns `Ok` if the work succeeds.
     ///
-    /// The work gets the job's current [cursor](Run::cursor). It runs as the election's leader, so it does not overlap another
-    /// run: the current leader resigns between two ticks. Ticks that become due meanwhile count as missed. The schedule is
-    /// neither changed nor moved back.
+    /// The work gets the job's current [cursor](Run::cursor). The work runs as the election's leader, so it
+    /// does not overlap another run: the current leader resigns between two ticks. Ticks that become due in
+    /// the meantime count as missed. The schedule is neither changed nor moved back.
     ///
     /// ```no_run
     /// # use election_recipes::schedule::{Job, Manual, Run};
@@ -129,13 +136,13 @@ impl Job {
     ///   - the work fails or is interrupted;
     ///   - another tick is partly done, and the job has a saved cursor;
     ///   - the schedule has not yet started or skipped the tick of a rerun;
-    ///   - a rerun is not [forced](Manual::ForcedRerun), and its tick has finished, may have, has no outcome yet, or is not
-    ///     in the schedule.
-    /// - [`Closed`](ErrorKind::Closed) if the job was told to stop first.
-    /// - Those of [`run`](Self::run).
+    ///   - a rerun is not [forced](Manual::ForcedRerun), and its tick has finished, may have finished, has no
+    ///     outcome yet, or is not in the schedule.
+    /// - [`Closed`](ErrorKind::Closed) if the job was told to stop before the run finished.
+    /// - The errors of [`run`](Self::run).
     ///
     /// # Cancel safety
-    /// As [`run`](Self::run). No process repeats a manual run that is cut short.
+    /// The same as for [`run`](Self::run). An interrupted manual run is never repeated automatically.
     pub fn run_manually<W, F, E>(
         &self,
         manual: Manual,
@@ -153,7 +160,8 @@ impl Job {
             Manual::ForcedRerun(tick) => Goal::Again(Rerun { tick, is_forced: true }),
         };
         WorkerContext::run(self.worker.clone(), move |mut context| async move {
-            // Otherwise the job's processes could pass it in the queue, or preempt it.
+            // Use the top priority, so that the job's regular processes can neither overtake this candidate
+            // in the queue nor preempt it.
             context.set_candidate(context.candidate().clone().with_top_priority());
             Runner::new(&job, goal, context, work).run().await
         })

@@ -1,6 +1,6 @@
-//! [`State`]: what a schedule's checkpoint says.
+//! [`State`]: the contents of a scheduled job's checkpoint, also called the job's *record*.
 //!
-//! The checkpoint is [`MANAGED_CHECKPOINT`], [`MARK`], a line of JSON, and the job's cursor.
+//! The checkpoint consists of [`MANAGED_CHECKPOINT`], [`MARK`], a line of JSON, and the job's cursor.
 
 use std::ops::Not;
 use std::time::SystemTime;
@@ -17,17 +17,18 @@ use super::tick::Tick;
 /// The maximum size of a job's [cursor](super::Run::save_cursor), in bytes (2 KiB).
 pub const MAX_CURSOR_BYTES: usize = 2048;
 
-/// How many gaps are remembered.
+/// The maximum number of gaps (ranges of ticks that did not finish) that the state keeps.
 const MAX_GAPS: usize = 8;
 
-/// Names the format and its version. Unknown fields are ignored, so adding an optional one needs no new version.
+/// Identifies the format and its version. Readers ignore unknown fields, so adding an optional field does not
+/// require a new version.
 const MARK: &str = "schedule/1 ";
 
 /// A job's progress, as stored in its election's checkpoint. Any process can [read](election_core::Coordinator::checkpoint) it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct State {
-    /// The [`Schedule`], as it is displayed.
+    /// The job's [`Schedule`], as text.
     pub schedule: String,
     /// The latest tick that was started.
     pub last: Option<LastTick>,
@@ -35,81 +36,90 @@ pub struct State {
     pub last_success: Option<Tick>,
     /// How many ticks have had each outcome.
     pub counts: Counts,
-    /// The latest ticks that have failed, or were interrupted or skipped: at most eight gaps, oldest first. A
-    /// [rerun](super::Job::run_manually) that succeeds takes its tick out.
+    /// The most recent ticks that failed, were interrupted or were skipped. Each entry is a range of
+    /// consecutive ticks. At most eight ranges are kept, oldest first. A successful
+    /// [rerun](super::Job::run_manually) removes its tick from this list.
     pub gaps: Vec<Gap>,
-    /// Whether the election has a leader between ticks. It has none with [`run_once`](super::Job::run_once).
+    /// Whether the election keeps a leader between ticks. This is false for a job that uses
+    /// [`run_once`](super::Job::run_once) or [`leave_between_ticks`](super::Job::leave_between_ticks).
     pub is_resident: bool,
-    /// The latest call of the work.
+    /// The most recent run of the work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_run: Option<LastRun>,
     /// Whether no process runs the schedule: the job is [retired](super::retire), or has only been
-    /// [run by hand](super::Job::run_manually).
+    /// [run manually](super::Job::run_manually).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub is_retired: bool,
     /// When the job was last [retired](super::retire), unless it has been started again since.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retired_at: Option<Tick>,
-    /// See [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
+    /// Whether a newer cursor may have been lost. See
+    /// [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub cursor_may_be_stale: bool,
     /// The job's own [cursor](super::Run::cursor).
     #[serde(skip)]
     pub cursor: Bytes,
-    /// Every tick up to this instant has been started or skipped. Only [`rewind`](super::rewind) lowers it.
+    /// Every tick up to this time has been started or skipped. Only [`rewind`](super::rewind) moves this
+    /// back.
     pub handled: Tick,
-    /// In seconds. It is saved for readers that do not know the job's settings.
+    /// The job's clock tolerance in seconds, saved for readers that do not know the job's settings.
     pub(super) tolerance: u64,
-    /// Of the handled ticks after this instant, each has finished unless it is in a gap or still started.
+    /// Every tick after this time and up to `handled` has finished, unless it is listed in `gaps` or has no
+    /// outcome yet. An earlier tick that is missing from `gaps` may or may not have finished.
     known_after: Tick,
-    /// The service may have lost the record of ticks up to this instant.
+    /// Ticks up to this time may have run even if the state does not say so, because the service may have lost
+    /// saves.
     pub(super) in_doubt: Tick,
     pub(super) change: Option<Change>,
     /// How often an operator has [rewound](super::rewind) the job. This distinguishes a rewind from lost saves.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) rewinds: Option<u32>,
-    /// The latest tick that was started, and its [local time](Schedule::local_time) on the host that first started it.
+    /// The latest tick that was started, and that tick's [local time](Schedule::local_time) as computed by
+    /// the host that made the first attempt. This reveals hosts that use different time zone rules.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) local_time: Option<(Tick, i64)>,
 }
 
-/// Where and when the work was last called, and for how long.
+/// The host, start time and duration of the most recent run of a job's work.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LastRun {
-    /// The id of the candidate.
+    /// The id of the candidate that ran the work.
     pub host: String,
-    /// The second in which it started, by that host's clock.
+    /// The second in which the run started, by that host's clock.
     pub started: Tick,
-    /// `None` while it runs, and if its process or its leadership was lost.
+    /// The run's duration in milliseconds. `None` while the work is running, or if the process died or lost
+    /// the leadership during the run.
     pub duration_ms: Option<u64>,
-    /// If the work was a program that has ended: its [exit code](super::Run::set_exit_code).
+    /// The [exit code](super::Run::set_exit_code), if the work ran a child process that has exited.
     pub exit_code: Option<u8>,
-    /// Whether it was [run by hand](super::Job::run_manually), for no tick.
+    /// Whether this was a [manual run](super::Job::run_manually) outside the schedule.
     pub manual: bool,
 }
 
-/// A new schedule. It replaces the saved one when no tick of that is left up to `at`.
+/// A pending change of the schedule. The new schedule replaces the saved schedule once all of the saved
+/// schedule's ticks up to `at` have been handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Change {
-    /// Its [checksum](Schedule::checksum).
+    /// The [checksum](Schedule::checksum) of the new schedule.
     pub(super) to: u32,
     pub(super) at: Tick,
 }
 
-/// The latest tick that was started, and what has become of it.
+/// The latest tick that was started, with its outcome and its number of attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct LastTick {
     /// The tick.
     pub tick: Tick,
-    /// What has become of it.
+    /// The tick's outcome so far.
     pub outcome: Outcome,
-    /// How often it was started.
+    /// The number of attempts that were started.
     pub attempts: u32,
-    /// How many of the attempts were stopped gracefully. Those do not count towards the limit.
+    /// The number of attempts that were stopped gracefully. These do not count towards the attempt limit.
     pub(super) stopped: u32,
-    /// How many of those in a row have left the cursor as it was.
+    /// The number of consecutive stopped attempts that did not change the cursor.
     #[serde(rename = "fruitless")]
     pub(super) without_progress: u32,
 }
@@ -125,23 +135,24 @@ impl LastTick {
 }
 
 impl State {
-    /// Reads a checkpoint. Returns `None` if it is empty.
+    /// Decodes a job's state from a checkpoint. Returns `None` if the checkpoint is empty.
     ///
     /// # Errors
-    /// [`Refused`](ErrorKind::Refused) if it is not a schedule's, or has a newer format.
+    /// [`Refused`](ErrorKind::Refused) if the checkpoint does not belong to a scheduled job, or has a newer
+    /// format.
     pub fn read(checkpoint: &Checkpoint) -> Result<Option<Self>> {
         if checkpoint.value.is_empty() {
             return Ok(None);
         }
-        // The value is not quoted: it is another program's, and may be secret.
+        // The error does not quote the value, which belongs to another program and may contain secrets.
         Self::decode(&checkpoint.value).map(Some).ok_or_else(|| {
             let why = match format_of(&checkpoint.value) {
                 Some(found @ 2..) => format!(
                     "the schedule's checkpoint has format {found}, and this version reads format 1: upgrade this process"
                 ),
                 _ => format!(
-                    "the checkpoint ({} bytes) is not a schedule's, and is left unchanged: give the job an election \
-                     of its own, or stop all candidates and remove the checkpoint",
+                    "the checkpoint ({} bytes) does not belong to a scheduled job, and was left unchanged: give the job an \
+                     election of its own, or stop all candidates and remove the checkpoint",
                     checkpoint.value.len()
                 ),
             };
@@ -149,22 +160,25 @@ impl State {
         })
     }
 
-    /// Returns the first tick that has been neither started nor skipped. If it lies in the past, it is overdue.
+    /// Returns the first tick that has been neither started nor skipped. If that tick lies in the past, the
+    /// job is overdue.
     ///
-    /// Returns `None` if the job is retired, or this process cannot parse the schedule, as when it lacks the time zone.
+    /// Returns `None` if the job is retired, or if this process cannot parse the schedule, for example
+    /// because it does not know the time zone.
     #[must_use]
     pub fn next_tick(&self) -> Option<Tick> {
         self.parsed_schedule().filter(|_| !self.is_retired)?.after(self.handled)
     }
 
-    /// Returns the tick that was started and has no outcome yet, or else the [next](Self::next_tick).
+    /// Returns the tick that was started and has no outcome yet, or else the [next tick](Self::next_tick).
     #[must_use]
     pub fn due_tick(&self) -> Option<Tick> {
         self.unfinished().map(|last| last.tick).or_else(|| self.next_tick())
     }
 
     /// Returns the outcome of `tick`, or `None` if it is unknown: the tick is still to come, is not in the schedule, or
-    /// is older than the schedule or than the [gaps](Self::gaps) that are remembered.
+    /// is too old. An outcome may be forgotten if the tick precedes the current schedule, or if the tick is
+    /// in or before an entry that was dropped from [`gaps`](Self::gaps).
     #[must_use]
     pub fn outcome(&self, tick: Tick) -> Option<Outcome> {
         if let Some(gap) = self.gap_at(tick) {
@@ -179,8 +193,8 @@ impl State {
 
     /// Returns the saved tick if it lies after `now` by more than the job's [tolerance](super::Job::with_tolerance).
     ///
-    /// Either this clock is behind, or the clock of a leader was ahead. In the second case no tick runs until that time,
-    /// unless the schedule is [rewound](super::rewind).
+    /// In that case, either the caller's clock is behind or a leader's clock was ahead. If a leader's clock
+    /// was ahead, no tick runs until the saved time, unless the schedule is [rewound](super::rewind).
     #[must_use]
     pub fn tick_in_future(&self, now: SystemTime) -> Option<Tick> {
         // One more second, because `now` is rounded down.
@@ -210,13 +224,15 @@ impl State {
         }
     }
 
-    /// Whether `schedule` is the saved one, or a new one that makes up the ticks that were missed up to `tick`.
+    /// Returns whether `schedule` was responsible for `tick`. That is the case if `schedule` is the saved
+    /// schedule, or if it is about to replace the saved schedule and `tick` is not later than that change.
     pub(super) fn follows(&self, schedule: &Schedule, tick: Tick) -> bool {
         self.schedule == schedule.to_string()
             || self.change.is_some_and(|change| change.to == schedule.checksum() && tick <= change.at)
     }
 
-    /// Returns whether its schedule has ever begun. It has not if the job has only been run by hand.
+    /// Returns whether the job's schedule has ever begun. This is false if the job has only been run
+    /// manually.
     #[must_use]
     pub fn was_scheduled(&self) -> bool {
         self.handled > Tick::EPOCH
@@ -232,17 +248,17 @@ impl State {
         self.last.filter(|last| last.outcome == Outcome::Started)
     }
 
-    /// Every tick up to this instant has an outcome.
+    /// Returns the time up to which every tick has an outcome.
     pub(super) fn concluded(&self) -> Tick {
         self.unfinished().map_or(self.handled, |last| last.tick.minus(1))
     }
 
-    /// Orders the states of one job from older to newer.
+    /// Returns a key that sorts the states of one job from older to newer.
     pub(super) fn progress(&self) -> (Option<u32>, Tick, Option<(Tick, u32)>, Tick) {
         (self.rewinds, self.handled, self.last.map(|last| (last.tick, last.attempts)), self.concluded())
     }
 
-    /// Whether nothing is left to do for `tick`.
+    /// Returns whether `tick` and all earlier ticks need no more work.
     pub(super) fn is_done_with(&self, tick: Tick) -> bool {
         self.handled >= tick && self.unfinished().is_none_or(|last| last.tick > tick)
     }
@@ -264,7 +280,8 @@ impl State {
         self.handled = self.handled.max(last.tick);
     }
 
-    /// Records how the last attempt at a tick has ended. In a rerun, that need not be the latest tick.
+    /// Records the result of the last attempt at a tick. In a rerun, the tick may be older than the latest
+    /// tick.
     pub(super) fn set_outcome(&mut self, attempt: LastTick, result: Result<(), Reason>) -> Outcome {
         let tick = attempt.tick;
         let outcome = result.map_or_else(Reason::outcome, |()| Outcome::Finished);
@@ -289,7 +306,8 @@ impl State {
         let schedule = self.parsed_schedule();
         self.gaps.insert(self.gaps.partition_point(|other| other.first < gap.first), gap);
         self.gaps.dedup_by(|later, earlier| {
-            // Before `known_after`, ticks of an earlier schedule may lie between them.
+            // Merge adjacent gaps (ranges of ticks that did not finish), but only after `known_after`. Before
+            // that time, ticks of an earlier schedule may lie between two gaps that look adjacent.
             let continues = earlier.reason == later.reason
                 && earlier.last > self.known_after
                 && schedule.as_ref().and_then(|schedule| schedule.after(earlier.last)) == Some(later.first);
@@ -307,7 +325,7 @@ impl State {
         self.known_after = self.known_after.max(self.gaps.remove(0).last);
     }
 
-    /// Both ends are included.
+    /// Removes the ticks in `from..=until` from the gaps, splitting a gap where necessary.
     fn remove_from_gaps(&mut self, from: Tick, until: Tick) {
         let hit: Vec<_> = self.gaps.extract_if(.., |gap| gap.first <= until && from <= gap.last).collect();
         for gap in hit {
@@ -323,13 +341,14 @@ impl State {
         }
     }
 
-    /// Whether `schedule` has fixed times of day, and is the saved one but for the time zone.
+    /// Returns whether `schedule` has fixed times of day and equals the saved schedule, ignoring the time
+    /// zone.
     pub(super) fn has_times_of(&self, schedule: &Schedule) -> bool {
         schedule.has_fixed_times()
             && self.parsed_schedule().is_some_and(|old| old.expression() == schedule.expression())
     }
 
-    /// Goes on with the ticks of `schedule` after `origin`.
+    /// Replaces the saved schedule with `schedule`, which continues with its ticks after `origin`.
     pub(super) fn switch_to(&mut self, schedule: &Schedule, origin: Tick) {
         self.local_time = self.local_time.filter(|_| self.has_times_of(schedule));
         self.schedule = schedule.to_string();
@@ -338,13 +357,15 @@ impl State {
         self.change = None;
     }
 
-    /// Goes on with a schedule that [has its times](Self::has_times_of), from the local time to which it has come. So no
-    /// time of day is lost, and none runs twice.
+    /// Switches to a schedule that [differs only in its time zone](Self::has_times_of). The new schedule
+    /// resumes from the local time that the old schedule had reached, so that no time of day is lost or runs
+    /// twice.
     pub(super) fn move_to_zone_of(&mut self, schedule: &Schedule, now: Tick) {
         let begun = || Some((self.handled, self.parsed_schedule()?.local_time(self.handled)?));
         let Some((tick, done)) = self.local_time.or_else(begun) else { return };
         let Some(shown) = schedule.local_time(tick) else { return };
-        // When a clock in the new zone shows `done`.
+        // `done` is the local time that the old schedule had reached. `same` is the instant at which clocks
+        // in the new zone show that local time.
         let same =
             if shown < done { tick.plus(done.abs_diff(shown)) } else { tick.minus(done.abs_diff(shown)) };
         self.switch_to(schedule, same.min(now));
@@ -353,14 +374,15 @@ impl State {
         }
     }
 
-    /// Keeps what a load has said of lost saves, because after the next save it says so no more.
+    /// If the checkpoint `loaded` may be stale, records in the state that recent ticks and cursor saves may have
+    /// been lost. The checkpoint's own flag is not enough, because the next save clears it.
     pub(super) fn doubt_if_stale(&mut self, loaded: &Checkpoint, now: Tick) {
         if loaded.may_be_stale {
             self.doubt_until(now.minus(loaded.epoch_age.as_secs()));
         }
     }
 
-    /// Notes that leaders whose saves are lost may have led until `time`.
+    /// Records that earlier leaders may have run ticks until `time`, and that their saves may have been lost.
     pub(super) fn doubt_until(&mut self, time: Tick) {
         self.in_doubt = self.in_doubt.max(time.plus(self.tolerance));
         self.cursor_may_be_stale = true;
@@ -378,7 +400,8 @@ impl State {
         self.last_success = self.last_success.filter(|tick| *tick <= to);
     }
 
-    /// Forgets gaps if it must: eight do not fit beside the longest schedule, id and cursor.
+    /// Encodes the state as a checkpoint value, discarding the oldest gaps if necessary. Eight gaps do not
+    /// fit together with the longest schedule, candidate id and cursor.
     pub(super) fn encode(&mut self) -> Result<Vec<u8>> {
         loop {
             let line = serde_json::to_vec(self).map_err(|error| {
@@ -402,7 +425,7 @@ impl State {
     }
 }
 
-/// If `value` is the record of a job, returns the version of its format.
+/// Returns the format version of `value`, or `None` if `value` is not a scheduled job's checkpoint.
 fn format_of(value: &[u8]) -> Option<u16> {
     let text = value.utf8_chunks().next()?.valid();
     text.strip_prefix(MANAGED_CHECKPOINT)?.strip_prefix("schedule/")?.split_once(' ')?.0.parse().ok()

@@ -1,7 +1,7 @@
-//! [`Store`]: a leadership's copy of the [`State`], and its saves.
+//! [`Store`]: holds a leader's copy of the job's [`State`], and saves changes to the checkpoint.
 
 use bytes::Bytes;
-use election_core::recipe::{ErrorExt, LeadershipExt, Mutex, log_due};
+use election_core::recipe::{ErrorExt, LeadershipExt, Mutex, should_log};
 use election_core::{Backoff, Coordinator, FencingToken, LeadershipHandle, Result};
 use tokio::time::sleep;
 
@@ -9,15 +9,17 @@ use super::state::State;
 
 #[derive(Debug)]
 pub(super) struct Store {
-    /// The scheduler's handle. Each attempt has a child of it.
+    /// The scheduler's leadership handle. Each attempt gets a child of this handle.
     pub(super) leadership: LeadershipHandle,
     state: Mutex<State>,
-    /// Held from reading the state until it is saved, or a cursor's save could undo a concurrent outcome.
+    /// Held from reading the state until the state is saved. Otherwise, saving a cursor could overwrite an
+    /// outcome that is saved concurrently.
     saving: tokio::sync::Mutex<()>,
 }
 
 impl Store {
-    /// Saves `state`, even if it is unchanged: the token of that save tells waiting processes that their leader runs the job.
+    /// Creates a store and saves `state`, even if it is unchanged. The save stamps the checkpoint with this
+    /// leader's token, which tells waiting processes that the leader runs the job.
     pub(super) async fn create(leadership: LeadershipHandle, state: State) -> Result<Self> {
         let store = Self { leadership, state: Mutex::new(state), saving: tokio::sync::Mutex::default() };
         store.save(|_| ()).await?;
@@ -28,7 +30,8 @@ impl Store {
         self.state.lock().clone()
     }
 
-    /// Saves a change. It retries for as long as the leadership lasts, because an unsaved outcome repeats a tick.
+    /// Applies `change` and saves the state. The save is retried for as long as the leadership lasts, because
+    /// a tick whose outcome is not saved would run again.
     pub(super) async fn update(&self, change: impl FnOnce(&mut State) -> Result<()>) -> Result<()> {
         let _saving = self.saving.lock().await;
         let mut state = self.state();
@@ -49,7 +52,7 @@ impl Store {
     }
 }
 
-/// Reads the state without leading, and the token of the leadership that has saved it.
+/// Reads the job's state without being the leader. Also returns the token of the leader that saved the state.
 pub(super) async fn read(
     coordinator: &Coordinator,
     election: &str,
@@ -58,14 +61,14 @@ pub(super) async fn read(
     Ok((State::read(&checkpoint).map_err(|error| error.with_election(election))?, checkpoint.token))
 }
 
-/// Repeats a request until it succeeds or fails for good.
+/// Retries a request until it succeeds or fails with a non-retryable error.
 pub(super) async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Result<T> {
     let mut backoff = Backoff::default();
     loop {
         match request().await {
             Err(error) if error.is_retryable() => {
-                if log_due(&error.reason()) {
-                    tracing::warn!(%error, "a request of the job failed, retrying");
+                if should_log(&error.reason()) {
+                    tracing::warn!(%error, "a scheduled job's request failed, retrying");
                 }
                 sleep(backoff.next_delay()).await;
             }

@@ -1,4 +1,4 @@
-//! Jobs on the memory backend, in paused time.
+//! Tests of scheduled jobs, on the memory backend in paused time.
 
 mod chaos;
 mod expressions;
@@ -30,7 +30,7 @@ use crate::test_log::{self, assert_logged};
 
 const ELECTION: &str = "job";
 
-/// When every test begins.
+/// The simulated time at which every test begins.
 const START: &str = "2027-01-04T00:00:00Z";
 
 const MINUTELY: &str = "* * * * *";
@@ -47,7 +47,7 @@ fn tick(text: &str) -> Tick {
     text.parse().unwrap()
 }
 
-/// The tick `seconds` after [`START`].
+/// Returns the tick `seconds` after [`START`].
 fn at(seconds: u64) -> Tick {
     tick(START).plus(seconds)
 }
@@ -75,10 +75,10 @@ async fn check_for_20s(run: Run) -> Done {
 /// One call of the work.
 #[derive(Debug, Clone, Copy)]
 struct Start {
-    /// In seconds after [`START`].
+    /// The tick, in seconds after [`START`].
     tick: u64,
     attempt: u32,
-    /// In true seconds after [`START`].
+    /// The start time in seconds after [`START`], unaffected by the host's clock skew.
     time: u64,
 }
 
@@ -103,7 +103,7 @@ impl World {
         Self { service, began: tokio::time::Instant::now(), starts: Arc::default() }
     }
 
-    /// A new clock that shows the true time.
+    /// Returns a new clock that shows the true simulated time, without skew.
     fn clock(&self) -> WallClock {
         WallClock::starting_at(at(0).time() + self.began.elapsed())
     }
@@ -114,7 +114,7 @@ impl World {
             .with_clock(self.clock())
     }
 
-    /// Waits until half a second past `seconds`, so that what is due then has happened.
+    /// Waits until half a second past `seconds`, so that everything due at `seconds` has happened.
     async fn until(&self, seconds: u64) {
         tokio::time::sleep_until(self.began + secs(seconds) + Duration::from_millis(500)).await;
     }
@@ -149,7 +149,8 @@ impl World {
         self.spawn(job, async move |job, told| job.candidate(candidate()).stop_on(told).run_once(work).await)
     }
 
-    /// Moves the job to a new coordinator, so that its clones can run on several hosts.
+    /// Runs `main` as a simulated host. The job gets a new coordinator, so that clones of one job can run on
+    /// several hosts.
     fn spawn<T: Send + 'static, F: Future<Output = Result<T>> + Send + 'static>(
         &self,
         job: Job,
@@ -195,7 +196,7 @@ impl World {
             .collect()
     }
 
-    /// The last tick, its outcome and its attempts.
+    /// Returns the last tick, its outcome and its number of attempts.
     async fn last(&self) -> (Tick, Outcome, u32) {
         let last = self.state().await.last.unwrap();
         (last.tick, last.outcome, last.attempts)

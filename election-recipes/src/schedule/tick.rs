@@ -1,4 +1,4 @@
-//! [`Tick`]: an instant that a schedule names.
+//! [`Tick`]: a time at which a schedule fires.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,8 +11,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// A time at which a schedule fires. It is always a whole second.
 ///
-/// It is the same for every attempt of every leader, so it can serve as an idempotency key. It is displayed, parsed and
-/// serialized as in RFC 3339, in UTC: `2026-12-26T03:00:00Z`.
+/// A tick is the same for every attempt of every leader, so it can serve as an idempotency key. Ticks are
+/// displayed, parsed and serialized in RFC 3339 format, in UTC: `2026-12-26T03:00:00Z`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tick(Timestamp);
 
@@ -25,29 +25,29 @@ impl Tick {
         self.0.as_second()
     }
 
-    /// Returns the instant.
+    /// Returns the tick as a `SystemTime`.
     #[must_use]
     pub fn time(self) -> SystemTime {
         UNIX_EPOCH + Duration::from_secs(self.unix_seconds().unsigned_abs())
     }
 
-    /// Returns the second in which `time` lies, within the years 1970 to 9999.
+    /// Rounds `time` down to a whole second, clamped to the years 1970 to 9999.
     #[must_use]
     pub fn floor(time: SystemTime) -> Self {
         Self::EPOCH.plus(time.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs())
     }
 
-    /// Saturates in the year 9999.
+    /// Adds `seconds`, saturating in the year 9999.
     pub(super) fn plus(self, seconds: u64) -> Self {
         Self::clamped(self.unix_seconds().saturating_add_unsigned(seconds))
     }
 
-    /// Saturates at the epoch.
+    /// Subtracts `seconds`, saturating at the Unix epoch.
     pub(super) fn minus(self, seconds: u64) -> Self {
         Self::clamped(self.unix_seconds().saturating_sub_unsigned(seconds))
     }
 
-    /// Zero if `earlier` is later.
+    /// Returns the seconds from `earlier` to this tick, or zero if `earlier` is the later tick.
     pub(super) fn seconds_since(self, earlier: Self) -> u64 {
         u64::try_from(self.unix_seconds() - earlier.unix_seconds()).unwrap_or(0)
     }
@@ -82,7 +82,7 @@ impl FromStr for Tick {
         parsed.map(|time| Self::clamped(time.as_second())).filter(|tick| Some(tick.0) == parsed).ok_or_else(
             || {
                 Error::invalid_config(format!(
-                    "the tick {text:?} is not a date and time since 1970, in whole seconds: write it as 2026-12-26T03:00:00Z"
+                    "the tick {text:?} is invalid: specify a time since 1970 in whole seconds, such as 2026-12-26T03:00:00Z"
                 ))
             },
         )

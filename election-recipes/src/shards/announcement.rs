@@ -1,4 +1,4 @@
-//! [`Announcement`]: the value of a member's record.
+//! [`Announcement`]: the state that a member publishes to the group, as the value of its candidate record.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use election_core::recipe::parameters;
 
 use super::group::MAX_SHARDS;
 
-/// What a member's [`Breaker`](super::breaker::Breaker) has concluded.
+/// A member's health, as determined by its circuit breaker ([`Breaker`](super::breaker::Breaker)).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Standing {
     #[default]
@@ -21,34 +21,44 @@ pub(super) enum Standing {
 const STANDINGS: [(Standing, &str); 3] =
     [(Standing::Suspect, "suspect"), (Standing::Suspended, "suspended"), (Standing::Probation, "probation")];
 
-/// What a member says in the value of its record, as a URL's query: `shards=64&limit=1000&rank=7`.
+/// The state that a member publishes to the group. It is encoded as a URL query:
+/// `shards=64&limit=1000&rank=7`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Announcement {
     pub(super) shards: u32,
     pub(super) limit: u32,
-    /// `None` until it has settled. The lowest ranks get the remainder of the shards.
+    /// The member's position in the order in which shards are shared out, or `None` while the member is new
+    /// and still waits for its share. If the shards do not divide evenly, the members with the lowest ranks get
+    /// one extra shard.
     pub(super) rank: Option<u64>,
-    /// It has no quota any more, and its rank goes to its heir.
+    /// Whether the member is leaving. A leaving member should own no shards, and a new member inherits its
+    /// position in the order in which shards are shared out.
     pub(super) is_leaving: bool,
-    /// It has ended a cold start: this member and those ahead of it have settled too, even if they do not say so yet.
+    /// Set when the whole group starts, by a member that has finished waiting for others to join. The member
+    /// with this id and all members that precede it in the queue then get their shares at once, even if they
+    /// have not announced a rank yet.
     pub(super) last_founder: Option<String>,
     pub(super) standing: Standing,
-    /// See [`Breaker::is_unhealthy`](super::breaker::Breaker::is_unhealthy).
+    /// Whether the member's work is failing. See
+    /// [`Breaker::is_unhealthy`](super::breaker::Breaker::is_unhealthy).
     pub(super) is_unhealthy: bool,
-    /// The length of the [`Quarantine`](super::quarantine::Quarantine) that this member requests for new members.
+    /// The minimum time for which this member asks new members to wait before they get their share of the
+    /// shards. See [`Quarantine`](super::quarantine::Quarantine).
     pub(super) quarantine: Option<Duration>,
-    /// How many shards it keeps while it is suspended: those that have not failed, and the poisoned ones.
+    /// The number of shards that the member keeps while suspended: those that are not failing, and those whose
+    /// failure is blamed on the shard itself (*poisoned* shards).
     pub(super) keeps: u32,
-    /// Its shards whose work was told to stop long ago, and has not returned.
+    /// The member's shards whose work was told to stop, but has not returned in time.
     pub(super) overdue: BTreeSet<u32>,
-    /// Its shards whose work keeps failing.
+    /// The member's shards whose work keeps failing.
     pub(super) failing: BTreeSet<u32>,
-    /// The shards that it gives up during a suspension, or has given up before, because they have failed only there.
+    /// The shards that have failed only on this member. The member is handing them to other members, or has
+    /// already done so.
     pub(super) avoids: BTreeSet<u32>,
 }
 
 impl Announcement {
-    /// Lists as many shards as fit into `max_bytes`.
+    /// Encodes the announcement, truncating the lists of shards to fit into `max_bytes`.
     pub(super) fn encode(&self, max_bytes: usize) -> Bytes {
         let fields = [
             Some(format!("shards={}&limit={}", self.shards, self.limit)),
@@ -61,7 +71,8 @@ impl Announcement {
             self.quarantine.map(|length| format!("quarantine={}", length.as_secs())),
         ];
         let mut value = fields.into_iter().flatten().collect::<Vec<_>>().join("&");
-        // No shard is listed twice, so that those that it gives up are the last to be cut off.
+        // A shard that is both failing and avoided is listed only once, under `gives_up`. That list comes
+        // before `failing` and `avoids`, so that those two lists are truncated first.
         for (name, shards) in [
             ("overdue", &self.overdue),
             ("gives_up", &(&self.failing & &self.avoids)),
@@ -84,12 +95,12 @@ impl Announcement {
         value.into()
     }
 
-    /// Whether the member wants to be rid of this shard.
+    /// Returns whether the member wants another member to take `shard`.
     pub(super) fn gives_up(&self, shard: u32) -> bool {
         self.standing == Standing::Suspended && self.failing.contains(&shard) && self.avoids.contains(&shard)
     }
 
-    /// Skips unknown fields, which a later version may add.
+    /// Decodes an announcement. Unknown fields are ignored, because a later version may add fields.
     pub(super) fn decode(value: &[u8]) -> Option<Self> {
         let mut announcement = Self::default();
         for field in parameters(str::from_utf8(value).ok()?) {

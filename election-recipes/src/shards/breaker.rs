@@ -1,12 +1,17 @@
-//! [`Breaker`]: a circuit breaker for a member whose work fails, and the pauses before a shard's work starts again.
+//! [`Breaker`]: a circuit breaker for a member whose work fails. It also sets the delay before a shard's work
+//! is restarted.
 //!
-//! The fault may be the member's, the shard's or everyone's, and only in the first case does it help to move shards:
+//! The cause of a failure may be the member, the shard, or something that all members share. Moving shards
+//! helps only in the first case, so the breaker distinguishes these states:
 //!
-//! - A shard that fails on two members, on one of which others work, is *poisoned*. It does not count until it has worked.
-//! - A member on which more shards fail than work is *suspect*. If the failure is everyone's, every member is suspect.
-//! - A member on which shards fail is *suspended*, provided that a member in good standing has room. It gives up those
-//!   shards, and keeps the rest.
-//! - After a time that doubles, it is on *probation* with one more shard, until that works.
+//! - A shard is *poisoned* if it fails on two members, and one of them runs other shards successfully. A
+//!   poisoned shard does not count against its owner until the shard has worked again.
+//! - A member is *suspect* if more of its shards fail than work. If all members share the failure, every
+//!   member is suspect.
+//! - A member with failing shards is *suspended*, provided that a member in good standing has room. The
+//!   suspended member gives up the failing shards, and keeps the rest.
+//! - After a suspension, the member is on *probation* with one more shard, until that shard works. The length
+//!   of the suspension doubles each time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -21,31 +26,35 @@ use super::roster::Roster;
 /// After this many failures in a row, a shard is failing.
 const FAILURES: u32 = 3;
 
-/// Work that has run for this long works, unless it has taken more than half of that to fail.
+/// Work counts as working once it has run for this long without failing. Work that has failed before must also
+/// run for twice as long as it took to fail.
 const MIN_PROOF: Duration = Duration::from_secs(10);
 
-/// Work that has run for this long has worked. It exceeds Linux's timeout for a TCP connection, 127 s.
+/// Work that has run for this long always counts as working. This exceeds Linux's TCP connect timeout of
+/// 127 s.
 const MAX_PROOF: Duration = Duration::from_secs(180);
 
-/// How long the other members have to report the same failure, besides the time that their work takes to fail.
+/// How long a member waits for other members to report the same failure before it suspends itself. The time
+/// that the work needs to fail `FAILURES` times is added to this.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 const MIN_SUSPENSION: Duration = Duration::from_secs(30);
 pub(super) const MAX_SUSPENSION: Duration = Duration::from_secs(600);
 
-/// A suspension that ended this long ago does not lengthen the next.
+/// A suspension that ended this long ago no longer lengthens the next suspension.
 pub(super) const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 
-/// The runs of one shard's work since this member has had it.
+/// The history of one shard's work since this member acquired the shard.
 struct Runs {
-    /// The start of the present run, or of the next.
+    /// The start time of the current run, or of the next run while the work is backing off.
     start: Instant,
     backoff: Backoff,
     has_succeeded: bool,
-    /// The failures in a row.
+    /// The number of consecutive failures.
     failures: u32,
     last_run: Duration,
-    /// The longest time that two of those runs in a row have lasted. A single long one may have worked.
+    /// An estimate of how long the work takes to fail: the longest time that two consecutive failed runs have
+    /// both lasted. A single long run is ignored, because the work may have been healthy for most of it.
     time_to_fail: Duration,
     has_failed_elsewhere: bool,
     is_poisoned: bool,
@@ -76,22 +85,25 @@ impl Runs {
 
 #[derive(Default)]
 pub(super) struct Breaker {
-    /// The shards that the member works on, or is about to start again.
+    /// The shards whose work this member is running or is about to restart.
     shards: BTreeMap<u32, Runs>,
     standing: Standing,
-    /// How many shards it keeps during a suspension, and had at the start of a probation.
+    /// The number of shards that the member keeps while suspended, and so has at the start of its probation.
     keeps: u32,
-    /// The shards that it has given up, and that have neither worked here since nor turned out to be poisoned.
+    /// The shards that the member has given up because they failed here. A shard is removed once it works here
+    /// again, or turns out to be at fault itself (poisoned).
     avoids: BTreeSet<u32>,
-    /// The longest among the shards that have been failing since the member was last in good standing.
+    /// The longest time that a failing shard's work has taken to fail since the circuit breaker was last in
+    /// the state `Good`.
     time_to_fail: Duration,
     /// Whether work has failed since the last review.
     has_failed: bool,
-    /// Since when its shards fail while another member could take some. A shard that arrives does not reset it.
+    /// When it became true that this member has failing shards and another member has room for them. `None`
+    /// while either condition is false. Winning a new shard does not reset this time.
     replaceable_since: Option<Instant>,
     /// The start and the length of the latest suspension.
     suspension: Option<(Instant, Duration)>,
-    /// The shards that were failing anywhere in the group during it.
+    /// The shards that were failing on any member of the group during the latest suspension.
     known_failures: BTreeSet<u32>,
 }
 
@@ -104,8 +116,8 @@ impl Breaker {
         self.shards.len()
     }
 
-    /// Returns when the work on a shard that was won may start. `failed_on` is the standing of its previous owner, if it
-    /// was failing there.
+    /// Registers a shard that the member has won, and returns the time at which its work may start. If the
+    /// shard was failing on its previous owner, `failed_on` is the state of that owner's circuit breaker.
     pub(super) fn start(&mut self, shard: u32, failed_on: Option<Standing>) -> Instant {
         let runs = self.shards.entry(shard).or_insert_with(|| Runs {
             has_failed_elsewhere: failed_on.is_some(),
@@ -116,7 +128,7 @@ impl Breaker {
         runs.start
     }
 
-    /// Records that the work has ended by itself, or hung.
+    /// Records that a shard's work has returned without being told to stop, or has hung.
     pub(super) fn record(&mut self, shard: u32, has_succeeded: bool) {
         let Some(runs) = self.shards.get_mut(&shard) else { return };
         let ran = runs.start.elapsed();
@@ -139,7 +151,9 @@ impl Breaker {
         self.shards.remove(&shard);
     }
 
-    /// Forgets the shards that were not won again in time, so that none seems to work without running.
+    /// Forgets the shards that the member no longer owns. A member resigns a shard whenever its work ends, so
+    /// a shard is kept for a short time while the member campaigns for it again. Without that time limit, a
+    /// shard would count as working merely because time has passed, although its work is not running.
     pub(super) fn retain(&mut self, is_owned: impl Fn(u32) -> bool, is_awaited: impl Fn(u32) -> bool) {
         self.shards.retain(|shard, runs| {
             is_owned(*shard) || (is_awaited(*shard) && runs.start.elapsed() < MIN_PROOF)
@@ -150,8 +164,9 @@ impl Breaker {
         self.shards.iter().filter(|(_, runs)| runs.is_failing()).map(|(shard, _)| *shard).collect()
     }
 
-    /// Whether the member is not in good standing, or most of its shards have just failed. One failure of each is
-    /// enough, because the process may be restarted before slow work has failed three times.
+    /// Returns whether the circuit breaker is in any state but `Good`, or most of the member's shards have just
+    /// failed. One failure per shard is enough, because the process may be restarted before slow work has
+    /// failed three times.
     pub(super) fn is_unhealthy(&self) -> bool {
         let has_failed =
             |runs: &&Runs| runs.failures > 0 && !runs.is_poisoned && !runs.works(runs.time_to_fail);
@@ -171,7 +186,7 @@ impl Breaker {
         self.suspension.map_or(Duration::ZERO, |(_, length)| length)
     }
 
-    /// Decides the standing of the member `id`.
+    /// Updates and returns the state of the circuit breaker. `id` is this member's id.
     pub(super) fn review(&mut self, roster: &Roster, id: &str) -> Standing {
         let Tally { working, failing, unproven } = self.tally();
         let is_suspect = failing > working;
@@ -181,13 +196,14 @@ impl Breaker {
             Standing::Probation => Duration::ZERO,
             _ => PATIENCE + self.time_to_fail * FAILURES,
         };
-        // It gives up only right after a failure. After an outage that hit all members, its shards may count as failing
-        // merely because their next attempts have not begun.
+        // Give up shards only immediately after a failure. After an outage that hit all members, shards may
+        // still count as failing merely because their next attempts have not started.
         let gives_up = std::mem::take(&mut self.has_failed)
             && self.replaceable_since.is_some_and(|since| since.elapsed() >= patience);
         let count = self.shards.len() as u32;
         if gives_up {
-            // During a suspension it may hold more than it keeps, because no other member has room.
+            // A suspended member may own more shards than `keeps` if no other member has room. Those extra
+            // shards must not increase `keeps`.
             let most = if self.standing == Standing::Suspended { self.keeps } else { count };
             self.keeps = most.min(count - failing);
             self.avoids.extend(self.failing());
@@ -215,7 +231,8 @@ impl Breaker {
         self.standing
     }
 
-    /// Also updates which shards are poisoned.
+    /// Counts the member's shards that work, that are failing, and that have not run long enough to tell
+    /// (`unproven`). Also marks the shards that are poisoned, that is, at fault themselves.
     fn tally(&mut self) -> Tally {
         let failing = self.shards.values().filter(|runs| runs.is_failing());
         let known = if self.standing == Standing::Good { Duration::ZERO } else { self.time_to_fail };
@@ -235,8 +252,12 @@ impl Breaker {
         tally
     }
 
-    /// Whether a probation ends because there is no shard to try. It lasts while the same shards fail, or they would go round
-    /// the idle members for ever.
+    /// After a suspension, a member normally proves its recovery by running one extra shard (probation).
+    /// Returns whether the member may skip this trial, because its quota leaves it no extra shard.
+    ///
+    /// Returns `false` if some shards are failing, and all of them were already failing during the suspension.
+    /// Those shards are probably at fault themselves, and idle members that skipped the trial would take
+    /// turns at failing on them for ever.
     fn may_stand_by(&self, roster: &Roster, id: &str) -> bool {
         let is_announced = roster.member(id).is_some_and(|own| own.announced.standing == Standing::Probation);
         let failing = roster.failing();
@@ -246,12 +267,15 @@ impl Breaker {
     }
 
     fn suspend(&mut self, roster: &Roster) -> Standing {
-        // Many members whose work is slow to fail must not keep a shard on probation all the time.
+        // The more members are suspended, the longer a suspension may last. Each suspension ends with a trial on
+        // one shard. With a fixed maximum and many members whose work is slow to fail, some trial would always
+        // be in progress, and so some shard would always be with a broken member.
         let others = roster.members.iter().filter(|it| it.announced.standing == Standing::Suspended).count();
         let longest = MAX_SUSPENSION.max((MIN_SUSPENSION + self.time_to_fail * 10) * others as u32);
         let recent = self.suspension.filter(|(start, length)| start.elapsed() < *length + FORGOTTEN_AFTER);
         let length = recent.map_or(MIN_SUSPENSION, |(_, length)| length * 2);
-        // Its shards must have had the time to fail on their next owners.
+        // If the shards themselves are at fault, they will fail on their next owners too. Make the suspension
+        // long enough for that to show.
         let length = length.max(self.time_to_fail * (FAILURES + 1)).min(longest);
         self.suspension = Some((Instant::now(), length));
         self.known_failures.clear();
@@ -259,7 +283,7 @@ impl Breaker {
     }
 }
 
-/// A member's numbers of shards, without those that are poisoned and failing.
+/// The number of a member's shards in each state. Poisoned shards that are failing are not counted.
 #[derive(Default)]
 struct Tally {
     working: u32,

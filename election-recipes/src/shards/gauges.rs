@@ -1,8 +1,8 @@
-//! [`Gauges`]: a member's part of its group's metrics.
+//! [`Gauges`]: a member's contribution to its group's metrics.
 
 use metrics::{Gauge, gauge};
 
-/// Takes its part out of the gauges when it is dropped.
+/// A member's gauges. Dropping this removes the member's contribution from the metrics.
 pub(super) struct Gauges {
     pub(super) owned: Part,
     pub(super) working: Part,
@@ -28,7 +28,7 @@ impl Drop for Gauges {
     }
 }
 
-/// One member's number in a gauge that all members of a process add to.
+/// One member's contribution to a gauge that sums over all members in the process.
 pub(super) struct Part {
     gauge: Gauge,
     shards: usize,

@@ -1,4 +1,4 @@
-//! [`ShardGroup`]: a group's names and settings, and what any process can read of it.
+//! [`ShardGroup`]: the names and settings of a group, and the queries that any process can make.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,28 +11,28 @@ use election_core::{
 /// The maximum number of shards in a group.
 pub const MAX_SHARDS: u32 = 65_536;
 
-/// What follows a group's name in the names of its elections.
+/// The suffix that is appended to a group's name to form the names of its elections.
 const SUFFIX: &str = ".shards";
 
-/// Leaves room for the suffix of the last shard.
+/// The maximum length of a group's name, which leaves room for the longest shard suffix.
 const MAX_GROUP_BYTES: usize = MAX_NAME_BYTES - ".shards.65535".len();
 
-/// Returns the name of the shard group to which an election belongs, going by its name: `billing` for `billing.shards`
-/// and `billing.shards.17`. [`ShardGroup::find`] tells whether there is such a group.
+/// Derives the name of a shard group from the name of one of its elections: `billing` for both
+/// `billing.shards` and `billing.shards.17`. Use [`ShardGroup::find`] to check that the group exists.
 #[must_use]
 pub fn group_of(election: &str) -> Option<&str> {
     let shard = election.rsplit_once('.').filter(|(_, number)| parse_shard(number).is_some());
     shard.map_or(election, |(members, _)| members).strip_suffix(SUFFIX)
 }
 
-/// Accepts only the spelling that the library writes: `007` is the name of another election.
+/// Parses a shard number in its canonical form only. A suffix such as `007` names a different election.
 fn parse_shard(text: &str) -> Option<u32> {
     text.parse().ok().filter(|shard: &u32| shard.to_string() == text)
 }
 
-/// A process's handle to a group of shards: see the [module](crate::shards).
+/// A process's handle to a group of shards. See the [module documentation](crate::shards) for an overview.
 ///
-/// Workers create it with [`new`](Self::new), and call [`spawn`](Self::spawn).
+/// To own shards, create the handle with [`new`](Self::new) and call [`spawn`](Self::spawn).
 /// Any process can [find](Self::find) the group, and ask for the
 /// [shard of a key](Self::shard_of) and its [owner](Self::owner).
 #[derive(Debug, Clone)]
@@ -46,22 +46,23 @@ pub struct ShardGroup {
     pub(super) limit: Option<u32>,
     pub(super) settling_time: Duration,
     pub(super) watchdog: Option<Duration>,
-    /// This process's candidate, once it is a member.
+    /// This process's candidate, set once the process becomes a member.
     member: Arc<Mutex<Option<Candidate>>>,
 }
 
 impl ShardGroup {
     /// Returns a handle to the group `name`, whose shards are numbered from 0 to `shards - 1`. This sends no request.
     ///
-    /// **A group's number of shards can never change**, because processes that disagree on it would give one key two
-    /// owners. The first member stores the number, and a member with a different one is refused.
+    /// **A group's number of shards can never change**, because processes that disagree on the number would
+    /// give one key two owners. The first member stores the number, and a member with a different number is
+    /// refused.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the name is [invalid](ElectionName) or longer than 115
     /// bytes, or `shards` is not between 1 and [`MAX_SHARDS`].
     pub fn new(coordinator: &Coordinator, name: &str, shards: u32) -> Result<Self> {
         if !(1..=MAX_SHARDS).contains(&shards) {
-            let why = format!("the shard group {name:?} has {shards} shards: use 1 to {MAX_SHARDS}");
+            let why = format!("the shard group {name:?} cannot have {shards} shards: use 1 to {MAX_SHARDS}");
             return Err(Error::invalid_config(why));
         }
         let name = ElectionName::new(name)?;
@@ -86,11 +87,12 @@ impl ShardGroup {
         })
     }
 
-    /// Returns a handle to the group `name` with the number of shards that its members have stored, or `None` if it has
-    /// never had a member. Use this in a process that only routes requests, so that its number always matches theirs.
+    /// Returns a handle to the existing group `name`, with the number of shards that its members have stored.
+    /// Returns `None` if the group has never had a member. Use this in a process that only routes requests,
+    /// so that the process always uses the same number of shards as the members.
     ///
     /// # Errors
-    /// Those of [`new`](Self::new) and [`Coordinator::checkpoint`].
+    /// The errors of [`new`](Self::new) and [`Coordinator::checkpoint`].
     ///
     /// # Cancel safety
     /// Cancel safe: it only reads.
@@ -112,34 +114,36 @@ impl ShardGroup {
         Self { worker: self.worker.stop_on(future), ..self }
     }
 
-    /// Sets the maximum number of shards that this process owns. The default is 1,000, or 64 on Kubernetes, which one
-    /// session can renew easily. If the members' limits add up to less than the number of shards, the remaining shards
-    /// have no owner, and that is logged.
+    /// Sets the maximum number of shards that this process owns. The default is a number that one session can
+    /// renew easily: 1,000, or 64 on Kubernetes. If the members' limits add up to less than the number of
+    /// shards, the remaining shards have no owner, and a warning is logged.
     ///
-    /// With a limit of 1 in all members, one process per shard is active, and the rest stand by; they do not take
-    /// turns. With 0, the process is a member but owns nothing.
+    /// If every member has a limit of 1, one process per shard is active and the others are standbys. The
+    /// processes do not take turns. With a limit of 0, the process is a member but owns no shards.
     #[must_use]
     pub fn with_limit(self, limit: u32) -> Self {
         Self { limit: Some(limit), ..self }
     }
 
-    /// Sets how long this process waits after joining before it gets its share of the shards: 10 s by default. In a
-    /// rolling deployment, make it longer than the time for which old and new processes run side by side.
+    /// Sets how long this process waits after joining before it gets its share of the shards. The default is
+    /// 10 s. For rolling deployments, choose a time longer than the overlap of the old and new processes.
     ///
-    /// Until then it gets only the shards of a member that leaves, and those that the others cannot take because of
-    /// their limits. When the whole group starts, the wait ends once no process has joined for a tenth of this time.
-    /// The wait can be longer after a member has left while its [work was failing](crate::shards#work-that-fails).
+    /// During the settling time, the process gets only the shards of a member that leaves, and the shards
+    /// that other members cannot take because of their limits. When the whole group starts, the wait ends
+    /// once no process has joined for a tenth of the settling time. The wait can be longer after a member has
+    /// left while its [work was failing](crate::shards#work-that-fails).
     #[must_use]
     pub fn with_settling_time(self, settling_time: Duration) -> Self {
         Self { settling_time, ..self }
     }
 
-    /// Sets how long the application's runtime may hang before this process gives up its shards and leaves the group: two
-    /// TTLs by default. A hang is noticed up to a quarter of that time later. It joins again when the runtime recovers.
+    /// Sets how long the application's runtime may hang before this process gives up its shards and leaves
+    /// the group. The default is two TTLs. Detecting a hang can take an additional quarter of the timeout.
+    /// The process rejoins when the runtime recovers.
     ///
-    /// Work that takes longer than this to stop, and longer than 10 s, is shown as
-    /// [overdue](super::MemberSummary::overdue). It keeps its shard. To end the work of one shard that hangs, use
-    /// [`restart_watchdog`](election_core::LeadershipHandle::restart_watchdog).
+    /// If a shard's work takes longer to stop than both this timeout and 10 s, the shard is reported as
+    /// [overdue](super::MemberSummary::overdue), but keeps its owner. To end the work of a single shard that
+    /// hangs, use [`restart_watchdog`](election_core::LeadershipHandle::restart_watchdog).
     #[must_use]
     pub fn with_watchdog(self, timeout: Duration) -> Self {
         Self { watchdog: Some(timeout), ..self }
@@ -157,7 +161,7 @@ impl ShardGroup {
         self.shards
     }
 
-    /// Whether the group uses the election of this name: for its members, or for one of its shards.
+    /// Returns whether `election` is the group's membership election or the election of one of its shards.
     #[must_use]
     pub fn has_election(&self, election: &str) -> bool {
         election == self.election.as_str() || self.shard_named(election).is_some()
@@ -168,10 +172,11 @@ impl ShardGroup {
         parse_shard(number).filter(|shard| *shard < self.shards)
     }
 
-    /// Returns the shard of a key: its CRC-32 modulo the number of shards. This will never change.
+    /// Returns the shard of a key: the key's CRC-32 modulo the number of shards. This mapping will never
+    /// change.
     ///
-    /// It is the CRC-32 of zlib and gzip (ISO-HDLC): `zlib.crc32` in Python, `crc32.ChecksumIEEE` in Go,
-    /// `java.util.zip.CRC32` in Java.
+    /// The checksum is the CRC-32 of zlib and gzip (ISO-HDLC): `zlib.crc32` in Python, `crc32.ChecksumIEEE`
+    /// in Go, `java.util.zip.CRC32` in Java.
     #[must_use]
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> u32 {
         crc32fast::hash(key.as_ref()) % self.shards
@@ -195,20 +200,22 @@ impl ShardGroup {
         Ok(elector)
     }
 
-    /// Lets the status of each shard [recognise](election_core::LeaderStatus::is_self) the records of this process's previous run,
-    /// also in the electors that the application already has.
+    /// Registers this process's candidate with the elector of each shard, including electors that the
+    /// application already holds. A shard's status can then [recognise](election_core::LeaderStatus::is_self)
+    /// the records that this process left before it restarted.
     pub(super) fn set_candidate(&self, candidate: &Candidate) -> Result<()> {
         *self.member.lock() = Some(candidate.clone());
         (0..self.shards).try_for_each(|shard| self.elector(shard).map(drop))
     }
 
-    /// Returns the owner of a shard, or `None` if it is vacant. Its value is that of the member's candidate, such as its
-    /// address. Its id is the candidate's, a dot, and eight random hexadecimal digits.
+    /// Returns the owner of a shard, or `None` if the shard is vacant. The owner's value is the value of the
+    /// member's candidate, such as an address. The owner's id is the candidate's id, followed by a dot and
+    /// eight random hexadecimal digits.
     ///
     /// Each call queries the service. To route requests, keep observing the shard's [`elector`](Self::elector) instead.
     ///
     /// # Errors
-    /// Those of [`elector`](Self::elector) and [`Elector::leader`].
+    /// The errors of [`elector`](Self::elector) and [`Elector::leader`].
     ///
     /// # Cancel safety
     /// Cancel safe: it only reads.
@@ -219,7 +226,7 @@ impl ShardGroup {
     /// Returns the [`owner`](Self::owner) of each shard, in as few requests as the service allows.
     ///
     /// # Errors
-    /// Those of [`Coordinator::leaders`].
+    /// The errors of [`Coordinator::leaders`].
     ///
     /// # Cancel safety
     /// Cancel safe: it only reads.
@@ -243,16 +250,16 @@ impl ShardGroup {
         format!("shards={}", self.shards)
     }
 
-    /// Fails unless the group's checkpoint, which is not empty, has this handle's number of shards.
+    /// Checks that the group's non-empty checkpoint stores the same number of shards as this handle.
     pub(super) fn check_shards(&self, checkpoint: &[u8]) -> Result<()> {
         let Self { name, shards, election, .. } = self;
         let why = match decode_shards(checkpoint) {
             Some(stored) if stored == *shards => return Ok(()),
             Some(stored) => format!(
                 "the shard group {name:?} has {stored} shards, but this process was given {shards}: use {stored}, or stop \
-                 all members and take a new name for the group"
+                 all members and choose a new name for the group"
             ),
-            None => "its checkpoint is not that of a shard group: take another name for the group".to_owned(),
+            None => "the election's checkpoint does not belong to a shard group: rename the group".to_owned(),
         };
         Err(Error::invalid_config(why).with_election(election))
     }

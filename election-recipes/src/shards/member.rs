@@ -1,6 +1,7 @@
-//! [`Member`]: one process's part in a group, from its join until it leaves or loses its session.
+//! [`Member`]: one process's membership of a group, from joining until it leaves or loses its session.
 //!
-//! It runs on the library's runtime, and hands each shard that it wins to the application's as an [`Assignment`].
+//! A member runs on the library's runtime. It sends each shard that it wins to the application's runtime as
+//! an [`Assignment`].
 
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -9,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::recipe::{ErrorExt, LeadershipExt, Profile, log_due, request_turn};
+use election_core::recipe::{ErrorExt, LeadershipExt, Profile, request_turn, should_log};
 use election_core::{
     Backoff, Candidate, CandidateStatus, Elector, Error, ErrorKind, Leader, Leadership, LeadershipHandle,
     Loss, Operation, Result, StopReason,
@@ -29,10 +30,11 @@ use super::membership::{keep_record, verify_shards};
 use super::quarantine::Quarantine;
 use super::roster::Roster;
 
-/// How many requests to step down a member has in flight.
+/// The maximum number of step-down requests that a member has in flight.
 const CONCURRENT_REQUESTS: usize = 32;
 
-/// How often a member whose work fails reviews its standing. Each change costs every member a read of the queue.
+/// How often a member whose work fails re-evaluates its circuit breaker. The rate is limited because each
+/// announced change makes every member read the queue.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Work that was told to stop is overdue after the group's watchdog timeout, but no sooner than this.
@@ -43,28 +45,30 @@ pub(super) struct Assignment {
     pub(super) shard: u32,
     pub(super) elector: Arc<dyn Elector>,
     pub(super) leadership: Leadership,
-    /// When the work starts. During the pause after a failure the shard has an owner, so that it stays where it is.
+    /// The time at which the work starts. The member owns the shard during the backoff after a failure, so
+    /// that the shard does not move.
     pub(super) start: Instant,
-    /// To be sent if the work returns `Ok`, before the resignation.
+    /// Signalled if the work returns `Ok`. The signal must be sent before the leadership is resigned.
     pub(super) succeeded: oneshot::Sender<()>,
 }
 
-/// Where a member stands between its join and its leave.
+/// The stages of a membership.
 #[derive(Clone, Copy)]
 enum Phase {
-    /// It has not seen its record in the group's queue yet.
+    /// The member has not seen its own record in the group's queue yet.
     Joining,
-    /// It has, at this time, and now checks the group's number of shards.
+    /// The member saw its record at `joined`, and is now checking the group's number of shards.
     Verifying { joined: Instant },
-    /// It settles, and then has a quota.
+    /// The member is waiting for its settling time, or has settled and has a quota.
     Active { joined: Instant },
-    /// It has no quota, and waits for successors until `by`.
+    /// The member has no quota, and waits until `by` for other members to take over its shards.
     Leaving { by: Instant, why: StopReason },
 }
 
-/// A member below its quota makes rounds: it asks owners to step down, lists the shards, campaigns, and pauses.
+/// The state of a rebalancing round. In each round, a member below its quota asks owners to step down, lists
+/// the owners of all shards, campaigns, and pauses.
 enum Round {
-    /// It is at its quota.
+    /// No round is in progress, because the member has reached its quota.
     None,
     Listing {
         _requests: Cancel,
@@ -77,18 +81,19 @@ enum Round {
 
 struct Owned {
     leadership: LeadershipHandle,
-    /// Has a message if the work has returned `Ok`.
+    /// Receives a message if the work has returned `Ok`.
     succeeded: oneshot::Receiver<()>,
     state: Work,
 }
 
 enum Work {
     Running,
-    /// It was told to stop, because another member has asked for the shard. The timer is for [`Event::Overdue`].
+    /// The work was told to stop because another member asked for the shard. The timer fires
+    /// [`Event::Overdue`].
     Moving {
         _overdue: Cancel,
     },
-    /// It was told to stop, because this member has ended.
+    /// The work was told to stop because this membership has ended.
     Stopping,
 }
 
@@ -97,23 +102,23 @@ impl Owned {
         matches!(self.state, Work::Running)
     }
 
-    /// Makes the work's checks fail at once, even if its task does not get to run.
+    /// Makes the work's leadership checks fail immediately, even if the work's task is not being polled.
     fn stop(&mut self, why: StopReason) {
         self.state = Work::Stopping;
         self.leadership.stop(why);
     }
 }
 
-/// The member's shards. Owned and waiting ones together are never more than its limit.
+/// The shards that the member owns or campaigns for. Their total never exceeds the member's limit.
 #[derive(Default)]
 struct Holdings {
     owned: BTreeMap<u32, Owned>,
-    /// How many of the owned ones are [running](Work::Running).
+    /// The number of owned shards whose work is [running](Work::Running).
     running: u32,
     waiting: BTreeMap<u32, Waiting>,
 }
 
-/// The value of the member's record in the group's queue.
+/// Publishes the member's announcement as the value of its record in the group's queue.
 struct Announcer {
     next: Announcement,
     max_bytes: usize,
@@ -121,7 +126,7 @@ struct Announcer {
 }
 
 impl Announcer {
-    /// Has `next` written, if it has changed.
+    /// Publishes `next` if it differs from the last published announcement.
     fn send(&self) {
         let value = self.next.encode(self.max_bytes);
         self.values.send_if_modified(|sent| std::mem::replace(sent, value.clone()) != value);
@@ -130,14 +135,16 @@ impl Announcer {
 
 struct Waiting {
     _campaign: Cancel,
-    /// Whether the last listing showed another owner, which is then asked to step down.
+    /// Whether another member owned this shard when the owners were last listed. If so, the next rebalancing
+    /// round asks that owner to step down.
     is_behind: bool,
-    /// [`Roster::fails_on`] when the campaign began.
+    /// If this shard was failing on a member when the campaign began, this is the state of that member's
+    /// circuit breaker. See [`Roster::fails_on`].
     failed_on: Option<Standing>,
 }
 
 enum Event {
-    /// A pause of this length is over.
+    /// The pause between two rebalancing rounds is over. The field is the length of the pause.
     RoundDue(Duration),
     Listed {
         asked: Result<()>,
@@ -162,7 +169,8 @@ impl Drop for Cancel {
 
 pub(super) struct Member {
     group: Arc<ShardGroup>,
-    /// The candidate for shards. Its id is unique to this member.
+    /// The candidate with which this member campaigns for shards. The candidate's id is unique to this
+    /// member.
     candidate: Candidate,
     ttl: Duration,
     /// How long work may take to stop before it is announced as overdue.
@@ -172,7 +180,7 @@ pub(super) struct Member {
     phase: Phase,
     announcer: Announcer,
     roster: Roster,
-    /// When it last saw a new member.
+    /// The time at which this member last saw a new member join.
     last_join: Instant,
 
     shards: Holdings,
@@ -181,9 +189,9 @@ pub(super) struct Member {
     pauses: Backoff,
     breaker: Breaker,
     quarantine: Option<Quarantine>,
-    /// When the breaker is asked next. `None` while no work fails.
+    /// The time of the next circuit breaker review. `None` while no work is failing.
     review_at: Option<Instant>,
-    /// `None` is an event that was cancelled.
+    /// The pending events. A cancelled event yields `None`.
     events: FuturesUnordered<BoxFuture<'static, Option<Event>>>,
     gauges: Gauges,
 }
@@ -221,7 +229,8 @@ impl Member {
         }
     }
 
-    /// Is a member until `leave` completes or an error occurs. Then stops all its shards, and waits until they have ended.
+    /// Takes part in the group until `leave` completes or an error occurs. Then tells the work of all shards
+    /// to stop, and waits until their leaderships have ended.
     pub(super) async fn run(&mut self, leave: impl Future<Output = StopReason>) -> Result<()> {
         let outcome = self.take_part(leave).await;
         self.end_rounds();
@@ -250,7 +259,8 @@ impl Member {
         let mut verified = pin!(verify_shards(&group));
         let mut leave = pin!(leave);
         let mut queues = group.coordinator.observe_candidates(group.election.as_str());
-        // When it settles, or stops waiting for successors.
+        // The time at which this member's current wait ends. A new member waits to get its share of the
+        // shards, and a leaving member waits for others to take over its shards.
         let mut due = None;
         while !self.has_handed_over() {
             tokio::select! {
@@ -295,8 +305,10 @@ impl Member {
         if let Phase::Active { .. } = self.phase { self.roster.quota(self.id()) } else { 0 }
     }
 
-    /// Whether a shard that [moves last](Roster::part) is between two attempts. Above its quota, the member would
-    /// otherwise lose it in place of the one that is to move.
+    /// Returns whether the member is campaigning to win back a failing shard between two attempts.
+    ///
+    /// A member with too many shards should give up failing shards [last](Roster::part), so it must keep this
+    /// campaign. Withdrawing it would give away the failing shard instead of the shard that is meant to move.
     fn retakes_failing_shard(&self) -> bool {
         let own = &self.announcer.next;
         let stays = |shard: &u32| own.failing.contains(shard) && !own.gives_up(*shard);
@@ -308,7 +320,7 @@ impl Member {
         self.group.shards() - self.roster.assigned()
     }
 
-    /// Logs a retryable error, and returns any other.
+    /// Logs and ignores a retryable error. Returns any other error.
     fn tolerate(&self, error: Error) -> Result<()> {
         if !error.is_retryable() {
             return Err(error);
@@ -318,7 +330,7 @@ impl Member {
     }
 
     fn warn(&self, error: &Error) {
-        if log_due(&error.reason()) {
+        if should_log(&error.reason()) {
             tracing::warn!(group = self.group.name(), %error, "cannot balance the shards, retrying");
         }
     }
@@ -340,7 +352,12 @@ impl Member {
         if std::mem::replace(&mut self.announcer.next.quarantine, wait) != wait {
             self.announcer.send();
             if let Some(wait) = wait {
-                tracing::warn!(group, ?wait, "a member with failing work left: delaying new members");
+                tracing::warn!(
+                    group,
+                    ?wait,
+                    "a member left the shard group while its work was failing: new members now wait longer for shards, in \
+                     case the failing process keeps restarting and rejoining"
+                );
             }
         }
         if self.roster.quotas != before.quotas {
@@ -350,13 +367,13 @@ impl Member {
                 group,
                 members = self.roster.quotas.len(),
                 quota = self.roster.quota(self.id()),
-                "new quotas"
+                "the number of shards that each member should own has changed"
             );
             if left_over > 0 && !self.roster.quotas.is_empty() {
                 tracing::warn!(
                     group,
                     left_over,
-                    "the members' limits leave shards without an owner: add members, or raise the limit"
+                    "some shards have no owner, because every member is at its shard limit: add members, or raise the limit"
                 );
             }
         }
@@ -366,9 +383,11 @@ impl Member {
         Ok(())
     }
 
-    /// Announces a rank if that is due, or returns when it will be.
+    /// Once this new member has waited long enough to get its share of the shards, announces its rank (its
+    /// position in the order in which shards are shared out). Until then, returns the time when the wait ends.
     fn settle(&mut self, joined: Instant) -> Option<Instant> {
-        // The roster may give this member another rank than it has announced, but only if it shows the latest one.
+        // The roster may assign this member a different rank from the announced rank. Trust the roster only
+        // once it reflects this member's latest announcement.
         let own =
             self.roster.member(self.id()).filter(|own| own.announced.rank == self.announcer.next.rank)?;
         let mut rank = own.rank;
@@ -391,7 +410,7 @@ impl Member {
         None
     }
 
-    /// Announces which shards fail, and what follows for this member's quota.
+    /// Re-evaluates the circuit breaker, and announces its state and the member's failing shards.
     fn review(&mut self) {
         self.breaker.retain(
             |shard| self.shards.owned.contains_key(&shard),
@@ -407,18 +426,25 @@ impl Member {
                     group,
                     ?retry_in,
                     keeps = self.breaker.keeps(),
-                    "the work keeps failing in this member: giving up the quota for the shards that fail"
+                    "suspending this member because its work keeps failing: giving up the failing shards"
                 );
             }
             (_, Standing::Probation) => {
-                tracing::info!(group, "on probation: trying the work with one more shard");
-                // It takes the last rank, so that it displaces no member if there are more members than shards.
+                tracing::info!(
+                    group,
+                    "this member's suspension has ended: taking one more shard to test whether its work has recovered"
+                );
+                // Move to the end of the order in which shards are shared out. If there are more members than
+                // shards, this member then takes no shard away from a healthy member.
                 if self.announcer.next.rank.is_some() && !matches!(self.phase, Phase::Leaving { .. }) {
                     self.announcer.next.rank = Some(self.roster.next_rank(self.id()));
                 }
             }
             (Standing::Probation, _) => {
-                tracing::info!(group, "taking a full quota again")
+                tracing::info!(
+                    group,
+                    "this member's trial period after its suspension has ended: taking its full share of shards again"
+                )
             }
             _ => {}
         }
@@ -443,8 +469,10 @@ impl Member {
         self.announcer.send();
     }
 
-    /// A member that is leaving keeps its record until its heir has announced the rank, and keeps working until the
-    /// successors have queued and asked.
+    /// Returns whether a leaving member has finished its handover. If a new member inherits the leaving
+    /// member's rank (its position in the order in which shards are shared out), the new member must have
+    /// announced that rank. The next owners must also have queued for the leaving member's shards, and asked
+    /// it to step down, unless some shards are in no member's quota. The handover also ends at its deadline.
     fn has_handed_over(&self) -> bool {
         let Phase::Leaving { by, .. } = self.phase else { return false };
         let rank = self.announcer.next.rank;
@@ -473,7 +501,8 @@ impl Member {
     fn handle(&mut self, event: Option<Event>) -> Result<()> {
         match event {
             None => {}
-            // A listing reads all shards, and would only slow down the campaigns that are succeeding.
+            // This member won a shard during the pause, so pause again. A new round would list the owners of
+            // all shards, which would only slow down the remaining campaigns.
             Some(Event::RoundDue(pause)) if matches!(self.round, Round::Pausing { has_won: true, .. }) => {
                 self.pause(pause)
             }
@@ -482,7 +511,8 @@ impl Member {
                 self.begin_round(behind.map(|(shard, _)| *shard).collect());
             }
             Some(Event::Listed { asked, owners, took }) => {
-                // Not even a missing right ends the member: the shards that it has are unaffected.
+                // Even a permission error does not end the membership, because the owned shards are
+                // unaffected.
                 if let Err(error) = asked {
                     self.warn(&error);
                 }
@@ -490,7 +520,7 @@ impl Member {
                     Ok(owners) => self.campaign_for_part(&owners)?,
                     Err(error) => self.tolerate(error)?,
                 }
-                // A slow listing means a large group or a busy service.
+                // Pause for longer after a slow listing, which indicates a large group or a busy service.
                 let pause = self.pauses.next_delay().max(took.min(self.ttl / 4));
                 self.pause(pause);
             }
@@ -521,13 +551,13 @@ impl Member {
         self.round = Round::Pausing { _timer: timer, has_won: false };
     }
 
-    /// A round asks the owners of `behind` to step down, and then lists all owners.
+    /// Starts a round: asks the owners of the shards in `behind` to step down, and then lists all owners.
     fn begin_round(&mut self, behind: Vec<u32>) {
         let group = self.group.clone();
         let requests = self.start(async move {
             let ask = async |shard| request_turn(&group.coordinator, &group.election_of(shard)).await;
             let answers = stream::iter(behind).map(ask).buffer_unordered(CONCURRENT_REQUESTS);
-            // An owner that cannot be asked must not keep this member from other shards.
+            // Continue after a failed request, so that one owner cannot keep this member from other shards.
             let asked = answers.fold(Ok(()), async |all: Result<()>, one| all.and(one)).await;
             let began = Instant::now();
             let owners = group.owners().await;
@@ -540,9 +570,9 @@ impl Member {
         let id = self.candidate.id().clone();
         let id = id.as_str();
         let mut owners: Vec<_> = owners.iter().map(|owner| owner.as_ref().map(|owner| &*owner.id)).collect();
-        // The listing may be older than a win.
+        // The listing may predate this member's latest wins.
         self.shards.owned.keys().for_each(|shard| owners[*shard as usize] = Some(id));
-        // A shard whose work starts again is vacant for a moment.
+        // A shard is briefly vacant while its work is being restarted. Count such a shard as this member's.
         for shard in self.shards.waiting.keys().filter(|shard| self.breaker.contains(**shard)) {
             owners[*shard as usize].get_or_insert(id);
         }
@@ -588,7 +618,7 @@ impl Member {
         self.shards.owned.insert(shard, owned);
         self.shards.running += 1;
         if let Round::Pausing { has_won, .. } = &mut self.round {
-            // To take a shard again after a failure is no progress.
+            // Winning a shard back after its work failed does not count as progress.
             *has_won |= !self.breaker.contains(shard);
         }
         self.gauges.owned.set(self.shards.owned.len());
@@ -639,7 +669,8 @@ impl Member {
         self.shards.running -= 1;
         self.review_at.get_or_insert_with(|| Instant::now() + REVIEW_INTERVAL);
         if matches!(loss, Loss::Resigned | Loss::Closed | Loss::Stalled) {
-            // The work has returned by itself, or hung. The shard is taken again at once, without a listing.
+            // The work returned without being told to stop, or hung. Campaign for the shard again
+            // immediately, without waiting for a listing.
             self.breaker.record(shard, owned.succeeded.try_recv().is_ok());
             self.campaign(shard, false)?;
             if let Round::None = self.round {
@@ -656,7 +687,7 @@ impl Drop for Member {
     }
 }
 
-/// Between two rounds.
+/// Returns the longest pause between two rebalancing rounds.
 fn longest_pause(ttl: Duration) -> Duration {
     (ttl / 4).min(Duration::from_secs(1))
 }

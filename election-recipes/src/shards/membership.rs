@@ -10,7 +10,8 @@ use tokio::time::sleep;
 
 use super::group::ShardGroup;
 
-/// Keeps a record with the latest of `values` in the group's queue. Fails when it is lost, as with its session.
+/// Keeps the member's record in the group's queue, updated with the latest of `values`. Returns an error when
+/// the record is lost, for example because the session expired.
 pub(super) async fn keep_record(
     group: &ShardGroup,
     candidate: Candidate,
@@ -20,7 +21,7 @@ pub(super) async fn keep_record(
     let candidate = candidate.with_value(value)?.unyielding().with_values(values.clone());
     let leadership = group.coordinator.elector(group.election.as_str())?.campaign(candidate).await?;
     let announce = async {
-        // The first write may be one that the campaign had not sent yet.
+        // Write before waiting for a change, because the campaign may not have sent the latest value yet.
         loop {
             let value = values.borrow_and_update().clone();
             Retry::forever().run(|| leadership.set_value(value.clone())).await?;
@@ -38,7 +39,7 @@ pub(super) async fn keep_record(
     }
 }
 
-/// The only duty of the group's leader.
+/// Stores the number of shards if it is not stored yet. This is the only duty of the group's leader.
 async fn store_shards(group: &ShardGroup, leadership: &LeadershipHandle) -> Result<()> {
     if leadership.load_checkpoint().await?.value.is_empty() {
         leadership.save_checkpoint(group.encode_shards()).await?;
@@ -46,9 +47,10 @@ async fn store_shards(group: &ShardGroup, leadership: &LeadershipHandle) -> Resu
     Ok(())
 }
 
-/// Waits until the group's number of shards is stored, and fails if this process has another.
+/// Waits until the group's number of shards is stored, and fails if this process uses a different number.
 ///
-/// Call it once the member's record exists: from then on the checkpoint cannot be removed.
+/// Call this only once the member's record exists, because the checkpoint that stores the number cannot be
+/// removed while the election has candidates.
 pub(super) async fn verify_shards(group: &ShardGroup) -> Result<()> {
     let mut backoff = Backoff::default();
     loop {

@@ -21,7 +21,8 @@ pub(super) struct Quarantine {
 }
 
 impl Quarantine {
-    /// Returns the quarantine that the member `id` requests after a change of the roster.
+    /// Returns the minimum wait (the quarantine) that the member `id` requests for new members, after the
+    /// group's membership has changed from `before` to `after`.
     ///
     /// Expiry needs no timer: a quarantine matters only to new members, and each join changes the roster.
     pub(super) fn update(current: Option<Self>, before: &Roster, after: &Roster, id: &str) -> Option<Self> {
@@ -32,13 +33,16 @@ impl Quarantine {
             }
             let older = &before.members[..position];
             if !member.announced.is_unhealthy {
-                // After a crash or during a deployment, the group needs its new members.
+                // A healthy member has crashed or is being redeployed. If it is one of the older members, end
+                // the quarantine, because the group needs new members to replace it.
                 current = current.filter(|it| !it.older.contains(&member.id));
             } else if older.iter().any(|it| it.id == id && it.is_healthy())
                 && current.as_ref().is_none_or(|it| it.since.elapsed() >= it.length)
             {
-                // Only older members react, so that a deployment which repairs a broken group is not delayed. Members
-                // that leave in quick succession count once, because none of them has been through this quarantine.
+                // Only members that joined before the unhealthy member request a quarantine. Otherwise the new
+                // members of a deployment that repairs a broken group would delay each other. The quarantine
+                // doubles only if it has been in force for its full length. An earlier departure does not
+                // show that it was too short, because no member can have waited through all of it yet.
                 let length = current.map_or(MIN_LENGTH, |it| MAX_SUSPENSION.min(it.length * 2));
                 let older = older.iter().map(|it| it.id.clone()).collect();
                 current = Some(Self { length, since: Instant::now(), older });

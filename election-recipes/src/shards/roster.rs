@@ -1,7 +1,8 @@
-//! [`Roster`]: the members' quotas and parts, as pure functions of the group's queue and the shards' owners.
+//! [`Roster`]: computes each member's quota and the shards that it should campaign for (its *part*). Both are
+//! pure functions of the group's queue and the shards' owners.
 //!
-//! All members compute the same from the same lists, so they rarely want the same shard. If they do, the shard's election
-//! decides.
+//! All members compute the same result from the same input, so two members rarely want the same shard. If
+//! they do, the shard's election decides between them.
 
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -14,7 +15,9 @@ use super::announcement::{Announcement, Standing};
 pub(super) struct Entry {
     pub(super) id: String,
     pub(super) announced: Announcement,
-    /// The announced rank, or that which it has as a founder or an heir. `None` if it is a newcomer or leaving.
+    /// The member's position in the order in which shards are shared out. The member announced this rank,
+    /// received it when the whole group started, or inherited it from a leaving member. `None` if the member is
+    /// leaving, or is new and still waits for its share.
     pub(super) rank: Option<u64>,
 }
 
@@ -27,14 +30,16 @@ impl Entry {
 /// The members of a group at one moment.
 #[derive(Debug, Default)]
 pub(super) struct Roster {
-    /// In the order of joining.
+    /// The members, in the order in which they joined.
     pub(super) members: Vec<Entry>,
-    /// The ids of the members that have a rank, in its order, and of the newcomers that get shards, with their quotas.
+    /// Member ids with their quotas: first the ranked members in rank order, then the newcomers that get
+    /// shards.
     pub(super) quotas: Vec<(String, u32)>,
 }
 
 impl Roster {
-    /// Leaves out candidates that are not members with this number of shards: those are about to be refused.
+    /// Builds the roster from the group's queue. Ignores candidates that do not announce the same number of
+    /// shards, because they are about to be refused.
     pub(super) fn new(shards: u32, queue: Vec<CandidateStatus>) -> Self {
         let entry = |candidate: CandidateStatus| {
             let announced = Announcement::decode(&candidate.value).filter(|it| it.shards == shards)?;
@@ -63,20 +68,22 @@ impl Roster {
         self.quotas.iter().map(|(_, quota)| quota).sum()
     }
 
-    /// Whether another member than `id` is in good standing and below its limit.
+    /// Returns whether a member other than `id` is in good standing (its circuit breaker reports no problem),
+    /// and may own more shards.
     pub(super) fn has_room_beside(&self, id: &str) -> bool {
         let mut others = self.members.iter().filter(|it| it.id != id && it.rank.is_some());
         others.any(|it| it.announced.standing == Standing::Good && self.quota(&it.id) < it.announced.limit)
     }
 
-    /// Returns how long new members must wait. Only members that could take more shards instead may delay them.
+    /// Returns the minimum time for which new members must wait before they get their share of the shards.
+    /// Only healthy members with room for more shards may request such a wait.
     pub(super) fn quarantine(&self) -> Duration {
         let healthy = self.members.iter().filter(|it| it.is_healthy());
         let length = |it: &Entry| it.announced.quarantine.filter(|_| self.quota(&it.id) < it.announced.limit);
         healthy.filter_map(length).max().unwrap_or_default()
     }
 
-    /// Returns the standing of the member on which `shard` is failing, if any.
+    /// Returns the circuit breaker state of the member on which `shard` is failing, if any.
     pub(super) fn fails_on(&self, shard: u32) -> Option<Standing> {
         Some(self.member_failing(shard)?.announced.standing)
     }
@@ -89,7 +96,7 @@ impl Roster {
         self.members.iter().flat_map(|it| &it.announced.failing).copied().collect()
     }
 
-    /// Returns a new rank for `id`: the last, so that no other member's quota grows.
+    /// Returns a rank for `id` that follows all existing ranks, so that no other member's quota grows.
     pub(super) fn next_rank(&self, id: &str) -> u64 {
         let last = self.members.iter().filter_map(|member| member.rank).max();
         rank(last.map_or(0, |last| (last >> 32) + 1), id)
@@ -97,20 +104,26 @@ impl Roster {
 
     /// Returns the shards that the member `id` should campaign for, given the id of each shard's owner.
     ///
-    /// The spare shards are dealt out in the order of their numbers. So when one has moved, the others stay in the same
-    /// parts, and members agree although they list at different moments.
+    /// Spare shards (vacant, or above their owner's quota) are assigned in numerical order. After one spare
+    /// shard has moved to its new owner, the remaining spare shards are therefore still assigned to the same
+    /// members. So members agree even if they list the owners at different times.
     pub(super) fn part(&self, id: &str, owners: &[Option<&str>]) -> BTreeSet<u32> {
         let mut room: HashMap<&str, u32> = self.quotas.iter().map(|(id, quota)| (&**id, *quota)).collect();
         let mut spare = Vec::new();
-        // Shards that their owner gives up move first. Other failing shards move last, so that a probation is not
-        // decided by a shard's own fault. So do those that a member has given up before, or they would fail there again.
+        // Sort the shards by how much their owner should keep them. An owner above its quota loses, in order:
+        // 1. Failing shards that it has asked to give up.
+        // 2. Ordinary shards.
+        // 3. Shards that some member gave up earlier, which could return to that member and fail there again.
+        // 4. Other failing shards. If a faulty shard moved to a member on probation, that member would fail its
+        //    trial even if it has recovered.
         let failing = self.failing();
         let avoided: BTreeSet<_> = self.members.iter().flat_map(|it| &it.announced.avoids).collect();
         let is_given_up = |shard: u32, owner: Option<&str>| {
             failing.contains(&shard)
                 && owner.and_then(|id| self.member(id)).is_some_and(|owner| owner.announced.gives_up(shard))
         };
-        // A failing shard is vacant for a moment between two attempts.
+        // A failing shard is briefly vacant between two attempts. Count the member that reports it as its
+        // owner.
         let owner = |shard: u32| owners[shard as usize].or_else(|| Some(&self.member_failing(shard)?.id));
         let mut shards: Vec<_> = (0..owners.len() as u32).map(|shard| (shard, owner(shard))).collect();
         shards.sort_by_cached_key(|(shard, owner)| {
@@ -126,7 +139,7 @@ impl Roster {
         for (member, _) in &self.quotas {
             takers.extend(std::iter::repeat_n(&**member, room[&**member] as usize));
         }
-        // If the limits leave shards over, vacant ones come first.
+        // If the members' limits do not cover all spare shards, prefer the vacant shards.
         spare.sort_by_key(|shard| owners[*shard as usize].is_some());
         spare.truncate(takers.len());
         spare.sort_unstable();
@@ -134,7 +147,9 @@ impl Roster {
     }
 }
 
-/// The hash keeps apart the ranks of members that settle at the same time.
+/// Builds a rank: a position in the order in which shards are shared out. Ranks sort by the counter
+/// `generation`, and then by a hash of `id`. The hash gives different ranks to members that choose the same
+/// `generation` at the same time.
 fn rank(generation: u64, id: &str) -> u64 {
     (generation << 32) | u64::from(crc32fast::hash(id.as_bytes()))
 }
@@ -143,7 +158,9 @@ fn is_newcomer(member: &Entry) -> bool {
     member.rank.is_none() && !member.announced.is_leaving
 }
 
-/// One record settles all founders at once. Otherwise the first to settle would take every shard.
+/// When the whole group starts, gives all initial members (the *founders*) a rank, and thus a share of the
+/// shards, at the same time. This happens as soon as one member announces `last_founder`. Otherwise the first
+/// member to finish its initial wait would take every shard.
 fn rank_founders(members: &mut [Entry]) {
     let named: BTreeSet<_> =
         members.iter().filter_map(|member| member.announced.last_founder.as_ref()).collect();
@@ -153,14 +170,18 @@ fn rank_founders(members: &mut [Entry]) {
     }
 }
 
-/// An heir has its rank from the moment that the member is leaving, so the other quotas never change. It is the youngest
-/// newcomer, because older records may be what a crash loop has left.
+/// Passes the rank of each leaving member to a newcomer (its *heir*).
 ///
-/// Heirs that have read the queue at different moments may announce the same rank. The older one then gets another.
+/// The heir has the rank as soon as the member starts leaving, so the other members' quotas never change. The
+/// youngest newcomer is chosen, because older records may be left over from a crash loop.
+///
+/// Heirs that read the queue at different times may announce the same rank. The older heir then gets a
+/// different rank.
 fn rank_heirs(members: &mut [Entry]) {
     let has_quarantine = members.iter().any(|it| it.is_healthy() && it.announced.quarantine.is_some());
     let leaving = members.iter().filter(|member| member.announced.is_leaving);
-    // Otherwise the replacement of a broken process would bypass the quarantine as its heir.
+    // While new members are made to wait (a quarantine), no newcomer inherits an unhealthy member's rank.
+    // Otherwise the replacement of a broken process would get shards immediately, and skip that wait.
     let leaving = leaving.filter(|member| !(has_quarantine && member.announced.is_unhealthy));
     let ranks: Vec<_> = leaving.filter_map(|member| member.announced.rank).collect();
     let mut taken = BTreeSet::new();
@@ -181,7 +202,9 @@ fn quotas(shards: u32, members: &[Entry]) -> Vec<(String, u32)> {
         Standing::Probation => member.limit.min(member.keeps.saturating_add(1)),
         Standing::Suspended => member.limit.min(member.keeps),
     });
-    // Unless it is a cold start, what is left over goes to newcomers. The oldest is first, so that a join takes from none.
+    // Shards that exceed the established members' limits go to new members that have no share yet. This is
+    // skipped if no shard has been assigned, as when the whole group starts. The oldest new member is served
+    // first, so that a process that joins later takes no shards from it.
     let mut newcomers = Vec::new();
     if left < shards {
         for member in members.iter().filter(|member| is_newcomer(member)) {
@@ -190,12 +213,12 @@ fn quotas(shards: u32, members: &[Entry]) -> Vec<(String, u32)> {
             newcomers.extend((quota > 0).then_some((member, quota)));
         }
     }
-    // An owner whose work has failed is better than none.
+    // Give any remaining shards to suspended members or those on probation, which is better than no owner.
     deal(&mut left, &mut ranked, |member| member.limit);
     ranked.into_iter().chain(newcomers).map(|(member, quota)| (member.id.clone(), quota)).collect()
 }
 
-/// Deals out the shards that are `left` one by one, skipping members at their `limit`.
+/// Distributes the `left` shards round-robin, skipping members that have reached their `limit`.
 fn deal(left: &mut u32, quotas: &mut [(&Entry, u32)], limit: impl Fn(&Announcement) -> u32) {
     let mut open: Vec<_> = quotas.iter_mut().collect();
     while !open.is_empty() {

@@ -1,4 +1,4 @@
-//! [`Summary`]: a group as one entry, for status pages.
+//! [`Summary`]: an overview of a shard group, for status pages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,7 +13,7 @@ use super::roster::Roster;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Summary {
-    /// The members in the order of joining, and then the owners that are not members.
+    /// The members in the order in which they joined, followed by any shard owners that are not members.
     pub members: Vec<MemberSummary>,
     /// The owner of each shard.
     pub owners: Vec<Option<Leader>>,
@@ -27,24 +27,24 @@ impl Summary {
     }
 }
 
-/// A member and its share.
+/// The state and the shards of one member of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberSummary {
-    /// Its id, as in [`ShardGroup::owner`].
+    /// The member's id, in the form that [`ShardGroup::owner`] describes.
     pub id: String,
-    /// Whether it has a quota.
+    /// The member's state, which determines its quota.
     pub state: MemberState,
-    /// How many shards it should own.
+    /// The number of shards that the member should own.
     pub quota: u32,
-    /// The shards that it owns, in ascending order.
+    /// The shards that the member owns, in ascending order.
     pub shards: Vec<u32>,
-    /// The shards that it owns whose work [keeps failing](crate::shards#work-that-fails), in ascending order. On
+    /// The member's shards whose work [keeps failing](crate::shards#work-that-fails), in ascending order. On
     /// Kubernetes the list must fit in a 256-byte record, so it is truncated if it has dozens of separate ranges.
     pub failing: Vec<u32>,
-    /// The shards that it owns whose work was told to stop, and has not returned within the group's
-    /// [watchdog](ShardGroup::with_watchdog) timeout, at least 10 s. They cannot move until it has. In ascending order,
-    /// and truncated in the same way.
+    /// The member's shards whose work was told to stop, but has not returned within the group's
+    /// [watchdog](ShardGroup::with_watchdog) timeout (at least 10 s). Such a shard cannot move until its work
+    /// returns. The list is in ascending order, and is truncated like `failing`.
     pub overdue: Vec<u32>,
 }
 
@@ -52,18 +52,20 @@ pub struct MemberSummary {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum MemberState {
-    /// It has just joined, and so far gets only the shards that the others cannot take because of their limits.
+    /// The member has just joined. For now, it gets only the shards that other members cannot take because of
+    /// their limits.
     Settling,
-    /// It gets its full share of the shards. This is the normal state.
+    /// The member gets its full share of the shards. This is the normal state.
     Settled,
-    /// Its work has failed on some of its shards. For a time it keeps only the rest, and those for which no other member
-    /// has room.
+    /// The member's work has failed on some of its shards. For a time, the member keeps only its other
+    /// shards, and any shards for which no other member has room.
     Suspended,
-    /// It was suspended, and now gets one more shard to test whether it has recovered.
+    /// The member was suspended, and now gets one more shard to test whether it has recovered.
     Probation,
-    /// It is shutting down or unfit, and hands over its shards.
+    /// The member is shutting down or unfit, and is handing over its shards.
     Leaving,
-    /// It owns shards without being a member: it is still stopping them, or has died and its records have not expired.
+    /// The process owns shards but is no longer a member. Either it is still stopping their work, or it has
+    /// died and its records have not expired.
     Departed,
 }
 
@@ -83,11 +85,12 @@ impl fmt::Display for MemberState {
 impl ShardGroup {
     /// Returns the members with their shares, and the owner of each shard. The two lists are not read atomically.
     ///
-    /// Where the service does not expire sessions, it first waits to see whether the oldest member is alive, as
-    /// [`live_candidates`](election_core::Coordinator::live_candidates) does, so that a dead group is not shown with members.
+    /// If the service does not expire sessions itself, this method first waits to see whether the oldest
+    /// member is alive, as [`live_candidates`](election_core::Coordinator::live_candidates) does. A group
+    /// whose processes have all died is therefore shown without members.
     ///
     /// # Errors
-    /// Those of [`Coordinator::candidates`](election_core::Coordinator::candidates).
+    /// The errors of [`Coordinator::candidates`](election_core::Coordinator::candidates).
     ///
     /// # Cancel safety
     /// Cancel safe.

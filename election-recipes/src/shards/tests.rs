@@ -1,4 +1,4 @@
-//! Shard groups on the memory backend, in paused time.
+//! Tests of shard groups, on the memory backend in paused time.
 
 mod failures;
 mod lagging;
@@ -73,12 +73,12 @@ async fn invalid_settings_are_rejected_with_their_limits() {
             longest.clone().candidate(preferred).run_in_place(idle).await.unwrap_err(),
             "has the priority 9, but",
         ),
-        (group("a", 0).unwrap_err(), "has 0 shards: use 1 to 65536"),
-        (group("a", MAX_SHARDS + 1).unwrap_err(), "has 65537 shards"),
+        (group("a", 0).unwrap_err(), "cannot have 0 shards: use 1 to 65536"),
+        (group("a", MAX_SHARDS + 1).unwrap_err(), "cannot have 65537 shards"),
         (group(&"x".repeat(116), 1).unwrap_err(), "116 bytes, the limit is 115"),
         (longest.elector(MAX_SHARDS).unwrap_err(), "no shard 65536: use 0 to 65535"),
         (run(longest.clone(), &"x".repeat(120)).await, "120 bytes, the limit in a shard group is 119"),
-        (run(longest.with_watchdog(Duration::ZERO), "a").await, "watchdog is 0s"),
+        (run(longest.with_watchdog(Duration::ZERO), "a").await, "watchdog timeout must be above zero"),
     ] {
         assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(error.to_string().contains(says), "{error}");
@@ -215,7 +215,7 @@ async fn a_healthy_group_logs_no_warning() {
 #[tokio::test(start_paused = true)]
 async fn a_hung_member_loses_its_shards_and_its_waiting_candidacies_and_comes_back() {
     let mut world = World::balanced(0, 9, 2).await;
-    // The third hangs while it waits behind owners that are slow to stop.
+    // The third member hangs while it is queued behind owners that are slow to stop.
     world.set_stop_time(TTL / 3);
     world.start();
     sleep(SETTLING + MOMENT).await;
@@ -328,7 +328,8 @@ async fn a_request_moves_no_shard_of_a_balanced_group_and_a_transfer_spoils_no_l
 
 #[tokio::test(start_paused = true)]
 async fn a_member_withdraws_from_shards_that_are_no_longer_its_part() {
-    // With 2 shards the second member's part stays, with 4 it reaches its lower quota, and with 6 its part shifts.
+    // When the third member joins, the shards that the second member is waiting for stay the same (2 shards),
+    // are no longer needed because its quota drops (4 shards), or change (6 shards).
     for (shards, stuck) in [(2, 1..2), (4, 3..4), (6, 3..6)] {
         let mut world = World::balanced(0, shards, 1).await;
         stuck.clone().for_each(|shard| world.set_stop_time_of(shard, Duration::from_secs(3600)));
@@ -391,7 +392,7 @@ async fn work_learns_that_its_shard_is_rebalanced() {
     }
 }
 
-/// Paused time would stand still while the work runs.
+/// This test uses real time, because paused time would not advance while the busy work is running.
 #[tokio::test]
 async fn work_that_never_waits_is_told_to_stop_with_and_without_shards() {
     let coordinator = memory::Service::builder().ttl(TTL).build().unwrap().connect();

@@ -1,11 +1,12 @@
-//! [`ShardGroup::spawn`]: the work on the application's runtime, and a series of members on the library's.
+//! [`ShardGroup::spawn`]: runs the shards' work on the application's runtime, and maintains the process's
+//! membership on the library's runtime.
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::recipe::{
-    CandidateExt, ErrorExt, Failure, Mutex, Profile, WorkerContext, log_due, profile, random,
+    CandidateExt, ErrorExt, Failure, Mutex, Profile, WorkerContext, profile, random, should_log,
 };
 use election_core::{
     Backoff, BoxError, Candidate, Error, ErrorKind, LeadershipHandle, MAX_NAME_BYTES, Result, StepDown,
@@ -21,16 +22,16 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::group::ShardGroup;
 use super::member::{Assignment, Member};
 
-/// Leaves room for a member's random number.
+/// The maximum length of a candidate id, which leaves room for the member's random suffix.
 const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
 
-/// The watchdog's question whether the application's runtime runs. Dropping it is the answer.
+/// A probe that the watchdog sends to the application's runtime. The runtime responds by dropping the sender.
 type Ping = oneshot::Sender<()>;
 
 impl ShardGroup {
     /// Starts a [`Worker`] that joins the group, and runs `work` in a separate task for each shard that this process owns.
     ///
-    /// The work gets the shard's number and its leadership. The requirements on it are those of
+    /// The work receives the shard's number and its leadership, and must meet the same requirements as for
     /// [`WorkerBuilder::spawn`](election_core::WorkerBuilder::spawn). When the shard has to move,
     /// [`check`](LeadershipHandle::check) fails, and the next owner starts once the work has returned.
     ///
@@ -48,12 +49,12 @@ impl ShardGroup {
     /// TTL at the latest. A slow shard does not delay the others.
     ///
     /// # Errors
-    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the candidate has a priority or preempts, or its id has more than 119 bytes; if
-    /// the watchdog's timeout is zero; or outside a tokio runtime.
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the candidate has a priority or uses preemption, if its
+    /// id is longer than 119 bytes, if the watchdog timeout is zero, or if called outside a tokio runtime.
     ///
-    /// [`Worker::shutdown`] returns later errors, after the process has stopped all its shards and left the group. They include
-    /// `InvalidConfig` if the group has another number of shards, which is detected before any work starts. Of several failures
-    /// during the shutdown, the first is returned.
+    /// [`Worker::shutdown`] returns later errors, after the process has stopped all its shards and left the
+    /// group. These include `InvalidConfig` if the group has a different number of shards, which is detected
+    /// before any work starts. If several failures occur during the shutdown, the first is returned.
     pub fn spawn<W, F, E>(&self, work: W) -> Result<Worker>
     where
         W: FnMut(u32, LeadershipHandle) -> F + Send + 'static,
@@ -77,13 +78,13 @@ impl ShardGroup {
         let (priority, preempts) = (candidate.priority(), candidate.preempt_after().is_some());
         if priority > 0 || preempts {
             return Err(Error::invalid_config(format!(
-                "the candidate {id:?} has the priority {priority}{}, but the members of a shard group are equal: remove \
-                 that, and use with_limit to give a member fewer shards",
-                if preempts { " and preempts" } else { "" }
+                "the candidate {id:?} has the priority {priority}{}, but shard groups support neither priorities nor \
+                 preemption: remove these settings, and use `with_limit` to give a member fewer shards",
+                if preempts { " and uses preemption" } else { "" }
             )));
         }
         if self.watchdog == Some(Duration::ZERO) {
-            return Err(Error::invalid_config("the shard group's watchdog is 0s: it must be above zero"));
+            return Err(Error::invalid_config("the shard group's watchdog timeout must be above zero"));
         }
         Ok(())
     }
@@ -118,7 +119,8 @@ impl ShardGroup {
                 biased;
                 () = &mut shutdown => {}
                 outcome = &mut supervised => break outcome,
-                // From a task, because `block_on` polls this future even if all worker threads hang.
+                // Respond from a spawned task, because `block_on` polls this future even if all worker
+                // threads hang.
                 Some(ping) = pings.recv() => drop(tasks.spawn(async move { drop::<Ping>(ping); None })),
                 Some(assignment) = assignments.recv() => drop(tasks.spawn(work_on(assignment, context.clone(), work.clone()))),
                 Some(ended) = tasks.join_next() => if shutdown.is_terminated() {
@@ -133,7 +135,8 @@ impl ShardGroup {
     }
 }
 
-/// Returns the error with which the worker ends if the process is shutting down.
+/// Runs the work for one assigned shard. Returns the error, if any, that the worker should report if it is
+/// shutting down.
 async fn work_on<W, F, E>(
     assignment: Assignment,
     context: WorkerContext,
@@ -163,7 +166,7 @@ where
     context.work_and_resign(&*elector, leadership, work).await
 }
 
-/// Keeps the process in the group while it is fit and its runtime runs.
+/// Keeps the process in the group while the process is fit and the application's runtime is responsive.
 struct Supervisor {
     group: Arc<ShardGroup>,
     candidate: Candidate,
@@ -189,7 +192,7 @@ impl Supervisor {
                 tokio::select! {
                     () = shutdown.clone() => StopReason::Shutdown,
                     reason = self.candidate.unfit() => {
-                        tracing::warn!(group, reason, "unfit to own shards");
+                        tracing::warn!(group, reason, "the health check reports this process as unfit: leaving the shard group");
                         StopReason::StepDown(StepDown::Unfit)
                     }
                 }
@@ -202,22 +205,23 @@ impl Supervisor {
             match left {
                 Some(Ok(())) => backoff.reset(),
                 Some(Err(error)) if error.is_retryable() || error.kind() == ErrorKind::NotLeader => {
-                    if log_due(&error.reason()) {
-                        tracing::warn!(group, %error, "not a member of the shard group: joining again");
+                    if should_log(&error.reason()) {
+                        tracing::warn!(group, %error, "could not join or stay in the shard group, rejoining");
                     }
                     let _ = timeout(backoff.next_delay(), shutdown.clone()).await;
                 }
                 Some(Err(error)) => return Err(error),
                 None => {
                     member.stall(self.watchdog);
-                    tracing::warn!(group, timeout = ?self.watchdog, "the application's runtime hangs: leaving the shard group");
+                    tracing::warn!(group, timeout = ?self.watchdog, "the application's runtime is unresponsive: leaving the shard group");
                 }
             }
         }
     }
 
-    /// Each member has an id of its own, so that processes with one id, and the records of a lost session, are told apart.
-    /// It is in the id so that the value remains the application's.
+    /// Creates a member whose id has a random suffix. The suffix distinguishes the member from other
+    /// processes with the same candidate id, and from the records of a lost session. It is part of the id
+    /// because the candidate's value belongs to the application.
     fn member(&self) -> Result<Member> {
         let id = format!("{}.{:08x}", self.candidate.id(), random() as u32);
         let candidate = Candidate::new(id)?.with_value(self.candidate.value().clone())?.managed();
@@ -229,7 +233,11 @@ impl Supervisor {
         if let Some(health) = self.candidate.health()
             && let Some(reason) = health.unfit_reason()
         {
-            tracing::warn!(group = self.group.name(), reason, "unfit: not joining the shard group");
+            tracing::warn!(
+                group = self.group.name(),
+                reason,
+                "the health check reports this process as unfit: not joining the shard group until it recovers"
+            );
             self.candidate.fit().await;
         }
     }

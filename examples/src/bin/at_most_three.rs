@@ -20,12 +20,12 @@ async fn main() -> anyhow::Result<()> {
     let work = move |permit, leadership: LeadershipHandle| {
         let is_done = is_done.clone();
         async move {
-            // The process may get another permit before it has left the group.
+            // Export only once: the process may get another permit while it is shutting down.
             if !*is_done.borrow() {
                 export(permit, &leadership).await?;
-                is_done.send(true)?; // makes the worker give up the permit and stop
+                is_done.send(true)?; // stops the worker, which releases the permit
             }
-            leadership.cancelled().await; // work that returns before that is started again
+            leadership.cancelled().await; // returning earlier would restart the work
             anyhow::Ok(())
         }
     };
@@ -34,7 +34,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// If the permit is lost, this future is dropped.
+/// Runs the export. If the permit is lost, this future is dropped.
 async fn export(permit: u32, leadership: &LeadershipHandle) -> anyhow::Result<()> {
     println!("permit {permit}: exporting");
     for _table in ["customers", "invoices"] {

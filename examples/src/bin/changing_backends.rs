@@ -27,7 +27,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Wins the new election while it holds the old one, and works until either ends. Dropping `new` resigns it.
+/// Wins the new election too, and works until either leadership ends. Dropping `new` resigns it.
 async fn hold_both(old: LeadershipHandle, new: &dyn Elector, database: &str) -> anyhow::Result<()> {
     let new = old.idle(new.campaign(old.candidate().clone())).await??;
     tokio::select! {
@@ -36,7 +36,7 @@ async fn hold_both(old: LeadershipHandle, new: &dyn Elector, database: &str) -> 
     }
 }
 
-/// Does for every leadership what a worker does for its only one: check, watchdog, fence and checkpoint.
+/// Does the leader's work, using the watchdog, checkpoint and fence of every leadership in `held`.
 async fn work(held: Vec<LeadershipHandle>, database: &str) -> anyhow::Result<()> {
     for leadership in &held {
         leadership.restart_watchdog(Duration::from_secs(30)); // connecting can hang too
@@ -47,7 +47,7 @@ async fn work(held: Vec<LeadershipHandle>, database: &str) -> anyhow::Result<()>
     database.batch_execute(SqlFence::CREATE_TABLE).await?;
     database.batch_execute("CREATE TABLE IF NOT EXISTS steps (id serial, step bigint, worker text)").await?;
 
-    // The previous leader may have saved in only one of the elections, so go on from the later checkpoint.
+    // The previous leader may have saved in only one election, so resume from the later checkpoint.
     let mut step = 0i64;
     for leadership in &held {
         let saved = leadership.load_checkpoint().await?.value;

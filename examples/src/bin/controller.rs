@@ -1,4 +1,4 @@
-//! A Kubernetes controller with kube-rs, of which only the leader reconciles. See `docs/guide/kubernetes.md`.
+//! A kube-rs controller in which only the leading replica reconciles. See `docs/guide/kubernetes.md`.
 
 use std::future::pending;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const KEYS: &str = "example.com/keys";
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    drop(election::shutdown_signal()); // a container's first process would miss a SIGTERM while it starts
+    drop(election::shutdown_signal()); // PID 1 misses SIGTERM until a handler is installed
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut args = std::env::args().skip(1);
     let url = args.next().context("usage: controller URL [ADDRESS]")?;
@@ -43,7 +43,7 @@ async fn main() -> anyhow::Result<()> {
         get(async move || if test(&status) { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE })
     };
     let app = Router::new()
-        .route("/readyz", probe(LeaderStatus::is_ready)) // it leads, or could take over
+        .route("/readyz", probe(LeaderStatus::is_ready)) // the leader, or a healthy standby
         .route("/leader", probe(LeaderStatus::is_leader));
     tokio::spawn(axum::serve(listener, app).into_future());
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
@@ -51,22 +51,22 @@ async fn main() -> anyhow::Result<()> {
     Ok(coordinator.close().await?)
 }
 
-/// The leader's work. Each leadership gets a new controller, which lists all objects afresh.
+/// Runs a new controller each time this process is elected.
 async fn control(maps: Api<ConfigMap>, leadership: LeadershipHandle) -> anyhow::Result<()> {
     let context = Arc::new((maps.clone(), leadership.clone()));
-    // `idle` pauses the watchdog. It still fires if the runtime or the shutdown hangs.
+    // `idle` (below) pauses this watchdog timer, so it fires only if the runtime or the shutdown hangs.
     leadership.restart_watchdog(Duration::from_secs(30));
     let retry = |_, _: &kube::Error, _| Action::requeue(Duration::from_secs(5));
     let controller = Controller::new(maps, watcher::Config::default().labels(LABEL));
     let (store, stop) = (controller.store(), leadership.clone());
     let run = controller
-        // Lets the running reconciliations finish. The next leader starts after this function has returned.
+        // Let running reconciliations finish. The next leader starts after this function returns.
         .graceful_shutdown_on(async move { _ = leadership.idle(pending::<()>()).await })
         .run(reconcile, retry, context)
         .for_each(async |outcome| outcome.map_or_else(|error| tracing::warn!("{error}"), drop));
     tokio::select! {
         () = run => {}
-        // Until the first list has arrived, nothing is reconciled, and kube's graceful shutdown would never end.
+        // kube's graceful shutdown hangs until the initial list arrives. Nothing runs yet, so just return.
         None = stop.cancelled().map(|_| store.wait_until_ready().now_or_never()) => {}
     }
     Ok(())
@@ -83,7 +83,7 @@ async fn reconcile(
         let mut map = Arc::unwrap_or_clone(map);
         map.annotations_mut().insert(KEYS.to_owned(), keys);
         let write = async { maps.replace(&map.name_any(), &Default::default(), &map).await };
-        // By default kube waits forever for a response, and does not reconcile that object meanwhile.
+        // Without a timeout, a lost response would block this object's reconciliation forever.
         let written = tokio::time::timeout(Duration::from_secs(20), write).await;
         written.map_err(|elapsed| kube::Error::Service(elapsed.into()))??;
     }

@@ -1,4 +1,4 @@
-//! A leader on PostgreSQL that numbers invoices in fenced transactions. See `docs/guide/postgres.md`.
+//! A leader on PostgreSQL that numbers invoices, in transactions that no other leader can overlap. See `docs/guide/postgres.md`.
 
 use std::time::Duration;
 
@@ -25,7 +25,7 @@ const CREATE: &str = "CREATE TABLE IF NOT EXISTS invoices (number bigint PRIMARY
 const INSERT: &str =
     "INSERT INTO invoices SELECT coalesce(max(number), 0) + 1 FROM invoices RETURNING number";
 
-/// Runs each time that this process is elected.
+/// Runs each time this process is elected.
 async fn work(database: tokio_postgres::Config, leadership: LeadershipHandle) -> anyhow::Result<()> {
     leadership.restart_watchdog(Duration::from_secs(30)); // connecting can hang too
     let (mut database, connection) = database.connect(tokio_postgres::NoTls).await?;

@@ -33,7 +33,7 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Each connection takes two file descriptors, and the usual limit is 1,024.
 const MAX_CONNECTIONS: usize = 400;
 
-const USAGE: &str = "usage: observer URL ELECTION [LISTEN]  (without LISTEN it only logs the leader)";
+const USAGE: &str = "usage: observer URL ELECTION [LISTEN]  (omit LISTEN to only log leader changes)";
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -56,7 +56,7 @@ async fn main() -> anyhow::Result<()> {
         followed = follow(&*elector, route) => followed?,
         served = serve(listen, routes) => served?,
     }
-    // An unconfirmed close is harmless: the session expires with its TTL.
+    // A failure to close is harmless, because the session expires after its TTL.
     coordinator.close().await.unwrap_or_else(|error| tracing::warn!("{error}"));
     Ok(())
 }
@@ -74,13 +74,14 @@ async fn follow(elector: &dyn Elector, route: watch::Sender<Option<Leader>>) -> 
                 }
                 Ok(LeaderEvent::Vacant) => {
                     route.send_replace(None);
-                    tracing::info!("no leader: connections wait");
+                    tracing::info!("no leader: new connections wait for an election");
                 }
-                // Keep the route: the leader may still lead, and its own checks and fences keep that safe.
+                // Keep forwarding, because the last known leader may still lead. If it does not, its own
+                // checks and fences reject the requests.
                 Ok(LeaderEvent::Disconnected { .. }) => {
-                    tracing::warn!("the coordination service is unreachable: keeping the route")
+                    tracing::warn!("the coordination service is unreachable: keeping the last known leader")
                 }
-                // This stream has ended. The next one starts with the current state.
+                // An error ends the stream. The next stream starts with the current leader.
                 Err(error) if error.is_retryable() => {
                     tracing::warn!("{error}");
                     sleep(RETRY).await;
@@ -113,7 +114,7 @@ async fn serve(listen: Option<SocketAddr>, routes: watch::Receiver<Option<Leader
         tokio::spawn(async move {
             let _permit = permit;
             if let Err(error) = forward(client, routes).await {
-                tracing::warn!("a connection has failed: {error:#}");
+                tracing::warn!("cannot forward a connection: {error:#}");
             }
         });
     }
@@ -123,8 +124,9 @@ async fn forward(mut client: TcpStream, mut routes: watch::Receiver<Option<Leade
     let accepted = Instant::now();
     let reached = timeout(TIMEOUT, connect_to_leader(&mut routes)).await;
     let (leader, mut upstream) =
-        reached.with_context(|| format!("no leader was reached in {TIMEOUT:?}"))??;
-    // A client that closed its side while waiting may have retried elsewhere, so do not forward its request too.
+        reached.with_context(|| format!("cannot reach a leader within {TIMEOUT:?}"))??;
+    // A client that disconnected while waiting may have retried elsewhere. Forwarding its buffered request
+    // could then execute the request twice.
     if accepted.elapsed() > GRACE
         && client.ready(Interest::READABLE | Interest::WRITABLE).await?.is_read_closed()
     {

@@ -2,7 +2,7 @@
 //!
 //!     cargo run -p examples --features opentelemetry --bin opentelemetry -- 'raft://127.0.0.1:7001?node=1&data=/tmp/election'
 //!
-//! They go to a collector at http://localhost:4318. The standard variables apply: `OTEL_EXPORTER_OTLP_ENDPOINT`,
+//! The data goes to a collector at http://localhost:4318. The standard variables apply: `OTEL_EXPORTER_OTLP_ENDPOINT`,
 //! `OTEL_SERVICE_NAME`, `OTEL_METRIC_EXPORT_INTERVAL` (in milliseconds).
 
 use std::time::Duration;
@@ -45,7 +45,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Each unit of work is a child of the leadership's span, which is exported when the leadership ends.
+/// Traces each unit of work as a child of the leadership's span, which is exported when the leadership ends.
 async fn work(leadership: LeadershipHandle) -> anyhow::Result<()> {
     while let Ok(token) = leadership.check() {
         let unit = tokio::time::sleep(Duration::from_millis(200));

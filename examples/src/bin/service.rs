@@ -1,4 +1,4 @@
-//! An axum service with a pool of sqlx, in which only the leader reports. See `docs/guide/service.md`.
+//! An axum service with a sqlx pool, in which only the leader runs a task. See `docs/guide/service.md`.
 
 use std::time::Duration;
 
@@ -24,12 +24,12 @@ async fn main() -> anyhow::Result<()> {
     Ok(coordinator.close().await?)
 }
 
-/// Runs each time that this process is elected.
+/// Runs each time this process is elected.
 async fn report(pool: PgPool, leadership: LeadershipHandle) -> anyhow::Result<()> {
     loop {
-        leadership.restart_watchdog(Duration::from_secs(30)); // if this round hangs, another process leads
+        leadership.restart_watchdog(Duration::from_secs(30)); // a leader that hangs for 30 s is replaced
         let tables: i64 = sqlx::query_scalar("SELECT count(*) FROM pg_tables").fetch_one(&pool).await?;
         println!("the database has {tables} tables");
-        leadership.sleep(Duration::from_secs(1)).await?; // fails when this process has to stop
+        leadership.sleep(Duration::from_secs(1)).await?; // fails when the work has to stop
     }
 }

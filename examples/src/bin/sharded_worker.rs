@@ -8,7 +8,7 @@ use tracing_subscriber::{filter::Targets, prelude::*};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    // Raft's library logs a lot, so show only its errors.
+    // The Raft dependency is verbose, so log only errors from other crates.
     let filter: Targets = "error,election=warn".parse()?;
     tracing_subscriber::fmt().with_writer(std::io::stderr).finish().with(filter).init();
     let url = std::env::args().nth(1).context("usage: sharded_worker URL")?;
@@ -21,12 +21,12 @@ async fn main() -> anyhow::Result<()> {
     Ok(coordinator.close().await?)
 }
 
-/// Runs for each shard that this process owns, in a task of its own.
+/// Runs in a separate task for each shard that this process owns.
 async fn work(shard: u32, leadership: LeadershipHandle) -> anyhow::Result<()> {
     leadership.restart_watchdog(Duration::from_secs(30));
-    // Open what the shard needs here. If the shard is lost, this future is dropped, and only destructors run.
+    // Open the shard's resources here. If the shard is lost, this future is dropped.
     let outcome = run_batches(shard, &leadership).await;
-    // Flush and close it here, also after an error. The next owner waits until this function returns.
+    // Close the resources here, even after an error. The next owner waits until this function returns.
     println!("shard {shard}: cleaned up");
     outcome
 }

@@ -20,16 +20,16 @@ fn main() -> anyhow::Result<()> {
         worker.shutdown().await?;
         coordinator.close().await
     });
-    runtime.shutdown_background(); // dropping it would wait forever for work that hangs
+    runtime.shutdown_background(); // dropping the runtime would wait forever for hung work
     Ok(outcome?)
 }
 
-/// Runs each time that this process is elected, and may block.
+/// Runs each time this process is elected, and may block.
 fn work(leadership: &LeadershipHandle) -> anyhow::Result<()> {
     while let Ok(token) = leadership.check() {
         leadership.restart_watchdog(Duration::from_secs(30));
         println!("importing a file with token {token}");
-        std::thread::sleep(Duration::from_millis(500)); // import it here
+        std::thread::sleep(Duration::from_millis(500)); // import the file here
         println!("imported");
         Handle::current().block_on(leadership.sleep(Duration::from_secs(1)))?;
     }

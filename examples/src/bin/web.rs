@@ -19,9 +19,9 @@ async fn main() -> anyhow::Result<()> {
     let listener = tokio::net::TcpListener::bind(&address).await.context("cannot listen")?;
 
     let coordinator = election::connect(&url).await?;
-    // The value tells the other processes where to forward to.
+    // The other processes forward requests to the address in the leader's value.
     let me = Candidate::default().with_value(address.clone())?;
-    // No pause before it resigns: the layer holds a guard for each request.
+    // `LeaderLayer` delays resigning until requests finish, so turn off the worker's own delay.
     let worker = coordinator.worker("web").candidate(me).flag_pause(Duration::ZERO).spawn_flag()?;
     let on_the_leader = LeaderLayer::new(coordinator.elector("web")?, NotLeader::Forward);
     let app = Router::new()

@@ -5,7 +5,7 @@ use election::LeaderStatus;
 /// A step of a task that runs in every process.
 async fn send_reminders(status: &LeaderStatus) -> bool {
     let Some(_guard) = status.leadership() else { return false };
-    // Send them here. The next leader waits until the guard is dropped.
+    // Send the reminders here. The next leader waits until the guard is dropped.
     true
 }
 
@@ -13,7 +13,7 @@ async fn send_reminders(status: &LeaderStatus) -> bool {
 async fn only_the_leader_sends_reminders() -> election::Result<()> {
     let coordinator = election::connect("memory://").await?;
     let worker = coordinator.worker("reminders").spawn_flag()?;
-    let mut status = worker.status(); // clone it into your tasks and handlers
+    let mut status = worker.status(); // clone this into your tasks and handlers
 
     assert_eq!(status.changed().await, Some(true));
     assert!(status.is_leader() && send_reminders(&status).await);

@@ -32,7 +32,7 @@ async fn the_standby_goes_on_where_a_leader_was_cut_off() -> anyhow::Result<()> 
     let service = Service::builder().clock(TokioClock::new()).ttl(Duration::from_secs(60)).build()?;
     let (charges, mut charged) = unbounded_channel();
 
-    let first = service.connect(); // stands for one process
+    let first = service.connect(); // simulates one process
     let _leader = start(first.clone(), "first", charges.clone())?;
     assert_eq!(charged.recv().await, Some(("first", 1)));
     let _standby = start(service.connect(), "second", charges)?;

@@ -33,8 +33,9 @@ mod sqlite {
         /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`ErrorKind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
-        /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
+        /// [`ErrorKind::NotLeader`], with [`Fenced`](crate::fencing::Fenced) as its cause, if the fence has
+        /// seen a higher token. Roll back and stop in that case. After any other error, roll back as well,
+        /// and retry the transaction if the error [is retryable](Error::is_retryable).
         pub fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
             // Takes the database's write lock and holds it until the commit.
@@ -100,8 +101,9 @@ mod tokio_postgres {
         /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`ErrorKind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
-        /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
+        /// [`ErrorKind::NotLeader`], with [`Fenced`](crate::fencing::Fenced) as its cause, if the fence has
+        /// seen a higher token. Roll back and stop in that case. After any other error, roll back as well,
+        /// and retry the transaction if the error [is retryable](Error::is_retryable).
         ///
         /// # Cancel safety
         /// Roll back if you drop the future.
@@ -153,15 +155,17 @@ mod sqlx {
         /// Like [`MemoryFence::check_token`](crate::fencing::MemoryFence::check_token). Call it first in the transaction.
         ///
         /// # Errors
-        /// [`ErrorKind::NotLeader`] with [`Fenced`](crate::fencing::Fenced) as its cause if a higher token has been seen: roll back and
-        /// stop. After any other error roll back too, and retry if it [is retryable](Error::is_retryable).
+        /// [`ErrorKind::NotLeader`], with [`Fenced`](crate::fencing::Fenced) as its cause, if the fence has
+        /// seen a higher token. Roll back and stop in that case. After any other error, roll back as well,
+        /// and retry the transaction if the error [is retryable](Error::is_retryable).
         ///
         /// # Cancel safety
         /// Roll back if you drop the future.
         pub async fn check_token(&mut self, election: &ElectionName, token: FencingToken) -> Result<()> {
             let column = to_column(token)?;
             let is_postgres = match DB::NAME {
-                // This driver does not tell. In SQLite the statement fails, and the transaction goes on.
+                // The `Any` driver hides the database type, so probe with a PostgreSQL statement. On SQLite
+                // the statement fails without aborting the transaction.
                 "Any" => (&mut **self.tx).execute("SHOW server_version").await.is_ok(),
                 name => name == "PostgreSQL",
             };
@@ -205,7 +209,7 @@ mod sqlx {
     }
 }
 
-/// Two statements, which select 1 if the token is accepted, and otherwise 0.
+/// Returns two SQL statements that check the token, and select 1 if it is accepted or 0 if it is rejected.
 #[cfg(any(feature = "sqlx", feature = "tokio-postgres"))]
 fn check_token_on_postgres(election: &ElectionName, token: i64) -> String {
     super::postgres_block(election, token, "NULL")
@@ -218,8 +222,9 @@ fn fenced(election: &ElectionName, token: FencingToken, highest: FencingToken) -
 
 fn from_column(column: i64) -> Result<FencingToken> {
     u64::try_from(column).map(FencingToken::new).map_err(|_| {
-        Error::new(ErrorKind::Unexpected, Operation::Fence)
-            .with_message(format!("election_fence holds the token {column}: another program wrote it"))
+        Error::new(ErrorKind::Unexpected, Operation::Fence).with_message(format!(
+            "the table `election_fence` holds the negative token {column}: another program wrote it"
+        ))
     })
 }
 
@@ -246,7 +251,9 @@ fn database_error(kind: ErrorKind, error: impl std::error::Error + Send + Sync +
         }
         ErrorKind::Unavailable => "the database cannot be reached or cannot write: check it, then retry",
         ErrorKind::PermissionDenied => "the database denied the write: check the permissions",
-        _ => "the database rejected the fence's statement: was its table created?",
+        _ => {
+            "the database rejected the fence's statement: check that its table was created with `SqlFence::CREATE_TABLE`"
+        }
     };
     Error::new(kind, Operation::Fence).with_message(message).with_source(error)
 }

@@ -26,7 +26,7 @@ pub async fn a_sole_candidate_is_elected(fixture: &dyn Fixture) {
     assert_eq!(fixture.records(&election).await, 1);
 }
 
-/// Renewals keep a leadership valid for many TTLs.
+/// Session renewals keep a leadership valid for many TTLs.
 pub async fn a_leadership_outlives_many_ttls(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leadership = lead(&*process, &election).await;
@@ -40,7 +40,7 @@ pub async fn a_leadership_outlives_many_ttls(fixture: &dyn Fixture) {
     assert_eq!(leadership.check().expect("it leads"), leadership.token());
 }
 
-/// A second candidate waits as long as the first leads, and is elected after a resign.
+/// A second candidate waits for as long as the first candidate leads, and is elected when the first resigns.
 pub async fn a_second_candidate_waits_until_the_first_resigns(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -115,12 +115,12 @@ pub async fn one_process_may_run_many_campaigns(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// Of two concurrent calls of `try_campaign` exactly one wins, and the other returns and leaves no record.
+/// Exactly one of two concurrent `try_campaign` calls wins. The other call returns without leaving a record.
 pub async fn one_of_two_attempts_with_the_same_id_wins(fixture: &dyn Fixture) {
     let (processes, election) = setup::<2>(fixture).await;
     let [one, other] = processes.each_ref().map(|process| elector(&**process, &election));
     for _ in 0..10 {
-        // An observation may lag behind the last resignation.
+        // Wait until both electors see the vacancy, because a read may lag behind the last resignation.
         let vacant = || async { matches!((one.leader().await, other.leader().await), (Ok(None), Ok(None))) };
         eventually(HANG_TIMEOUT, "a vacancy", vacant).await;
         let attempts = join_all([&one, &other].map(|elector| elector.try_campaign(candidate("same"))));
@@ -146,7 +146,7 @@ pub async fn a_leadership_outlives_the_runtime_that_it_was_won_on(fixture: &dyn 
     next.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
-/// Invalid names are rejected before any request is sent, and all valid ones work.
+/// Invalid election names are rejected before any request is sent, and unusual but valid names work.
 pub async fn an_invalid_name_is_rejected(fixture: &dyn Fixture) {
     let process = fixture.process().await;
     for bad in ["", "a/b", ".hidden", "a b", "ä", &"x".repeat(129)] {

@@ -14,7 +14,7 @@ use super::helpers::{
 /// Drops an uncontested campaign at every await point, on an open session.
 pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
-    // Open both sessions first, so that the campaigns below do not wait for that.
+    // Open both sessions first, so that the campaigns below do not have to open them.
     cycle(&*process, &election).await;
     cycle(&*other, &election).await;
     let elector = elector(&*process, &election);
@@ -36,14 +36,15 @@ pub async fn a_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// Drops an uncontested campaign later and later. A campaign runs on a task of its own, so the caller's await points do
-/// not reach the moments at which its requests are in flight.
+/// Drops an uncontested campaign after increasing delays. A campaign runs on its own task, so dropping it at
+/// the caller's await points does not cover the moments at which its requests are in flight.
 pub async fn a_campaign_dropped_after_any_delay_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
     cycle(&*process, &election).await;
     cycle(&*other, &election).await;
     let elector = elector(&*process, &election);
-    // Timers are too coarse for short delays. A yield takes about a microsecond, or one step of a backend on this thread.
+    // Timers are too coarse for short delays, so use yields. A yield takes about a microsecond, or lets a
+    // backend that runs on this thread take one step.
     const MAX_YIELDS: u64 = 4000;
     let mut micros = 0;
     let mut is_won = false;
@@ -52,7 +53,8 @@ pub async fn a_campaign_dropped_after_any_delay_leaves_nothing(fixture: &dyn Fix
             for _ in 0..micros.min(MAX_YIELDS) {
                 yield_now().await;
             }
-            // Paused time would stand still through any number of yields, and a lost request would never time out.
+            // Sleep for the rest of the delay. Yields do not advance tokio's paused clock, so with yields
+            // alone a lost request would never time out.
             if micros > MAX_YIELDS {
                 sleep(Duration::from_micros(micros - MAX_YIELDS)).await;
             }
@@ -116,7 +118,7 @@ pub async fn a_waiting_campaign_dropped_anywhere_leaves_nothing(fixture: &dyn Fi
     assert!(lead(&*first, &election).await.check().is_ok());
 }
 
-/// Drops a campaign at every await point between the leader's resignation and its own election.
+/// Drops a waiting campaign at every await point between the leader's resignation and the campaign's win.
 pub async fn a_campaign_dropped_while_it_wins_leaves_nothing(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let elector = elector(&*second, &election);
@@ -127,7 +129,7 @@ pub async fn a_campaign_dropped_while_it_wins_leaves_nothing(fixture: &dyn Fixtu
             result = &mut waiting => ended_early(result, &leader),
             () = records(fixture, &election, 2, HANG_TIMEOUT) => {}
         }
-        // Poll until it is idle, so that the polls counted below belong to the handover.
+        // Poll the campaign until it is idle, so that the polls counted below belong to the handover.
         if let Ok(result) = tokio::time::timeout(QUIET, &mut waiting).await {
             ended_early(result, &leader);
         }
@@ -173,7 +175,7 @@ pub async fn a_campaign_dropped_in_a_partition_is_removed_within_the_ttl(fixture
     second.sever();
     drop(dropped);
     leader.resign().await.expect("confirmed");
-    let next = next.wins(fixture.takeover_bound()).await;
+    let next = next.wins(fixture.failover_bound()).await;
     records(fixture, &election, 1, fixture.prompt()).await;
     second.heal().await;
     next.check().expect("it leads");

@@ -1,4 +1,11 @@
-//! The laws C1 to C3 of the [`Checkpoint`]. Only a backend's own tests can make it forget, for C4.
+//! The guarantees of the [`Checkpoint`]:
+//!
+//! - C1 (durability): every later leader loads an acknowledged save, unless a later save has replaced it.
+//! - C2 (fencing): once a leader has loaded the checkpoint, no save of an earlier leader takes effect.
+//! - C3 (ordering): the saves of one leadership take effect in the order of the calls.
+//!
+//! C4 (a load reports `may_be_stale` if the backend detects that a save may have been lost) is left to each
+//! backend's own tests, because only those tests can make the service lose data.
 
 use election_core::{
     Checkpoint, ElectionName, ErrorKind, LeadershipHandle, MAX_CHECKPOINT_BYTES, WorkerBuilder,
@@ -26,7 +33,7 @@ pub(super) async fn save(leader: &LeadershipHandle, value: &[u8]) -> Checkpoint 
     Checkpoint::new(value.to_vec(), leader.token())
 }
 
-/// C1, and no stale load: two processes take turns, and each goes on from the other's last save.
+/// Durability (C1): two processes take turns as the leader, and each loads the other's last save.
 pub async fn a_successor_loads_the_last_save(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     let other = lead(&*first, &fixture.election("e.e")).await;
@@ -34,11 +41,12 @@ pub async fn a_successor_loads_the_last_save(fixture: &dyn Fixture) {
     let mut saved = read(&*watching, &election).await;
     assert_eq!((&*saved.value, saved.token), (&b""[..], None));
     let every_byte: Vec<u8> = (0..=255).collect();
-    // An unchanged value gets the new token, and an empty one clears it.
+    // Saving an unchanged value still updates the token, and saving an empty value clears the checkpoint.
     let values = [b"1", b"1", &every_byte[..], b"", &[0xff; MAX_CHECKPOINT_BYTES], b"\0"];
     for (value, process) in values.into_iter().zip([&first, &second].into_iter().cycle()) {
         let leader = lead(&**process, &election).await;
-        // The first may be stale, with an age that grows.
+        // Ignore `epoch_age`, the time since the service began to allow elections after a possible loss of
+        // data. If the checkpoint is marked as possibly stale, this age grows from one read to the next.
         assert_eq!(
             load(&leader).await.with_epoch_age(saved.epoch_age),
             saved,
@@ -59,18 +67,18 @@ pub async fn a_successor_loads_the_last_save(fixture: &dyn Fixture) {
     assert_eq!(load(&other).await, others, "SAFETY BROKEN: an acknowledged save was lost");
 }
 
-/// C1: the checkpoint belongs to no session.
+/// Durability (C1): the checkpoint is not tied to a session, so it survives the leader's crash.
 pub async fn a_save_outlives_a_crash(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     let saved = save(&leader, b"before the crash").await;
     first.crash();
-    let next = waiting.wins(fixture.takeover_bound()).await;
+    let next = waiting.wins(fixture.failover_bound()).await;
     assert_eq!(load(&next).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
 }
 
-/// C1 for the save that matters most: the one after `check` has begun to fail.
+/// Durability (C1): a leader can still save during a graceful shutdown, after `check` has begun to fail.
 pub async fn a_leader_saves_during_a_graceful_shutdown(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let (shut_down, shutdown) = oneshot::channel();
@@ -94,7 +102,7 @@ pub async fn a_leader_saves_during_a_graceful_shutdown(fixture: &dyn Fixture) {
     assert_eq!(read(&*watching, &election).await.value, "last");
 }
 
-/// C2: the service refuses the save of a leader that has not yet learned that it is deposed.
+/// Fencing (C2): the service refuses a save from a leader that has not yet learned that it was deposed.
 pub async fn a_deposed_leader_saves_nothing(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let old = lead(&*first, &election).await;
@@ -105,7 +113,7 @@ pub async fn a_deposed_leader_saves_nothing(fixture: &dyn Fixture) {
     let handle = old.handle();
     let late = tokio::spawn(async move { handle.save_checkpoint("late").await });
     fixture.delete_record(&election, old.token()).await;
-    let next = waiting.wins(fixture.takeover_bound()).await;
+    let next = waiting.wins(fixture.failover_bound()).await;
     assert_eq!(load(&next).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
     first.heal().await;
     within(HANG_TIMEOUT, "the late save", late)
@@ -129,7 +137,8 @@ pub async fn a_deposed_leader_saves_nothing(fixture: &dyn Fixture) {
     assert_eq!(old.load_checkpoint().await.expect_err("deposed").kind(), ErrorKind::NotLeader);
 }
 
-/// C3: a save that is dropped, at any await point or during a partition, never overwrites a later one.
+/// Ordering (C3): a save that is dropped, at any await point or during a partition, never overwrites a later
+/// save.
 pub async fn a_dropped_save_never_undoes_a_later_one(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -157,7 +166,8 @@ pub async fn a_dropped_save_never_undoes_a_later_one(fixture: &dyn Fixture) {
     assert_eq!(read(&*watching, &election).await, saved, "SAFETY BROKEN: an acknowledged save was lost");
 }
 
-/// C3 for concurrent calls. Saves without a pause hold up neither renewals nor a candidate that joins.
+/// Ordering (C3): concurrent saves take effect in the order of the calls. Continuous saves block neither
+/// session renewals nor a joining candidate.
 pub async fn saves_keep_their_order_and_hold_up_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -167,7 +177,7 @@ pub async fn saves_keep_their_order_and_hold_up_nothing(fixture: &dyn Fixture) {
     let saving = async {
         loop {
             save(&leader, b"again").await;
-            // Lets paused time advance.
+            // Sleep so that paused time can advance.
             tokio::time::sleep(fixture.ttl() / 1000).await;
         }
     };
@@ -182,7 +192,7 @@ pub async fn saves_keep_their_order_and_hold_up_nothing(fixture: &dyn Fixture) {
     }
 }
 
-/// A value above the limit is refused with its size and the limit, and nothing is lost.
+/// An oversized value is refused with an error that states its size and the limit. The previous save is kept.
 pub async fn an_oversized_checkpoint_is_refused(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;

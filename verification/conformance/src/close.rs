@@ -48,10 +48,10 @@ pub async fn close_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     let closed = tokio::spawn(async move { coordinator.close().await });
     let lasted = claim.at(HANG_TIMEOUT).await.saturating_duration_since(start);
     assert!(lasted < fixture.prompt(), "it claimed for {lasted:?} after close was called");
-    // The service cannot confirm it, so it must fail, and in time.
+    // The service cannot confirm the close, so `close` must fail, and must do so in bounded time.
     let closed = within(fixture.unreachable_bound(), "close in a partition", closed).await;
     assert!(closed.expect("no panic").is_err());
-    waiting.wins(fixture.takeover_bound()).await.check().expect("it leads");
+    waiting.wins(fixture.failover_bound()).await.check().expect("it leads");
 }
 
 /// `close` completes in the background if its future is dropped after the first poll.

@@ -7,14 +7,15 @@ use async_trait::async_trait;
 use election_core::backend::Revoker;
 use election_core::{Coordinator, ElectionName, FencingToken};
 
-/// Whether a law can share the coordination service with laws that run concurrently.
+/// Whether a law (a conformance test) can share the coordination service with laws that run concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Needs {
     /// A shared service is enough, if the fixture has its own root (namespace).
     Shared,
-    /// A shared service is enough, but the law keeps it and the library's thread so busy that other laws would lose their
-    /// sessions. [`run`](super::run) runs no other law meanwhile. The law waits for renewals but for no expiry, so its
-    /// TTL may be long.
+    /// A shared service is enough, but the law loads the service and the library's thread so heavily that
+    /// other laws would lose their sessions. [`run`](super::run) therefore runs no other law at the same
+    /// time. The law waits for renewals but never for a session to time out, so the fixture may use a long
+    /// TTL.
     Alone,
     /// The law needs a dedicated service, because it restarts the service or counts service-wide resources.
     Own,
@@ -22,39 +23,42 @@ pub enum Needs {
 
 /// A coordination service under test, with inspection and fault injection.
 ///
-/// Each law gets its own fixture. The elections of two fixtures must not collide, so give each its own root. The
-/// methods access the service directly, bypassing the links of the processes under test, and should share as little
-/// code with the backend as possible. They panic on failure, which fails the test.
+/// Each law gets its own fixture. The elections of two fixtures must not collide, so give each fixture its
+/// own root (namespace). The methods access the service directly, bypassing the network links of the
+/// processes under test, and should share as little code with the backend as possible. The methods panic on
+/// failure, which fails the test.
 #[async_trait]
 pub trait Fixture: Send + Sync {
     /// Starts a simulated process: an independent coordinator with its own network link.
     async fn process(&self) -> Box<dyn Process>;
 
-    /// Starts a process that may remove checkpoints. By default every process may.
+    /// Starts a process that has permission to remove checkpoints. By default this starts an ordinary
+    /// process.
     async fn administrator(&self) -> Box<dyn Process> {
         self.process().await
     }
 
-    /// Starts a process with a [session file](election_core::session_file). `None` means that the backend has none, and skips
-    /// the laws that need it.
+    /// Starts a process with a [session file](election_core::session_file). Return `None` if the backend does
+    /// not support session files, which skips the laws that need them.
     async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
         let _ = path;
         None
     }
 
-    /// Starts a process with this [`lock_dir`](election_core::SessionOptions::lock_dir). `None` means that other processes cannot
-    /// reach the service, and skips the law that needs it.
+    /// Starts a process with the given [`lock_dir`](election_core::SessionOptions::lock_dir). Return `None`
+    /// if other processes cannot reach the service, which skips the law that needs a lock directory.
     async fn process_with_lock_dir(&self, _lock_dir: &Path) -> Option<Box<dyn Process>> {
         None
     }
 
-    /// Returns what a supervisor would use to end a session.
+    /// Returns a [`Revoker`], with which a supervisor ends a crashed process's session. Implement this if the
+    /// fixture supports session files.
     async fn revoker(&self) -> Revoker {
         unreachable!("a fixture with session files implements this");
     }
 
-    /// Maps a law's short election name to the real one. Override this for a service without roots, to add a prefix of
-    /// at most 64 bytes that is unique to this fixture.
+    /// Maps a law's short election name to the name in the service. If the service has no roots (namespaces),
+    /// override this method to add a prefix of at most 64 bytes that is unique to this fixture.
     fn election(&self, name: &str) -> ElectionName {
         ElectionName::new(name).expect("the laws use valid names")
     }
@@ -64,33 +68,33 @@ pub trait Fixture: Send + Sync {
 
     /// Returns the maximum time from a leader's crash to the election of its successor: the backend's documented bound,
     /// including the TTL and the expiry scan, plus slack for a busy machine.
-    fn takeover_bound(&self) -> Duration;
+    fn failover_bound(&self) -> Duration;
 
-    /// Returns the maximum time for an operation that needs round trips but no session expiry. It must be below the
-    /// TTL, or the laws could not tell the two apart.
+    /// Returns the maximum time for an operation that needs round trips but no session expiry. The time must
+    /// be below the TTL, so that the laws can distinguish a prompt operation from an expiry.
     fn prompt(&self) -> Duration {
         self.ttl() / 2
     }
 
     /// Returns the maximum time that a call may take to fail when the service is unreachable.
     fn unreachable_bound(&self) -> Duration {
-        self.takeover_bound() * 2
+        self.failover_bound() * 2
     }
 
     /// Returns the number of candidate records in an election, read directly from the service.
     async fn records(&self, election: &ElectionName) -> usize;
 
-    /// Returns the number of watches that the service holds for all its clients. `None` means that the service does not
-    /// report it, and skips the law that needs it. Called only with [`Needs::Own`].
+    /// Returns the number of watches that the service holds for all its clients. Return `None` if the service
+    /// does not report this number, which skips the law that needs it. Called only with [`Needs::Own`].
     async fn watches(&self) -> Option<usize> {
         None
     }
 
-    /// Deletes the leader's record, which has this token, as an administrator would.
+    /// Deletes the record of the leader with `token`, as an administrator would.
     async fn delete_record(&self, election: &ElectionName, token: FencingToken);
 
-    /// Deletes the record of the last waiting candidate, as an administrator would. `false` means that the service does
-    /// not support this, and skips the laws that need it.
+    /// Deletes the record of the last waiting candidate, as an administrator would. Return `false` if the
+    /// service does not support this, which skips the laws that need it.
     async fn delete_last_record(&self, election: &ElectionName) -> bool;
 
     /// Removes an election and everything that the service stores for it, such as its parent path.
@@ -119,6 +123,6 @@ pub trait Process: Send + Sync {
     /// holds, such as a leadership, behave as in a partitioned process.
     fn crash(&self);
 
-    /// Expires the process's session in the service, which removes its records. Returns when that is done.
+    /// Expires the process's session in the service, and waits until the session's records have been removed.
     async fn expire(&self);
 }

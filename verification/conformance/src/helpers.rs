@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::fixture::{Fixture, Process};
 use super::stalls::assert_not_expired;
 
-/// The timeout for operations that no law bounds. Only a hang exceeds it.
+/// The timeout for operations without a specified time bound. Only a hang should exceed this timeout.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A future that is not woken for this long is considered idle.
@@ -45,8 +45,8 @@ pub(super) fn elector(process: &dyn Process, election: &ElectionName) -> Arc<dyn
     process.coordinator().elector(election.as_str()).expect("a valid name")
 }
 
-/// Awaits `future`, and panics with `what` if it takes longer than `bound`. `cargo xtask test` repeats a test that
-/// "timed out".
+/// Awaits `future`, and panics with `what` if that takes longer than `bound`. The panic message contains
+/// "timed out", which makes `cargo xtask test` retry the test.
 pub(super) async fn within<T>(bound: Duration, what: &str, future: impl Future<Output = T>) -> T {
     match timeout(bound, future).await {
         Ok(output) => output,
@@ -54,7 +54,8 @@ pub(super) async fn within<T>(bound: Duration, what: &str, future: impl Future<O
     }
 }
 
-/// Waits for a loss that the deadline enforces. A busy machine cannot delay that, so a failure is final.
+/// Waits for a leadership to end at its deadline. A busy machine cannot delay the deadline, so a timeout here
+/// is a safety violation and the test is not retried.
 pub(super) async fn expires(bound: Duration, leadership: &LeadershipHandle) -> Loss {
     timeout(bound, leadership.ended())
         .await
@@ -76,7 +77,7 @@ async fn poll_until<F: Future<Output = bool>>(mut condition: impl FnMut() -> F) 
     }
 }
 
-/// Repeats a request after the retryable errors that a busy service or an earlier fault can cause.
+/// Retries a request after the retryable errors that a busy service or an earlier fault can cause.
 pub(super) async fn retrying<T, F: Future<Output = Result<T>>>(
     what: &str,
     request: impl Fn() -> F,
@@ -94,36 +95,38 @@ pub(super) async fn records(fixture: &dyn Fixture, election: &ElectionName, coun
     }
     let late = timeout(HANG_TIMEOUT, poll_until(reached)).await.is_ok();
     let found = fixture.records(election).await;
-    // The wording matters: `cargo xtask test` repeats a test that failed for its "TIMING", which a busy machine can cause,
-    // but never one that leaked a record.
+    // The wording matters. `cargo xtask test` retries a "TIMING" failure, which a busy machine can cause, but
+    // never retries a "LEFT BEHIND" failure, which means that a record was leaked.
     let verdict = if !late && found > count { "LEFT BEHIND" } else { "TIMING" };
     let hint = if found < count { "; a session may have expired while the service stalled" } else { "" };
     panic!(
-        "{verdict}: waited {bound:?} for {count} records in election {election}, and later there are {found}{hint}"
+        "{verdict}: election {election} did not have {count} records within {bound:?}, and now has {found}{hint}"
     );
 }
 
-/// Gives the service the time to remove a crashed leader's record. Some never do while no process watches it.
+/// Waits for the service to remove a crashed leader's record. Some services never remove a record while no
+/// process watches it.
 ///
-/// Returns the message with which to fail if that leader is then taken for alive. If its record was still there, the service
-/// may only be late: each change of its own leader extends all sessions.
+/// Returns the panic message to use if the crashed leader is then reported as alive. If the record still
+/// exists, the message is marked "TIMING", which makes the test runner retry. A late removal need not be a
+/// bug, because the service extends all sessions whenever its own servers elect a new leader.
 pub(super) async fn unwatched_expiry(fixture: &dyn Fixture, election: &ElectionName) -> &'static str {
     let is_gone = || async {
         sleep(QUIET).await;
         fixture.records(election).await == 0
     };
-    match timeout(fixture.takeover_bound(), poll_until(is_gone)).await {
-        Ok(()) => "a leader whose record is gone is taken for alive",
-        Err(_) => "TIMING: a dead leader is still taken for alive after the takeover bound",
+    match timeout(fixture.failover_bound(), poll_until(is_gone)).await {
+        Ok(()) => "a crashed leader is reported as alive, although its record has been removed",
+        Err(_) => "TIMING: a crashed leader is still reported as alive after the takeover bound",
     }
 }
 
-/// Campaigns and expects to win. For uncontested elections without earlier faults.
+/// Campaigns and expects to win. Use this for uncontested elections without earlier faults.
 pub(super) async fn lead(process: &dyn Process, election: &ElectionName) -> Leadership {
     Campaign::start(process, election).wins(HANG_TIMEOUT).await
 }
 
-/// Leads once, and resigns.
+/// Wins the election once, and resigns.
 pub(super) async fn cycle(process: &dyn Process, election: &ElectionName) {
     lead(process, election).await.resign().await.expect("confirmed");
 }
@@ -140,7 +143,7 @@ pub(super) async fn renewed(leadership: &LeadershipHandle) {
     eventually(HANG_TIMEOUT, "a renewal", moved).await;
 }
 
-/// A campaign on its own task. Dropping this aborts it.
+/// A campaign that runs on its own task. Dropping this value aborts the task.
 pub(super) struct Campaign(JoinHandle<Result<Leadership>>);
 
 impl Campaign {
@@ -199,12 +202,12 @@ impl Campaign {
             result = &mut self.0 => {
                 let result = result.expect("a campaign does not panic");
                 let leadership = result.expect("a campaign that takes its place in the queue");
-                // Already elected, but the record is still verified. If the service stalls for a TTL meanwhile, the
-                // session ends and the record is removed, so waiting for it would only hide the cause.
+                // The candidate is already elected, but still verify its record. Also watch for a loss: if
+                // the service stalls for a TTL, the record is removed, and a timeout would hide that cause.
                 tokio::select! {
                     biased;
                     () = records(fixture, election, place, HANG_TIMEOUT) => {}
-                    loss = leadership.ended() => panic!("TIMING: lost before its record was seen: {loss:?}"),
+                    loss = leadership.ended() => panic!("TIMING: the leadership ended before its record was seen: {loss:?}"),
                 }
                 self.0 = tokio::spawn(async move { Ok(leadership) });
             }
@@ -242,12 +245,12 @@ impl Drop for Campaign {
     }
 }
 
-/// Reports the end of a campaign that had to wait behind `leader`.
+/// Panics because a campaign ended although it should still be waiting behind `leader`.
 #[track_caller]
 pub(super) fn ended_early(result: Result<Leadership>, leader: &LeadershipHandle) -> ! {
     let won = result.expect("a campaign behind a leader keeps waiting");
     assert_not_expired(leader);
-    panic!("SAFETY BROKEN: {won:?} was elected beside {leader:?}")
+    panic!("SAFETY BROKEN: {won:?} was elected while {leader:?} was still the leader")
 }
 
 /// Runs a future on a temporary runtime that is dropped afterwards, as synchronous code would.
@@ -255,7 +258,8 @@ pub(super) async fn on_temporary_runtime<T: Send + 'static>(
     future: impl Future<Output = T> + Send + 'static,
 ) -> T {
     let run = move || Builder::new_current_thread().enable_all().build().expect("a runtime").block_on(future);
-    // Not `spawn_blocking`, which would stop paused time. The short block keeps that from running ahead of the thread.
+    // Use a plain thread, because `spawn_blocking` would stop paused time from advancing. The short blocking
+    // sleep below keeps paused time from running far ahead of the thread.
     let thread = thread::spawn(run);
     let has_finished = || async {
         thread::sleep(Duration::from_millis(1));
@@ -267,18 +271,18 @@ pub(super) async fn on_temporary_runtime<T: Send + 'static>(
 
 /// How far a future got before [`drop_at_poll`] dropped it.
 pub(super) enum PollOutcome<T> {
-    /// It completed.
+    /// The future completed.
     Done(T),
-    /// It was pending after its last allowed poll.
+    /// The future was still pending after its last allowed poll.
     Dropped,
-    /// It became idle before using all its polls.
+    /// The future became idle before using all its polls.
     Waiting,
 }
 
 /// Drops a future after `polls` polls. Called with increasing counts, this drops it at each of its await points.
 ///
-/// A future that has not finished after `rest` is considered idle. Pass [`QUIET`] if it is expected to block, otherwise
-/// [`HANG_TIMEOUT`].
+/// A future that has not finished after `rest` is considered idle. Pass [`QUIET`] if the future is expected
+/// to block, and [`HANG_TIMEOUT`] otherwise.
 pub(super) async fn drop_at_poll<F: Future>(
     future: F,
     polls: usize,
@@ -306,11 +310,13 @@ pub(super) struct LastClaim(oneshot::Receiver<Instant>, LeadershipHandle);
 impl LastClaim {
     pub(super) fn watch(handle: LeadershipHandle) -> Self {
         let (sender, receiver) = oneshot::channel();
-        // Read the clock before the check, so that a pause of this thread cannot cause a false overlap.
+        // Read the clock before the check. A pause of this thread then cannot make the check seem later than
+        // it was, which would look like an overlap with the next leader.
         let mut last = Instant::now();
         handle.check().expect("valid when the watching begins");
         let claim = Self(receiver, handle.clone());
-        // Paused time, which needs this kind of runtime, would not wait for a thread.
+        // A current-thread runtime may use paused time, which does not wait for other threads. Use a task
+        // there.
         let is_task = Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread;
         let checks = async move {
             // Stop if the law has already failed.
@@ -336,21 +342,25 @@ impl LastClaim {
     /// Waits until the leadership ends, and returns a time just before its last successful check.
     pub(super) async fn at(self, bound: Duration) -> Instant {
         let Ok(last) = timeout(bound, self.0).await else {
-            assert!(self.1.check().is_err(), "SAFETY BROKEN: its check still succeeds after {bound:?}");
+            assert!(
+                self.1.check().is_err(),
+                "SAFETY BROKEN: the leader's check still succeeds after {bound:?}"
+            );
             panic!("timed out after {bound:?} waiting for the thread that checks a leadership");
         };
         last.expect("the thread sends its result")
     }
 }
 
-/// Returns the time of a successor's first claim. Call this right after its election.
+/// Returns the time of a successor's first successful `check`. Call this immediately after its election.
 pub(super) fn first_claim(successor: &Leadership) -> Instant {
     successor.check().expect("the successor leads");
-    // Read the clock after the check, so that a pause cannot cause a false overlap.
+    // Read the clock after the check. A pause then cannot make the check seem earlier than it was, which
+    // would look like an overlap with the previous leader.
     Instant::now()
 }
 
-/// Panics if the old leader's last claim was later than the successor's first.
+/// Panics if the old leader's last successful `check` was later than the successor's first.
 pub(super) fn assert_no_overlap(last: Instant, first: Instant) {
     let overlap = last.saturating_duration_since(first);
     // `cargo xtask test` never retries a failure with this marker.

@@ -47,7 +47,8 @@ pub async fn observers_see_their_own_election_only(fixture: &dyn Fixture) {
         leader.resign().await.expect("confirmed");
         observers[i].sees_vacancy().await;
     }
-    // No foreign event is pending: the next leader that each observer sees is that of its own election.
+    // Check that no event from another election is pending: each observer's next leader is from its own
+    // election.
     for (election, observer) in NAMES.iter().zip(&mut observers) {
         let leader = lead(&*process, &fixture.election(election)).await;
         let event = observer.until("its next leader", |event| event.leader().is_some()).await;

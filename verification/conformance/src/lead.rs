@@ -87,8 +87,8 @@ pub async fn a_lead_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 
-/// `lead` drops the work as soon as the leadership is lost, not at the deadline. It is itself dropped at every await
-/// point after the loss.
+/// `lead` drops the work as soon as the leadership is lost, without waiting for the deadline. The `lead`
+/// future is then dropped at every await point after the loss, and must leave no record.
 pub async fn lead_drops_the_work_on_loss_and_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, other], election) = setup(fixture).await;
     let elector = elector(&*process, &election);
@@ -106,7 +106,7 @@ pub async fn lead_drops_the_work_on_loss_and_leaves_nothing(fixture: &dyn Fixtur
             end = &mut leading => panic!("{end:?} before the work began"),
             receiver = receiver => receiver.expect("the work begins"),
         };
-        // Poll until it is idle inside the work, and waiting for a loss.
+        // Poll `lead` until the work is blocked and `lead` is waiting for a loss.
         assert!(!matches!(drop_at_poll(&mut leading, 2, QUIET).await, PollOutcome::Done(_)));
         fixture.delete_record(&election, leadership.token()).await;
         let deposed = || async { leadership.check().is_err() };

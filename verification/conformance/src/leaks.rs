@@ -7,11 +7,12 @@ use super::helpers::{
     HANG_TIMEOUT, MAX_POLLS, PollOutcome, QUIET, cycle, drop_at_poll, elector, eventually, setup,
 };
 
-/// A dropped observation leaves no watch in the service. It is dropped at every await point up to its first item, and
-/// while it waits for the second.
+/// A dropped observer stream leaves no watch in the service. The stream is dropped at every await point up to
+/// its first item, and while it waits for the second item.
 pub async fn an_observation_dropped_anywhere_leaves_nothing(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
-    // Count before any campaign: the watch on a leader's own record may outlive the confirmation of its resignation.
+    // Count the watches before any campaign. A leader watches its own record, and that watch may remain for a
+    // moment after the leader's resignation is confirmed.
     let Some(before) = fixture.watches().await else { return };
     let gone = || async { fixture.watches().await == Some(before) };
     cycle(&*process, &election).await;

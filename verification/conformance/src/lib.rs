@@ -1,8 +1,14 @@
-//! The conformance suite: the laws that every backend must satisfy, one function per law and one module per topic.
+//! The conformance test suite for election backends. Each test checks one *law*: a property that every
+//! backend must satisfy. There is one function per law and one module per topic.
 //!
-//! A law is an `async fn(&dyn Fixture)` that panics if it is violated. It waits for events with a timeout instead of
-//! sleeping, and inspects the service directly through the [`Fixture`]. In the laws, a *claim* is a successful `check`
-//! of a leadership: a moment at which a process believes that it leads.
+//! A law is an `async fn(&dyn Fixture)` that panics if the property is violated. A law waits for events with
+//! a timeout instead of sleeping, and inspects the service directly through the [`Fixture`].
+//!
+//! The laws use these terms:
+//!
+//! - A *claim* is a successful `check` of a leadership: a moment at which a process believes that it leads.
+//! - A *record* is a candidate's entry in the service, such as an etcd key or a ZooKeeper node.
+//! - The *takeover bound* is the maximum failover time, as returned by [`Fixture::failover_bound`].
 //!
 //! # Testing a backend
 //! Implement [`Fixture`] and [`Process`] for your coordination service, then generate one test per law:
@@ -18,7 +24,7 @@
 //! #     impl Fixture for MyFixture {
 //! #         async fn process(&self) -> Box<dyn Process> { unimplemented!() }
 //! #         fn ttl(&self) -> Duration { unimplemented!() }
-//! #         fn takeover_bound(&self) -> Duration { unimplemented!() }
+//! #         fn failover_bound(&self) -> Duration { unimplemented!() }
 //! #         async fn records(&self, _: &ElectionName) -> usize { unimplemented!() }
 //! #         async fn delete_record(&self, _: &ElectionName, _: FencingToken) {}
 //! #         async fn delete_last_record(&self, _: &ElectionName) -> bool { false }

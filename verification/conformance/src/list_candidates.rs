@@ -14,7 +14,7 @@ pub(super) async fn list(process: &dyn Process, election: &ElectionName) -> Vec<
         .expect("a list")
 }
 
-/// Every candidate is listed, in the order of arrival, with its id and its value; only the first one has a token.
+/// Every candidate is listed in order of arrival, with its id and its value. Only the leader has a token.
 pub async fn candidates_are_listed_in_the_order_of_the_queue(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     assert_eq!(list(&*watching, &election).await, []);
@@ -54,7 +54,7 @@ pub async fn candidates_are_listed_in_the_order_of_the_queue(fixture: &dyn Fixtu
     assert_eq!(listed(&*watching).await, expected[..1]);
 }
 
-/// A list shows the leader elected before the call, never an earlier one.
+/// A list of candidates shows the leader that was elected before the call, never an earlier leader.
 pub async fn a_list_is_never_older_than_a_claim_before_it(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     for _ in 0..10 {
@@ -74,7 +74,8 @@ pub async fn a_list_is_never_older_than_a_claim_before_it(fixture: &dyn Fixture)
     }
 }
 
-/// A process that has just started lists a leader as alive only if it is, even if no other process saw it die.
+/// A newly started process lists a live leader as alive. It does not list a crashed leader as alive, even if
+/// no other process observed the crash.
 pub async fn only_a_living_leader_is_listed_as_alive(fixture: &dyn Fixture) {
     let ([first], election) = setup(fixture).await;
     let live_tokens = async || {

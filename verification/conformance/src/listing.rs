@@ -1,4 +1,4 @@
-//! Reads of more than one leader: the list of elections, and the observation of a queue.
+//! Listing elections with their leaders, and observing an election's queue of candidates.
 
 use bytes::Bytes;
 use election_core::recipe::CandidateExt;
@@ -56,7 +56,7 @@ pub async fn elections_are_listed_with_their_leaders(fixture: &dyn Fixture) {
     assert_eq!(names.map(|name| all.contains(&name)), [true, true, true, true, true, false]);
 }
 
-/// An observer of the queue sees every kind of change, also the new value of a waiting candidate.
+/// An observer of the queue sees every kind of change, including a change to a waiting candidate's value.
 pub async fn every_change_of_a_queue_is_seen(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     let mut lists = watching.coordinator().observe_candidates(election.as_str());
@@ -82,7 +82,8 @@ pub async fn every_change_of_a_queue_is_seen(fixture: &dyn Fixture) {
     assert_eq!(rest.last().expect("an item").as_ref().expect_err("an error").kind(), ErrorKind::Closed);
 }
 
-/// It sees candidates die, also when no other candidate is left to notice, and catches up after its own partition.
+/// An observer of the queue sees crashed candidates disappear, even if no other candidate is left to notice
+/// the crash. The observer also catches up after it was partitioned.
 pub async fn an_observer_of_a_queue_sees_deaths_and_outlives_a_partition(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     let mut lists = watching.coordinator().observe_candidates(election.as_str());

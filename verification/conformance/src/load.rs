@@ -1,4 +1,4 @@
-//! Many elections, and large values. These laws run [alone](super::Needs::Alone).
+//! Load tests with many elections and large values. These laws run [alone](super::Needs::Alone).
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ pub async fn a_thousand_elections_share_one_session(fixture: &dyn Fixture) {
     assert_eq!(fixture.records(&fixture.election("e999")).await, 1);
     process.expire().await;
     for leadership in &led {
-        expires(fixture.takeover_bound(), leadership).await;
+        expires(fixture.failover_bound(), leadership).await;
     }
     assert_eq!(fixture.records(&fixture.election("e0")).await, 0);
     close(&*process).await;
@@ -64,7 +64,8 @@ pub async fn many_large_values_are_listed(fixture: &dyn Fixture) {
     close(&*process).await;
 }
 
-/// Ends the load while the law is still alone. Dropped candidacies would be removed one by one, beside the next laws.
+/// Closes the coordinator while this law still runs alone. Candidacies that were merely dropped would be
+/// removed one by one, which would load the service during the next laws.
 async fn close(process: &dyn Process) {
     within(HANG_TIMEOUT, "the close after a load", process.coordinator().close()).await.expect("confirmed");
 }

@@ -25,7 +25,7 @@ pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn F
         async move { handle.ended().await }
     });
     process.expire().await;
-    let bound = fixture.takeover_bound();
+    let bound = fixture.failover_bound();
     let loss = within(bound, "ended() after an expiry", waiting).await.expect("no panic");
     assert!(matches!(loss, Loss::SessionExpired | Loss::Deposed | Loss::Unproven), "{loss:?}");
     within(bound, "ended() of the session's other leadership", second.ended()).await;
@@ -38,14 +38,14 @@ pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn F
     assert_eq!(leader.valid_until(), Err(loss));
 }
 
-/// A partitioned leader stops within the TTL by its own clock, because no renewal can be proven.
+/// A partitioned leader stops within the TTL by its own clock, because the service confirms no more renewals.
 pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
     renewed(&leader).await;
     let claim = LastClaim::watch(leader.handle());
     process.sever();
-    // Every proven renewal was sent before this instant.
+    // Every confirmed renewal was sent before this instant.
     let severed = Instant::now();
     let loss = expires(fixture.ttl() * 2, &leader).await;
     assert_eq!(leader.check(), Err(loss));
@@ -126,7 +126,8 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     successor.check().expect("it leads");
 }
 
-/// Unless a leadership is resigned, an action that follows its last successful check has the margin to finish.
+/// When the library gives up a leadership without a resignation, no successor is elected within the safety
+/// margin of the last successful `check`. An action that followed the check therefore has time to finish.
 pub async fn the_margin_holds_when_the_library_gives_up_a_leadership(fixture: &dyn Fixture) {
     let ([first, second], _) = setup(fixture).await;
     for how in ["stalled", "deposed", "closed"] {
@@ -134,13 +135,13 @@ pub async fn the_margin_holds_when_the_library_gives_up_a_leadership(fixture: &d
         let leader = lead(&*first, &election).await;
         let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
         let margin = leader.timing().margin;
-        // Read before the check, so that a slow machine only widens the gap.
+        // Read the clock before the check, so that a slow machine can only widen the measured gap.
         let checked = Instant::now();
         leader.check().expect("it leads");
         let give_up = async {
             match how {
                 "stalled" => leader.restart_watchdog(Duration::ZERO),
-                // As a backend does that distrusts a record which is still there.
+                // Simulate a backend that no longer trusts its record, although the record still exists.
                 "deposed" => depose(&leader),
                 _ => within(HANG_TIMEOUT, "close", first.coordinator().close()).await.expect("confirmed"),
             }
@@ -158,7 +159,8 @@ pub async fn the_margin_holds_when_the_library_gives_up_a_leadership(fixture: &d
     }
 }
 
-/// A leader that is shutting down is deposed like any other, so work that is slow to stop is dropped.
+/// Deleting the leader's record also ends the leadership during a graceful shutdown. Work that has not
+/// stopped yet is then dropped.
 pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let elector = elector(&*process, &election);
@@ -180,7 +182,8 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
         end = &mut worker => panic!("{end:?} before the work has stopped"),
         leadership = is_stopping.recv() => leadership.expect("the work keeps its sender"),
     };
-    // On ZooKeeper this uses up the watch on the record.
+    // On ZooKeeper, changing the value fires the one-time watch on the record, so the backend must set it
+    // again.
     leadership.set_value("draining").await.expect("confirmed");
     fixture.delete_record(&election, leadership.token()).await;
     let error = within(fixture.prompt(), "the end of a shutdown whose record was deleted", worker)
@@ -190,7 +193,8 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
     assert_eq!(leadership.check(), Err(Loss::Deposed));
 }
 
-/// The session of a process whose runtime hangs is still renewed, so its campaign wins. It must not lead for good.
+/// A process whose runtime hangs keeps its session, so its waiting campaign can still win. The process must
+/// then lose the leadership, so that the next candidate can lead.
 pub async fn a_candidate_that_hangs_while_it_waits_loses_its_turn(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;

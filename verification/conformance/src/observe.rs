@@ -96,14 +96,14 @@ pub async fn the_current_state_comes_first(fixture: &dyn Fixture) {
     leader.resign().await.expect("confirmed");
 }
 
-/// An observation that starts after a claim never reports an earlier leader as current.
+/// An observation that starts after a leader's successful `check` never reports an earlier leader as current.
 pub async fn an_observation_is_never_older_than_a_claim_before_it(fixture: &dyn Fixture) {
     let ([first, second, watching], election) = setup(fixture).await;
     for _ in 0..10 {
         for process in [&first, &second] {
             let leader = lead(&**process, &election).await;
             leader.check().expect("valid");
-            // A new observation each time: on a cluster it may connect to any server.
+            // Start a new observation each time, because on a cluster it may connect to any server.
             let event = Observer::new(&*watching, &election).next().await;
             let seen = event.leader().expect("there is a leader").token;
             assert_eq!(seen, leader.token(), "SAFETY BROKEN: the previous leader is reported as current");
@@ -134,10 +134,10 @@ pub async fn a_takeover_is_seen(fixture: &dyn Fixture) {
     let mut observer = Observer::new(&*watching, &election);
     observer.sees(leader.token()).await;
     first.crash();
-    let successor = waiting.wins(fixture.takeover_bound()).await;
+    let successor = waiting.wins(fixture.failover_bound()).await;
     within(fixture.prompt(), "the event of a takeover", observer.sees(successor.token())).await;
     second.crash();
-    within(fixture.takeover_bound(), "the event of a vacancy after a crash", observer.sees_vacancy()).await;
+    within(fixture.failover_bound(), "the event of a vacancy after a crash", observer.sees_vacancy()).await;
 }
 
 /// However fast leaders change, every observer reaches the final state and never goes backwards.
@@ -180,7 +180,7 @@ pub async fn a_hundred_observers_see_a_change(fixture: &dyn Fixture) {
 /// Observers that start simultaneously on two threads both get the current state.
 pub async fn concurrent_observers_all_get_the_current_state(fixture: &dyn Fixture) {
     let ([watching], election) = setup(fixture).await;
-    // Keeps the shared watch alive for the others.
+    // This observer keeps the shared watch alive for the other observers.
     let mut first = Observer::new(&*watching, &election);
     assert_eq!(first.next().await, LeaderEvent::Vacant);
     for _ in 0..200 {
@@ -222,7 +222,7 @@ pub async fn a_partitioned_observer_reports_disconnected_and_recovers(fixture: &
     let leader = lead(&*process, &election).await;
     watching.heal().await;
     observer.sees(leader.token()).await;
-    // The watch works again, too.
+    // Check that the watch also delivers later changes.
     leader.resign().await.expect("confirmed");
     observer.sees_vacancy().await;
 }
@@ -234,7 +234,7 @@ pub async fn an_observer_outlives_its_process_session(fixture: &dyn Fixture) {
     let mut observer = Observer::new(&*watching, &election);
     assert_eq!(observer.next().await, LeaderEvent::Vacant);
     watching.expire().await;
-    expires(fixture.takeover_bound(), &own).await;
+    expires(fixture.failover_bound(), &own).await;
     let leader = lead(&*process, &election).await;
     observer.sees(leader.token()).await;
     leader.resign().await.expect("confirmed");
@@ -253,7 +253,7 @@ pub async fn next_is_cancel_safe(fixture: &dyn Fixture) {
             Some(leader.token()),
             "after {polls} polls each"
         );
-        // Dropping it while idle does not lose the following event either.
+        // Dropping an idle `next()` does not lose the following event either.
         assert!(!matches!(drop_at_poll(events.next(), polls, QUIET).await, PollOutcome::Done(_)));
         leader.resign().await.expect("confirmed");
         assert_eq!(
@@ -274,14 +274,15 @@ async fn next_with_drops(events: &mut LeaderEvents, polls: usize) -> LeaderEvent
                     return event;
                 }
             }
-            // Not a yield, which would stop paused time.
+            // Sleep instead of yielding, because a yield would not let paused time advance.
             tokio::time::sleep(QUIET / 60).await;
         }
     })
     .await
 }
 
-/// An observation, and the others that share its watch, survive the runtime on which it was first polled.
+/// An observation survives the shutdown of the runtime that first polled it, and so do other observations
+/// that share its watch.
 pub async fn an_observation_outlives_the_runtime_that_it_began_on(fixture: &dyn Fixture) {
     let ([process, watching], election) = setup(fixture).await;
     let mut first = Observer::new(&*watching, &election);

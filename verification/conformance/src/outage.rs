@@ -30,7 +30,8 @@ pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
     let token = leader.token();
     drop(leader);
     let mut next = lead_retrying(&*process, &election).await;
-    // It may have won in the last moment of the session from before the outage, too briefly for an observer that polls.
+    // The campaign may have won just before the session from before the outage expired. A polling observer
+    // could miss such a short leadership, so campaign again in that case.
     let until = next.valid_until();
     eventually(HANG_TIMEOUT, "a renewal", || async { until.is_err() || next.valid_until() != until }).await;
     if next.check() == Err(Loss::Unproven) {
@@ -54,7 +55,7 @@ pub async fn lead_resumes_when_the_service_restarts(fixture: &dyn Fixture) {
     let elector = elector(&*process, &election);
     let leading = tokio::spawn(async move {
         let lead = || elector.lead(candidate("c"), |leadership| async move { leadership.check() });
-        // It may win in the last moment of the session from before the outage.
+        // Retry once, because `lead` may win just before the session from before the outage expires.
         match lead().await {
             Ok(Err(Loss::Unproven)) => lead().await,
             Err(error) if error.operation() == Operation::Lead && error.is_retryable() => lead().await,
@@ -62,13 +63,14 @@ pub async fn lead_resumes_when_the_service_restarts(fixture: &dyn Fixture) {
         }
     });
     fixture.start_service().await;
-    let bound = fixture.unreachable_bound() + fixture.takeover_bound();
+    let bound = fixture.unreachable_bound() + fixture.failover_bound();
     let checked = within(bound, "lead, once the service is back", leading).await;
     assert!(checked.expect("no panic").expect("led").is_ok());
-    records(fixture, &election, 0, fixture.takeover_bound()).await;
+    records(fixture, &election, 0, fixture.failover_bound()).await;
 }
 
-/// No claim outlives its deadline while the service is down, and tokens increase over the restart.
+/// A leader's `check` fails by its deadline while the service is down, and tokens increase across the
+/// restart.
 pub async fn claims_end_and_tokens_increase_over_a_restart(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let leader = lead(&*process, &election).await;
@@ -82,7 +84,7 @@ pub async fn claims_end_and_tokens_increase_over_a_restart(fixture: &dyn Fixture
     assert!(next.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     drop(leader);
     next.check().expect("it leads");
-    records(fixture, &election, 1, fixture.takeover_bound()).await;
+    records(fixture, &election, 1, fixture.failover_bound()).await;
 }
 
 /// After a restart of the service, every waiting candidate eventually leads.
@@ -105,10 +107,10 @@ pub async fn every_candidate_leads_after_a_restart(fixture: &dyn Fixture) {
     drop(leader);
     let mut tokens = Vec::new();
     for turn in turns {
-        let bound = fixture.takeover_bound() * 2 + HANG_TIMEOUT;
+        let bound = fixture.failover_bound() * 2 + HANG_TIMEOUT;
         tokens.push(within(bound, "a turn after the restart", turn).await.expect("no panic").expect("led"));
     }
     tokens.sort();
     assert!(tokens.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: a token was issued twice: {tokens:?}");
-    records(fixture, &election, 0, fixture.takeover_bound()).await;
+    records(fixture, &election, 0, fixture.failover_bound()).await;
 }

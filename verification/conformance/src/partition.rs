@@ -17,9 +17,9 @@ pub async fn a_campaign_in_a_partition_fails_retryably_in_bounded_time(fixture: 
         assert!(error.is_retryable(), "{error}");
     }
     process.heal().await;
-    let after = Campaign::start(&*other, &election).wins(fixture.takeover_bound()).await;
+    let after = Campaign::start(&*other, &election).wins(fixture.failover_bound()).await;
     // Delayed requests may arrive now. Their records must be removed within the TTL.
-    records(fixture, &election, 1, fixture.takeover_bound()).await;
+    records(fixture, &election, 1, fixture.failover_bound()).await;
     after.resign().await.expect("confirmed");
     assert!(lead_retrying(&*process, &election).await.check().is_ok());
 }
@@ -49,10 +49,11 @@ pub async fn a_waiter_keeps_its_place_through_a_short_outage(fixture: &dyn Fixtu
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     let last = Campaign::queued(fixture, &*third, &election, 3).await;
     second.sever();
-    // The waiting candidate is cut off when its turn comes, so the backend must not rely on a notification.
+    // The waiting candidate is cut off when its turn comes, and may miss the notification. The backend must
+    // elect it anyway.
     leader.resign().await.expect("confirmed");
     second.heal().await;
-    let waiting = waiting.wins(fixture.takeover_bound()).await;
+    let waiting = waiting.wins(fixture.failover_bound()).await;
     assert!(!last.is_finished());
     drop(waiting);
     last.wins(fixture.prompt()).await.check().expect("it leads");

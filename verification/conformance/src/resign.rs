@@ -60,18 +60,18 @@ pub async fn a_late_resign_does_not_affect_the_successor(fixture: &dyn Fixture) 
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     first.expire().await;
-    let successor = waiting.wins(fixture.takeover_bound()).await;
+    let successor = waiting.wins(fixture.failover_bound()).await;
     expires(HANG_TIMEOUT, &leader).await;
     let error = within(HANG_TIMEOUT, "a late resign", leader.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), ErrorKind::NotLeader, "{error}");
-    // Nor does it affect a new candidacy of the same process.
+    // The late resignation does not affect a new candidacy of the same process either.
     let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
     successor.check().expect("it leads");
     successor.resign().await.expect("confirmed");
     next.wins(fixture.prompt()).await.check().expect("it leads");
 }
 
-/// A stale resign does not remove the same process's next record in the same election, on the same session.
+/// Resigning a deposed leadership does not remove a newer record of the same session in the same election.
 pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let stale = lead(&*process, &election).await;
@@ -81,14 +81,16 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
     assert!(present.token() > stale.token(), "SAFETY BROKEN: tokens out of order");
     let error = within(HANG_TIMEOUT, "a stale resign", stale.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), ErrorKind::NotLeader, "{error}");
-    // A deposed leader's removal is sent after the margin. A round trip later, it would have taken effect.
+    // A deposed leader requests the removal of its record after the safety margin. Wait for the margin and
+    // one more round trip, so that a wrong removal would have taken effect.
     sleep(present.timing().margin + QUIET).await;
     lead(&*process, &fixture.election("after")).await.resign().await.expect("confirmed");
     assert_eq!(present.check().expect("it leads"), present.token());
     assert_eq!(fixture.records(&election).await, 1);
 }
 
-/// A resignation that cannot be confirmed fails within the TTL, and the successor leads within the takeover bound.
+/// A resignation that cannot be confirmed fails within the TTL, and the successor leads within the maximum
+/// failover time.
 pub async fn resign_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -101,7 +103,7 @@ pub async fn resign_in_a_partition_fails_in_bounded_time(fixture: &dyn Fixture) 
     let error = within(bound, "a resign that cannot be confirmed", resigned).await.expect("no panic");
     let error = error.expect_err("it cannot have been confirmed");
     assert!(error.is_retryable(), "not confirmed, and not {:?}: {error}", error.kind());
-    let successor = waiting.wins(fixture.takeover_bound()).await;
+    let successor = waiting.wins(fixture.failover_bound()).await;
     first.heal().await;
     let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
     successor.check().expect("it leads");
@@ -117,7 +119,7 @@ pub async fn resign_completes_when_the_partition_heals(fixture: &dyn Fixture) {
     first.sever();
     drop(leader);
     first.heal().await;
-    let successor = waiting.wins(fixture.takeover_bound()).await;
+    let successor = waiting.wins(fixture.failover_bound()).await;
     // A retried removal must not delete the same process's next record.
     let next = Campaign::queued_retrying(fixture, &*first, &election, 2).await;
     successor.resign().await.expect("confirmed");

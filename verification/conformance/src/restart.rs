@@ -29,8 +29,8 @@ pub async fn a_restart_ends_only_the_dead_session(fixture: &dyn Fixture) {
     with_a_bystander_in(fixture, fixture).await;
 }
 
-/// Runs that law with the live process in the service `other`. If that is another cluster, its session ids may be the same as
-/// those of `fixture`.
+/// Runs [`a_restart_ends_only_the_dead_session`] with the live process connected to the service `other`. If
+/// `other` is a different cluster, its session ids may collide with those of `fixture`.
 pub async fn with_a_bystander_in(fixture: &dyn Fixture, other: &dyn Fixture) {
     let Some(host) = cfg!(target_os = "linux").then(|| tempfile::tempdir_in("/dev/shm")) else { return };
     let (host, election) = (host.expect("a directory"), fixture.election("e"));
@@ -40,7 +40,7 @@ pub async fn with_a_bystander_in(fixture: &dyn Fixture, other: &dyn Fixture) {
     let leader = lead(&*crashed, &election).await;
     let bystander = start(other).await.expect("a process");
     let unrelated = lead(&*bystander, &other.election("f")).await;
-    // A renewal may change the handle.
+    // Wait for a renewal, because a renewal may change the session handle that the lock file stores.
     renewed(&leader).await;
     crashed.crash();
     unlock(&lock_file);
@@ -52,6 +52,7 @@ pub async fn with_a_bystander_in(fixture: &dyn Fixture, other: &dyn Fixture) {
     for process in [bystander, stranger, restarted] {
         process.coordinator().close().await.expect("confirmed");
     }
-    // If the session had expired by itself, its file would remain.
+    // The crashed process's lock file is deleted promptly only if another process has ended its session. So
+    // this also checks that the session did not simply expire.
     eventually(HANG_TIMEOUT, "the removal of all files", || async { files(host.path()).is_empty() }).await;
 }

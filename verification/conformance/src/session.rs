@@ -16,7 +16,7 @@ pub async fn an_expired_session_fails_its_waiting_campaign(fixture: &dyn Fixture
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     second.expire().await;
-    let error = waiting.fails(fixture.takeover_bound()).await;
+    let error = waiting.fails(fixture.failover_bound()).await;
     assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
     records(fixture, &election, 1, fixture.prompt()).await;
     leader.check().expect("it leads");
@@ -30,8 +30,8 @@ pub async fn a_candidate_whose_session_has_gone_never_wins(fixture: &dyn Fixture
     let next = Campaign::queued(fixture, &*third, &election, 3).await;
     second.expire().await;
     leader.resign().await.expect("confirmed");
-    let next = next.wins(fixture.takeover_bound()).await;
-    let error = gone.fails(fixture.takeover_bound()).await;
+    let next = next.wins(fixture.failover_bound()).await;
+    let error = gone.fails(fixture.failover_bound()).await;
     assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
     next.check().expect("it leads");
     records(fixture, &election, 1, fixture.prompt()).await;
@@ -45,7 +45,7 @@ pub async fn a_partitioned_waiter_fails_at_its_deadline(fixture: &dyn Fixture) {
     second.sever();
     let error = waiting.fails(fixture.unreachable_bound()).await;
     assert!(error.is_retryable(), "{error}");
-    records(fixture, &election, 1, fixture.takeover_bound()).await;
+    records(fixture, &election, 1, fixture.failover_bound()).await;
     second.heal().await;
     let again = Campaign::queued_retrying(fixture, &*second, &election, 2).await;
     leader.resign().await.expect("confirmed");
@@ -63,7 +63,7 @@ pub async fn a_waiter_whose_record_is_deleted_fails(fixture: &dyn Fixture) {
     let error = waiting.fails(fixture.prompt()).await;
     assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
     assert_eq!(fixture.records(&election).await, 1);
-    // Its session is unaffected.
+    // The candidate's session is unaffected.
     let again = Campaign::queued(fixture, &*second, &election, 2).await;
     leader.resign().await.expect("confirmed");
     again.wins(fixture.prompt()).await.check().expect("it leads");
@@ -135,7 +135,7 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
         }
         // On a fast service, expiries without a pause could end every campaign before it wins.
         let has_led = || async { claims() > before };
-        eventually(fixture.takeover_bound() * 2, "a leadership between expiries", has_led).await;
+        eventually(fixture.failover_bound() * 2, "a leadership between expiries", has_led).await;
     }
     campaigns.shutdown().await;
     let claimed = claimed.lock().expect("no panic").clone();
@@ -146,7 +146,7 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     let mut all = claimed.concat();
     all.sort_unstable();
     assert!(all.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: a token was issued twice: {claimed:?}");
-    records(fixture, &election, 0, fixture.takeover_bound()).await;
+    records(fixture, &election, 0, fixture.failover_bound()).await;
     for process in [&first, &second] {
         lead_retrying(&**process, &election).await.resign().await.expect("confirmed");
     }

@@ -1,4 +1,4 @@
-//! Session files: another process ends the session that a crashed one has stored.
+//! Session files: another process can end the session that a crashed process stored in a file.
 
 use std::path::PathBuf;
 use std::{env, fs};
@@ -9,7 +9,7 @@ use election_core::session_file::Contents;
 use super::fixture::{Fixture, Process};
 use super::helpers::{Campaign, HANG_TIMEOUT, eventually, lead, records, renewed, setup};
 
-/// A path for a session file, which is removed on drop.
+/// The path of a temporary session file. The file is removed on drop.
 struct Temporary(PathBuf);
 
 impl Temporary {
@@ -32,11 +32,11 @@ impl Drop for Temporary {
     }
 }
 
-/// Ending the stored session of a crashed leader elects its successor long before the TTL, and harms no other session,
-/// even if it is repeated.
+/// Ending the stored session of a crashed leader elects its successor long before the TTL. Ending the
+/// session, even twice, does not affect any other session.
 pub async fn ending_a_stored_session_elects_the_successor_at_once(fixture: &dyn Fixture) {
     let ([second], election) = setup(fixture).await;
-    // First as the session was opened, then after a renewal, which may have changed its handle.
+    // Test with a newly opened session, and then after a renewal, which may change the stored session handle.
     for renew in [false, true] {
         let Some((file, first)) = Temporary::with_process(fixture).await else { return };
         let revoker = fixture.revoker().await;
@@ -76,8 +76,8 @@ pub async fn ending_a_stored_session_removes_all_its_records(fixture: &dyn Fixtu
     leader.check().expect("it leads");
 }
 
-/// Closing the coordinator removes the file, so that a supervisor has nothing to do. A copy names a session that
-/// is not found.
+/// Closing the coordinator removes the session file, so that a supervisor has no session to end. The session
+/// that the file named no longer exists.
 pub async fn close_removes_the_file(fixture: &dyn Fixture) {
     let Some((file, process)) = Temporary::with_process(fixture).await else { return };
     let _leader = lead(&*process, &fixture.election("e")).await;

@@ -1,4 +1,4 @@
-//! A shard group, which uses checkpoints, requests to yield, the watch of a queue and the list of leaders together.
+//! Shard groups, which exercise checkpoints, step-down requests, queue watches and leader listings together.
 
 use std::sync::{Arc, OnceLock};
 
@@ -20,7 +20,7 @@ struct Start {
     leadership: LeadershipHandle,
     /// Whether an earlier leadership of the shard was still valid.
     overlaps: bool,
-    /// Whether it loaded what its predecessor saved while stopping.
+    /// Whether this run loaded the checkpoint that the previous owner saved while stopping.
     follows_a_stop: bool,
 }
 
@@ -39,7 +39,8 @@ async fn work(
     leadership.save_checkpoint("stopped").await
 }
 
-/// Each join moves the newcomer's share, with its checkpoints, and a crash only the dead member's shards.
+/// When a member joins the group, only its share of the shards moves, together with their checkpoints. When a
+/// member crashes, only that member's shards move.
 pub async fn a_join_and_a_crash_move_only_the_shards_that_they_must(fixture: &dyn Fixture) {
     let (processes, name) = setup::<3>(fixture).await;
     let group = |process: usize, shards| {
@@ -72,7 +73,8 @@ pub async fn a_join_and_a_crash_move_only_the_shards_that_they_must(fixture: &dy
         let starts = starts.lock();
         assert!(starts.iter().all(|start| !start.overlaps), "SAFETY BROKEN: a shard had two owners");
         let found = (starts.len(), starts.iter().filter(|start| start.follows_a_stop).count());
-        // A session that a busy machine loses moves more.
+        // Extra starts count as a timing failure, because a busy machine can lose a session and move more
+        // shards.
         assert!(found.0 <= count, "TIMING: work has started {} times instead of {count}", found.0);
         if let Some(error) = timed_out.get() {
             assert!(found.1 >= after_a_stop, "TIMING: a checkpoint was not handed over: {error}");
@@ -97,9 +99,10 @@ pub async fn a_join_and_a_crash_move_only_the_shards_that_they_must(fixture: &dy
     assert!(refused.to_string().contains("has 6 shards, but this process was given 7"), "{refused}");
     assert_starts(6 + 3 + 2, 3 + 2);
 
-    // The youngest member: no candidate waits behind any of its records.
+    // Crash the member that joined last. No candidate is queued behind it in any election, so the other
+    // members have to detect the crash themselves and take over its shards.
     processes[2].crash();
-    let bound = fixture.takeover_bound() * 2;
+    let bound = fixture.failover_bound() * 2;
     eventually(bound, "the balance after a crash", || async { shares() == [3, 3, 0] }).await;
     assert_starts(6 + 3 + 2 + 2, 3 + 2);
 

@@ -1,4 +1,4 @@
-//! Tells a machine that has stalled from a backend that is wrong.
+//! Distinguishes failures caused by a stalled machine from failures caused by a faulty backend.
 
 use std::sync::Arc;
 use std::thread;
@@ -8,7 +8,8 @@ use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_core::{LeadershipHandle, Loss};
 
-/// Call this after a rival has won, and before reporting that: a win shows nothing if the leader's time was over.
+/// Asserts that `leader` has not expired. Call this when a rival has won unexpectedly, before reporting a
+/// safety violation: the rival's win is legitimate if the leadership had already expired.
 ///
 /// # Panics
 /// If the leadership has expired, with a message that begins with `TIMING`.
@@ -18,7 +19,8 @@ pub fn assert_not_expired(leader: &LeadershipHandle) {
     assert!(!has_expired, "TIMING: the leadership has expired: {leader:?}");
 }
 
-/// Notices when this process stands still. It has a thread of its own, so code that blocks is not taken for a stall.
+/// Detects stalls of this process, such as pauses on an overloaded machine. The detector runs on its own
+/// thread, so code that merely blocks a thread is not mistaken for a stall.
 pub struct Stalls(Arc<Mutex<Pulse>>);
 
 struct Pulse {
@@ -36,7 +38,7 @@ impl Pulse {
 }
 
 impl Stalls {
-    /// Watches until it is dropped.
+    /// Starts detecting stalls, until the returned value is dropped.
     #[must_use]
     pub fn watch() -> Self {
         let pulse = Arc::new(Mutex::new(Pulse { last: Instant::now(), longest_gap: Duration::ZERO }));
@@ -53,7 +55,7 @@ impl Stalls {
     /// Asserts that every stall so far was shorter than `limit`.
     ///
     /// # Panics
-    /// If one was not, with a message that begins with `TIMING`.
+    /// If a stall lasted for `limit` or longer, with a message that begins with `TIMING`.
     #[track_caller]
     pub fn assert_below(&self, limit: Duration) {
         let longest = self.0.lock().beat();

@@ -8,8 +8,9 @@ use tokio::sync::RwLock;
 use super::fixture::{Fixture, Needs};
 use super::stalls::Stalls;
 
-/// A law as a function pointer.
-// Not `Send`: the compiler would prove that anew for each law on each fixture.
+/// A law (a conformance test) as a function pointer.
+// The future is not required to be `Send`, because the compiler would have to check that bound again for each
+// law on each fixture.
 pub type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + 'a>>;
 
 /// Generates a `#[test]` for every law, in one module per topic.
@@ -17,7 +18,8 @@ pub type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + 
 /// The argument is an `async fn(`[`Needs`]`) -> Option<impl Fixture>`. If it returns `None`,
 /// the law is skipped.
 ///
-/// To run the laws yourself, as in paused time, give `run = ` and a `fn(Needs, `[`Law`]`)`.
+/// To run the laws with a custom runner, for example in paused time, pass `run = ` followed by a
+/// `fn(Needs, `[`Law`]`)`.
 #[macro_export]
 macro_rules! conformance_tests {
     (run = $run:expr) => {
@@ -225,13 +227,15 @@ pub fn run<F: Fixture>(needs: Needs, fixture: impl Future<Output = Option<F>>, l
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     runtime.block_on(async {
-        // Before the turn, so that the waiting laws keep a shared service running.
+        // Create the fixture before waiting for other laws to finish. The fixture keeps a shared service
+        // running in the meantime.
         let Some(fixture) = fixture.await else { return };
         let watched = async {
             let stalls = Stalls::watch();
             let mut running = law(&fixture);
             poll_fn(|context| {
-                // A stall ends sessions that the law counts on, so it must not go on to judge what follows.
+                // A stall can expire sessions that the law relies on, so stop before the law reports a false
+                // violation.
                 stalls.assert_below(fixture.ttl() / 2);
                 running.as_mut().poll(context)
             })
@@ -243,7 +247,7 @@ pub fn run<F: Fixture>(needs: Needs, fixture: impl Future<Output = Option<F>>, l
     runtime.shutdown_background();
 }
 
-/// Runs a law beside the others of this process, unless it or one of them needs to be alone.
+/// Runs a law concurrently with the other laws of this process, unless one of them needs to run alone.
 pub(super) async fn in_turn(needs: Needs, law: impl Future<Output = ()>) {
     static RUNNING: RwLock<()> = RwLock::const_new(());
     if needs == Needs::Alone {

@@ -1,4 +1,4 @@
-//! Takeover after a leader crashes or is partitioned.
+//! Failover after a leader crashes or is partitioned.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use super::helpers::{
 };
 use super::list_candidates::list;
 
-/// After a crash, the next candidate leads within the takeover bound, but not before the crashed leader's deadline.
+/// After a crash, the next candidate leads within the maximum failover time, but not before the crashed
+/// leader's deadline.
 pub async fn a_successor_leads_in_time_after_a_crash(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -20,25 +21,25 @@ pub async fn a_successor_leads_in_time_after_a_crash(fixture: &dyn Fixture) {
     renewed(&leader).await;
     let claim = LastClaim::watch(leader.handle());
     first.crash();
-    let successor = waiting.wins(fixture.takeover_bound()).await;
+    let successor = waiting.wins(fixture.failover_bound()).await;
     let claimed = first_claim(&successor);
     assert_no_overlap(claim.at(fixture.ttl()).await, claimed);
     assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
 }
 
-/// A partitioned leader's last claim precedes its successor's first.
+/// A partitioned leader's last successful `check` precedes its successor's first successful `check`.
 pub async fn a_partitioned_leader_stops_before_its_successor_starts(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     for round in 0..3 {
         let leader = lead_retrying(&*first, &election).await;
         let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
-        // First with the initial deadline, then with one that renewals have extended.
+        // Test first with the initial deadline, and then with a deadline that renewals have extended.
         if round > 0 {
             renewed(&leader).await;
         }
         let claim = LastClaim::watch(leader.handle());
         first.sever();
-        let successor = waiting.wins(fixture.takeover_bound()).await;
+        let successor = waiting.wins(fixture.failover_bound()).await;
         let claimed = first_claim(&successor);
         assert_no_overlap(claim.at(fixture.ttl()).await, claimed);
         assert!(matches!(leader.check(), Err(Loss::Unproven | Loss::SessionExpired)), "{leader:?}");
@@ -58,11 +59,11 @@ pub async fn a_leadership_survives_a_short_partition(fixture: &dyn Fixture) {
     let mut waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     first.sever();
     second.sever();
-    // The length of the partition; there is no event to wait for.
+    // This sleep sets the length of the partition, so there is no event to wait for.
     sleep(fixture.ttl() / 8).await;
     first.heal().await;
     second.heal().await;
-    // Renewals come through again.
+    // Renewals succeed again.
     renewed(&leader).await;
     waiting.keeps_waiting(&leader).await;
     leader.resign().await.expect("confirmed");
@@ -89,7 +90,7 @@ pub async fn a_handover_is_far_faster_than_a_takeover(fixture: &dyn Fixture) {
     assert!(median < bound, "TIMING: handovers took {times:?}, the bound is {bound:?}");
 }
 
-/// A crashed waiting candidate blocks the queue for no longer than the takeover bound.
+/// A crashed waiting candidate blocks the queue for no longer than the maximum failover time.
 pub async fn a_crashed_waiter_is_skipped(fixture: &dyn Fixture) {
     let ([first, second, third], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -97,11 +98,12 @@ pub async fn a_crashed_waiter_is_skipped(fixture: &dyn Fixture) {
     let mut waiting = Campaign::queued(fixture, &*third, &election, 3).await;
     second.crash();
     leader.resign().await.expect("confirmed");
-    let successor = waiting.result(fixture.takeover_bound(), "the waiter behind a crashed one").await;
+    let successor = waiting.result(fixture.failover_bound(), "the waiter behind a crashed one").await;
     successor.expect("elected").check().expect("it leads");
 }
 
-/// Crashed waiting candidates are gone within the takeover bound, while the leader changes and others join and crash.
+/// Crashed waiting candidates are removed within the maximum failover time, even while the leader changes
+/// and other candidates keep joining and crashing.
 pub async fn a_crash_loop_hides_no_crashed_waiter(fixture: &dyn Fixture) {
     let ([first, second, third, fourth], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -118,14 +120,14 @@ pub async fn a_crash_loop_hides_no_crashed_waiter(fixture: &dyn Fixture) {
         loop {
             let process = fixture.process().await;
             campaigns.push(Campaign::start(&*process, &election));
-            // The lifetime of the process: too short to time another.
+            // Each process lives for less than a TTL, which is too short to detect another session's expiry.
             sleep(fixture.ttl() / 4).await;
             process.crash();
             crashed.push(process);
         }
     };
     let gone = async {
-        // The leader leaves before it can have timed them.
+        // The leader resigns before it can have detected that the crashed candidates' sessions have expired.
         sleep(fixture.ttl() * 3 / 4).await;
         leader.resign().await.expect("confirmed");
         let successor = next.wins(HANG_TIMEOUT).await;
@@ -136,12 +138,13 @@ pub async fn a_crash_loop_hides_no_crashed_waiter(fixture: &dyn Fixture) {
     };
     tokio::select! {
         biased;
-        () = within(fixture.takeover_bound(), "the removal of the crashed waiters", gone) => {}
+        () = within(fixture.failover_bound(), "the removal of the crashed waiters", gone) => {}
         never = crash_loop => never,
     }
 }
 
-/// A process that keeps joining and leaving behind crashed waiting candidates leads within the takeover bound.
+/// A process repeatedly starts a campaign and drops it after a third of the TTL. The process is still elected
+/// within the maximum failover time, although crashed candidates precede it in the queue.
 pub async fn short_campaigns_get_past_crashed_waiters(fixture: &dyn Fixture) {
     let ([first, second, third, last], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
@@ -158,11 +161,12 @@ pub async fn short_campaigns_get_past_crashed_waiters(fixture: &dyn Fixture) {
             }
         }
     };
-    let successor = within(fixture.takeover_bound(), "a short campaign to win", campaigns).await;
+    let successor = within(fixture.failover_bound(), "a short campaign to win", campaigns).await;
     successor.check().expect("it leads");
 }
 
-/// A new process that only tries once gives way to a living leader, and replaces one that no other process saw die.
+/// In a new process, `try_campaign` loses to a live leader, but replaces a crashed leader even if no other
+/// process observed the crash.
 pub async fn a_single_attempt_replaces_a_leader_that_died_unwatched(fixture: &dyn Fixture) {
     let ([first], election) = setup(fixture).await;
     let attempt = async |process: &dyn Process| {

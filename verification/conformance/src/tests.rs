@@ -8,14 +8,14 @@ use futures::FutureExt;
 use super::Needs::{Alone, Own, Shared};
 use super::suite::in_turn;
 
-/// A law that is missing from the list would never run.
+/// A law that is missing from the list in `suite.rs` would never run.
 #[test]
 fn every_law_is_listed() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let list = fs::read_to_string(folder.join("suite.rs")).unwrap();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let list = fs::read_to_string(dir.join("suite.rs")).unwrap();
     let listed = |law: &str| list.lines().any(|line| line.trim() == law);
     let mut laws = 0;
-    for file in fs::read_dir(folder).unwrap() {
+    for file in fs::read_dir(dir).unwrap() {
         for line in fs::read_to_string(file.unwrap().path()).unwrap().lines() {
             let law = line.strip_prefix("pub async fn ").and_then(|rest| rest.split_once('('));
             // A function with two fixtures is a helper.

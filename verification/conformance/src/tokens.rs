@@ -35,10 +35,10 @@ pub async fn tokens_increase_over_a_loss(fixture: &dyn Fixture) {
     let crashed = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     first.crash();
-    let successor = waiting.wins(fixture.takeover_bound()).await;
+    let successor = waiting.wins(fixture.failover_bound()).await;
     assert!(successor.token() > crashed.token(), "SAFETY BROKEN: tokens out of order");
     second.expire().await;
-    expires(fixture.takeover_bound(), &successor).await;
+    expires(fixture.failover_bound(), &successor).await;
     assert!(
         lead_retrying(&*second, &election).await.token() > successor.token(),
         "SAFETY BROKEN: tokens out of order"

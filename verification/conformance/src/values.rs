@@ -175,7 +175,8 @@ pub async fn set_value_in_a_partition_fails_with_the_leadership(fixture: &dyn Fi
     let change = || within(fixture.ttl() * 2, "a change in a partition", leader.set_value("v"));
     let deadline = leader.valid_until();
     let mut changed = change().await;
-    // A call lasts until the deadline at its start, which the answer to an earlier renewal may still move.
+    // `set_value` gives up at the deadline that applied when it was called. A late response to an earlier
+    // renewal may have extended the leadership since then, in which case a second call is needed.
     if changed
         .as_ref()
         .is_err_and(|error| matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable))

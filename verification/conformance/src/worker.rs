@@ -1,4 +1,4 @@
-//! A worker in the background.
+//! Background workers: shutdown and readiness.
 
 use std::time::Duration;
 
@@ -19,7 +19,8 @@ async fn ready_worker(process: &dyn Process, election: &ElectionName) -> Worker 
     worker
 }
 
-/// A process may exit as soon as `shutdown` has returned, whether it has led or waited.
+/// A worker's record is gone when `shutdown` returns, so the process may exit immediately. This holds for
+/// both leaders and standbys.
 pub async fn a_worker_that_has_shut_down_leaves_no_record(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = ready_worker(&*first, &election).await;
@@ -27,7 +28,7 @@ pub async fn a_worker_that_has_shut_down_leaves_no_record(fixture: &dyn Fixture)
     for (worker, process, left) in [(standby, second, 1), (leader, first, 0)] {
         within(HANG_TIMEOUT, "the shutdown", worker.shutdown()).await.expect("no failure");
         process.crash();
-        // On a host that stalls, the removal can time out.
+        // The failure is marked "TIMING" because the removal can time out on a host that stalls.
         assert_eq!(
             fixture.records(&election).await,
             left,

@@ -18,7 +18,7 @@ use super::helpers::{
 };
 use super::list_candidates::list;
 
-/// Workers, each of which saves its id as the checkpoint when it is told to stop.
+/// A set of workers. Each worker saves its id as the checkpoint when it is told to stop.
 struct Workers<'a> {
     fixture: &'a dyn Fixture,
     election: ElectionName,
@@ -46,7 +46,7 @@ impl<'a> Workers<'a> {
         };
         let queued = self.fixture.records(&self.election).await + 1;
         self.tasks.spawn(async move { WorkerBuilder::new(elector).candidate(candidate).run(work).await });
-        // After a stall, workers whose sessions had expired join again too.
+        // Accept extra records, because workers whose sessions expired during a stall may also be rejoining.
         eventually(HANG_TIMEOUT, "its record", || async {
             self.fixture.records(&self.election).await >= queued
         })
@@ -69,7 +69,8 @@ async fn ids(process: &dyn Process, election: &ElectionName) -> Vec<String> {
     list(process, election).await.into_iter().map(|candidate| candidate.id).collect()
 }
 
-/// The named candidate leads next, and no other in between, after the old leader's last save. Priorities are suspended.
+/// A transfer makes the named candidate the next leader, regardless of priorities. No other candidate leads
+/// in between, and the old leader completes its last save first.
 pub async fn a_transfer_elects_the_named_candidate(fixture: &dyn Fixture) {
     let ([first, second, operator], election) = setup(fixture).await;
     let mut workers = Workers::new(fixture, &election);
@@ -83,7 +84,7 @@ pub async fn a_transfer_elects_the_named_candidate(fixture: &dyn Fixture) {
     assert_eq!(old.step_down(), Some(StepDown::Transferred));
     assert_eq!(read(&*operator, &election).await.value, "a");
     records(fixture, &election, 4, HANG_TIMEOUT).await;
-    // Again, and to the leader itself.
+    // Transfer the leadership to "a" twice. The second time, "a" is already the leader.
     for _ in 0..2 {
         assert_eq!(transfer(&*operator, &election, Some("a")).await.expect("transferred").id, "a");
     }
@@ -93,7 +94,7 @@ pub async fn a_transfer_elects_the_named_candidate(fixture: &dyn Fixture) {
     assert_ne!(next.id, "a");
 }
 
-/// A transfer that cannot succeed fails with the name that is in the way, and the leader goes on.
+/// A transfer that cannot succeed fails with an error that names the obstacle, and the leader keeps leading.
 pub async fn a_failed_transfer_leaves_the_leader_alone(fixture: &dyn Fixture) {
     let ([first, second, dying, operator], election) = setup(fixture).await;
     let refused = async |to: Option<&str>, why: &str| {
@@ -104,7 +105,7 @@ pub async fn a_failed_transfer_leaves_the_leader_alone(fixture: &dyn Fixture) {
     refused(None, "has no leader").await;
     workers.start(&*first, candidate("a").with_priority(1).with_preemption(Duration::ZERO)).await;
     let leader = workers.leads("a").await;
-    refused(None, "no other candidate waits").await;
+    refused(None, "no other candidate is waiting").await;
     workers.start(&*dying, candidate("dead").with_priority(1)).await;
     workers.start(&*second, candidate("low")).await;
     for _ in 0..2 {
@@ -113,7 +114,7 @@ pub async fn a_failed_transfer_leaves_the_leader_alone(fixture: &dyn Fixture) {
     workers.start(&*second, candidate("last")).await;
     refused(Some("x"), "no candidate has the id \"x\"").await;
     refused(Some("twin"), "2 candidates have the id \"twin\"").await;
-    refused(Some("last"), "\"twin\" takes no part").await;
+    refused(Some("last"), "\"twin\" does not support transfers").await;
     refused(Some("low"), "\"a\" has priority 1 and would preempt \"low\"").await;
     dying.crash();
     refused(Some("dead"), "\"dead\"").await;
@@ -142,7 +143,8 @@ pub async fn a_transfer_without_a_target_passes_over_dead_candidates(fixture: &d
     assert_eq!(leader, Leader::new("live", "", workers.leads("live").await.token()));
 }
 
-/// A transfer fails if its target dies while the old leader stops, or leads already and is dead.
+/// A transfer fails if its target crashes while the old leader is stopping, or if the target is already the
+/// leader but has crashed.
 pub async fn a_transfer_never_reports_a_dead_leader(fixture: &dyn Fixture) {
     let ([living, dying, operator], election) = setup(fixture).await;
     let other = fixture.election("other");
@@ -164,7 +166,9 @@ pub async fn a_transfer_never_reports_a_dead_leader(fixture: &dyn Fixture) {
     }
 }
 
-/// A bare leadership is only told. One transfer runs at a time, and a request of one that has ended is void.
+/// If no worker manages a `Leadership`, a request to step down is reported to the application but does not
+/// end the leadership. Only one transfer runs at a time, and a transfer's request is void once the transfer
+/// has ended.
 pub async fn a_request_ends_nothing_by_itself(fixture: &dyn Fixture) {
     let ([first, second, operator], election) = setup(fixture).await;
     let leader = Campaign::of(&*first, &election, candidate("a")).wins(HANG_TIMEOUT).await;
@@ -194,7 +198,7 @@ pub async fn a_request_ends_nothing_by_itself(fixture: &dyn Fixture) {
     assert_eq!(transferred.expect("transferred").token, next.token());
 }
 
-/// The queue behind the leader comes to rest in the order of priority, and the leader stays.
+/// The waiting candidates are eventually sorted by priority, and the leader keeps leading.
 pub async fn the_queue_is_sorted_by_priority(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let mut workers = Workers::new(fixture, &election);
@@ -210,7 +214,8 @@ pub async fn the_queue_is_sorted_by_priority(fixture: &dyn Fixture) {
     leader.check().expect("without preemption the leader stays");
 }
 
-/// A candidate that preempts takes over from a lower priority, and not from an equal one.
+/// A candidate with preemption replaces a leader with a lower priority, but not a leader with an equal
+/// priority.
 pub async fn a_higher_priority_preempts_if_it_wants_to(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let mut workers = Workers::new(fixture, &election);
@@ -229,7 +234,8 @@ pub async fn a_higher_priority_preempts_if_it_wants_to(fixture: &dyn Fixture) {
     renewed(&high).await;
 }
 
-/// An unfit candidate leaves the queue, an unfit leader steps down, and both come back.
+/// A candidate that reports itself as unhealthy (unfit) leaves the queue, or steps down if it leads. The
+/// candidate rejoins when it is healthy again.
 pub async fn only_the_fit_lead(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
     let mut workers = Workers::new(fixture, &election);
@@ -248,7 +254,7 @@ pub async fn only_the_fit_lead(fixture: &dyn Fixture) {
     records(fixture, &election, 3, HANG_TIMEOUT).await;
 }
 
-/// Requests to many candidacies of one session do not displace each other, and a repeated one arrives again.
+/// Step-down requests to many leaderships of one session all arrive, and a repeated request arrives again.
 pub async fn every_request_reaches_its_candidacy(fixture: &dyn Fixture) {
     let ([owner, other], _) = setup(fixture).await;
     let mut shards = Vec::new();

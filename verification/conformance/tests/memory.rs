@@ -47,7 +47,7 @@ impl Fixture for Memory {
         *TTL
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         *TTL + Duration::from_millis(400)
     }
 

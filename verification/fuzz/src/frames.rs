@@ -1,4 +1,4 @@
-//! The protocol of the embedded backends.
+//! Fuzzes the frames, messages, log entries and snapshots of the embedded Raft and Paxos backends.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -111,7 +111,7 @@ fn sample_log() -> Vec<Command> {
 /// The golden files of the formats, a stream of frames, and a log.
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<Vec<u8>> = vec![
-        messages::ups().iter().flat_map(frames::frame).collect(),
+        messages::client_messages().iter().flat_map(frames::frame).collect(),
         sample_log().iter().flat_map(|command| postcard::to_stdvec(command).unwrap()).collect(),
     ];
     for (folder, name) in

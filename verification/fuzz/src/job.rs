@@ -1,4 +1,4 @@
-//! A job's record, with the schedule in it.
+//! Fuzzes the stored state of a scheduled job, which includes the job's schedule.
 
 use std::time::{Duration, UNIX_EPOCH};
 

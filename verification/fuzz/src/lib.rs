@@ -1,5 +1,5 @@
-//! The fuzzers of `cargo xtask fuzz`. Each module has `seeds`, the inputs to start from, and `check`, which panics if
-//! an input breaks a property.
+//! The fuzzers of `cargo xtask fuzz`. In each module, `seeds` returns the initial corpus, and `check` panics
+//! if an input violates a property.
 
 pub mod frames;
 pub mod job;

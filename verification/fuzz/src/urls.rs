@@ -1,4 +1,4 @@
-//! The URLs of all backends. Nothing connects.
+//! Fuzzes the URL parsers of all backends, without connecting to any service.
 
 use std::fmt::Debug;
 use std::hash::{DefaultHasher, Hasher};

@@ -1,15 +1,18 @@
-//! The history checker: decides whether a recorded run satisfies the contract.
+//! The history checker, which decides whether a recorded run satisfies the election contract.
 //!
-//! [`check`] is a pure function that evaluates the laws S1–S6, L1–L5, C1–C4, T1, T2, G1 and G2 ([`Law`]) on a [`History`] and
-//! the harness's [`RunMetadata`]. A law without evidence is reported as undecided, and a run whose faults did not take effect as
-//! [`Verdict::NotExercised`]. `claim.rs` explains what a history proves about a [`Claim`], and why the checker has
-//! neither false positives nor blind spots.
+//! [`check`] is a pure function of a [`History`] and the harness's [`RunMetadata`]. It evaluates a set of
+//! properties, called *laws* ([`Law`]): safety (S1 to S6), liveness (L1 to L5), checkpoints (C1 to C4),
+//! scheduled jobs (T1, T2) and shard groups (G1, G2).
 //!
-//! [`render`] draws the time around a violation as SVG, and [`render_all`] a whole run.
+//! A law for which the history has no evidence is reported as undecided. A run whose faults did not take
+//! effect is reported as [`Verdict::NotExercised`]. `claim.rs` explains what a history proves about one
+//! leadership (a [`Claim`]), and why the checker has neither false positives nor blind spots.
+//!
+//! [`render`] draws the events around a violation as SVG, and [`render_all`] draws a whole run.
 //!
 //! # Time
-//! The safety laws (S) compare timestamps of one clock and need no bound. The liveness laws (L) use [`Bounds`], and
-//! apply only while no fault is active.
+//! The safety laws (S) compare timestamps of one clock and need no time bound. The liveness laws (L) use
+//! [`Bounds`], and apply only while no fault is active.
 
 mod checkpoints;
 mod claim;
@@ -38,7 +41,6 @@ pub use violation::{Law, Violation};
 use crate::History;
 
 /// Checks a run against the contract.
-#[must_use]
 pub fn check(history: &History, metadata: &RunMetadata) -> Report {
     let run = Run::of(history, &metadata.election).with_restarts(metadata.has_lock_files);
     let mut report = Report::new(history, &run);

@@ -1,11 +1,13 @@
 //! Real timestamps, even in a process whose clocks are faked.
 //!
-//! All processes and network namespaces of a host share `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`. libfaketime replaces
-//! libc's functions, but rustix calls the kernel's vDSO directly and bypasses it. Deadlines must see the faked time, so
-//! the testkit's `faketime` feature makes the rustix of [`election_core::clock`] go through libc. This module uses a
-//! different major version of rustix, whose features are resolved separately.
+//! All processes and network namespaces of a host share `CLOCK_MONOTONIC` and `CLOCK_BOOTTIME`. libfaketime
+//! replaces libc's clock functions, but rustix bypasses libc and calls the kernel's vDSO directly. The
+//! library's deadlines must see the faked time, so the testkit's `faketime` feature makes the rustix version
+//! in [`election_core::clock`] go through libc. This module uses a different major version of rustix, whose
+//! features cargo resolves separately, so it still reads the real time.
 //!
-//! To verify that, every recorder compares its clock with `/proc/uptime` once a second and fails if they differ.
+//! To verify that its clock is real, every recorder compares it with `/proc/uptime` once a second, and fails
+//! if the two differ.
 
 use std::fs;
 use std::time::Duration;
@@ -27,7 +29,6 @@ pub struct Stamp {
 
 impl Stamp {
     /// The current time.
-    #[must_use]
     pub fn now() -> Self {
         Self { mono_ns: read(ClockId::Monotonic), boot_ns: read(ClockId::Boottime) }
     }

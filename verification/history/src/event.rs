@@ -230,7 +230,6 @@ impl Event {
     }
 
     /// An event with only its operation and phase set.
-    #[must_use]
     pub fn new(op: Op, phase: Phase) -> Self {
         Self {
             mono_ns: 0,
@@ -261,13 +260,11 @@ impl Event {
     }
 
     /// A snapshot of the service's records. `began` is a timestamp from before the request.
-    #[must_use]
     pub fn records(tokens: Vec<u64>, began: super::Stamp) -> Self {
         Self { records: Some(tokens), began_ns: Some(began.mono_ns), ..Self::new(Op::Records, Phase::Info) }
     }
 
     /// The earliest time at which the reported operation can have happened.
-    #[must_use]
     pub fn earliest(&self) -> u64 {
         self.began_ns.unwrap_or(self.mono_ns)
     }

@@ -20,7 +20,6 @@ pub struct LeaderTracker {
 
 impl LeaderTracker {
     /// Tails the `*.jsonl` files in `folder`.
-    #[must_use]
     pub fn new(folder: impl Into<PathBuf>) -> Self {
         Self { folder: folder.into(), read: HashMap::new(), claims: HashMap::new() }
     }

@@ -5,10 +5,11 @@
 //! share, and are real even under libfaketime: see [`Stamp`].
 //!
 //! # What a timestamp proves
-//! An `invoke` event is stamped *before* its operation, every other event *after* it. So the operation happened between
-//! an earlier timestamp (the `invoke`, or `began_ns`) and `mono_ns`. A pause between the clock read and the operation
-//! widens that interval but never makes it wrong. For a successful check the interval ends no later than the deadline
-//! it reported, because a check succeeds only before the deadline.
+//! An `invoke` event is stamped *before* its operation, and every other event is stamped *after* its
+//! operation. So the operation happened between an earlier timestamp (the `invoke` event, or `began_ns`) and
+//! `mono_ns`. A pause between the clock read and the operation widens that interval, but never makes it
+//! wrong. For a successful check, the interval ends no later than the deadline that the check reported,
+//! because a check succeeds only before the deadline.
 //!
 //! # Use in a harness
 //! ```

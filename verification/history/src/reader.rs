@@ -39,7 +39,6 @@ impl History {
     }
 
     /// Builds a history from events in memory.
-    #[must_use]
     pub fn from_events(events: impl IntoIterator<Item = Event>) -> Self {
         Self { events: events.into_iter().collect(), torn: Vec::new() }.sorted()
     }

@@ -58,7 +58,6 @@ impl Recorder {
     }
 
     /// This process's incarnation number.
-    #[must_use]
     pub fn incarnation(&self) -> u32 {
         self.identity.incarnation
     }

@@ -1,5 +1,5 @@
-//! [`RecordingElector`]: an [`Elector`] wrapper that records what a candidate does, in a worker process or in the
-//! simulation.
+//! [`RecordingElector`]: an [`Elector`] wrapper that records what a candidate does. Both the testkit's worker
+//! processes and the simulation use it.
 
 use std::{
     convert::Infallible,
@@ -67,7 +67,6 @@ impl Leave {
 }
 
 /// Adds the error to the event as its `reason` and `note`.
-#[must_use]
 pub fn failed(error: &Error, event: Event) -> Event {
     let fenced = error.downcast_ref::<Fenced>().is_some();
     let reason = if fenced { "fenced".to_owned() } else { format!("{:?}", error.kind()) };
@@ -275,14 +274,12 @@ impl<'a> RecordingElector<'a> {
     }
 
     /// Wraps the leadership that the latest campaign won.
-    #[must_use]
     pub fn recorded(&self, leadership: LeadershipHandle) -> RecordedHandle {
         let campaign = self.campaigns.load(Ordering::SeqCst);
         RecordedHandle { leadership, recorder: Arc::clone(&self.recorder), campaign, shard: None }
     }
 
     /// Whether the candidate has won and not yet resigned.
-    #[must_use]
     pub fn leads(&self) -> bool {
         matches!(*self.state(), State::Leading(_))
     }

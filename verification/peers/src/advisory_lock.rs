@@ -1,7 +1,8 @@
-//! sqlx's `PgAdvisoryLock`, on a connection of its own. It needs PostgreSQL 14.
+//! A candidate that holds sqlx's `PgAdvisoryLock` on a dedicated connection. It needs PostgreSQL 14 or later.
 //!
-//! The server closes a connection whose host has been silent for a TTL. The leader pings under a timeout, so that it has
-//! stopped after three quarters of that time.
+//! The server closes the connection, and so releases the lock, once the client's host has been silent for one
+//! TTL. The leader pings the server with a timeout, so that it stops leading within three quarters of the
+//! TTL.
 
 use std::{convert::Infallible, time::Duration};
 

@@ -1,4 +1,4 @@
-//! [`Candidate`]: the application, which is the same with every library.
+//! [`Candidate`]: the test application, which is the same for every library.
 
 use std::{cell::Cell, process, time::Duration};
 

@@ -1,5 +1,8 @@
-//! kube-leader-election: it calls `try_acquire_or_renew` three times in a TTL, as the documentation says, and leads while the
-//! last call has acquired the Lease. Unlike the crate's example, it also stops when a call fails or takes too long.
+//! A candidate that uses kube-leader-election.
+//!
+//! The candidate calls `try_acquire_or_renew` three times per TTL, as the crate's documentation recommends,
+//! and leads while the latest call acquired the Lease. Unlike the crate's example, it also stops leading if a
+//! call fails or takes too long.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! kube-lease-manager in what its documentation calls the fully automated way: it leads while the channel of `watch` says so.
+//! A candidate that uses kube-lease-manager in what its documentation calls the fully automated way. The
+//! candidate leads while the channel that `watch` returns reports leadership.
 
 use std::time::Duration;
 

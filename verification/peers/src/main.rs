@@ -1,7 +1,11 @@
-//! A candidate of another Rust library. It campaigns again after a loss. On SIGINT it releases what it holds, and exits.
+//! Runs one candidate of another Rust library, for comparison with this library.
 //!
-//! It prints `waits` when it is connected and begins to campaign. When it wins, it prints `leads` and, on a line of its
-//! own, the `CLOCK_MONOTONIC` time in nanoseconds. With `--act` it prints the time again every 5 ms while it leads.
+//! The process campaigns again after losing its leadership. On SIGINT, it releases its lock or Lease and
+//! exits.
+//!
+//! The process prints `waits` once it has connected and begins to campaign. When it wins, it prints `leads`,
+//! followed by a line with the `CLOCK_MONOTONIC` time in nanoseconds. With `--act`, it also prints the time
+//! every 5 ms while it leads.
 
 mod advisory_lock;
 mod candidate;
@@ -19,7 +23,7 @@ const USAGE: &str = "\
 usage: peer KIND [--act] [--ttl-ms N] ADDRESS ELECTION ID
   KIND     kube-lease-manager, kube-leader-election, advisory-lock or set-nx
   ADDRESS  the path of a kubeconfig, or the URL of one server
-  N        15000 unless given. A Lease counts in whole seconds";
+  N        the TTL in milliseconds (default 15000). A Kubernetes Lease supports only whole seconds";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {

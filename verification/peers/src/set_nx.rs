@@ -1,5 +1,8 @@
-//! `SET NX PX` on one server, as Redis's page on distributed locks describes it. The value is random, scripts extend and
-//! delete the key only if it has that value, and the leader stops when the lock's validity time is over.
+//! A candidate that uses `SET NX PX` on one Redis server, as described in Redis's documentation of
+//! distributed locks.
+//!
+//! The key has a random value, and scripts extend or delete the key only if it still has that value. The
+//! leader stops leading when the lock's validity time has passed.
 
 use std::time::Duration;
 

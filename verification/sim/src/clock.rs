@@ -1,4 +1,4 @@
-//! [`MachineClock`]: the true time, and a machine's drifting view of it.
+//! [`MachineClock`]: a simulated machine's clock, which drifts from the simulation's true time.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;

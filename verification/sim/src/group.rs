@@ -1,4 +1,4 @@
-//! [`Group`]: what the harness knows of the members, whichever engine they run.
+//! [`Group`]: the harness's view of the members, which is the same for Raft and Paxos.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 

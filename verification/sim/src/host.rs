@@ -1,4 +1,5 @@
-//! The [`Host`] that the production code sees: it forwards each call to the machine whose process is running.
+//! The simulated [`Host`] for the production code. It forwards each call to the machine whose process is
+//! running.
 
 use std::cell::RefCell;
 use std::io;

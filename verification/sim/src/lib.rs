@@ -1,15 +1,17 @@
-//! Deterministic simulation of embedded Raft and Paxos groups: `cargo xtask sim`. Never published.
+//! Deterministic simulation of embedded Raft and Paxos groups, run by `cargo xtask sim`. This crate is not
+//! published.
 //!
-//! Members, clients and observers run the production code, each in its own runtime, all on one thread. Their machines,
-//! disks, clocks and network are simulated. A run is a function of its seed; [`runner`] starts many runs.
+//! Members, clients and observers run the production code. Each has its own runtime, and all runtimes share
+//! one thread. Their machines, disks, clocks and network are simulated. A run depends only on its seed, and
+//! [`runner`] starts many runs.
 //!
-//! The production code is built as it ships. The simulation reaches it in three ways:
+//! The production code is compiled exactly as it ships. The simulation hooks into it in three places:
 //!
-//! | file | replaces or reads |
+//! | file | purpose |
 //! | --- | --- |
-//! | `host.rs` | threads, network and data directories, through [`election_embedded::host::Host`] |
-//! | `preload.c` | the suspend-aware clock, the wall clock and the system's randomness, in front of libc |
-//! | `subscriber.rs` | the members' `tracing` events whose names begin with `raft.` or `paxos.` |
+//! | `host.rs` | replaces threads, the network and data directories, through [`election_embedded::host::Host`] |
+//! | `preload.c` | overrides libc's suspend-aware clock, wall clock and randomness |
+//! | `subscriber.rs` | reads the members' `tracing` events whose names begin with `raft.` or `paxos.` |
 
 pub mod args;
 mod clock;
@@ -37,7 +39,6 @@ pub use world::steps;
 ///
 /// # Panics
 /// If this process was not started by [`runner`], or has run a seed before.
-#[must_use]
 pub fn run(backend: Backend, seed: u64, verbose: bool) -> Outcome {
     election_embedded::host::set_host(&host::SimulatedHost);
     subscriber::install(verbose);

@@ -1,9 +1,12 @@
 //! [`Net`]: the simulated network, with TCP-like byte streams.
 //!
-//! Written bytes travel as segments, in order, each with its own delay. A lost segment is retransmitted, which delays
-//! it and all that follow. So packet loss, duplication and reordering show up as stalls; whole requests are duplicated
-//! and reordered when a client retries over another connection. Segments on a cut link are retransmitted until it
-//! heals. A machine without power is silent; a machine whose process was killed answers with a reset.
+//! Written bytes travel in order as segments, each with its own delay. A lost segment is retransmitted, which
+//! delays that segment and all later segments. So packet loss, duplication and reordering appear only as
+//! stalls. Whole requests can still be duplicated and reordered, when a client retries over another
+//! connection.
+//!
+//! Segments on a partitioned link are retransmitted until the link heals. A machine without power does not
+//! respond, whereas a machine whose process was killed responds with a reset.
 
 mod connection;
 

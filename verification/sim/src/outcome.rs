@@ -135,7 +135,6 @@ impl Outcome {
     }
 
     /// Whether a law was broken, and whether the run exercised anything.
-    #[must_use]
     pub fn verdict(&self) -> Verdict {
         if !self.violations.is_empty() {
             Verdict::Violated

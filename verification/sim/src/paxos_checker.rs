@@ -1,7 +1,10 @@
-//! [`PaxosChecker`]: compares what the members of a Paxos group apply, and follows who has a seat.
+//! [`PaxosChecker`]: compares what the members of a Paxos group apply, and tracks who holds a seat (the right
+//! to vote).
 //!
-//! Within one founding, every member applies the same batch at each index, and has the same state after it. The
-//! founders of a group never include a majority that had its seats in an earlier one: that group could have gone on.
+//! - Between two bootstraps ("foundings"), every member applies the same batch at each index and reaches the
+//!   same state.
+//! - The members that bootstrap a group never include a majority that held seats in an earlier group, because
+//!   that earlier group could have continued.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -1,10 +1,10 @@
 //! [`RaftChecker`]: compares what the members of a group apply, and checks Raft's safety properties.
 //!
-//! - State machine safety: every member applies the same entry at each index, in order, and has the same state after
-//!   it. This also shows that [`State::apply`] is deterministic.
+//! - State machine safety: every member applies the same entry at each index, in order, and reaches the same
+//!   state. This also shows that [`State::apply`] is deterministic.
 //! - Leader completeness: an applied entry is never undone.
 //! - Log matching: the leader ids in the log (openraft's pairs of term and node id) never decrease.
-//! - Election safety: a member serves as Raft leader only under a leader id that has its own node id.
+//! - Election safety: a member serves as Raft leader only under a leader id that contains its own node id.
 //! - Specific to this backend: a removed member never returns, and an id belongs to one data directory for ever.
 
 use std::collections::{BTreeMap, BTreeSet};

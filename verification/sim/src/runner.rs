@@ -150,7 +150,6 @@ impl SeedRunner {
 }
 
 /// The command that replays a seed.
-#[must_use]
 pub fn replay_hint(backend: Backend, seed: u64) -> String {
     match backend {
         Backend::Raft => format!("again: cargo xtask sim --seed {seed}"),

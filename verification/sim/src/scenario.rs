@@ -1,4 +1,4 @@
-//! The scenario drawn from a seed: the [`Settings`] of the group, and the schedule of faults.
+//! The scenario that a seed generates: the group's [`Settings`] and the schedule of faults.
 
 use std::time::Duration;
 
@@ -21,15 +21,14 @@ const SPARE_MACHINES: usize = 3;
 /// The engine that a run simulates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum Backend {
-    /// Raft, with disks
+    /// Raft, with simulated disks
     Raft,
-    /// Paxos, without
+    /// Diskless Paxos
     Paxos,
 }
 
 impl Backend {
     /// Its name on the command line.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Raft => "raft",
@@ -80,7 +79,7 @@ impl Role {
 
     /// Whether it is started on demand rather than at the beginning of the run.
     pub(crate) fn starts_on_demand(self) -> bool {
-        matches!(self, Self::Administrator | Self::Member { join: Join::Ask | Join::Replace(_), .. })
+        matches!(self, Self::Administrator | Self::Member { join: Join::Request | Join::Replace(_), .. })
     }
 
     pub(crate) fn campaigns(self) -> bool {
@@ -102,7 +101,7 @@ pub(crate) struct Settings {
 impl Settings {
     pub(crate) fn draw(backend: Backend, rng: &mut StdRng) -> Self {
         let members = if rng.random_bool(0.2) { 5 } else { 3 };
-        let member = |_| Role::Member { campaigns: rng.random_bool(0.4), join: Join::Form };
+        let member = |_| Role::Member { campaigns: rng.random_bool(0.4), join: Join::Bootstrap };
         let mut roles: Vec<Role> = (0..members).map(member).collect();
         roles.extend([Role::Candidate; 2]);
         if rng.random_bool(0.5) {
@@ -110,7 +109,7 @@ impl Settings {
         }
         roles.extend([Role::Observer, Role::Administrator]);
         if backend == Backend::Raft {
-            roles.extend([Role::Member { campaigns: false, join: Join::Ask }; SPARE_MACHINES]);
+            roles.extend([Role::Member { campaigns: false, join: Join::Request }; SPARE_MACHINES]);
         }
         let drift = if rng.random_bool(0.5) { 0.01 } else { 0.1 };
         // Each rate is within 1 ± drift/2, so the slowest divided by the fastest is above 1 − drift, as required.

@@ -38,7 +38,6 @@ const RESTART_DELAY: u64 = 40 * MILLI;
 static STEPS: AtomicU64 = AtomicU64::new(0);
 
 /// How many machine milliseconds this process has simulated. Stops growing if a task never yields.
-#[must_use]
 pub fn steps() -> u64 {
     STEPS.load(Ordering::Relaxed)
 }

@@ -1,4 +1,4 @@
-//! Tests of the seed runner, and a few seeds. `cargo xtask sim` runs many, in an optimised build.
+//! Tests the seed runner, and runs a few seeds. `cargo xtask sim` runs many more, in an optimised build.
 #![forbid(unsafe_code)]
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command, sync::Mutex};

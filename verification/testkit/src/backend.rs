@@ -23,29 +23,29 @@ pub enum Backend {
     Paxos,
     /// A PostgreSQL primary with synchronous standbys
     Postgres,
-    /// Kubernetes API servers, each with a member of their etcd beside it
+    /// Kubernetes API servers, each paired with one etcd member
     Kubernetes,
     /// One Redis server
     Redis,
     /// One MinIO server
     S3,
-    /// In memory: needs no servers, and shows the overhead of the trait itself
+    /// The in-memory backend, which needs no servers and shows the library's own overhead
     Memory,
 }
 
-/// The servers' timeouts. Sessions use the shortest TTL that these allow.
+/// The servers' timeouts. Sessions use the shortest TTL that these timeouts allow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, ValueEnum)]
 pub enum Tuning {
-    /// Short timeouts, for many faults in little time: sessions of 2 s (raft: 1.6 s)
+    /// Short timeouts, to inject many faults in little time. The TTL is 2 s (raft: 1.6 s)
     ///
-    /// On ZooKeeper a follower stays with a silent leader for 3 s, longer than a session, and answers its clients'
-    /// pings meanwhile: the worst possible configuration.
+    /// This is the worst case for ZooKeeper. A follower stays connected to a silent leader for 3 s, which is
+    /// longer than the TTL, and keeps answering its clients' pings during that time.
     #[default]
     Harsh,
-    /// Default servers: sessions of 2 s (zk: 4 s); 600 ms with the profile `fast` (raft)
+    /// Default server timeouts, with a TTL of 2 s (zk: 4 s). Raft uses the `fast` profile and a TTL of 600 ms
     Usual,
-    /// For fast failovers: sessions of 1 s (etcd), 500 ms (kubernetes, s3), 200 ms (zk, postgres, redis) and 100 ms (raft).
-    /// On a busy machine leaders lose them without any fault
+    /// For fast failovers. The TTL is 1 s (etcd), 500 ms (kubernetes, s3), 200 ms (zk, postgres, redis) or
+    /// 100 ms (raft). On a busy machine, leaders lose their sessions even without a fault
     Fast,
 }
 
@@ -58,7 +58,6 @@ const ZK_SYNC_LIMIT: u32 = 30;
 
 impl Backend {
     /// The name in URLs and on command lines.
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Etcd => "etcd",
@@ -74,7 +73,6 @@ impl Backend {
     }
 
     /// Whether its servers are members that an application can embed.
-    #[must_use]
     pub fn is_embedded(self) -> bool {
         matches!(self, Self::Raft | Self::Paxos)
     }
@@ -83,7 +81,6 @@ impl Backend {
     ///
     /// # Panics
     /// Under CI, when they are not.
-    #[must_use]
     pub fn is_installed(self) -> bool {
         match self {
             Self::Etcd => need::has(Tool::Etcd),
@@ -97,7 +94,6 @@ impl Backend {
     }
 
     /// The sessions' TTL.
-    #[must_use]
     pub fn ttl(self, tuning: Tuning) -> Duration {
         Duration::from_millis(match (self, tuning) {
             (Self::Etcd | Self::Zk | Self::Postgres, Tuning::Harsh)
@@ -116,7 +112,6 @@ impl Backend {
 
     /// The time the servers may need to elect their own leader once a majority is connected. `Fast` gets the same bound
     /// as `Harsh`, because it is no faster on a busy machine.
-    #[must_use]
     pub fn failover(self, tuning: Tuning) -> Duration {
         match (self, tuning) {
             // Without pre-vote, a returning member disrupts the first election, so allow for two. The new leader also
@@ -145,7 +140,6 @@ impl fmt::Display for Backend {
 
 impl Tuning {
     /// The settings of one etcd server.
-    #[must_use]
     pub fn etcd(self) -> EtcdOptions {
         match self {
             Self::Harsh => EtcdOptions::new().timing(Duration::from_millis(50), ETCD_ELECTION),
@@ -155,7 +149,6 @@ impl Tuning {
     }
 
     /// The settings of one ZooKeeper server.
-    #[must_use]
     pub fn zk(self) -> ZkOptions {
         match self {
             Self::Harsh => ZkOptions::new().tick(ZK_TICK).limits(100, ZK_SYNC_LIMIT),
@@ -165,13 +158,11 @@ impl Tuning {
     }
 
     /// The heartbeat of an embedded Paxos group: that of the Raft profile.
-    #[must_use]
     pub fn paxos_heartbeat(self) -> &'static str {
         if self == Self::Fast { "10ms" } else { "30ms" }
     }
 
     /// The timing of an embedded Raft group.
-    #[must_use]
     pub fn raft_profile(self) -> &'static str {
         if self == Self::Fast { "lan" } else { "fast" }
     }

@@ -1,6 +1,7 @@
 //! A test cluster: three or five servers and some worker processes, each on its own host (a network namespace).
 //!
-//! With Raft and Paxos, the members of the group can be candidates too. Everything ends with this process, even if it is killed.
+//! With Raft and Paxos, the members of the group can be candidates too. All of the cluster's processes stop
+//! when the test process exits, even if it is killed.
 
 mod history_tail;
 mod worker;
@@ -73,6 +74,7 @@ impl Programs {
 
 /// What a [`Cluster`] consists of.
 #[derive(Clone, Debug)]
+#[must_use]
 pub struct Settings {
     /// The service.
     pub backend: Backend,
@@ -111,7 +113,6 @@ pub struct Settings {
 
 impl Settings {
     /// Three servers, four candidates and two observers.
-    #[must_use]
     pub fn new(backend: Backend, programs: Programs, folder: &Path, seed: u64) -> Self {
         let (folder, tuning, family) = (folder.to_owned(), Tuning::default(), Family::default());
         let (members, steadfast, ttl) = (false, false, backend.ttl(tuning));
@@ -137,37 +138,31 @@ impl Settings {
     }
 
     /// The same with other server settings, and the sessions that go with them.
-    #[must_use]
     pub fn with_tuning(self, tuning: Tuning) -> Self {
         Self { tuning, ttl: self.backend.ttl(tuning), ..self }
     }
 
     /// Members that campaign, two candidates that are their clients, and two observers.
-    #[must_use]
     pub fn with_members(self) -> Self {
         Self { candidates: 2, members: true, ..self }
     }
 
     /// Five candidates, whose leader runs two scheduled jobs.
-    #[must_use]
     pub fn with_jobs(self) -> Self {
         Self { candidates: if self.members { self.candidates } else { 5 }, observers: 1, jobs: true, ..self }
     }
 
     /// The candidates are also the members of a shard group.
-    #[must_use]
     pub fn with_shards(self) -> Self {
         Self { shards: Some(7), ..self }
     }
 
     /// The folder of all `*.jsonl` files.
-    #[must_use]
     pub fn histories(&self) -> PathBuf {
         self.folder.join("history")
     }
 
     /// The file that the candidates write their work to.
-    #[must_use]
     pub fn sink(&self) -> PathBuf {
         self.folder.join("sink.sqlite")
     }
@@ -177,7 +172,6 @@ impl Settings {
 ///
 /// # Panics
 /// Under CI, when it cannot.
-#[must_use]
 pub fn is_possible(backend: Backend) -> bool {
     backend.is_installed() && need::has(Tool::Namespaces)
 }
@@ -239,31 +233,26 @@ impl Cluster {
     }
 
     /// What it consists of.
-    #[must_use]
     pub fn settings(&self) -> &Settings {
         &self.settings
     }
 
     /// The service.
-    #[must_use]
     pub fn service(&self) -> &dyn Service {
         &*self.service
     }
 
     /// The hosts of the servers.
-    #[must_use]
     pub fn servers(&self) -> &[Arc<Host>] {
         &self.servers
     }
 
     /// The workers that campaign.
-    #[must_use]
     pub fn candidates(&self) -> &[Worker] {
         &self.candidates
     }
 
     /// The workers that observe.
-    #[must_use]
     pub fn observers(&self) -> &[Worker] {
         &self.observers
     }
@@ -274,19 +263,16 @@ impl Cluster {
     }
 
     /// The hosts of the servers and of all workers.
-    #[must_use]
     pub fn hosts(&self) -> Vec<Arc<Host>> {
         self.servers.iter().chain(self.workers().map(Worker::host)).cloned().collect()
     }
 
     /// The election that all campaign in.
-    #[must_use]
     pub fn election(&self) -> &ElectionName {
         &self.election
     }
 
     /// The sessions' TTL.
-    #[must_use]
     pub fn ttl(&self) -> Duration {
         self.service.ttl()
     }

@@ -1,10 +1,12 @@
 //! `cargo xtask faults`: injects the same faults into this library and others, and counts how often two candidates led
 //! at the same time.
 //!
-//! Another library's candidate is a small program (in `comparison/`, or in `verification/peers` for Rust) that acts as
-//! leader by printing the time every 5 ms, for as long as its library reports leadership. This library's candidates
-//! are the cluster's workers, and their successful checks count as actions. All read the time before they ask their
-//! library, so that a pause between the answer and the action, which no library can prevent, counts against none.
+//! Another library's candidate is a small program, in `comparison/` or, for Rust, in `verification/peers`. It
+//! acts as the leader by printing the time every 5 ms, for as long as its library reports leadership. This
+//! library's candidates are the cluster's workers, and their successful checks count as actions.
+//!
+//! Every candidate reads the time before it asks its library whether it leads. No library can prevent a pause
+//! between its answer and the action, so such a pause does not count as an overlap.
 
 mod document;
 mod leader_activity;
@@ -40,14 +42,14 @@ use table::Table;
 
 const EXAMPLES: &str = "\
 Examples:
-  cargo xtask faults                                          everything (half an hour)
-  cargo xtask faults --fault cut-leader --trials 3            one row
-  cargo xtask faults --library curator --library ours-zk      two columns
-  cargo xtask faults --results FILE --trials 2                a part: repeat it with more trials, or to resume
-  cargo xtask faults --results FILE --update-docs             the rest, and write the tables into the docs
+  cargo xtask faults                                          run everything (half an hour)
+  cargo xtask faults --fault cut-leader --trials 3            run one fault
+  cargo xtask faults --library curator --library ours-zk      run two libraries
+  cargo xtask faults --results FILE --trials 2                run two trials; rerun to resume or add trials
+  cargo xtask faults --results FILE --update-docs             run the missing trials, and update the docs
 Exit codes:
-  0  every trial was made
-  1  some could not be made: the table has fewer, or none of them";
+  0  all trials ran
+  1  some trials could not be run, and are missing from the table";
 
 const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/faults.md");
 
@@ -73,27 +75,27 @@ const ACTS_EVERY: Duration = Duration::from_millis(200);
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// Injects the same faults into elections of several libraries, counts how often two led at the same time, and prints a
-/// table.
+/// Injects the same faults into several election libraries, and prints a table of how often two leaders
+/// overlapped.
 ///
 /// Each server and candidate runs in its own network namespace, which requires root. The libraries are tested in
 /// parallel, each on its own servers.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask faults", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {
-    /// How often each fault is injected into each library
+    /// The number of times that each fault is injected into each library
     #[arg(long, default_value_t = 6)]
     trials: usize,
-    /// Only this fault; may be given more than once
+    /// Inject only this fault; may be repeated
     #[arg(long = "fault", value_name = "NAME", value_parser = Row::find)]
     faults: Vec<&'static Row>,
-    /// Only this library; may be given more than once
+    /// Test only this library; may be repeated
     #[arg(long = "library", value_name = "NAME")]
     libraries: Vec<Library>,
     /// Resume from this results file, running only the missing trials
     #[arg(long, value_name = "FILE")]
     results: Option<PathBuf>,
-    /// Write the tables of docs/faults.md, between their markers. The results must have every cell of them
+    /// Update the generated tables in docs/faults.md. The results must cover every cell of those tables
     #[arg(long)]
     update_docs: bool,
 }
@@ -123,47 +125,27 @@ impl Row {
         ROWS.iter().find(|row| row.fault == name).with_context(|| format!("give one of {}", names()))
     }
 
+    /// Whether this fault is injected into `library`.
     fn applies_to(&self, library: Library) -> bool {
-        self.why_not(library).is_none()
-    }
-
-    /// Why this fault is not injected into `library`, if it is not.
-    fn why_not(&self, library: Library) -> Option<&'static str> {
         let (backend, is_hashicorp) = (library.backend(), library == Library::HashicorpRaft);
-        Some(match self.fault {
-            "cut-leaders-server" | "pause-server-leader" | "failover"
-                if matches!(backend, Backend::Redis | Backend::S3) =>
-            {
-                "Redis and MinIO run as one server here"
-            }
-            "failover" if backend != Backend::Postgres => "Only PostgreSQL has standbys",
-            "failover" if library == Library::AdvisoryLock => {
-                "The advisory lock's candidates have one address, and nothing here moves it to the new primary"
-            }
-            "pause-server-leader" if backend == Backend::Postgres => {
-                "PostgreSQL does not replace its primary by itself"
-            }
-            "cut-leaders-server" | "pause-server-leader" | "rolling-restart"
-                if backend == Backend::Kubernetes =>
-            {
-                "Kubernetes runs with one API server here, because the other libraries take one address"
-            }
-            "cut-leaders-server" if backend.is_embedded() => "Embedded members are their own servers",
-            "pause-server-leader" if is_hashicorp => "In hashicorp/raft the leading server is the leader",
-            "delete-leader" | "end-session" | "end-waiter" if is_hashicorp => {
-                "hashicorp/raft has no records or sessions"
-            }
-            "delete-leader" if library == Library::AdvisoryLock => {
-                "An administrator can take an advisory lock away only with its session"
-            }
-            "end-session" | "end-waiter" if library.stores_only_the_leader() => {
-                "The other libraries on Kubernetes and Redis have no sessions"
-            }
-            "transfer" if !library.is_ours() => {
-                "Of the other libraries only hashicorp/raft has transfers, and they were not tried"
-            }
-            _ => return None,
-        })
+        let has_one_server = matches!(backend, Backend::Kubernetes | Backend::Redis | Backend::S3);
+        match self.fault {
+            // Embedded members are their own servers.
+            "cut-leaders-server" => !has_one_server && !backend.is_embedded(),
+            // PostgreSQL does not replace its primary by itself. In hashicorp/raft, this is `pause-leader`.
+            "pause-server-leader" => !has_one_server && backend != Backend::Postgres && !is_hashicorp,
+            // The advisory lock's candidates have one address, which nothing moves to the new primary.
+            "failover" => library == Library::OursPostgres,
+            // Kubernetes runs with one API server, because the other libraries accept only one address.
+            "rolling-restart" => backend != Backend::Kubernetes,
+            // Among the other libraries, only hashicorp/raft has transfers, and they are not tested.
+            "transfer" => library.is_ours(),
+            // hashicorp/raft has no records or sessions. An advisory lock can be removed only with its
+            // session.
+            "delete-leader" => !is_hashicorp && library != Library::AdvisoryLock,
+            "end-session" | "end-waiter" => !is_hashicorp && !library.stores_only_the_leader(),
+            _ => true,
+        }
     }
 
     /// Whether an administrator overrides the election.
@@ -179,19 +161,19 @@ impl Row {
 
 static ROWS: [Row; 12] = [
     Row::new("kill-leader", "Leader killed"),
-    Row::new("pause-leader", "Leader paused until another one leads"),
-    Row::new("cut-leader", "Leader's host cut off"),
-    Row::new("cut-one-way", "Leader's host cut off in one direction"),
+    Row::new("pause-leader", "Leader paused"),
+    Row::new("cut-leader", "Leader partitioned"),
+    Row::new("cut-one-way", "Leader partitioned one way"),
     // ZooKeeper's servers notice after 10 s, and then give each session a full timeout.
-    Row::new("cut-leaders-server", "Leader's server cut off from the other servers").patience(25),
-    Row::new("pause-server-leader", "Leading server paused until it is replaced").patience(5),
+    Row::new("cut-leaders-server", "Leader's server partitioned").patience(25),
+    Row::new("pause-server-leader", "Consensus leader paused").patience(5),
     // The old leader may also be the first in the new epoch.
-    Row::new("failover", "A standby promoted while the old primary keeps running").patience(20),
-    Row::new("rolling-restart", "All servers restarted, one after the other").patience(0),
-    Row::new("transfer", "An operator moves the leadership"),
-    Row::new("delete-leader", "Leader's record deleted by an administrator"),
-    Row::new("end-session", "Leader's session ended by an administrator"),
-    Row::new("end-waiter", "Next candidate's session ended, then the leader resigns"),
+    Row::new("failover", "Standby promoted, old primary still running").patience(20),
+    Row::new("rolling-restart", "Rolling server restart").patience(0),
+    Row::new("transfer", "Leadership transferred"),
+    Row::new("delete-leader", "Leader's record deleted"),
+    Row::new("end-session", "Leader's session revoked"),
+    Row::new("end-waiter", "Successor's session revoked before handover"),
 ];
 
 /// Runs the trials and prints the table.

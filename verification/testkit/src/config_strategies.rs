@@ -1,5 +1,5 @@
-//! Proptest strategies for arbitrary and hostile configuration. A backend must reject each value with a reason, or use
-//! it safely.
+//! Proptest strategies for arbitrary and hostile configuration values. A backend must either reject each
+//! value with an explanation, or use it safely.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! Fixtures for the conformance laws of `election_core` on real servers.
+//! Fixtures that run the conformance tests of `election_conformance` on real servers.
 //!
-//! Each process of a law reaches the servers through its own TCP proxies, so it can be cut off without help from the
-//! code under test. Sessions are short, sized for two idle cores; on a busy machine `TESTKIT_SLOW=4` multiplies all
-//! timeouts by four. The laws inspect the service through an administrator's client that, where possible, shares no
-//! code with the backend.
+//! Each process in a test reaches the servers through its own TCP proxies, so the test can partition that
+//! process without help from the code under test. Session TTLs are short, and sized for two idle cores. On a
+//! busy machine, set `TESTKIT_SLOW=4` to multiply all timeouts by four. The tests inspect the service through
+//! an administrator's client that, where possible, shares no code with the backend.
 
 use std::{
     path::Path,
@@ -139,9 +139,9 @@ impl<S: Service> Fixture for ServerFixture<S> {
         self.service.ttl()
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         // Slack for running all servers and several laws on two cores.
-        self.service.takeover_bound() + slowed(Duration::from_millis(500))
+        self.service.failover_bound() + slowed(Duration::from_millis(500))
     }
 
     fn unreachable_bound(&self) -> Duration {
@@ -533,7 +533,6 @@ pub mod raft {
     ///
     /// # Panics
     /// If `RAFT_MEMBERS` is not a number.
-    #[must_use]
     pub fn members() -> usize {
         env::var("RAFT_MEMBERS").map_or(3, |count| count.parse().expect("RAFT_MEMBERS is a number"))
     }
@@ -644,7 +643,7 @@ pub mod raft {
             slowed(TTL).min(MAX_TTL)
         }
 
-        fn takeover_bound(&self) -> Duration {
+        fn failover_bound(&self) -> Duration {
             raft_takeover(self.ttl()) + slowed(Duration::from_millis(500))
         }
 

@@ -1,4 +1,4 @@
-//! Real etcd servers: one, or a cluster.
+//! Runs a real etcd server or cluster for a test.
 
 #[cfg(feature = "etcd")]
 mod admin;
@@ -22,6 +22,7 @@ use crate::{
 
 /// How an [`Etcd`] is started. The default is one server of the current release with default flags.
 #[derive(Clone, Debug)]
+#[must_use]
 pub struct EtcdOptions {
     hosts: Vec<Arc<Host>>,
     heartbeat: Duration,
@@ -46,70 +47,59 @@ impl Default for EtcdOptions {
 
 impl EtcdOptions {
     /// One server with etcd's default settings: the smallest TTL it grants is 2 s.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// The oldest etcd that we support: [`Tool::OldestEtcd`](crate::need::Tool::OldestEtcd).
-    #[must_use]
     pub fn oldest(self) -> Self {
         Self { oldest: true, ..self }
     }
 
     /// A cluster of that many servers on loopback.
-    #[must_use]
     pub fn nodes(self, nodes: usize) -> Self {
         self.on(vec![Host::loopback(); nodes])
     }
 
     /// A cluster with one server on each host.
-    #[must_use]
     pub fn on(self, hosts: Vec<Arc<Host>>) -> Self {
         Self { hosts, ..self }
     }
 
     /// The lowest timeouts that etcd accepts: the smallest TTL becomes 1 s.
-    #[must_use]
     pub fn fast(self) -> Self {
         self.timing(Duration::from_millis(10), Duration::from_millis(50))
     }
 
     /// Heartbeat interval and election timeout; etcd wants the second to be at least five times the first.
-    #[must_use]
     pub fn timing(self, heartbeat: Duration, election: Duration) -> Self {
         Self { heartbeat, election, ..self }
     }
 
     /// Enables TLS on the client port, and requires a client certificate.
-    #[must_use]
     pub fn tls(self, certificates: &Certificates) -> Self {
         Self { certificates: Some(certificates.clone()), ..self }
     }
 
     /// One more flag, e.g. `--quota-backend-bytes=16777216`.
-    #[must_use]
     pub fn flag(mut self, flag: impl Into<String>) -> Self {
         self.extra.push(None, flag);
         self
     }
 
     /// One more flag for server `i`. If a flag is given twice, the last one wins.
-    #[must_use]
     pub fn flag_of(mut self, i: usize, flag: impl Into<String>) -> Self {
         self.extra.push(Some(i), flag);
         self
     }
 
     /// Its timing, as flags.
-    #[must_use]
     pub fn describe(&self) -> String {
         let (heartbeat, election) = (self.heartbeat.as_millis(), self.election.as_millis());
         format!("--heartbeat-interval={heartbeat} --election-timeout={election}")
     }
 
     /// The smallest TTL that a server with this timing grants: one and a half election timeouts, in whole seconds.
-    #[must_use]
     pub fn minimum_ttl(&self) -> Duration {
         let seconds = (self.election.as_millis() * 3).div_ceil(2 * 1000);
         Duration::from_secs(u64::try_from(seconds).unwrap_or(u64::MAX))
@@ -214,7 +204,6 @@ impl Etcd {
     }
 
     /// The settings it was started with.
-    #[must_use]
     pub fn options(&self) -> &EtcdOptions {
         &self.options
     }

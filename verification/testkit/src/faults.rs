@@ -183,19 +183,16 @@ impl Kind {
     }
 
     /// What a run must show to have exercised it that often.
-    #[must_use]
     pub fn requirement(&self, times: usize) -> checker::Requirement {
         checker::Requirement { kind: self.name.into(), times, exercise: self.proof }
     }
 
     /// Creates a fault of this kind.
-    #[must_use]
     pub fn make(&self, rng: StdRng) -> Box<dyn Fault> {
         (self.make)(rng)
     }
 
     /// True if it makes sense on that service.
-    #[must_use]
     pub fn applies_to(&self, backend: Backend) -> bool {
         let elects = !matches!(backend, Backend::Postgres | Backend::Kubernetes | Backend::Redis);
         self.only.is_none_or(|only| only == backend)
@@ -204,7 +201,6 @@ impl Kind {
     }
 
     /// Whether this machine has the tools for it.
-    #[must_use]
     pub fn is_possible(&self) -> bool {
         !self.name.starts_with("clock-") || Tool::Faketime.is_present()
     }
@@ -227,7 +223,6 @@ pub fn find(name: &str) -> Result<&'static Kind> {
 }
 
 /// All faults that are possible on a service, on this machine. Under CI none may be missing.
-#[must_use]
 pub fn all(backend: Backend) -> Vec<&'static Kind> {
     let _ = need::has(Tool::Faketime);
     // After a flush, tokens rise only if no clock was far ahead. So that fault must be asked for.

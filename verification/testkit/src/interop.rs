@@ -44,7 +44,6 @@ impl Elect {
     }
 
     /// Whether it has reported leadership so far.
-    #[must_use]
     pub fn leads_now(&mut self) -> bool {
         matches!(self.0.try_read(), Ok(Some(_)))
     }
@@ -128,7 +127,6 @@ impl Latch {
     }
 
     /// Whether it has reported leadership so far.
-    #[must_use]
     pub fn leads_now(&mut self) -> bool {
         std::iter::from_fn(|| self.0.try_read().ok().flatten()).any(|line| line == "leads")
     }

@@ -1,8 +1,8 @@
-//! Real Kubernetes API servers on an etcd of their own. There is no kubelet and no controller: a Pod is only an object,
-//! and nothing is garbage-collected.
+//! Runs real Kubernetes API servers on a dedicated etcd. There is no kubelet and there are no controllers, so
+//! a Pod is only a stored object, and nothing is garbage-collected.
 //!
-//! A start takes seconds of CPU, so tests that do not hurt the servers use [`Kubernetes::shared`], each with its own
-//! [`namespace`](Kubernetes::namespace).
+//! Starting an API server takes seconds of CPU time. Tests that do not disrupt the servers therefore use
+//! [`Kubernetes::shared`], each with its own [`namespace`](Kubernetes::namespace).
 
 mod access;
 mod api_server;

@@ -1,9 +1,9 @@
-//! Real servers and real faults for this workspace's tests. Never published.
+//! Real servers and fault injection for this workspace's tests. This crate is not published.
 //!
-//! It starts etcd, ZooKeeper, Raft groups, Postgres, Kubernetes API servers, Redis and MinIO in temporary directories,
-//! on free loopback ports or in network namespaces, and injects faults into them and into worker processes ([`chaos`],
-//! [`proxy`]). Everything that a test starts ends with the test process, even if that is killed.
-//! A server's log is printed when its test panics.
+//! The testkit starts etcd, ZooKeeper, Raft groups, PostgreSQL, Kubernetes API servers, Redis and MinIO in
+//! temporary directories, on free loopback ports or in network namespaces. It injects faults into these
+//! servers and into worker processes (see [`chaos`] and [`proxy`]). Everything that a test starts stops when
+//! the test process exits, even if the process is killed. A server's log is printed when its test panics.
 //!
 //! ```no_run
 //! # async fn demo() -> anyhow::Result<()> {
@@ -139,7 +139,6 @@ pub async fn within<T>(what: impl Display, bound: Duration, future: impl Future<
 
 /// The Git commit that a measurement is of, with `+` if the sources differ from it; `None` outside of a checkout. The docs
 /// do not count, because measurements are written into them.
-#[must_use]
 pub fn commit() -> Option<String> {
     let git = |args: &[&str]| {
         let output = Command::new("git").args(args).current_dir(env!("CARGO_MANIFEST_DIR")).output().ok()?;

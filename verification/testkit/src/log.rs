@@ -70,7 +70,6 @@ pub async fn line(parts: &[&str]) -> Result<String> {
 }
 
 /// The lines so far that contain all of `parts`.
-#[must_use]
 pub fn lines(parts: &[&str]) -> Vec<String> {
     let log = LOG.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let log = String::from_utf8_lossy(&log);

@@ -1,8 +1,10 @@
-//! A network of hosts for one test: each host is a network namespace, all on one bridge, with faults between them.
+//! A virtual network for one test, with fault injection between its hosts. Each host is a network namespace,
+//! and all hosts are attached to one bridge.
 //!
-//! The namespaces are unnamed: each is held open by a child process that dies with this one. When its last process
-//! exits, the kernel removes the namespace with its links, addresses and rules, so a killed test leaves nothing behind.
-//! This requires root: see [`Tool::Namespaces`](crate::need::Tool::Namespaces).
+//! The namespaces are unnamed. Each is held open by a child process that dies with the test process. When a
+//! namespace's last process exits, the kernel removes the namespace with its links, addresses and firewall
+//! rules, so a killed test leaves nothing behind. This requires root: see
+//! [`Tool::Namespaces`](crate::need::Tool::Namespaces).
 //!
 //! ```no_run
 //! # fn demo() -> anyhow::Result<()> {
@@ -128,7 +130,6 @@ impl Net {
     }
 
     /// The name of the link between this process and the bridge, in our own namespace.
-    #[must_use]
     pub fn link(&self) -> String {
         self.subnet.link()
     }
@@ -146,7 +147,6 @@ pub struct Host {
 
 impl Host {
     /// This machine's loopback, on ports that no other test takes.
-    #[must_use]
     pub fn loopback() -> Arc<Self> {
         Arc::new(Self {
             name: "loopback".into(),
@@ -157,13 +157,11 @@ impl Host {
     }
 
     /// Its short name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
     /// Its address.
-    #[must_use]
     pub fn address(&self) -> IpAddr {
         self.address
     }
@@ -177,7 +175,6 @@ impl Host {
     }
 
     /// Wraps a command to run on this host, in the directory `/`. Its program must be an absolute path or in `PATH`.
-    #[must_use]
     pub fn command(&self, mut command: Command) -> Command {
         if self.has_own_memory.load(Ordering::Relaxed) {
             command.env(process::LOCK_DIR, "/dev/shm");
@@ -272,19 +269,16 @@ pub struct Rule {
 
 impl Rule {
     /// For packets from `from` to `to`.
-    #[must_use]
     pub fn new(from: &Arc<Host>, to: &Arc<Host>, packets: Packets) -> Self {
         Self { from: from.clone(), to: to.clone(), packets }
     }
 
     /// Both ways.
-    #[must_use]
     pub fn between(one: &Arc<Host>, other: &Arc<Host>, packets: Packets) -> [Self; 2] {
         [Self::new(one, other, packets), Self::new(other, one, packets)]
     }
 
     /// Both ways between `one` and each of `others`, except itself.
-    #[must_use]
     pub fn around(one: &Arc<Host>, others: &[Arc<Host>], packets: Packets) -> Vec<Self> {
         let others = others.iter().filter(|other| other.address() != one.address());
         others.flat_map(|other| Self::between(one, other, packets)).collect()

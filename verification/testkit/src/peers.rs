@@ -1,4 +1,4 @@
-//! Builds the candidates of other libraries, for the faults and the benches.
+//! Builds the candidate programs of other libraries, for `cargo xtask faults` and the benchmarks.
 
 use std::{
     fs,
@@ -32,7 +32,6 @@ pub enum RustPeer {
 
 impl RustPeer {
     /// The first argument of [the program](Self::program).
-    #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::KubeLeaseManager => "kube-lease-manager",
@@ -43,7 +42,6 @@ impl RustPeer {
     }
 
     /// The service that it uses.
-    #[must_use]
     pub fn backend(self) -> Backend {
         match self {
             Self::KubeLeaseManager | Self::KubeLeaderElection => Backend::Kubernetes,

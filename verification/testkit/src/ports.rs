@@ -1,7 +1,8 @@
 //! Reserves ports that no other test uses. A "lease" here is a file lock on a port number; it does not expire.
 //!
-//! Binding port 0 yields an ephemeral port, which some client may take before the server binds it. So these ports come
-//! from below the ephemeral range, and a file lock per number keeps test binaries apart.
+//! Binding port 0 yields an ephemeral port, which some client may take before the server binds it. So this
+//! module picks ports below the ephemeral range, and a file lock per port stops two test binaries from
+//! picking the same port.
 
 use std::{
     env,
@@ -56,13 +57,11 @@ impl Port {
     }
 
     /// The number.
-    #[must_use]
     pub fn number(&self) -> u16 {
         self.address.port()
     }
 
     /// `<ip>:<number>`.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }

@@ -1,4 +1,4 @@
-//! Real Postgres servers: a primary with any number of standbys, and a PgBouncer in front.
+//! Runs real PostgreSQL servers for a test: a primary, any number of standbys, and optionally PgBouncer.
 
 use std::{
     fs::{self, Permissions},
@@ -26,6 +26,7 @@ const NOBODY: u32 = 65_534;
 
 /// How a [`Postgres`] is started. The default is one server on loopback that does not flush to disk.
 #[derive(Clone, Debug)]
+#[must_use]
 pub struct PostgresOptions {
     hosts: Vec<Arc<Host>>,
     synchronous: bool,
@@ -44,46 +45,39 @@ impl Default for PostgresOptions {
 
 impl PostgresOptions {
     /// That many servers on loopback. The first is the primary, and every commit waits for all the others.
-    #[must_use]
     pub fn nodes(self, nodes: usize) -> Self {
         self.on(vec![Host::loopback(); nodes])
     }
 
     /// The same with one server on each host.
-    #[must_use]
     pub fn on(self, hosts: Vec<Arc<Host>>) -> Self {
         Self { hosts, ..self }
     }
 
     /// Commits do not wait for the standbys.
-    #[must_use]
     pub fn asynchronous(self) -> Self {
         Self { synchronous: false, ..self }
     }
 
     /// One more line of `postgresql.conf`. If a setting is given twice, the last one wins.
-    #[must_use]
     pub fn setting(mut self, line: &str) -> Self {
         self.settings.push(line.into());
         self
     }
 
     /// One more line of `pg_hba.conf`, ahead of those that trust every client.
-    #[must_use]
     pub fn rule(mut self, line: &str) -> Self {
         self.rules += &format!("{line}\n");
         self
     }
 
     /// One more variable in the servers' environment.
-    #[must_use]
     pub fn env(mut self, name: &str, value: impl std::fmt::Display) -> Self {
         self.env.push(format!("{name}={value}"));
         self
     }
 
     /// Offers TLS, and accepts client certificates of this authority.
-    #[must_use]
     pub fn tls(self, certificates: &Certificates) -> Self {
         Self { certificates: Some(certificates.clone()), ..self }
     }
@@ -241,19 +235,16 @@ impl Postgres {
     }
 
     /// The server that was promoted last, or the first one.
-    #[must_use]
     pub fn primary(&self) -> usize {
         self.primary.load(Ordering::SeqCst)
     }
 
     /// `postgres://<user>@<ip>:<port>/<database>` of the primary, with the rights of its administrator.
-    #[must_use]
     pub fn url(&self) -> String {
         self.url_of(self.primary())
     }
 
     /// The same for any server.
-    #[must_use]
     pub fn url_of(&self, i: usize) -> String {
         format!("postgres://postgres@{}/postgres", self.address(i))
     }
@@ -369,7 +360,6 @@ impl PgBouncer {
     }
 
     /// Its address, as `host:port`.
-    #[must_use]
     pub fn endpoint(&self) -> String {
         self.servers.authority()
     }

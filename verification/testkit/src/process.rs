@@ -1,8 +1,9 @@
-//! Processes that end when the test process ends, however that happens.
+//! Child processes that are killed when the test process exits, for whatever reason.
 //!
-//! A `Drop` does not run in a process that is SIGKILLed, so the kernel has to do it: each child is started through
-//! `setpriv --pdeathsig KILL`. That signal is sent when the parent **thread** ends, and libtest runs every test in a
-//! thread of its own: so one thread that never ends starts all children.
+//! Destructors do not run after SIGKILL, so the kernel has to kill the children. Each child is therefore
+//! started through `setpriv --pdeathsig KILL`. The kernel sends that signal when the parent **thread** exits,
+//! and libtest runs every test on its own thread. So all children are spawned from one dedicated thread that
+//! never exits.
 
 mod lines;
 mod usage;
@@ -70,7 +71,6 @@ impl Process {
     }
 
     /// The process id.
-    #[must_use]
     pub fn id(&self) -> u32 {
         self.child().id()
     }
@@ -183,7 +183,6 @@ impl Drop for Process {
 }
 
 /// The ids of a process's children.
-#[must_use]
 pub fn children(parent: u32) -> Vec<u32> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let all = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());

@@ -1,8 +1,9 @@
 //! A TCP proxy that injects link faults: black holes, resets, delays and half-open connections.
 //!
-//! It runs on a thread of its own, so a test that blocks its runtime, or pauses its clock, does not stop the traffic.
-//! Chunks of different connections overtake each other when their delays differ ([`Proxy::jitter`]). Within one
-//! connection TCP keeps the order and drops duplicates, whatever the network does.
+//! The proxy runs on its own thread, so traffic continues even if a test blocks its runtime or pauses its
+//! clock. Data on different connections is reordered when the delays differ ([`Proxy::jitter`]). The proxy
+//! never reorders or duplicates data within one connection, because TCP would hide such faults on a real
+//! network.
 
 use std::{
     fs::File,
@@ -113,13 +114,11 @@ impl Proxy {
     }
 
     /// Where the client under test connects to.
-    #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.port.address()
     }
 
     /// The same as text: `127.0.0.1:<port>`.
-    #[must_use]
     pub fn endpoint(&self) -> String {
         self.address().to_string()
     }
@@ -171,7 +170,6 @@ impl Proxy {
     }
 
     /// The number of chunks and connections affected by a fault so far.
-    #[must_use]
     pub fn disturbed(&self) -> u64 {
         self.disturbed.load(Ordering::Relaxed)
     }

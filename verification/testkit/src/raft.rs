@@ -1,4 +1,4 @@
-//! An embedded group, on Raft or on Paxos, each member in a process of its own.
+//! Runs an embedded Raft or Paxos group for a test, with each member in its own process.
 
 use std::{
     fs,
@@ -23,6 +23,7 @@ type Arguments = Arc<dyn Fn(usize, String) -> Vec<String> + Send + Sync>;
 
 /// How a [`RaftCluster`] is started.
 #[derive(Clone)]
+#[must_use]
 pub struct RaftOptions {
     backend: Backend,
     program: PathBuf,
@@ -37,7 +38,6 @@ pub struct RaftOptions {
 impl RaftOptions {
     /// Three members with the profile `fast`. `program` is the binary `raft-node`: in the integration tests of this
     /// package `env!("CARGO_BIN_EXE_testkit-raft-node")`, which is built from the same source and never stale.
-    #[must_use]
     pub fn new(program: impl Into<PathBuf>) -> Self {
         let (hosts, profile) = (vec![Host::loopback(); 3], "fast".to_owned());
         let (disk, extra, secure, arguments) = (None, String::new(), false, None);
@@ -54,38 +54,32 @@ impl RaftOptions {
     }
 
     /// Three members of a Paxos group, which has no data. `program` is `testkit-paxos-node`.
-    #[must_use]
     pub fn paxos(program: impl Into<PathBuf>) -> Self {
         Self { backend: Backend::Paxos, ..Self::new(program) }
     }
 
     /// That many members, on loopback.
-    #[must_use]
     pub fn nodes(self, nodes: usize) -> Self {
         self.on(vec![Host::loopback(); nodes])
     }
 
     /// One member on each host.
-    #[must_use]
     pub fn on(self, hosts: Vec<Arc<Host>>) -> Self {
         Self { hosts, ..self }
     }
 
     /// TLS between the members and for their clients: see [`RaftCluster::query`].
-    #[must_use]
     pub fn secure(self) -> Self {
         Self { secure: true, ..self }
     }
 
     /// Gives each member a data disk of this size, for full-disk faults. Requires separate hosts.
-    #[must_use]
     pub fn disk(self, mebibytes: u32) -> Self {
         Self { disk: Some(mebibytes), ..self }
     }
 
     /// Runs `program` instead of `raft-node`. It must embed the member; `arguments` builds its command line from the
     /// member's index and URL.
-    #[must_use]
     pub fn embedded_in(
         self,
         program: &Path,
@@ -95,13 +89,11 @@ impl RaftOptions {
     }
 
     /// The timing: `fast` or `default`; on Raft also `lan` or `wan`.
-    #[must_use]
     pub fn profile(self, profile: impl Into<String>) -> Self {
         Self { profile: profile.into(), ..self }
     }
 
     /// One more parameter of the member's URL, e.g. `snapshot_every`.
-    #[must_use]
     pub fn parameter(mut self, name: &str, value: &str) -> Self {
         self.extra += &format!("&{name}={value}");
         self
@@ -170,7 +162,6 @@ impl RaftCluster {
     }
 
     /// The scheme, for the URL of a client.
-    #[must_use]
     pub fn scheme(&self) -> &'static str {
         match (self.options.backend, self.certificates.is_some()) {
             (Backend::Paxos, true) => "paxos+tls",
@@ -180,31 +171,26 @@ impl RaftCluster {
     }
 
     /// Raft or Paxos.
-    #[must_use]
     pub fn backend(&self) -> Backend {
         self.options.backend
     }
 
     /// The parameters of a URL with the certificate of `who`: `client`, `admin`, or a member, as `node-1`.
-    #[must_use]
     pub fn query(&self, who: &str) -> String {
         self.certificates.as_ref().map_or_else(|| "plaintext=yes".to_owned(), |files| files.query(who))
     }
 
     /// The certificates of a [secure](RaftOptions::secure) group.
-    #[must_use]
     pub fn certificates(&self) -> Option<&RaftCertificates> {
         self.certificates.as_ref()
     }
 
     /// The timing it was started with, for the URL of a client.
-    #[must_use]
     pub fn profile(&self) -> &str {
         &self.options.profile
     }
 
     /// True when other programs embed the members.
-    #[must_use]
     pub fn is_embedded(&self) -> bool {
         self.options.arguments.is_some()
     }
@@ -245,7 +231,6 @@ impl RaftCluster {
     }
 
     /// The folder with the data of one member.
-    #[must_use]
     pub fn data(&self, i: usize) -> PathBuf {
         self.folder().join(format!("n{}", i + 1))
     }

@@ -29,6 +29,7 @@ pub type RedisService = StoreService<Redis>;
 
 /// How a [`Redis`] is started.
 #[derive(Clone, Debug, Default)]
+#[must_use]
 pub struct RedisOptions {
     host: Option<Arc<Host>>,
     is_valkey: bool,
@@ -37,38 +38,32 @@ pub struct RedisOptions {
 
 impl RedisOptions {
     /// The distribution's Redis on loopback, without persistence.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// Valkey instead.
-    #[must_use]
     pub fn valkey(self) -> Self {
         Self { is_valkey: true, ..self }
     }
 
     /// On that host.
-    #[must_use]
     pub fn on(self, host: Arc<Host>) -> Self {
         Self { host: Some(host), ..self }
     }
 
     /// Its data survive a kill.
-    #[must_use]
     pub fn persistent(self) -> Self {
         self.flags(&["--appendonly", "yes", "--appendfsync", "no"])
     }
 
     /// More arguments for the server.
-    #[must_use]
     pub fn flags(mut self, flags: &[&str]) -> Self {
         self.flags.extend(flags.iter().map(ToString::to_string));
         self
     }
 
     /// As [`need::has`], for this server.
-    #[must_use]
     pub fn is_installed(&self) -> bool {
         need::has(if self.is_valkey { need::Tool::Valkey } else { need::Tool::Redis })
     }
@@ -111,7 +106,6 @@ impl Redis {
     }
 
     /// Its Unix socket.
-    #[must_use]
     pub fn socket(&self) -> PathBuf {
         self.folder().join("socket")
     }

@@ -1,4 +1,4 @@
-//! Server processes of a test: killed, paused, and started again with their data.
+//! The server processes of a test, which can be killed, paused, and restarted with their data.
 
 use std::{
     env, fmt,
@@ -63,19 +63,16 @@ impl Node {
     }
 
     /// Its short name.
-    #[must_use]
     pub fn name(&self) -> &str {
         &self.launch.name
     }
 
     /// The file with its output.
-    #[must_use]
     pub fn log(&self) -> &Path {
         &self.launch.log
     }
 
     /// The id of the running process.
-    #[must_use]
     pub fn id(&self) -> Option<u32> {
         self.process().as_ref().map(Process::id)
     }
@@ -258,13 +255,11 @@ impl Servers {
     }
 
     /// The servers' client addresses, as `<ip>:<port>`.
-    #[must_use]
     pub fn endpoints(&self) -> Vec<String> {
         self.ports.iter().map(|port| port.address().to_string()).collect()
     }
 
     /// The comma-separated [`endpoints`](Self::endpoints): the authority of a URL.
-    #[must_use]
     pub fn authority(&self) -> String {
         self.endpoints().join(",")
     }
@@ -281,7 +276,6 @@ impl Servers {
     }
 
     /// How many servers there are, running or not.
-    #[must_use]
     pub fn nodes(&self) -> usize {
         self.nodes.len()
     }
@@ -290,7 +284,6 @@ impl Servers {
     ///
     /// # Panics
     /// When there is no such server.
-    #[must_use]
     pub fn node(&self, i: usize) -> &Arc<Node> {
         &self.nodes[i]
     }
@@ -328,7 +321,6 @@ impl Servers {
     }
 
     /// The folder with the data and logs of all servers.
-    #[must_use]
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }

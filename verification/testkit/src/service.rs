@@ -88,7 +88,7 @@ pub trait Service: Send + Sync + 'static {
     fn ttl(&self) -> Duration;
 
     /// The backend's documented bound for a takeover, without an allowance for a busy machine.
-    fn takeover_bound(&self) -> Duration;
+    fn failover_bound(&self) -> Duration;
 
     /// The full name of an election.
     fn election(&self, root: &str, name: &str) -> ElectionName {
@@ -134,7 +134,6 @@ pub trait Service: Send + Sync + 'static {
 }
 
 /// Multiplies a duration by `TESTKIT_SLOW`, for busy machines.
-#[must_use]
 pub fn slowed(duration: Duration) -> Duration {
     static FACTOR: OnceLock<u32> = OnceLock::new();
     duration * *FACTOR.get_or_init(|| env::var("TESTKIT_SLOW").ok().and_then(|n| n.parse().ok()).unwrap_or(1))
@@ -232,7 +231,6 @@ pub struct EtcdService {
 #[cfg(feature = "etcd")]
 impl EtcdService {
     /// These servers, with sessions of that TTL.
-    #[must_use]
     pub fn over(servers: impl Into<Used<crate::etcd::Etcd>>, ttl: Duration) -> Self {
         Self { servers: servers.into(), ttl, admin: Reconnecting::default() }
     }
@@ -270,7 +268,7 @@ impl Service for EtcdService {
         self.ttl
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         // etcd looks for expired leases every 500 ms.
         self.ttl + Duration::from_millis(700)
     }
@@ -315,7 +313,6 @@ pub struct ZkService {
 #[cfg(feature = "zk")]
 impl ZkService {
     /// These servers, with sessions of that timeout.
-    #[must_use]
     pub fn over(servers: impl Into<Used<crate::zk::Zk>>, ttl: Duration) -> Self {
         Self { servers: servers.into(), ttl, admin: Reconnecting::default() }
     }
@@ -349,7 +346,7 @@ impl Service for ZkService {
         self.ttl
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         // Expiry is rounded up to a tick.
         self.ttl + self.servers.options().tick_length() + Duration::from_millis(200)
     }
@@ -482,7 +479,7 @@ impl Service for RaftService {
         self.ttl
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         raft_takeover(self.ttl)
     }
 
@@ -556,7 +553,6 @@ pub struct PostgresService {
 #[cfg(feature = "postgres")]
 impl PostgresService {
     /// These servers, with sessions of that TTL.
-    #[must_use]
     pub fn over(servers: crate::postgres::Postgres, ttl: Duration) -> Self {
         Self::new(servers.into(), None, ttl)
     }
@@ -630,7 +626,7 @@ impl Service for PostgresService {
         self.ttl
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         // A poll sees the last renewal up to a tenth of the TTL late, and the drift is added.
         self.ttl.mul_f64(1.11) + Duration::from_millis(200)
     }

@@ -1,4 +1,5 @@
-//! [`StoreService`]: an administrator's view of the cells that `election-store` keeps on Redis or MinIO.
+//! [`StoreService`]: an administrator's view of the keys ("cells") that `election-store` keeps on Redis or
+//! MinIO.
 
 use std::{collections::HashMap, ops::Deref, time::Duration};
 
@@ -59,13 +60,11 @@ pub struct StoreService<C> {
 
 impl<C: Cells> StoreService<C> {
     /// This server, with sessions of that TTL.
-    #[must_use]
     pub fn over(server: impl Into<Used<C>>, ttl: Duration) -> Self {
         Self { server: server.into(), ttl, sessions: Mutex::default() }
     }
 
     /// The server.
-    #[must_use]
     pub fn server(&self) -> &C {
         &self.server
     }
@@ -132,7 +131,7 @@ impl<C: Cells> Service for StoreService<C> {
         self.ttl
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         // A poll sees the last renewal up to a tenth of the TTL late. The drift and a few round trips are added.
         self.ttl.mul_f64(1.11) + Duration::from_millis(200)
     }

@@ -39,7 +39,6 @@ impl Certificates {
     }
 
     /// The authority's certificate.
-    #[must_use]
     pub fn authority(&self) -> PathBuf {
         self.folder.path().join("ca.pem")
     }
@@ -52,31 +51,26 @@ impl Certificates {
     }
 
     /// The folder of the files, which lasts as long as any clone of this value.
-    #[must_use]
     pub fn folder(&self) -> &Path {
         self.folder.path()
     }
 
     /// The server's certificate, for `localhost` and `127.0.0.1`.
-    #[must_use]
     pub fn server_certificate(&self) -> PathBuf {
         self.folder.path().join("server.pem")
     }
 
     /// The server's key.
-    #[must_use]
     pub fn server_key(&self) -> PathBuf {
         self.folder.path().join("server.key")
     }
 
     /// The client's certificate.
-    #[must_use]
     pub fn client_certificate(&self) -> PathBuf {
         self.folder.path().join("client.pem")
     }
 
     /// The client's key.
-    #[must_use]
     pub fn client_key(&self) -> PathBuf {
         self.folder.path().join("client.key")
     }
@@ -109,13 +103,11 @@ impl RaftCertificates {
     }
 
     /// The folder of the files: `ca.pem`, and `NAME.pem` and `NAME.key` of `node-1`, …, `client` and `admin`.
-    #[must_use]
     pub fn folder(&self) -> &Path {
         self.0.path()
     }
 
     /// The parameters of a URL with the files of `who`.
-    #[must_use]
     pub fn query(&self, who: &str) -> String {
         let folder = self.folder().display();
         format!("ca={folder}/ca.pem&cert={folder}/{who}.pem&key={folder}/{who}.key")

@@ -1,8 +1,8 @@
-//! Temporary folders that do not pile up, also when test processes are killed.
+//! Temporary directories that are cleaned up even if a test process is killed.
 //!
-//! A dropped [`WorkDir`] is removed. But a killed test process drops nothing, and one etcd leaves 64 MB behind. So each
-//! process keeps its folders under one parent with a locked file, and a new process first removes the parents whose
-//! lock is free.
+//! Dropping a [`WorkDir`] removes the directory. A killed process runs no destructors, however, and each etcd
+//! server leaves 64 MB behind. So each process keeps its directories under one parent directory, in which it
+//! holds a file lock. A new process first removes every parent directory whose lock is no longer held.
 
 use std::{
     env,
@@ -50,7 +50,6 @@ impl WorkDir {
     }
 
     /// Where it is.
-    #[must_use]
     pub fn path(&self) -> &Path {
         self.folder.path()
     }

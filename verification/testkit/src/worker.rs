@@ -1,12 +1,16 @@
 //! The worker process of a test cluster: it campaigns or observes, and records what it does and sees (see [`history`]).
 //!
 //! A candidate campaigns repeatedly, either with `campaign` and `resign` or with
-//! [`ElectorExt::lead`](election_core::ElectorExt::lead). While it leads, it checks every few milliseconds and writes
-//! numbered units of work through a fence, and saves and loads the checkpoint. It steps down when it is asked to. Its seed decides whether it then resigns, drops the leadership or keeps it,
-//! and when it cancels a campaign or `lead`. Its value is `<id>/<incarnation>/<campaign>`.
+//! [`ElectorExt::lead`](election_core::ElectorExt::lead). Its value is `<id>/<incarnation>/<campaign>`. While
+//! the candidate leads, it calls `check` every few milliseconds, writes numbered units of work through a
+//! fence, and saves and loads the checkpoint. It steps down when it is asked to.
 //!
-//! The worker survives every outage of the service. On SIGTERM or SIGINT it resigns, closes its coordinator and exits.
-//! On SIGUSR1 it stops campaigning but keeps running: it may embed a Raft member, which the others still need.
+//! The seed decides whether the candidate eventually resigns, drops or keeps each leadership, and when it
+//! cancels a call to `campaign` or `lead`.
+//!
+//! The worker survives every outage of the service. On SIGTERM or SIGINT, it resigns, closes its coordinator
+//! and exits. On SIGUSR1, it stops campaigning but keeps running, because it may embed a Raft member that the
+//! group still needs.
 
 mod candidate;
 mod jobs;
@@ -33,10 +37,10 @@ pub use sink::Sink;
 #[derive(Clone, Debug, Parser)]
 #[command(name = "testkit-worker")]
 pub struct Args {
-    /// The coordination service, as for `election::connect`
+    /// The URL of the coordination service, as passed to `election::connect`
     #[arg(long)]
     pub url: String,
-    /// The election
+    /// The election's name
     #[arg(long)]
     pub election: String,
     /// The candidate's or observer's id
@@ -45,16 +49,16 @@ pub struct Args {
     /// The file to append the history to; its name should end in `.jsonl`
     #[arg(long)]
     pub history: PathBuf,
-    /// The SQLite file for the units of work. Without it there is no work
+    /// The SQLite file to which the leader writes its units of work. If omitted, the leader writes no work
     #[arg(long)]
     pub sink: Option<PathBuf>,
-    /// What to do
+    /// Whether to campaign or to observe
     #[arg(long, value_enum, default_value_t = Mode::Lead)]
     pub mode: Mode,
     /// The seed of all random choices
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// The time between two checks of a leader
+    /// The interval between a leader's calls to `check`
     #[arg(long, default_value = "5ms", value_parser = humantime::parse_duration)]
     pub check_every: Duration,
     /// The time between two units of work
@@ -63,10 +67,11 @@ pub struct Args {
     /// The time between two saves of the checkpoint
     #[arg(long, default_value = "100ms", value_parser = humantime::parse_duration)]
     pub save_every: Duration,
-    /// While it leads, run two scheduled jobs with a tick each second: one at most once, one at least once
+    /// While leading, run two scheduled jobs every second: one at most once, and one at least once
     #[arg(long)]
     pub jobs: bool,
-    /// Also be a member of a group with this many shards, whose work counts with its checkpoint
+    /// Also join a shard group with this many shards. Each shard's owner advances a counter in the shard's
+    /// checkpoint
     #[arg(long)]
     pub shards: Option<u32>,
     /// How long a leadership is held before the worker decides whether to give it up
@@ -81,13 +86,13 @@ pub struct Args {
     /// The fraction of campaigns whose future is dropped
     #[arg(long, default_value_t = 0.1)]
     pub cancel: f64,
-    /// How long after its start such a future is dropped
+    /// The delay after which a cancelled campaign's future is dropped
     #[arg(long, default_value = "0ms..400ms")]
     pub cancel_after: Range,
     /// The fraction of leaderships that use `ElectorExt::lead`
     #[arg(long, default_value_t = 0.4)]
     pub by_lead: f64,
-    /// How long an observation lasts before a new one is begun
+    /// How long an observer uses one stream before it opens a new stream
     #[arg(long, default_value = "500ms..12s")]
     pub reopen: Range,
 }
@@ -95,9 +100,9 @@ pub struct Args {
 /// What a worker does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
-    /// It campaigns
+    /// Campaign in the election
     Lead,
-    /// It observes
+    /// Observe the election
     Observe,
 }
 

@@ -1,4 +1,4 @@
-//! Real ZooKeeper servers: one, or an ensemble.
+//! Runs a real ZooKeeper server or ensemble for a test.
 
 #[cfg(feature = "zk")]
 mod admin;
@@ -47,6 +47,7 @@ log4j.additivity.org.apache.zookeeper.server.NIOServerCnxn=false
 
 /// How a [`Zk`] is started. The default is one server of the current release with the usual settings.
 #[derive(Clone, Debug)]
+#[must_use]
 pub struct ZkOptions {
     hosts: Vec<Arc<Host>>,
     tick: Duration,
@@ -77,31 +78,26 @@ impl Default for ZkOptions {
 
 impl ZkOptions {
     /// One server with ticks of 2 s, so sessions of 4 s and more.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// The oldest ZooKeeper that we support: [`Tool::OldestZooKeeper`](crate::need::Tool::OldestZooKeeper).
-    #[must_use]
     pub fn oldest(self) -> Self {
         Self { oldest: true, ..self }
     }
 
     /// An ensemble of that many servers on loopback.
-    #[must_use]
     pub fn nodes(self, nodes: usize) -> Self {
         self.on(vec![Host::loopback(); nodes])
     }
 
     /// An ensemble with one server on each host.
-    #[must_use]
     pub fn on(self, hosts: Vec<Arc<Host>>) -> Self {
         Self { hosts, ..self }
     }
 
     /// Ticks of 100 ms: sessions from 200 ms to 2 s.
-    #[must_use]
     pub fn fast(self) -> Self {
         // `initLimit` and `syncLimit`, in ticks. A follower needs far longer than a session to start, hence 100. It
         // must give up on a silent leader within the shortest session, or its clients lose their sessions, hence 2.
@@ -110,25 +106,21 @@ impl ZkOptions {
 
     /// As in production: the JVM's usual compiler and collector, and the heap that ZooKeeper's scripts give it. It starts
     /// more slowly, and is faster when it has run for a while.
-    #[must_use]
     pub fn measured(self) -> Self {
         Self { measured: true, ..self }
     }
 
     /// The length of a tick: session timeouts are negotiated to 2–20 of them.
-    #[must_use]
     pub fn tick(self, tick: Duration) -> Self {
         Self { tick, ..self }
     }
 
     /// How many ticks a follower may take to join its leader, and how many it may be out of touch.
-    #[must_use]
     pub fn limits(self, init_limit: u32, sync_limit: u32) -> Self {
         Self { init_limit, sync_limit, ..self }
     }
 
     /// Requires SASL (DIGEST-MD5) with this name and password from every client.
-    #[must_use]
     pub fn sasl_digest(self, user: impl Into<String>, password: impl Into<String>) -> Self {
         // From 3.9.6 on, ZooKeeper refuses DIGEST-MD5 unless `fips-mode` is off.
         Self { sasl: Some((user.into(), password.into())), ..self }
@@ -138,26 +130,22 @@ impl ZkOptions {
 
     /// Refuses every request of a session that has not authenticated with the `digest` scheme, with any name: see
     /// [`ZkAdmin::protect`](admin::ZkAdmin::protect).
-    #[must_use]
     pub fn enforce_digest(self) -> Self {
         self.line("enforce.auth.enabled=true\nenforce.auth.schemes=digest")
     }
 
     /// Opens a TLS port beside the plain one, and requires a client certificate on it.
-    #[must_use]
     pub fn tls(self, certificates: &Certificates) -> Self {
         Self { certificates: Some(certificates.clone()), ..self }
     }
 
     /// One more line of the configuration file, e.g. `maxClientCnxns=2`.
-    #[must_use]
     pub fn line(mut self, line: impl Into<String>) -> Self {
         self.extra.push(None, line);
         self
     }
 
     /// One more line for server `i`. If a setting appears twice, the last one wins.
-    #[must_use]
     pub fn line_of(mut self, i: usize, line: impl Into<String>) -> Self {
         self.extra.push(Some(i), line);
         self
@@ -179,7 +167,6 @@ impl ZkOptions {
     }
 
     /// Its timing, and the flags of its JVM.
-    #[must_use]
     pub fn describe(&self) -> String {
         let Self { tick, init_limit, sync_limit, .. } = self;
         let jvm = if self.measured { USUAL_JVM } else { TEST_JVM };
@@ -191,13 +178,11 @@ impl ZkOptions {
     }
 
     /// The length of a tick.
-    #[must_use]
     pub fn tick_length(&self) -> Duration {
         self.tick
     }
 
     /// The longest session timeout that a server with this tick grants.
-    #[must_use]
     pub fn maximum_session(&self) -> Duration {
         self.tick * 20
     }
@@ -333,13 +318,11 @@ impl Zk {
     }
 
     /// The addresses of the TLS ports, open only when started with [`ZkOptions::tls`].
-    #[must_use]
     pub fn secure_endpoints(&self) -> Vec<String> {
         self.ports.iter().map(|ports| ports.secure.address().to_string()).collect()
     }
 
     /// The settings it was started with.
-    #[must_use]
     pub fn options(&self) -> &ZkOptions {
         &self.options
     }

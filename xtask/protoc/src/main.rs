@@ -1,4 +1,5 @@
-//! Prints two lines: the path of a protoc for this platform, and the folder of the well-known .proto files.
+//! Prints two lines: the path of a protoc for this platform, and the directory of the well-known .proto
+//! files.
 #![forbid(unsafe_code)]
 
 use std::error::Error;

@@ -1,4 +1,4 @@
-//! The allowed dependencies between packages.
+//! Checks that each package has only the dependencies that the architecture allows.
 
 use anyhow::{Result, bail};
 

@@ -1,7 +1,7 @@
-//! What documents point to: other files, their headings, and tests.
+//! Checks the references in documents: links to files and headings, and the names of tests.
 //!
-//! A document names the tests that back a claim in an HTML comment that begins with "tested by", where readers do not
-//! have to step over them. Those tests must exist, and the text itself must name none.
+//! A document names the tests that support a claim in an HTML comment that begins with "tested by", so that
+//! the names do not distract readers. Those tests must exist, and the visible text must not name any test.
 
 use std::{collections::HashSet, fs, path::Path};
 

@@ -1,6 +1,7 @@
-//! No dependency of what ships may need a later Rust than `rust-version`.
+//! Checks that no dependency of the shipped crates needs a newer Rust than the workspace's `rust-version`.
 //!
-//! Clippy checks the same for what we use of `std`. Only that compiler itself knows the rest, so the workflow for GitHub runs it.
+//! Clippy checks the same for our use of `std`. Only a build with that Rust version can find any other
+//! incompatibility, so a GitHub workflow runs such a build.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;

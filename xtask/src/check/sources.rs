@@ -1,4 +1,4 @@
-//! What the text of the sources must and must not contain.
+//! Text checks on the source files, for example that they contain no machine-specific paths.
 
 use std::{fs, path::Path};
 

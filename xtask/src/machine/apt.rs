@@ -1,4 +1,4 @@
-//! Installing Debian packages, and unpacking those of another release.
+//! Installs Debian packages, or unpacks packages from another Debian release without installing them.
 
 use std::{
     env, fs,

@@ -1,4 +1,4 @@
-//! Programs from conda-forge. They are kept in the user's cache, where they outlive `cargo clean`.
+//! Installs binaries from conda-forge into the user's cache directory, where they survive `cargo clean`.
 
 use std::{
     env, fs,

@@ -1,6 +1,7 @@
-//! kube-apiserver, kubectl and client-go. They are kept in the user's cache, where they outlive `cargo clean`.
+//! Installs kube-apiserver, kubectl and client-go into the user's cache directory, where they survive
+//! `cargo clean`.
 //!
-//! Debian has no package of the API server, so the programs come from conda-forge. They are linked statically.
+//! Debian does not package the API server, so the binaries come from conda-forge. They are statically linked.
 
 use std::{fs, path::PathBuf};
 

@@ -1,4 +1,4 @@
-//! The list: what is needed, how to see that it is there, which Debian packages bring it.
+//! The list of prerequisites, with a check for each and the Debian packages that provide it.
 
 use std::{fmt, fs, path::Path};
 

@@ -1,5 +1,7 @@
-//! The libraries that the faults and the benches compare with ours, as Debian's stable release and PyPI have them: unpacked, not
-//! installed, because the machine may have older ones.
+//! Downloads the other libraries that `cargo xtask faults` and the benchmarks compare with this one.
+//!
+//! They come from Debian's stable release and from PyPI. They are unpacked instead of installed, because the
+//! machine may have older versions.
 
 use std::{
     fs,

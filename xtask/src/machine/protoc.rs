@@ -1,4 +1,4 @@
-//! protoc: the machine's, or one from a crate.
+//! Finds a working protoc: the system's, or else the one in the `protoc-bin-vendored` crate.
 
 use std::{env, fs, process};
 

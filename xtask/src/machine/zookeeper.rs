@@ -1,5 +1,5 @@
-//! Today's ZooKeeper. Debian 12 and Ubuntu 24.04 have older ones, so the package of a newer Debian is unpacked beside
-//! them, not installed.
+//! Provides the current ZooKeeper release. Debian 12 and Ubuntu 24.04 ship older releases, so this module
+//! unpacks the package of a newer Debian without installing it.
 
 use std::{
     fs,

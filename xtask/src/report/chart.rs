@@ -1,4 +1,4 @@
-//! One chart: a bar for each figure, with the range of its samples and its baseline.
+//! Draws a bar chart. Each bar shows one measurement, with the range of its samples and its baseline.
 
 use std::error::Error;
 

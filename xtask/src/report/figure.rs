@@ -1,4 +1,4 @@
-//! [`Figure`]: one thing that was measured, as `bench/src/suite/record.rs` writes it to `figure.json`.
+//! [`Figure`]: the result of one measurement, which `bench/src/suite/record.rs` writes to `figure.json`.
 
 use std::{fs, path::Path, str::FromStr};
 

@@ -1,4 +1,4 @@
-//! The machine, time and commit of a bench run.
+//! The machine, time and commit of a benchmark run.
 
 use std::{
     collections::BTreeSet,

@@ -66,12 +66,12 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
         "150 ms",
         "2.00 × baseline",
         "1.50 KiB",
-        "Processor time per second, 100 held",
+        "CPU time per second, 100 held",
         "Not measured: Saves",
         "0123456789",
         "Example CPU",
         "2026-11-24 20:15 UTC",
-        "etcd 3.4.23",
+        "<td>etcd 3.4.23</td><td>3</td><td>tuned</td><td>100 ms</td><td>--example</td>",
         "2.00 × hashicorp&#x2f;raft",
         "bare campaigns on ZooKeeper, 3 servers",
         "1.00 × handovers on etcd",
@@ -82,14 +82,14 @@ fn what_was_measured_is_on_the_page_and_what_was_not_is_named() {
     for shown in [
         "| 2.00 ms (10) |",
         "99th percentile | not measured | too few |",
-        "| handover after a resignation | not measured | 2.00 | not measured |",
+        "| handover | not measured | 2.00 | not measured |",
         "| elections, 1 candidate | not measured | not measured | – |",
         "| hashicorp/raft | elections per second, 1 candidate | 500 | not measured | 10 | 2.00 |",
         "| default TTL | not measured | not measured | not measured |",
         "| tuned for idle hosts: TTL | not measured | not measured | 100 ms | 100 ms |",
         "| 150 ms (10) | 110 ms (10) |",
-        "| (shards on workers) | 70 on 7 |",
-        "| etcd 3.4.23 | 3 | tuned | 100 ms | --example |",
+        "| number of shards on workers | 70 on 7 |",
+        "The servers were etcd 3.4.23.",
     ] {
         assert!(comparison.contains(shown), "{comparison} lacks {shown}");
     }

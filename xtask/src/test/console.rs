@@ -1,4 +1,4 @@
-//! Runs commands with their output in a log file. The console gets their progress.
+//! Runs commands, writes their output to a log file, and shows only their progress on the console.
 
 use std::{
     fs::{self, File},

@@ -1,11 +1,12 @@
-//! Which failures of a test are repeated.
+//! Decides whether a failed test is retried.
 //!
-//! - A breach of safety never is. Every assertion about two leaders, the order of tokens or a check that succeeded too
-//!   long must print [`SAFETY_BROKEN`].
-//! - Any other is, if the runner has measured that the machine stood still during the test.
-//! - Without such a stall, only one that is about speed or set-up is: a busy machine causes those without standing
-//!   still. That is judged by the messages (each panic, and the error that the test returned), not by the logs. To have
-//!   a new assertion about speed repeated, begin its message with `TIMING`. A lost leadership is not among them.
+//! - A safety violation is never retried. Every assertion about overlapping leaders, token order or a `check`
+//!   that succeeded too late must therefore print [`SAFETY_BROKEN`].
+//! - Any other failure is retried if the runner measured that the machine stalled during the test.
+//! - Without a stall, only timing and setup failures are retried, because a busy machine can cause them
+//!   without stalling. The runner classifies a failure by its messages (each panic, and the error that the
+//!   test returned), and ignores the logs. To have a new timing assertion retried, begin its message with
+//!   `TIMING`. A lost leadership does not count as a timing failure.
 
 /// Printed by a test that saw a safety violation, such as two leaders.
 pub(crate) const SAFETY_BROKEN: &str = "SAFETY BROKEN";

@@ -1,7 +1,7 @@
-//! Which tests are in the gate, and which in each long run.
+//! Defines the test suites: `gate`, which every change must pass, and the extended suites.
 //!
-//! The gate asks whether a change is wrong, and has a budget: pay for what you add to it by moving something out. A long
-//! run has whole programs, so a new test is in one without a change here.
+//! The `gate` suite checks correctness and has a time budget, so if you add tests to it, move others out. The
+//! extended suites run whole test binaries, so they pick up a new test without a change to this file.
 
 use std::time::Duration;
 
@@ -46,7 +46,7 @@ pub(crate) const FIXED_SEEDS: &[(&str, &str)] = &[
 /// The longest programs are first. What `!` leaves out bounds speed or cost, or needs another tool.
 const GATE: Suite = Suite {
     name: "gate",
-    about: "what every change must pass; the default",
+    about: "the tests that every change must pass (default)",
     programs: &[
         (
             "testkit conformance",
@@ -203,7 +203,7 @@ const SUITES: &[Suite] = &[
     GATE,
     Suite {
         name: "seeds",
-        about: "all unit tests, with many more cases, and fresh ones for the properties",
+        about: "all unit tests, with many more seeds and new random cases for the property tests",
         programs: &[
             ("bench lib", &[]),
             ("* lib", ALL),
@@ -215,35 +215,35 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "models",
-        about: "every reachable state of the models",
+        about: "exhaustive model checking of the election algorithms",
         programs: &[("models *", ALL)],
         ..LONG
     },
     Suite {
         name: "etcd",
-        about: "all of that backend's own tests",
+        about: "all etcd backend tests",
         programs: &[("election-etcd *", ALL)],
         needs: &[OLDEST_ETCD, ETCDCTL],
         ..LONG
     },
-    Suite { name: "zk", about: "the same for ZooKeeper", programs: &[("election-zk *", ALL)], ..LONG },
+    Suite { name: "zk", about: "all ZooKeeper backend tests", programs: &[("election-zk *", ALL)], ..LONG },
     Suite {
         name: "postgres",
-        about: "the same for PostgreSQL",
+        about: "all PostgreSQL backend tests",
         programs: &[("election-postgres *", ALL)],
         needs: &[PGBOUNCER, FAKETIME],
         ..LONG
     },
     Suite {
         name: "kubernetes",
-        about: "the same for Kubernetes",
+        about: "all Kubernetes backend tests",
         programs: &[("election-kubernetes *", ALL)],
         needs: &[PREVIOUS_KUBERNETES, NAMESPACES],
         ..LONG
     },
     Suite {
         name: "raft",
-        about: "the same for Raft, on the disk",
+        about: "all Raft backend tests, with the data on a real disk",
         programs: &[("election-raft *", ALL)],
         needs: &[NAMESPACES, OPENSSL, SYSTEMD],
         in_memory: false,
@@ -251,22 +251,17 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "raft-idle",
-        about: "an idle Raft group on busy cores, for ten minutes",
+        about: "an idle Raft group on a machine with busy CPUs, for ten minutes",
         programs: &[("election-raft failover", &["idle_on_busy_cores"])],
         environment: &[("IDLE_SECONDS", "600")],
         options: &["--include-ignored"],
         in_memory: false,
         ..LONG
     },
-    Suite {
-        name: "paxos",
-        about: "all of Paxos's own tests",
-        programs: &[("election-paxos *", ALL)],
-        ..LONG
-    },
+    Suite { name: "paxos", about: "all Paxos backend tests", programs: &[("election-paxos *", ALL)], ..LONG },
     Suite {
         name: "store",
-        about: "all tests of Redis, Valkey and object stores, and the laws on each",
+        about: "all Redis, Valkey and object store tests, including their conformance tests",
         programs: &[
             ("election-store *", ALL),
             ("testkit conformance", &["redis::*", "valkey::*", "minio::*"]),
@@ -276,7 +271,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "elect",
-        about: "`elect` on every backend, under systemd and cron, and beside psql",
+        about: "`elect` on every backend, and with systemd, cron and psql",
         programs: &[("elect *", ALL)],
         needs: &[ZOOKEEPER, REDIS, MINIO, FAKETIME, OPENSSL, SYSTEMD, AROUND_ELECT],
         // /dev/shm ignores the capabilities of files.
@@ -285,7 +280,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "page",
-        about: "the page of `elect serve`, in Chromium",
+        about: "the web page of `elect serve`, in Chromium",
         programs: &[("elect elect", &["page::*"])],
         needs: &[CHROMIUM],
         options: &["--include-ignored"],
@@ -300,7 +295,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "applications",
-        about: "what the library adds to projects on other versions of sqlx, kube and rustls, and that they run",
+        about: "builds and runs sample projects on other sqlx, kube and rustls versions, and checks what the library adds",
         programs: &[("examples programs", &["applications::*"])],
         needs: &[POSTGRES, KUBERNETES, MARIADB],
         // Each test compiles.
@@ -309,7 +304,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "coming-from",
-        about: "the guide's ways to come from other Rust libraries, each beside an old release",
+        about: "the guide's migrations from other Rust libraries, each alongside the application's old release",
         programs: &[("examples programs", &["coming_from::*"])],
         needs: &[POSTGRES, KUBERNETES, REDIS],
         options: &["--include-ignored"],
@@ -319,21 +314,21 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "laws",
-        about: "all conformance laws, on single servers and on clusters",
+        about: "all conformance tests, on single servers and on clusters",
         programs: &[("testkit conformance", ALL), ("testkit clusters", ALL)],
         needs: &[OLDEST_ETCD, VALKEY, MINIO, NAMESPACES, CURATOR],
         ..LONG
     },
     Suite {
         name: "chaos",
-        about: "every kind of fault on real clusters, and the tools that inject them",
+        about: "every kind of fault on real clusters, and tests of the fault injection tools",
         programs: &[("testkit chaos", ALL), ("testkit servers", ALL)],
         needs: &[NAMESPACES, FAKETIME],
         ..LONG
     },
     Suite {
         name: "hard-cases",
-        about: "the faults that other libraries fail most often, each on every service",
+        about: "the faults that other libraries most often get wrong, on every service",
         programs: &[("testkit hard_cases", ALL)],
         needs: &[NAMESPACES, FAKETIME],
         ..LONG
@@ -347,14 +342,14 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "interop",
-        about: "one election with etcdctl, Curator and client-go",
+        about: "elections shared with etcdctl, Curator and client-go",
         programs: &[("testkit interop", ALL)],
         needs: &[ETCDCTL, CURATOR, CLIENT_GO],
         ..LONG
     },
     Suite {
         name: "benches",
-        about: "each bench once, and the bounds on memory and threads",
+        about: "each benchmark once as a smoke test, and the limits on memory and threads",
         programs: &[("bench upgrades", &[]), ("bench *", ALL)],
         needs: &[MINIO, NAMESPACES, CLIENT_GO, PEERS],
         // The whole matrix counts as one test, and it first compiles the other libraries.
@@ -363,7 +358,7 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrades",
-        about: "one election with the build of `--from REVISION`",
+        about: "an election shared with an earlier build, which `--from REVISION` selects",
         programs: &[("bench upgrades", ALL)],
         ..LONG
     },
@@ -371,13 +366,13 @@ const SUITES: &[Suite] = &[
 
 /// Long runs that are commands of their own.
 const COMMANDS: &[(&str, &str)] = &[
-    ("xtask mutants", "that a test catches each planted defect; `mutants raft-` runs a part"),
-    ("xtask sim", "many seeds of a simulated Raft group, or with `--backend paxos`"),
-    ("xtask fuzz", "fuzzes the embedded protocol, the URLs and a job's record, five minutes each"),
-    ("xtask check --all", "clippy with each feature alone, rustdoc, and that the mutants compile"),
-    ("xtask platforms", "type-checks for macOS and Windows; with `--wine`, the tests for Windows"),
-    ("xtask crates", "`cargo publish --dry-run`: each published crate builds from its package"),
-    ("test", "the default features, and the errors for a backend that is not compiled in"),
+    ("xtask mutants", "checks that a test catches each injected bug; `mutants raft-` runs a subset"),
+    ("xtask sim", "simulates a Raft group with many seeds, or a Paxos group with `--backend paxos`"),
+    ("xtask fuzz", "fuzzes the embedded protocol, the URL parsers and job state, for five minutes each"),
+    ("xtask check --all", "runs clippy on each feature alone, runs rustdoc, and compiles the mutants"),
+    ("xtask platforms", "type-checks for macOS and Windows; `--wine` runs the Windows tests"),
+    ("xtask crates", "checks that each published crate builds from its package (`cargo publish --dry-run`)"),
+    ("test", "tests the default features, and the errors for a backend that is not compiled in"),
 ];
 
 /// What programs need in any suite. The first row that matches counts.

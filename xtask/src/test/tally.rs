@@ -1,4 +1,4 @@
-//! What the output of cargo or a test program says: how far it has come, and what has failed.
+//! Parses the output of cargo and of test binaries, to track progress and collect failures.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

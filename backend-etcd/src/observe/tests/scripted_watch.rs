@@ -44,7 +44,7 @@ impl Fixture {
         self.admin.put(&format!("/election/billing/{name}"), value).await.unwrap();
     }
 
-    /// Returns the revision of the deletion.
+    /// Deletes a record, and returns the revision of the deletion.
     async fn delete(&self, name: &str) -> i64 {
         assert!(self.admin.delete(&format!("/election/billing/{name}")).await.unwrap());
         self.admin.revision().await.unwrap()
@@ -68,7 +68,8 @@ impl Fixture {
     }
 }
 
-/// A queue of three. The second value is too large to cache, so it is fetched when the first record is deleted.
+/// Creates a queue of three records. The second value is too large to cache, so it is fetched when the first
+/// record is deleted.
 async fn queue() -> Option<Fixture> {
     let mut fixture = Fixture::new().await?;
     fixture.put("a", b"small").await;

@@ -33,16 +33,16 @@ async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
         ("h?ttl=5", "unit"),
         ("h?ttl=5s&max_ttl=4s", "max_ttl is 4s"),
         ("h?poll=6s", "poll is 6s"),
-        ("h?margin=2s", "lose leadership"),
-        ("h?schema=a%22b", "schema is"),
-        ("h?create=1", "yes or no"),
+        ("h?margin=2s", "one failed renewal"),
+        ("h?schema=a%22b", "`schema` is"),
+        ("h?create=1", "`yes` or `no`"),
         ("h?host=a,b,c&port=1,2", "2 ports are given for 3 hosts"),
         ("a,b?hostaddr=127.0.0.1", "1 addresses for 2 hosts"),
         ("fe80::1:2", "invalid host"),
-        ("h?sslmode=", "give one of disable, allow"),
-        ("h?sslmode=disable&ca=ca.pem", "ca=FILE requires TLS"),
-        ("h?sslmode=require&sslrootcert=system", "needs verify-full"),
-        ("h?sslnegotiation=direct", "needs sslmode=require"),
+        ("h?sslmode=", "use one of disable, allow"),
+        ("h?sslmode=disable&ca=ca.pem", "`ca` requires TLS"),
+        ("h?sslmode=require&sslrootcert=system", "requires `sslmode=verify-full`"),
+        ("h?sslnegotiation=direct", "requires `sslmode=require`"),
         ("h?sslrootcert=ca.pem&sslcrl=crl.pem", "revocation lists are not supported"),
         ("h?gssencmode=require", "GSSAPI is not supported"),
         ("h?require_auth=scram-sha-256", "require_auth is"),
@@ -55,9 +55,9 @@ async fn an_invalid_url_is_rejected_with_a_reason_and_without_the_password() {
         ("h?ssl-mod=verify-full", "write `sslmode`"),
         ("h?ssl_root_cert=ca.pem", "write `sslrootcert`"),
         ("h?password=top&ttl=5s&tll=5s", "unknown option `tll`"),
-        ("h?password_file=file", "give one of them"),
+        ("h?password_file=file", "remove one of them"),
         ("h?schema=app&pgbouncer=true", "Prisma's `schema`"),
-        ("h?ssl-mode=strict", "give one of disable, allow"),
+        ("h?ssl-mode=strict", "use one of disable, allow"),
         ("h?sslrootcert=missing.pem", "missing.pem"),
     ] {
         let connect =
@@ -75,7 +75,7 @@ async fn a_url_without_a_host_means_the_local_socket_and_the_default_has_no_serv
     let config: Config = "postgres://:6000/shop?host=".parse().unwrap();
     assert_eq!(config.servers, [format!("{}:6000", crate::libpq::DEFAULT_HOST)]);
     let error = Coordinator::connect(Config::default()).await.unwrap_err();
-    assert!(error.to_string().contains("no server is given"), "{error}");
+    assert!(error.to_string().contains("no server is specified"), "{error}");
 }
 
 #[cfg(windows)]

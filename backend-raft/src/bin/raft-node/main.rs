@@ -39,8 +39,10 @@ type Exit = Result<u8, Box<dyn std::error::Error>>;
 async fn admin(url: &str) -> election_core::Result<Admin> {
     let config = url.parse::<Config>()?;
     if config.node.is_some() {
-        return Err(Error::invalid_config("node is given: an administrator's URL has no node and no data")
-            .with_backend("raft"));
+        return Err(Error::invalid_config(
+            "`node` and `data` are only for `raft-node run`: remove them from the URL",
+        )
+        .with_backend("raft"));
     }
     config.admin().await
 }

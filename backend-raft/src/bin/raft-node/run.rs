@@ -5,7 +5,8 @@ use std::pin::pin;
 
 use election_raft::{Config, Member};
 
-/// Raises the soft limit of open files to the hard limit: each client connection takes one.
+/// Raises the soft limit on open files to the hard limit, because each client connection needs a file
+/// descriptor.
 #[cfg(unix)]
 fn raise_open_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -16,13 +17,14 @@ fn raise_open_file_limit() {
 
 pub(crate) async fn member(url: &str, metrics: Option<&str>) -> Result<(), Box<dyn std::error::Error>> {
     let filter = tracing_subscriber::EnvFilter::try_from_default_env();
-    // rustls's warnings quote a stranger's hello.
+    // Hide rustls's warnings by default, because they quote the TLS hello of unauthenticated peers.
     let filter = filter.unwrap_or_else(|_| "info,rustls=error".into());
     let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(stderr)
         .with_ansi(stderr().is_terminal());
-    // Drop lines that cannot be written (a full disk, for example). Reporting that on stderr would panic in the caller.
+    // Silently drop log lines that cannot be written (to a full disk, for example). Otherwise the subscriber
+    // would report the failure on stderr, which would panic in the code that logged.
     log.log_internal_errors(false).init();
     // Install the recorder before the member sets any metric.
     if let Some(address) = metrics {
@@ -33,7 +35,7 @@ pub(crate) async fn member(url: &str, metrics: Option<&str>) -> Result<(), Box<d
     let config = url.parse::<Config>()?;
     let mut shutdown = pin!(election_core::shutdown_signal());
     let member = tokio::select! {
-        // First, so that the signals are handled from the start.
+        // Poll `shutdown` first, so that the signal handlers are installed before the member starts.
         biased;
         () = &mut shutdown => return Ok(()),
         member = Member::start(&config) => member?,

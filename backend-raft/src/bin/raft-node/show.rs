@@ -15,7 +15,7 @@ fn role(role: Role) -> &'static str {
     }
 }
 
-/// Whether a quorum confirms the Raft leader, and that leader answers this client and reports nothing wrong.
+/// Returns whether a quorum confirms the Raft leader, and the leader responds and reports no problem.
 pub(crate) fn is_sound(group: &GroupStatus) -> bool {
     group.leader.is_some_and(|leader| group.is_ready(leader))
 }
@@ -46,8 +46,8 @@ pub(crate) fn status(group: &GroupStatus, as_json: bool) -> io::Result<()> {
     let sessions = group.sessions;
     let elections = group.elections;
     let health = match (group.is_healthy(), is_sound(group)) {
-        (false, _) => "; the group does not work: no quorum confirms a Raft leader",
-        (true, false) => "; the group needs attention: see the row of the Raft leader",
+        (false, _) => "; the group is unhealthy: no quorum confirms a Raft leader",
+        (true, false) => "; the group needs attention: see the Raft leader's row above",
         (true, true) => "",
     };
     writeln!(io::stdout(), "{leader}, {sessions} sessions, {elections} elections{health}")

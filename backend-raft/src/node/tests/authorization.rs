@@ -81,7 +81,7 @@ async fn a_session_accepts_only_its_own_key() {
     node.shutdown().await;
 }
 
-/// The removal takes several log entries.
+/// Removing this many candidacies takes several log entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn closing_a_large_session_removes_all_its_candidacies() {
     let (_dir, node) = single_node().await;
@@ -97,7 +97,7 @@ async fn closing_a_large_session_removes_all_its_candidacies() {
     node.shutdown().await;
 }
 
-/// If it were accepted, administrators could neither query nor remove it.
+/// If such a candidacy were accepted, administrators could neither query nor remove it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_candidacy_with_an_invalid_name_is_refused() {
     let (_dir, node) = single_node().await;
@@ -161,7 +161,7 @@ async fn the_request_limit_of_one_client_does_not_affect_others() {
         .unwrap();
     let refused = ask_as(&node, &busy, open(1)).await.unwrap_err();
     assert!(
-        matches!(&refused, Failure::LimitExceeded { what } if what.contains("10.0.0.1 has 256 requests")),
+        matches!(&refused, Failure::LimitExceeded { what } if what.contains("is 256 for 10.0.0.1")),
         "{refused}"
     );
     ask_as(&node, &other, open(2)).await.unwrap();
@@ -233,12 +233,12 @@ async fn raft_messages_must_come_from_the_authenticated_member() {
     }
     for request in vote(2) {
         let refused = ask_as(&node, &client, request).await.unwrap_err();
-        assert!(refused.to_string().contains("it is for members of the group only"), "{refused}");
+        assert!(refused.to_string().contains("only members of the group may send"), "{refused}");
     }
     // A member's connection does not accept client requests.
     let open = Request::Open { key: SessionKey::of(1), ttl_ms: 1000 };
     let refused = ask_as(&node, &member, open).await.unwrap_err();
-    assert!(refused.to_string().contains("not a request between members"), "{refused}");
+    assert!(refused.to_string().contains("not allowed on a member's connection"), "{refused}");
     assert!(node.service.is_serving(), "term 99 must not have reached Raft");
     node.shutdown().await;
 }

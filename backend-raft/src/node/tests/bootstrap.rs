@@ -31,15 +31,15 @@ fn a_conflicting_member_list_is_described() {
         (
             2,
             unformed("a:1,d:1,e:1", false),
-            Some("was started with another list of members (1@a:1,2@d:1,3@e:1)"),
+            Some("was started with a different member list (1@a:1,2@d:1,3@e:1)"),
         ),
         (2, unformed("a:1,d:1,e:1", true), None),
         (2, formed("a:1,b:1,c:1"), None),
         // A stale list is fine if it has the right address for this node.
         (2, formed("a:1,b:1,x:1,y:1"), None),
-        (2, formed("a:1,x:1"), Some("node 2 of the group (1@a:1,2@x:1) is at x:1, and not at b:1")),
-        (3, formed("a:1,b:1"), Some("no id is ever used twice")),
-        (4, formed("a:1,b:1"), Some("node 4 is not a member of it (1@a:1,2@b:1): give join=yes")),
+        (2, formed("a:1,x:1"), Some("(1@a:1,2@x:1) has node 2 at x:1, but this node is configured at b:1")),
+        (3, formed("a:1,b:1"), Some("ids cannot be reused")),
+        (4, formed("a:1,b:1"), Some("4 is not a member of the existing group (1@a:1,2@b:1): set `join=yes`")),
         (2, Status { formed: true, ..Status::default() }, None),
     ] {
         let found = list_conflict(own, &ours, 1, &status);

@@ -18,7 +18,7 @@ use crate::types::NodeId;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// No election timeout passes within a test.
+/// Timings with election timeouts that are too long to expire during a test.
 const NO_TIMEOUTS: RaftTiming = RaftTiming {
     heartbeat: Duration::from_millis(50),
     election_min: Duration::from_secs(100),
@@ -28,7 +28,7 @@ const NO_TIMEOUTS: RaftTiming = RaftTiming {
 struct Member {
     node: Node,
     disk: Disk,
-    /// Carries the connections that the others open to it.
+    /// The proxy through which the other members connect to this member.
     link: Proxy,
     _data: tempfile::TempDir,
 }
@@ -72,7 +72,7 @@ impl Group {
         }
     }
 
-    /// Waits until a member serves, and all have its whole log.
+    /// Waits until a member serves as Raft leader, and all members have applied the same entries.
     async fn leader(&self) -> NodeId {
         let applied = |member: &Member| member.node.ctx.raft.metrics().borrow_watched().last_applied;
         let found = || async {
@@ -106,14 +106,17 @@ async fn a_follower_whose_connections_are_reset_deposes_no_leader() {
     for (key, follower) in (1..).zip(group.0.keys().filter(|id| **id != leader)) {
         group.0[follower].link.forget(Told::Server);
         open(&group.0[&leader].node, key, 60_000).await;
-        // The other follower holds its request for a vote for a heartbeat, and would grant it if it were reset meanwhile.
+        // The other follower delays its reply to this follower's vote request by one heartbeat. Wait for that
+        // reply: the vote would be granted if the next iteration reset the other follower's connections in
+        // the meantime.
         sleep(NO_TIMEOUTS.heartbeat * 4).await;
         // The leader has connected to that follower again by now.
         assert_eq!((group.leader().await, group.term()), (leader, term));
     }
 }
 
-/// An election takes four flushes, so the configured timeouts never allow one.
+/// An election needs four fsyncs, so it can succeed only if the election timeout grows beyond the configured
+/// value.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_is_elected_although_each_flush_outlasts_the_election_timeout() {
     let timing = Profile::Fast.raft();
@@ -125,9 +128,9 @@ async fn a_leader_is_elected_although_each_flush_outlasts_the_election_timeout()
     testkit::log::record();
     group.0.remove(&leader).unwrap().node.shutdown().await;
     let leader = group.leader().await;
-    // The log judges by three flushes.
+    // The slow-disk warning is based on the last three fsyncs, so cause two more.
     for key in 1..=2 {
         open(&group.0[&leader].node, key, 60_000).await;
     }
-    testkit::log::line(&["a flush of the disk takes", "profile=wan"]).await.unwrap();
+    testkit::log::line(&["the disk is slow", "profile=wan"]).await.unwrap();
 }

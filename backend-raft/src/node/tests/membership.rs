@@ -46,8 +46,8 @@ async fn an_interrupted_change_is_completed() {
     node.shutdown().await;
 }
 
-/// That leader may have been deposed, and the session opened under its successor. The simulation found that valid
-/// leaderships ended this way.
+/// A leader without a quorum may have been deposed, and the session may have been opened under its successor.
+/// Reporting the session as gone would end valid leaderships, as the simulation once showed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_without_a_quorum_does_not_report_a_session_as_gone() {
     let (_dir, node) = single_node().await;
@@ -80,13 +80,13 @@ async fn invalid_changes_are_refused_and_members_are_enrolled() {
         other => panic!("{other:?}"),
     };
     for (change, says) in [
-        (MembershipChange::Remove { node: 1, force: true }, "it is the last member"),
+        (MembershipChange::Remove { node: 1, force: true }, "cannot remove the last member"),
         (MembershipChange::Remove { node: 9, force: false }, "node 9 was never a member: the members are 1"),
-        (add(0, "h:1", None), "0 cannot be an id: use 2"),
-        (add(2, "h", None), "give host:port"),
+        (add(0, "h:1", None), "0 is not a valid node id: use 2"),
+        (add(2, "h", None), "expected `host:port`"),
         (add(2, "127.0.0.1:1", Some(7)), "is not a member"),
-        (add(2, "127.0.0.1:1", None), "node 2 does not answer at 127.0.0.1:1"),
-        (add(1, "h:1", Some(1)), "node 1 is a member already, at"),
+        (add(2, "127.0.0.1:1", None), "node 2 is not responding at 127.0.0.1:1"),
+        (add(1, "h:1", Some(1)), "node 1 is already a member, at"),
     ] {
         let why = refused(change).await;
         assert!(why.contains(says), "{why}");
@@ -170,7 +170,7 @@ async fn the_only_voter_and_a_dead_learner_can_be_replaced() {
         Err(Failure::ChangeNotPossibleNow { why }) => {
             assert!(
                 why.contains("start node 3 first")
-                    && why.contains("if it is gone for good, remove it, or replace it"),
+                    && why.contains("if it is permanently lost, remove it or replace it"),
                 "{why}"
             );
         }

@@ -88,7 +88,8 @@ async fn a_restart_requires_the_same_up_to_date_data_directory() {
     supervisor.shutdown().await;
 }
 
-/// While a group is formed or upgraded, it may be the other member that is misconfigured.
+/// A rejection is not always permanent: while a group is formed or upgraded, the other member may be the
+/// misconfigured one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_node_is_restarted() {
     let dir = tempfile::tempdir().unwrap();
@@ -97,13 +98,13 @@ async fn a_refused_node_is_restarted() {
         let own = NodeConfig { join, ..NodeConfig::new(id, dir.path().join(data)) };
         (config([&ports[0], &ports[1]], cluster), own, Security::Plaintext)
     };
-    let (group, own, security) = start("test", 1, Join::Form, "1");
+    let (group, own, security) = start("test", 1, Join::Bootstrap, "1");
     let supervisor = Supervisor::start(group, own, security).await.unwrap();
     let (group, own, security) = start("tset", 2, Join::Wait, "wrong");
     let wrong = Node::start(group, own, security).await.unwrap();
     wait_running(&supervisor, false).await;
     wrong.shutdown().await;
-    let (group, own, security) = start("test", 2, Join::Form, "2");
+    let (group, own, security) = start("test", 2, Join::Bootstrap, "2");
     let right = Node::start(group, own, security).await.unwrap();
     wait_running(&supervisor, true).await;
     after_restart(right.ready()).await;

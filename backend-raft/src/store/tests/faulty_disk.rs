@@ -79,12 +79,13 @@ struct FaultyFile {
 }
 
 impl Disk {
-    /// Opens the store of member 1 of the cluster `test` on such a disk.
+    /// Opens the store of member 1 of the cluster `test` in `dir`, and returns it with the handle for
+    /// injecting faults.
     pub(crate) fn open(dir: &Path) -> (Store, Self) {
         Self::open_as(1, dir)
     }
 
-    /// [`open`](Self::open) for another member.
+    /// Like [`open`](Self::open), for the member with the given id.
     pub(crate) fn open_as(member: u64, dir: &Path) -> (Store, Self) {
         let disk = Self::default();
         let real = RealDirectory::open(dir).unwrap();

@@ -1,4 +1,5 @@
-//! What cron itself can tell is in `a_line_means_what_it_means_to_debians_cron`.
+//! Parser tests. `a_line_means_what_it_means_to_debians_cron` separately compares the behaviour with real
+//! cron.
 
 use std::time::Duration;
 
@@ -24,12 +25,12 @@ fn names(text: &str) -> Vec<String> {
 fn what_cannot_be_honoured_is_named_with_its_line() {
     let long = format!("A={}\n", "x".repeat(40_000));
     for (text, is_error, words) in [
-        ("@reboot true\n", false, "@reboot is not run"),
-        ("MAILTO=ops\n", false, "MAILTO is ignored"),
-        ("TZ=Asia/Tokyo\n", false, "set CRON_TZ"),
+        ("@reboot true\n", false, "`@reboot` is ignored"),
+        ("MAILTO=ops\n", false, "`MAILTO` is ignored"),
+        ("TZ=Asia/Tokyo\n", false, "set `CRON_TZ`"),
         ("@daily no-such-user /bin/true\n", false, "If it is a user"),
         ("@daily true\n@hourly true\n", false, "line 3 has the same command"),
-        ("HOME=/no/such\n", false, "no folder"),
+        ("HOME=/no/such\n", false, "not a directory"),
         ("PATH=$PATH:/opt\n", false, "not expanded"),
         ("@daily echo $(date +%F)\n", false, "ends the command"),
         ("@daily true # elect: --name a\n", true, "above the job"),
@@ -74,7 +75,7 @@ fn a_byte_order_mark_hides_no_variable() {
 
 #[test]
 fn a_name_depends_on_the_command_and_not_on_the_place_or_the_schedule() {
-    // Records are found by it, so no version may change it.
+    // Job records are stored under this name, so it must stay the same across releases.
     assert_eq!(names("@daily cd /srv && ./backup.sh all\n"), ["backup-d8cfee42"]);
     assert_eq!(names("A=b\n@daily b\n0 4 * * *\ta \n")[1], names("@daily a\n")[0]);
     assert_ne!(names("@daily a%x\n"), names("@daily a%y\n"));

@@ -22,7 +22,7 @@ const TTL: Duration = Duration::from_secs(600);
 const TIMEOUT: Duration = Duration::from_secs(8);
 const ROUND_TRIP: Duration = Duration::from_secs(1);
 
-/// A backend that logs its requests, and fails joins and removals as it is told.
+/// A backend that logs its requests, and fails joins and removals with a scripted list of errors.
 struct Scripted {
     clock: Arc<TokioClock>,
     options: SessionOptions,
@@ -210,7 +210,7 @@ impl Fixture {
         self.elector.campaign(Candidate::new("worker")?).await
     }
 
-    /// Returns the requests, once all have ended.
+    /// Waits for all requests to finish, and returns their log.
     async fn log(&self) -> Vec<&'static str> {
         sleep(TTL / 2).await;
         self.coordinator.backend::<Scripted>().unwrap().log.lock().unwrap().clone()

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::error::ErrorExt;
 
-/// Credentials that build the password's text, and reject the password `bad`.
+/// Returns credentials that yield the password as text, and reject the password `bad`.
 fn password(credential: &Credential) -> Credentials<String> {
     Credentials::new(Some(credential), None, |secrets| {
         let password = secrets.password.as_ref().unwrap();
@@ -20,8 +20,8 @@ fn password(credential: &Credential) -> Credentials<String> {
 
 #[tokio::test]
 async fn a_file_is_read_for_each_connection_and_its_last_valid_contents_stay() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("password");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("password");
     let credentials = password(&Credential::file(&path));
     let error = credentials.check().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::InvalidConfig);
@@ -62,7 +62,7 @@ async fn a_callback_that_fails_or_panics_is_retryable() {
     }
 }
 
-/// On one thread, so a callback that blocked the runtime would hang the test.
+/// The runtime has a single thread, so a callback that blocked the runtime would hang the test.
 #[tokio::test]
 async fn a_callback_that_blocks_stops_no_timer_and_serves_the_next_attempt() {
     let (answer, answers) = std::sync::mpsc::channel::<&str>();

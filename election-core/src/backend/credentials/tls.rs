@@ -1,4 +1,4 @@
-//! The provider of cryptography, and certificates and keys, for rustls.
+//! Selects the rustls crypto provider, and parses certificates and keys.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use rustls::{ClientConfig, RootCertStore};
 use super::{Secret, Secrets};
 use crate::error::{Error, ErrorExt, Result};
 
-/// The providers that the application has named by a feature. ring comes first, as in sqlx and tonic.
+/// The providers that the application has enabled through Cargo features. ring has priority, as in sqlx and
+/// tonic.
 #[allow(deprecated)] // Later releases of rustls discourage ring: see SECURITY.md.
 const NAMED: &[fn() -> CryptoProvider] = &[
     #[cfg(feature = "tls-ring")]
@@ -19,18 +20,21 @@ const NAMED: &[fn() -> CryptoProvider] = &[
     rustls::crypto::aws_lc_rs::default_provider,
 ];
 
-/// Returns the provider that the process has installed, or else the one that a feature names. It installs none.
+/// Returns the process's default provider if one is installed, and otherwise the provider that a Cargo
+/// feature enables. Never installs a provider.
 ///
-/// Pass it to every builder of rustls. Those without a provider install one, or panic if two are compiled in.
+/// Pass the provider to every rustls builder. A builder without an explicit provider installs a process-wide
+/// default, or panics if two providers are compiled in.
 ///
 /// # Errors
-/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if there is neither. The message names the features.
+/// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if no provider is installed or enabled. The message
+/// names the features.
 pub fn crypto_provider() -> Result<Arc<CryptoProvider>> {
     let named = || NAMED.first().map(|provider| Arc::new(provider()));
     CryptoProvider::get_default().cloned().or_else(named).ok_or_else(|| {
         Error::invalid_config(
-            "TLS needs the feature \"tls-ring\" or \"tls-aws-lc-rs\" of the crate `election`: add the one that your \
-             program's rustls uses already, or either if it has none. Or install a CryptoProvider before connecting",
+            "TLS needs the feature \"tls-ring\" or \"tls-aws-lc-rs\" of the crate `election`: enable the provider that your \
+             program already uses for rustls (either, if it uses none), or install a `CryptoProvider` before connecting",
         )
     })
 }
@@ -43,12 +47,12 @@ impl Secret {
     pub fn certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
         match CertificateDer::pem_slice_iter(self.bytes()).collect::<Result<Vec<_>, _>>() {
             Ok(found) if !found.is_empty() => Ok(found),
-            // The parser's message may quote the contents, and a key may have been given by mistake.
+            // Omit the parser's message: it may quote the contents, which could be a private key by mistake.
             _ => Err(self.invalid("it holds no certificate in PEM form")),
         }
     }
 
-    /// Parses the certificates of authorities. Those that rustls cannot use are skipped, as bundles have a few.
+    /// Parses CA certificates. Skips those that rustls cannot use, because CA bundles often contain a few.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if none can be used.
@@ -69,8 +73,10 @@ impl Secret {
 }
 
 impl Secrets {
-    /// Returns the configuration of a TLS client; `None` without a `ca`. For a client library that parses PEM
-    /// itself, call it all the same: few of them say what is wrong with a file.
+    /// Returns the configuration of a TLS client, or `None` if `ca` is not set.
+    ///
+    /// Call this even if the client library parses PEM itself, because few libraries report what is wrong
+    /// with a file.
     ///
     /// # Errors
     /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig), naming the setting that cannot be used, or the key if it does not
@@ -90,6 +96,6 @@ impl Secrets {
             .with_root_certificates(roots);
         let Some((cert, key)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
         let config = builder.with_client_auth_cert(cert.certificates()?, key.private_key()?);
-        config.map_err(|why| key.invalid(format_args!("it does not fit the certificate: {why}")))
+        config.map_err(|why| key.invalid(format_args!("the key does not match the certificate: {why}")))
     }
 }

@@ -49,7 +49,7 @@ impl AsRef<Arc<SessionState>> for Session {
 
 impl SessionService for Service {
     const BACKEND: &'static str = "test";
-    const ENDS_UNUSED: bool = true;
+    const CLOSES_WHEN_IDLE: bool = true;
 
     type Session = Session;
 
@@ -174,7 +174,7 @@ async fn failed_renewals_are_retried_with_backoff_until_the_deadline() {
     assert!(service.clock.now() >= deadline);
     let tries = service.count("renew");
     assert!((10..50).contains(&tries), "tried {tries} times");
-    // Its records are removed a margin later, and the next session is open by then.
+    // The session is only closed after the safety margin. By then, the next session is open.
     assert_eq!(service.count("close"), 0);
     sleep(session.0.timing().margin * 2).await;
     assert_eq!((service.count("close"), service.count("open")), (1, 2));

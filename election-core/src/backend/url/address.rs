@@ -6,13 +6,13 @@ use std::net::Ipv6Addr;
 use super::Syntax;
 use crate::error::{Error, ErrorExt, Result};
 
-/// The address of a server. `Display` gives `host:port`, with an IPv6 address in brackets.
+/// The address of a server. It is displayed as `host:port`, with an IPv6 address in brackets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Address {
     /// A name, an IP address without brackets, or the path of a Unix socket.
     pub host: String,
-    /// Never 0.
+    /// The port, which is never 0.
     pub port: u16,
 }
 
@@ -27,11 +27,13 @@ impl Syntax {
     /// Parses the servers of a configuration.
     ///
     /// # Errors
-    /// As [`address`](Self::address), and if there is none.
+    /// As [`address`](Self::address). Also fails if `servers` is empty.
     pub fn addresses(&self, servers: &[String]) -> Result<Vec<Address>> {
         if servers.is_empty() {
-            let why =
-                format!("no server is given: list them as in {}://host1:port,host2:port", self.schemes[0]);
+            let why = format!(
+                "no server is specified: list the servers, as in {}://host1:port,host2:port",
+                self.schemes[0]
+            );
             return Err(Error::invalid_config(why));
         }
         servers.iter().map(|server| self.address(server)).collect()
@@ -40,14 +42,14 @@ impl Syntax {
     /// Parses `host:port` or `[IPv6 address]:port`. The port may be left out if there is a default.
     ///
     /// # Errors
-    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig). It quotes nothing after a `:` or an `@`: if the URL lacks its `@`,
-    /// that is the password.
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig). The message omits everything after the first `:`
+    /// or `@`, because that text may be a password, for example if the URL lacks its `@`.
     pub fn address(&self, text: &str) -> Result<Address> {
         let invalid = |why: &str| {
             let start = text.split_inclusive([':', '@']).next().unwrap_or_default();
             let dots = if start.len() < text.len() { "…" } else { "" };
             Error::invalid_config(format!(
-                "the server \"{}{dots}\" {why}: give host:port or [IPv6 address]:port, with commas between several",
+                "the server \"{}{dots}\" {why}: expected host:port or [IPv6 address]:port, with commas between servers",
                 start.escape_debug()
             ))
         };
@@ -63,7 +65,8 @@ impl Syntax {
         };
         let host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
             Some(inner) if is_ipv6(inner) => inner,
-            // Without a default port, the last colon cannot belong to the address.
+            // Accept an IPv6 address without brackets only if the port is required: the last colon then
+            // always begins the port.
             None if is_name(host) || self.default_port.is_none() && is_ipv6(host) => host,
             None if self.has_sockets && host.starts_with('/') => host,
             _ => return Err(invalid("has an invalid host")),

@@ -1,4 +1,5 @@
-//! Settings through serde. They are turned into a URL and parsed, so both forms have the same names, values and errors.
+//! Deserialises settings with serde. They are converted to a URL and then parsed, so that both forms have the
+//! same names, values and errors.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,11 +10,12 @@ use super::{Syntax, encode};
 use crate::error::{Error, ErrorExt};
 
 impl Syntax {
-    /// Implements `Deserialize` for a `Config`. It accepts a URL, or a map whose keys are the URL's parameters, `servers`
-    /// and `url`. The other keys override what `url` says. Without `url`, giving `ca` turns TLS on.
+    /// Implements `Deserialize` for a `Config`. Accepts a URL, or a map whose keys are the URL's parameters,
+    /// `servers` and `url`. The other keys override the settings in `url`. Without `url`, setting `ca`
+    /// enables TLS.
     ///
     /// # Errors
-    /// Those of parsing the URL, and if the format does not describe itself as JSON, TOML and YAML do.
+    /// Fails if the URL is invalid, or if the format is not self-describing. JSON, TOML and YAML are.
     pub fn deserialize<'de, C, D>(&self, deserializer: D) -> Result<C, D::Error>
     where
         C: FromStr<Err = Error>,
@@ -58,7 +60,7 @@ impl<'de> Visitor<'de> for UrlVisitor<'_> {
     }
 }
 
-/// A string, number or boolean as a URL has it. A list is joined with commas.
+/// A string, number or boolean, converted to the text of a URL parameter. A list is joined with commas.
 struct Text(String);
 
 impl<'de> Deserialize<'de> for Text {

@@ -64,23 +64,23 @@ fn a_url_has_servers_a_login_and_parameters() {
 fn an_invalid_url_gets_a_remedy_and_shows_no_secret() {
     for (url, reason) in [
         ("me:hush@h", "does not begin with kv:// or kvs://"),
-        ("kv://", "no server is given"),
+        ("kv://", "no server is specified"),
         ("kv://me:hush", "the server \"me:…\" has an invalid port"),
         ("kv://me:hush?@h", "write %3F"),
         ("kv://me:1?hush=x@h", "write %3F"),
         ("kv://me:hush%ff@h", "password is not percent-encoded"),
-        ("kv://me:hush@h?password_file=f", "both password and password_file"),
+        ("kv://me:hush@h?password_file=f", "both `password` and `password_file`"),
         ("kv://h:0", "invalid port"),
         ("kv://::1", "[IPv6 address]:port"),
         ("kv://[h]:1", "invalid host"),
         ("kv://h1,kv://h2", "repeats its scheme"),
-        ("kv://h/app", "give ?root=/app"),
-        ("kv://h?ca=f", "give kvs:// instead of kv://"),
-        ("kvs://h?key=-----BEGIN%20hush", "key is not a path"),
-        ("kv://h?timeout=0s", "timeout is 0ns: give 1ms to 3600s"),
+        ("kv://h/app", "use `?root=/app`"),
+        ("kv://h?ca=f", "use kvs:// instead of kv://"),
+        ("kvs://h?key=-----BEGIN%20hush", "`key` is not a path"),
+        ("kv://h?timeout=0s", "timeout is 0ns: expected 1ms to 3600s"),
         (
             "kv://h?tll=hush",
-            "unknown parameter \"tll\": known are ttl, timeout, drift, margin, lock_dir, lock_linger, session_file, user",
+            "unknown parameter \"tll\": expected one of ttl, timeout, drift, margin, lock_dir, lock_linger, session_file, user",
         ),
     ] {
         let error = url.parse::<Config>().unwrap_err();
@@ -103,7 +103,7 @@ fn serde_takes_a_url_a_map_or_both() {
         assert_eq!((&format!("{config:?}"), password(&config)), (&expected, &b"a&b"[..]));
     }
     for (value, reason) in [
-        (json!({"servers": "a", "ttl": 5}), "ttl is \"5\": give a number and its unit"),
+        (json!({"servers": "a", "ttl": 5}), "ttl is \"5\": expected a number with a unit"),
         (json!({"servers": "a", "tll": "5s"}), "unknown parameter \"tll\""),
         (json!(7), "expected a URL that begins with kv://"),
     ] {
@@ -115,8 +115,8 @@ fn serde_takes_a_url_a_map_or_both() {
 #[cfg(target_os = "linux")]
 #[test]
 fn a_session_file_from_a_map_holds_a_url_with_the_same_settings() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("session");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("session");
     let config: Config =
         serde_json::from_value(json!({"servers": ["a"], "root": "/r", "session_file": path})).unwrap();
     assert_eq!(config.session.file, Some(SessionFile::new(path, "kv://?root=/r&servers=a").unwrap()));

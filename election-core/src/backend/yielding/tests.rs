@@ -25,12 +25,12 @@ fn candidate(id: &str, priority: u64) -> Candidate {
     Candidate::new(id).unwrap().with_priority(priority)
 }
 
-/// Processes that run a worker, by id.
+/// A memory service, and the simulated processes that run a worker on it, by candidate id.
 struct World {
     service: Service,
     operator: Coordinator,
     workers: BTreeMap<String, (Coordinator, JoinHandle<()>)>,
-    /// Every leadership, with its start.
+    /// Every leadership so far, with its start time.
     leaders: Arc<Mutex<Vec<(Instant, LeadershipHandle)>>>,
     overlaps: Arc<Mutex<usize>>,
 }
@@ -84,7 +84,7 @@ impl World {
         self.leaders.lock().iter().map(|(_, leader)| leader.candidate().id().to_string()).collect()
     }
 
-    /// How long after `since` the latest leadership began.
+    /// Returns how long after `since` the latest leadership began.
     fn latest_after(&self, since: Instant) -> Duration {
         self.leaders.lock().last().unwrap().0.checked_duration_since(since).expect("a new leader")
     }
@@ -189,7 +189,8 @@ async fn with_a_build_number_as_priority_a_deployment_changes_the_leader_at_most
     }
 }
 
-/// kubernetes#138066: no leader, because the preferred candidate had vanished.
+/// Guards against kubernetes#138066, where no leader was elected because the preferred candidate had
+/// vanished.
 #[tokio::test(start_paused = true)]
 async fn a_preferred_candidate_that_is_dead_or_cut_off_moves_no_other() {
     for is_dead in [true, false] {
@@ -232,7 +233,8 @@ async fn a_preferred_candidate_in_a_crash_loop_moves_no_other() {
     }
 }
 
-/// arcadedb#4809: a transfer reported success whenever the leader had lost its leadership.
+/// Guards against arcadedb#4809, where a transfer reported success whenever the leader had lost its
+/// leadership.
 #[tokio::test(start_paused = true)]
 async fn a_transfer_without_a_name_does_not_make_way_for_a_dead_candidate() {
     let mut world = World::new();
@@ -272,7 +274,7 @@ async fn a_target_that_dies_or_hangs_while_the_leader_stops_fails_a_transfer_onl
         }
         let error = outcome.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Refused, "{error}");
-        assert!(error.reason().contains("\"b\" was not seen to lead"), "{error}");
+        assert!(error.reason().contains("\"b\" did not take over"), "{error}");
     }
 }
 
@@ -362,7 +364,8 @@ async fn a_transfer_waits_a_third_of_the_ttl_for_its_target_to_join_again() {
     }
 }
 
-/// hashicorp/raft#696: "transfer in progress" stuck after a change of leader in the middle of one.
+/// Guards against hashicorp/raft#696, where "transfer in progress" never cleared if the leader changed during
+/// a transfer.
 #[tokio::test(start_paused = true)]
 async fn a_transfer_expires_with_its_requester() {
     let mut world = World::new();
@@ -381,7 +384,8 @@ async fn a_transfer_expires_with_its_requester() {
     assert_eq!(world.operator.transfer("e", Some("c"), TTL).await.unwrap().id, "c");
 }
 
-/// patroni#3496 and tikv/pd#4474: after a restart of the leader, and after a resignation, a lower priority led.
+/// Guards against patroni#3496 and tikv/pd#4474, where a candidate with a lower priority was elected after
+/// the leader restarted or resigned.
 #[tokio::test(start_paused = true)]
 async fn the_highest_priority_follows_a_restart_and_a_transfer_without_a_name() {
     let mut world = World::new();
@@ -396,7 +400,7 @@ async fn the_highest_priority_follows_a_restart_and_a_transfer_without_a_name() 
     assert_eq!(world.led(), ["200", "150", "200"]);
 }
 
-/// vault#3276: a step-down that hung in its teardown kept the standby from taking over.
+/// Guards against vault#3276, where a leader that hung while stepping down kept the standby from taking over.
 #[tokio::test(start_paused = true)]
 async fn work_that_does_not_stop_is_named_and_ended_by_its_watchdog() {
     let mut world = World::new();
@@ -414,7 +418,7 @@ async fn work_that_does_not_stop_is_named_and_ended_by_its_watchdog() {
     assert_eq!(world.led(), ["standby"]);
 }
 
-/// keepalived#80: the delay of preemption also delayed filling a vacancy.
+/// Guards against keepalived#80, where the preemption delay also applied when there was no leader.
 #[tokio::test(start_paused = true)]
 async fn the_delay_of_preemption_applies_only_to_a_living_leader() {
     for (leader_stops, expected) in [(true, TTL), (false, TTL * 6)] {
@@ -432,7 +436,8 @@ async fn the_delay_of_preemption_applies_only_to_a_living_leader() {
     }
 }
 
-/// istio#47848: two that took the lock from each other for ever. tikv/pd#4402: bursts of elections.
+/// Guards against istio#47848, where two candidates kept taking the lock from each other, and tikv/pd#4402,
+/// which caused bursts of elections.
 #[tokio::test(start_paused = true)]
 async fn candidates_that_all_preempt_elect_the_highest_once() {
     let mut world = World::new();
@@ -451,12 +456,12 @@ async fn flapping_health_does_not_make_the_leadership_flap() {
     world.start(candidate("steady", 0)).await;
     for _ in 0..20 {
         health.set_unfit("sick");
-        // Too short for the campaign to see it.
+        // The candidate recovers immediately, before the campaign can see that it was unfit.
         health.set_fit();
         sleep(TTL - SECOND).await;
     }
     assert_eq!(world.led(), ["flapping", "steady"]);
-    // keepalived#296: the delay of preemption was skipped after a fault.
+    // Guards against keepalived#296, where the preemption delay was skipped after a fault.
     sleep(TTL).await;
     assert_eq!(world.led(), ["flapping", "steady"]);
     sleep(SECOND * 2).await;

@@ -1,4 +1,4 @@
-//! The successor waits for the margin, unless the leadership was resigned.
+//! Tests that the successor is elected only after the safety margin, unless the leader resigned.
 
 use std::future::pending;
 use std::time::Duration;
@@ -69,7 +69,7 @@ async fn the_margin_follows_a_close_during_the_work() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_resignation_does_not_wait_and_a_close_does_not_for_an_old_loss() {
+async fn no_margin_applies_to_a_resignation_or_to_a_close_long_after_a_loss() {
     let took = handover(async |process, leadership| {
         let stalled = lead(&process, "other").await;
         stalled.stall(Duration::ZERO);

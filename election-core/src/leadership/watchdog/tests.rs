@@ -102,7 +102,7 @@ async fn the_watchdog_is_paused_once_all_handles_wait_or_are_dropped() {
     stalls_after(&leadership, 20).await;
 }
 
-/// As when the sleeping task's runtime is blocked.
+/// Simulates a blocked runtime, which never polls the sleeping task again.
 #[tokio::test(start_paused = true)]
 async fn a_sleep_that_is_never_polled_again_is_a_hang() {
     let process = process();
@@ -124,7 +124,7 @@ async fn an_idle_wait_lasts_for_many_ttls_but_is_a_hang_if_it_is_never_polled_ag
     stalls_after(&leadership, 3630).await;
 }
 
-/// As when the line "elected" is logged to a full pipe.
+/// Simulates the "elected" log line blocking on a full pipe.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_step_that_blocks_before_the_work_gives_the_next_candidate_its_turn() {
     let service = Service::builder().ttl(SECOND).build().unwrap();

@@ -2,7 +2,7 @@
 
 use std::{fmt, fs, io};
 
-/// The process that wrote a session file, with what a supervisor needs to prove its death.
+/// The process that wrote a session file, with the details that a supervisor needs to prove that it has died.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Owner {
     /// The kernel's random id of this boot. The other fields mean nothing in another boot, or on another machine.
@@ -11,11 +11,11 @@ pub struct Owner {
     pub pid_namespace: String,
     /// The process itself.
     pub process: ProcessId,
-    /// Its parent, that one's parent, and so on, as far as they are visible.
+    /// The process's parent, grandparent and so on, as far as they are visible.
     pub ancestors: Vec<ProcessId>,
     /// The cgroup namespace; empty if the kernel has none.
     pub cgroup_namespace: String,
-    /// The path of its cgroup (version 2) in that namespace; empty if it has none.
+    /// The path of the process's cgroup (version 2) in that namespace; empty if it has none.
     pub cgroup: String,
 }
 
@@ -48,13 +48,14 @@ impl Owner {
         })
     }
 
-    /// Whether both describe one process, perhaps at different times.
+    /// Returns whether `self` and `other` describe the same process, possibly at different times.
     #[must_use]
     pub fn is_same_process(&self, other: &Self) -> bool {
         self.shares_pids_with(other) && self.process == other.process
     }
 
-    /// Whether a [`ProcessId`] means the same process to both.
+    /// Returns whether both processes have the same boot and pid namespace, so that their [`ProcessId`]s are
+    /// comparable.
     #[must_use]
     pub fn shares_pids_with(&self, other: &Self) -> bool {
         self.boot == other.boot && self.pid_namespace == other.pid_namespace
@@ -74,12 +75,13 @@ impl ProcessId {
     /// Returns the process that has this pid now, and the pid of its parent.
     ///
     /// # Errors
-    /// If there is none, or `/proc` hides it.
+    /// If no such process exists, or `/proc` hides it.
     pub fn with_parent(pid: u32) -> io::Result<(Self, u32)> {
         stat(pid)
     }
 
-    /// Whether `/proc` shows this process. `false` is no proof of its death, since it may be hidden.
+    /// Returns whether `/proc` shows this process. `false` does not prove that it is dead, since it may be
+    /// hidden.
     #[must_use]
     pub fn exists(self) -> bool {
         stat(self.pid).is_ok_and(|(now, _)| now == self)
@@ -102,7 +104,8 @@ fn stat(process: impl fmt::Display) -> io::Result<(ProcessId, u32)> {
     parse_stat(&String::from_utf8_lossy(&line)).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// Takes fields 1, 22 and 4 of proc_pid_stat(5). Field 2, the name, may contain spaces and parentheses.
+/// Parses the pid, the start time and the parent's pid: fields 1, 22 and 4 of proc_pid_stat(5). Field 2, the
+/// name, may contain spaces and parentheses.
 pub(super) fn parse_stat(line: &str) -> Option<(ProcessId, u32)> {
     let pid = line.split_once(' ')?.0.parse().ok()?;
     let from_third: Vec<&str> = line.rsplit_once(')')?.1.split_whitespace().collect();

@@ -13,15 +13,15 @@ fn patient() -> Timing {
 
 #[tokio::test]
 async fn only_its_user_can_read_the_file_and_debug_shows_no_secret() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = SessionFile::new(folder.path().join("session"), URL).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let file = SessionFile::new(dir.path().join("session"), URL).unwrap();
     file.store("7 cret\n100%".into(), &patient()).await;
     let found = Contents::read(file.path()).unwrap();
     assert_eq!((&*found.url, &*found.session), ("etcd://user:se%25cret@h?ttl=5s", "7 cret\n100%"));
     assert_eq!(found.owner.process.pid, std::process::id());
     assert_eq!(found.owner.ancestors[0].pid, std::os::unix::process::parent_id());
     assert_eq!(fs::metadata(file.path()).unwrap().permissions().mode() & 0o777, 0o600);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     assert!(!format!("{file:?} {found:?}").contains("cret"));
 }
 
@@ -60,8 +60,8 @@ fn the_name_of_a_process_cannot_forge_its_parent() {
 
 #[tokio::test]
 async fn the_file_of_another_process_is_not_removed() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = SessionFile::new(folder.path().join("session"), URL).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let file = SessionFile::new(dir.path().join("session"), URL).unwrap();
     file.store("7".into(), &patient()).await;
     let mut other = Contents::read(file.path()).unwrap();
     other.owner.process.started += 1;
@@ -72,8 +72,8 @@ async fn the_file_of_another_process_is_not_removed() {
 
 #[tokio::test]
 async fn coordinators_that_share_a_path_keep_their_files_and_reuse_that_of_a_dead_process() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("session");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("session");
     let [a, b, c] = [(); 3].map(|()| SessionFile::new(&path, "").unwrap());
     let stored =
         || paths(&path).flat_map(|path| Contents::read(&path)).map(|it| it.session).collect::<Vec<_>>();
@@ -92,9 +92,9 @@ async fn coordinators_that_share_a_path_keep_their_files_and_reuse_that_of_a_dea
 
 #[tokio::test]
 async fn a_file_with_other_contents_is_kept() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = SessionFile::new(folder.path().join("config"), URL).unwrap();
-    let empty = folder.path().join("config+2");
+    let dir = tempfile::tempdir().unwrap();
+    let file = SessionFile::new(dir.path().join("config"), URL).unwrap();
+    let empty = dir.path().join("config+2");
     fs::write(file.path(), "precious").unwrap();
     fs::write(&empty, "").unwrap();
     file.store("7".into(), &patient()).await;
@@ -105,18 +105,18 @@ async fn a_file_with_other_contents_is_kept() {
 
 #[tokio::test]
 async fn coordinators_that_start_together_get_a_file_each() {
-    let (folder, timing) = (tempfile::tempdir().unwrap(), patient());
-    let files = [(); 20].map(|()| SessionFile::new(folder.path().join("session"), "").unwrap());
+    let (dir, timing) = (tempfile::tempdir().unwrap(), patient());
+    let files = [(); 20].map(|()| SessionFile::new(dir.path().join("session"), "").unwrap());
     futures::future::join_all(files.iter().map(|file| file.store("7".into(), &timing))).await;
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), files.len());
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), files.len());
 }
 
 /// The directory is missing at first, and then the disk hangs.
 #[tokio::test]
 async fn a_file_that_cannot_be_written_costs_no_leadership_and_is_written_later() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = SessionFile::new(folder.path().join("session"), URL).unwrap();
-    fs::remove_dir(folder.path()).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let file = SessionFile::new(dir.path().join("session"), URL).unwrap();
+    fs::remove_dir(dir.path()).unwrap();
     let service = memory::Service::builder().ttl(Duration::from_secs(2)).build().unwrap();
     let elector = service.connect_with_session_file(file.clone()).elector("e").unwrap();
     let leadership = elector.campaign(Candidate::new("a").unwrap()).await.unwrap();
@@ -125,7 +125,7 @@ async fn a_file_that_cannot_be_written_costs_no_leadership_and_is_written_later(
     while leadership.valid_until().unwrap() < first + service.timing().ttl / 2 {
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    fs::create_dir(folder.path()).unwrap();
+    fs::create_dir(dir.path()).unwrap();
     drop(hung);
     let written = async {
         while !file.path().exists() {

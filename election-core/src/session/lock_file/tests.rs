@@ -10,7 +10,7 @@ use super::*;
 
 const WAIT: Duration = Duration::from_secs(3);
 
-/// A lock directory.
+/// A simulated host, represented by its lock directory.
 struct Host(TempDir);
 
 impl Host {
@@ -24,14 +24,16 @@ impl Host {
         file
     }
 
-    /// Closing the descriptor would not do here, because the child of a concurrent test may have inherited it.
+    /// Creates the lock file of a dead process. Unlocks the file explicitly, because closing the descriptor
+    /// is not enough if the child process of a concurrent test has inherited it.
     fn dead_process(&self, handle: &str) -> PathBuf {
         let file = self.process(handle);
         file.lock.lock().take().map(ManuallyDrop::into_inner).unwrap().unlock().unwrap();
         file.path
     }
 
-    /// Starts a successor, and returns the sessions that it tries to end. Its service has all sessions but `foreign`.
+    /// Starts a successor, and returns the sessions that it tries to end. All sessions exist except
+    /// `foreign`.
     async fn restart(&self) -> Vec<String> {
         let (successor, revoked) = (self.process("successor"), Mutex::new(Vec::new()));
         let started = Instant::now();
@@ -53,7 +55,7 @@ impl Host {
 #[tokio::test(start_paused = true)]
 async fn concurrent_successors_end_only_the_dead_session_after_its_wait() {
     let host = Host::new();
-    // A dropped file is that of a session task that has panicked. Its leaderships are still valid.
+    // Dropping a `LockFile` simulates a session task that has panicked, whose leaderships are still valid.
     let (_alive, _, _) = (host.process("alive"), host.process("dropped"), host.dead_process("dead"));
     let (first, second) = tokio::join!(host.restart(), host.restart());
     assert_eq!([first, second], [["dead"]; 2], "SAFETY BROKEN");
@@ -79,7 +81,7 @@ async fn a_copied_damaged_or_planted_file_proves_nothing() {
         assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: {damaged:?} was trusted");
     }
     fs::write(&dead, intact).unwrap();
-    // Only root can give a file away.
+    // Only root can change the owner of a file.
     if chown(&dead, Some(65534), None).is_ok() && geteuid().is_root() {
         assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: another user's file was trusted");
         chown(&dead, Some(0), None).unwrap();

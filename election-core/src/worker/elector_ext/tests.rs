@@ -32,12 +32,12 @@ async fn always_ready() {
 
 #[tokio::test]
 async fn always_ready_work_is_dropped_too() {
-    // In real time, on a machine that may be busy.
+    // This test runs in real time, so allow for a busy machine.
     is_dropped_within(10 * SECOND, always_ready()).await;
 }
 
 #[tokio::test]
-async fn always_ready_work_does_not_starve_lost() {
+async fn always_ready_work_does_not_starve_cancelled() {
     let coordinator = Service::default().connect();
     let leadership = coordinator.elector("e").unwrap().campaign(Candidate::new("a").unwrap()).await.unwrap();
     let handle = leadership.handle();
@@ -70,7 +70,7 @@ async fn work_is_not_polled_after_the_leadership_ends() {
 }
 
 async fn is_dropped_within(bound: Duration, work: impl Future<Output = ()> + Send + 'static) {
-    // So long that neither a renewal nor the deadline can be what ends the work.
+    // Use a TTL so long that neither a renewal nor the deadline can be what ends the work.
     let ttl = 60 * bound;
     let service = Service::builder().ttl(ttl).clock(TokioClock::default()).build().unwrap();
     let coordinator = service.connect();
@@ -85,14 +85,14 @@ async fn is_dropped_within(bound: Duration, work: impl Future<Output = ()> + Sen
     });
     let leadership = receiver.await.unwrap();
     let closed = Instant::now();
-    // It returns only after the margin.
+    // Close in the background, because `close` returns only after the safety margin.
     tokio::spawn(async move { coordinator.close().await });
     let error = leading.await.unwrap().unwrap_err();
     assert_eq!((error.kind(), leadership.check()), (ErrorKind::Closed, Err(Loss::Closed)));
     assert!(closed.elapsed() < bound, "it kept running for {:?}", closed.elapsed());
 }
 
-/// Two processes of one service that runs on tokio's clock.
+/// Returns two simulated processes that share a service on tokio's clock.
 fn two_processes() -> (Coordinator, Coordinator) {
     let service = Service::builder().clock(TokioClock::default()).build().unwrap();
     (service.connect(), service.connect())
@@ -342,7 +342,8 @@ async fn a_worker_whose_work_panics_resigns_after_its_guards() {
         sleep(SECOND).await;
         hands_over_after(guard, &*second.elector("e").unwrap()).await;
     };
-    // No shutdown: after random pauses it could fall into a later turn, whose panic would then be the worker's error.
+    // Do not shut the worker down. The backoff is random, so the shutdown could coincide with a later run of
+    // the work, whose panic the worker would then return as its error.
     tokio::select! {
         ended = worker => panic!("the worker has ended: {ended:?}"),
         () = request => {}
@@ -376,7 +377,7 @@ async fn lead_resigns_after_its_guards_and_then_passes_a_panic_on() {
     hands_over_after(guard, &*second.elector("e").unwrap()).await;
     assert_eq!(
         Failure::of_panic(&*leading.await.unwrap_err().into_panic()).to_string(),
-        "it panicked: a bug in the work"
+        "the work panicked: a bug in the work"
     );
 }
 
@@ -417,7 +418,7 @@ async fn a_status_recognises_its_own_record_and_its_own_value() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failure_during_the_shutdown_is_logged_and_returned_but_the_stop_itself_is_none() {
+async fn a_failure_during_the_shutdown_is_logged_and_returned_but_a_propagated_stop_is_not() {
     #[derive(Debug, thiserror::Error)]
     #[error("cannot go on")]
     struct Wrapped(#[source] BoxError);

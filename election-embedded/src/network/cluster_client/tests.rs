@@ -31,7 +31,7 @@ fn client(members: Vec<String>) -> ClusterClient {
 #[tokio::test]
 async fn one_member_rejecting_the_handshake_does_not_fail_the_request() {
     let asked = AtomicUsize::new(0);
-    // No leader for more attempts than there are members.
+    // The member reports no leader for ten attempts, which is more attempts than there are members.
     let electing = move |_| match asked.fetch_add(1, Ordering::Relaxed) {
         0..10 => Err(Failure::NotLeader { leader: None }),
         _ => Ok(Response::View(View { at: 1, leader: None })),
@@ -40,8 +40,8 @@ async fn one_member_rejecting_the_handshake_does_not_fail_the_request() {
     client.call(read(), Duration::from_secs(30)).await.unwrap();
 }
 
-/// Floods a member with 1,000 requests that never succeed, then sends `last`. Returns how many requests the member saw
-/// before it.
+/// Floods a member with 1,000 requests that never succeed, then sends `last`. Returns how many requests the
+/// member received before `last`.
 async fn before(last: Request, flood: impl Fn(u64) -> Request) -> usize {
     let (asked, mut requests) = mpsc::unbounded_channel();
     let is_last = std::mem::discriminant(&last);
@@ -52,7 +52,7 @@ async fn before(last: Request, flood: impl Fn(u64) -> Request) -> usize {
     let answers = move |request| {
         let is_last = is_last(&request);
         asked.send(is_last).ok();
-        // The client retries this forever.
+        // Fail the flood's requests with an error that the client keeps retrying.
         if is_last {
             Ok(Response::Renewed(true))
         } else {
@@ -89,7 +89,7 @@ async fn a_renewal_waits_behind_a_bounded_number_of_requests() {
         attributes: String::new(),
     };
     let renewal = Request::Renew { session: 1, key };
-    // Some may have been retried.
+    // The bounds are loose, because some of the flood's requests may have been retried.
     let campaigns = before(renewal.clone(), |number| Request::Write { key, command: campaign(number) });
     let campaigns = campaigns.await;
     assert!(campaigns < 200, "TIMING: {campaigns} campaigns of a thousand were before it");
@@ -110,7 +110,8 @@ async fn closing_a_session_does_not_wait_for_its_withdrawals() {
     assert!(before(end, withdraw).await < 3 * MAX_WRITES, "TIMING");
 }
 
-/// Three members are partitioned: two redirect to the old leader, which knows no leader.
+/// Three members are cut off from the current leader. Two of them redirect to the old leader, which knows no
+/// leader.
 #[tokio::test]
 async fn stale_redirects_do_not_hide_the_leader() {
     let deposed = |_| Err(Failure::NotLeader { leader: None });
@@ -155,8 +156,8 @@ fn concurrent_responses_may_be_reordered_but_positions_never_go_back() {
     watermark.check(first, 6).unwrap();
     assert_eq!(watermark.get(), 7);
     let error = watermark.check(7, 6).unwrap_err().to_string();
-    assert!(error.contains("formed anew") && error.contains("(6 after 7)"), "{error}");
-    // After the epoch is raised.
+    assert!(error.contains("was recreated") && error.contains("(from 7 to 6)"), "{error}");
+    // Positions are accepted again once the epoch has been raised.
     watermark.check(watermark.get(), 1 << 44).unwrap();
 }
 

@@ -27,7 +27,8 @@ pub(crate) type Chain = Vec<CertificateDer<'static>>;
 pub(crate) struct TlsConfig {
     /// The identity in this process's certificate.
     pub(crate) own: Identity,
-    /// Set if the certificate is not valid yet, which also happens after a boot until the clock is set.
+    /// The error message if the certificate is not valid yet. This also happens after a boot, until the
+    /// system clock has been set.
     pub(super) not_yet_valid: Option<String>,
     cluster: String,
     chain: Chain,
@@ -38,12 +39,12 @@ pub(crate) struct TlsConfig {
 }
 
 impl TlsConfig {
-    /// Parses the certificates, and verifies the own one as a peer would, so that a wrong one fails here at startup
-    /// rather than in the other members' logs.
+    /// Parses the certificates, and verifies this process's certificate as a peer would. A wrong certificate
+    /// then fails here at startup, rather than showing up only in the other members' logs.
     pub(super) fn new(secrets: &Secrets, cluster: &str, node: Option<NodeId>) -> election_core::Result<Self> {
         let (Some(ca), Some((cert, key))) = (&secrets.ca, &secrets.identity) else {
             return Err(election_core::Error::invalid_config(
-                "mutual TLS needs ca, cert and key: give all three",
+                "mutual TLS requires `ca`, `cert` and `key`: set all three",
             ));
         };
         let roots = Arc::new(ca.roots()?);
@@ -52,7 +53,7 @@ impl TlsConfig {
         let provider = crypto_provider()?;
         let unfit = |why| {
             election_core::Error::invalid_config(format!(
-                "the process's CryptoProvider lacks TLS 1.3 ({why}): add it"
+                "the process's `CryptoProvider` does not support TLS 1.3 ({why}): install a provider that does"
             ))
         };
         let server_verifier = WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone())
@@ -109,7 +110,7 @@ impl TlsConfig {
         Ok(config)
     }
 
-    /// The connector for `node`, and the name that its certificate must have.
+    /// Returns the connector for `node`, and the name that the node's certificate must have.
     pub(crate) fn connector(&self, node: NodeId) -> Result<(TlsConnector, ServerName<'static>), String> {
         Ok((TlsConnector::from(self.client.clone()), self.server_name(node)?))
     }
@@ -120,7 +121,7 @@ impl TlsConfig {
 
     fn server_name(&self, node: NodeId) -> Result<ServerName<'static>, String> {
         let name = Identity::Node(node).name(&self.cluster);
-        ServerName::try_from(name.clone()).map_err(|_| format!("{name:?} is no DNS name"))
+        ServerName::try_from(name.clone()).map_err(|_| format!("{name:?} is not a valid DNS name"))
     }
 
     /// Verifies the server certificate of `node` as of time `at`.
@@ -134,7 +135,8 @@ impl TlsConfig {
         self.server_verifier
             .verify_server_cert(certificate, intermediates, &self.server_name(node)?, &[], at)
             .map_err(|error| error.to_string())?;
-        // rustls also accepts wildcards and certificates with several names.
+        // rustls also accepts wildcards and certificates for several nodes, so require exactly this node's
+        // identity.
         match Identity::of(certificate, &self.cluster) {
             Ok(Identity::Node(found)) if found == node => Ok(()),
             Ok(other) => Err(format!("it is for {}", other.name(&self.cluster))),
@@ -149,7 +151,7 @@ impl TlsConfig {
         verified.map(drop).map_err(|error| error.to_string())
     }
 
-    /// The whole days until this process's certificate chain expires, up to 365.
+    /// Returns the number of whole days until this process's certificate chain expires, at most 365.
     pub(super) fn days_left(&self, now: UnixTime) -> u64 {
         let days: Vec<u64> = (1..=365).collect();
         let lasts = |days: &u64| {
@@ -159,7 +161,7 @@ impl TlsConfig {
         days.partition_point(lasts) as u64
     }
 
-    /// This process's own chain.
+    /// Returns this process's own certificate chain.
     pub(crate) fn chain(&self) -> &[CertificateDer<'static>] {
         &self.chain
     }
@@ -190,12 +192,12 @@ fn own_identity(
     };
     let shown = found.map_or_else(|shown| shown, |identity| identity.name(cluster));
     Err(format!(
-        "its names are {shown}, and this process needs {needed}: issue a certificate with exactly one name of \
-         this cluster among its DNS names"
+        "its names are {shown}, but this process needs {needed}: issue a certificate that has exactly one DNS name \
+         for this cluster"
     ))
 }
 
-/// Real chains have one or two intermediates.
+/// The most intermediate certificates that a peer may present. Real chains have one or two.
 const MAX_INTERMEDIATES: usize = 4;
 
 /// A verifier that rejects long chains. webpki tries every path through the intermediates: fifty that sign each other

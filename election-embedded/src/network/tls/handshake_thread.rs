@@ -1,9 +1,12 @@
-//! [`HandshakeThread`]: runs a member's side of all TLS handshakes.
+//! [`HandshakeThread`]: runs the server side of all TLS handshakes of a member.
 //!
-//! A replayed `ClientHello` costs its sender nothing, and the member a key exchange and a signature. So this work has
-//! exactly one thread, which is not the one that answers heartbeats: the worst flood then takes one core. The thread
-//! inherits the member's priority, so under a real-time policy it takes that core from ordinary processes. Addresses
-//! take turns on it, so that a flood does not delay the handshakes from other addresses.
+//! Replaying a `ClientHello` costs an attacker nothing, but costs the member a key exchange and a signature.
+//! So handshakes run on a single dedicated thread, separate from the thread that answers heartbeats, and the
+//! worst flood uses only one core. The thread inherits the member's priority, so under a real-time scheduling
+//! policy a flood takes that core away from ordinary processes.
+//!
+//! Source addresses take turns on the thread, so that a flood from one address does not delay other
+//! handshakes.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -19,14 +22,16 @@ use crate::host::{MemberRuntime, host};
 use crate::network::limits::HANDSHAKE_TIMEOUT;
 use crate::network::principal::Principal;
 
-/// Addresses are hashed to this many queues, so that nothing is stored for an address.
+/// Source addresses are hashed onto this many queues, so that no per-address state is needed.
 const QUEUES: u64 = 256;
 
-/// The handshakes of one address that wait for the thread. Tokio's mutex is fair, so each is a queue.
+/// The handshakes from one address that wait for the thread. Tokio's mutex is fair, so each mutex is a FIFO
+/// queue.
 #[derive(Default)]
 struct Queue {
     new: Mutex<()>,
-    /// Apart from the new ones, so that under overload the work on a handshake is not lost to its timeout.
+    /// A separate queue for handshakes that have already started, so that they do not wait behind new
+    /// handshakes. Under overload they would otherwise time out, and waste the work already done.
     begun: Mutex<()>,
 }
 
@@ -42,7 +47,7 @@ impl HandshakeThread {
         Ok(Self { runtime: host().member_runtime("tls")?, queues, hasher: RandomState::new() })
     }
 
-    /// Runs the handshake with a peer at the address `from`. Dropping the future ends it.
+    /// Runs the handshake with a peer at the address `from`. Dropping the future aborts the handshake.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         from: IpAddr,
@@ -61,20 +66,22 @@ impl fmt::Debug for HandshakeThread {
     }
 }
 
-/// Awaits `work`, and passes through `queue` before each poll. While it waits for its peer, it holds up no other. It is
-/// not begun if too little time would be left to finish it.
+/// Awaits `work`, and waits for a turn in `queue` before each poll.
+///
+/// A handshake gives up its turn while it waits for its peer, so it does not block other handshakes. Fails
+/// without starting `work` if the first turn comes too late to finish the handshake.
 async fn in_turns<T>(queue: &Queue, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let mut work = pin!(work);
     let overloaded = |_| io::Error::new(io::ErrorKind::TimedOut, "too many TLS handshakes from this address");
     let mut turn = timeout(HANDSHAKE_TIMEOUT / 2, queue.new.lock()).await.map_err(overloaded)?;
     loop {
-        // Lets the heads of the other queues run.
+        // Let the handshakes at the front of the other queues run.
         tokio::task::yield_now().await;
         if let std::task::Poll::Ready(output) = futures::poll!(&mut work) {
             return output;
         }
         drop(turn);
-        // The poll has registered this task's waker.
+        // The poll above has registered this task's waker, so the task resumes when `work` can make progress.
         futures::pending!();
         turn = queue.begun.lock().await;
     }
@@ -92,7 +99,8 @@ mod tests {
     async fn a_flood_delays_neither_another_address_nor_a_handshake_that_has_begun() {
         let [flooded, other] = [(); 2].map(|()| Arc::<Queue>::default());
         let finished = Arc::new(AtomicUsize::new(0));
-        // Returns the handshake's peer, and its place among those that have finished.
+        // Starts a handshake that finishes when the returned sender is dropped. The returned task yields the
+        // number of handshakes that finished earlier.
         let begin = |queue: &Arc<Queue>| {
             let queue = queue.clone();
             let finished = finished.clone();

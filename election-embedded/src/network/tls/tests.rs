@@ -51,15 +51,15 @@ async fn invalid_files_fail_at_startup_with_the_reason() {
         (Files { key: garbage.clone(), ..good.clone() }, Some(1), "not a private key in PEM form"),
         (with_cert(&garbage), Some(1), "it holds no certificate in PEM form"),
         (with_cert(&ca.node(2, "c").cert), Some(1), "key"),
-        (ca.node(2, "c"), Some(1), "its names are node-2.c, and this process needs node-1.c"),
-        (ca.client("x", "c"), Some(1), "its names are x.client.c, and this process needs node-1.c"),
-        (ca.node(1, "d"), Some(1), "its names are node-1.d, and this process needs node-1.c"),
+        (ca.node(2, "c"), Some(1), "its names are node-2.c, but this process needs node-1.c"),
+        (ca.client("x", "c"), Some(1), "its names are x.client.c, but this process needs node-1.c"),
+        (ca.node(1, "d"), Some(1), "its names are node-1.d, but this process needs node-1.c"),
         (ca.issue("w", &["*.c"], VALID), Some(1), "its names are no DNS name other than wildcards"),
-        (ca.issue("two", &["node-1.c", "x.client.c"], VALID), Some(1), "exactly one name of this cluster"),
+        (ca.issue("two", &["node-1.c", "x.client.c"], VALID), Some(1), "exactly one DNS name for this"),
         (
             ca.issue("none", &[], VALID),
             None,
-            "no DNS name other than wildcards, and this process needs NAME.client.c",
+            "no DNS name other than wildcards, but this process needs NAME.client.c",
         ),
         (ca.issue("old", &["node-1.c"], EXPIRED), Some(1), "expired"),
         (good.trusting(&other), Some(1), "UnknownIssuer"),
@@ -109,7 +109,7 @@ async fn a_node_is_trusted_only_under_its_own_name() {
     let one = chain(&ca.node(1, "c"), Some(1)).await;
     assert_eq!(config.verify_server(&one, 1, now), Ok(()));
     assert!(config.verify_server(&one, 2, now).unwrap_err().contains("node-1.c"));
-    // Without the extra check, a certificate with several names would pass for each.
+    // A wildcard certificate, or a certificate with several nodes' names, must not be accepted for any node.
     for (file, names, shown) in
         [("wild", &["*.c"][..], "*.c"), ("both", &["node-1.c", "node-2.c"], "it is for node-1.c, node-2.c")]
     {
@@ -135,7 +135,7 @@ async fn valid_new_files_are_adopted_and_invalid_ones_ignored() {
     let pause = || tokio::time::sleep(Duration::from_millis(1100));
     pause().await;
     assert!(Arc::ptr_eq(&first, &credentials.current().await.unwrap()), "nothing has changed");
-    // Half of a replacement: the new certificate with the old key.
+    // A half-finished rotation is ignored: the certificate is new, but the key is still old.
     let next = ca.issue("next", &["node-1.c"], VALID);
     replace(&own.cert, &next.cert);
     pause().await;
@@ -215,7 +215,7 @@ async fn a_failing_callback_is_waited_for_at_the_start_and_keeps_the_certificate
     assert!(Arc::ptr_eq(&first, &certificates.current().await.unwrap()));
 }
 
-/// A connection of the client `own` to node 1.
+/// Returns the certificate state of a connection from the client `own` to node 1.
 async fn peer(own: &Arc<Certificates>, node: &Files) -> (PeerCertificates, Arc<TlsConfig>) {
     let config = own.current().await.unwrap();
     (
@@ -255,7 +255,7 @@ async fn new_files_cause_a_reconnect_and_a_removed_ca_closes_the_connection() {
     assert!(
         matches!(peer.revalidate_at(moved.clone(), UnixTime::now()), Verdict::Invalid(why) if why.contains("UnknownIssuer"))
     );
-    // The same on the server, which never reconnects.
+    // Repeat on the server side, which revalidates its peer but never reconnects.
     let config = own.current().await.unwrap();
     let of_caller = chain(&ca.client("y", "c"), None).await;
     let mut caller = PeerCertificates::new(own.clone(), config, of_caller, PeerRole::Client);

@@ -112,7 +112,7 @@ async fn an_oversized_frame_closes_the_connection() {
     let connection = Server::new().connect(1).await;
     let error = connection.send(read(MAX_CLIENT_FRAME + 1)).await.err().unwrap();
     assert!(matches!(error, CallError::Connection(_)), "{error}");
-    assert!(error.to_string().contains("a message of more than 131072 bytes"), "{error}");
+    assert!(error.to_string().contains("is larger than 131072 bytes"), "{error}");
 }
 
 #[tokio::test]

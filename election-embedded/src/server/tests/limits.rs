@@ -1,4 +1,4 @@
-//! The server under overload: each limit holds, and spares other requests and other clients.
+//! The server under overload: each limit is enforced, without affecting other requests or other clients.
 
 use futures::FutureExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -27,7 +27,7 @@ async fn flood(
     calls
 }
 
-/// `count` connections of one principal.
+/// Opens `count` connections from one principal.
 async fn connections(server: &Server, count: usize) -> Vec<Arc<Connection>> {
     stream::iter(0..count).then(|_| server.connect(1)).collect().await
 }
@@ -75,7 +75,7 @@ async fn list_queries_are_limited_per_principal_and_delay_no_other_request() {
 async fn readiness_checks_share_the_limit_of_list_queries() {
     let server = Server::new();
     let own = connections(&server, 1).await;
-    // These never end.
+    // The fake handler never answers `Status`, so these requests hold all the list permits.
     let _calls = flood(&own, QUOTA_LISTS, &Request::Status).await;
     tokio::time::timeout(EVENTUALLY, own[0].send(Request::Confirm)).await.err().expect("it must wait");
     server.connect(2).await.send(Request::Confirm).await.err().expect("the fake has no leader");
@@ -96,13 +96,13 @@ async fn an_excess_stream_is_refused_until_others_end() {
     eventually(async || connection.send(observe("e")).await.is_ok()).await;
 }
 
-/// Streams are counted by their ids, so two under one id would count as one.
+/// Streams are counted by id, so two streams with the same id would count as one.
 #[tokio::test(start_paused = true)]
 async fn a_request_with_the_id_of_an_open_stream_closes_the_connection() {
     for (first, then) in [
         (vec![observe("e")], observe("e")),
         (vec![observe("e")], read(1)),
-        // The end of an earlier request with that id does not free it.
+        // The first request finishes, but that must not free the id, which the stream now uses.
         (vec![read(1), observe("e")], observe("e")),
     ] {
         let (mut ours, served) = Server::new().pipe(1);
@@ -132,7 +132,7 @@ async fn a_principal_beyond_its_memory_quota_is_refused_but_still_renews() {
     assert!(results.iter().any(Result::is_ok) && results.iter().any(Result::is_err));
     for error in results.into_iter().filter_map(Result::err) {
         let CallError::Failure(Failure::LimitExceeded { what }) = error else { panic!("{error}") };
-        assert_eq!(what, "10.0.0.1 may have 128 MiB of requests and streams: send fewer at once");
+        assert_eq!(what, "10.0.0.1 may have at most 128 MiB of requests and streams: send fewer at once");
     }
     let peak = server.handler.peak_bytes.load(Ordering::SeqCst);
     assert!(peak <= QUOTA_MEMORY - QUOTA_MEMORY_RESERVE + BYTES, "{peak}");
@@ -187,7 +187,7 @@ async fn a_command_is_charged_its_decoded_size() {
 async fn a_client_that_reads_nothing_is_disconnected() {
     for (request, count) in [(read(1), u64::MAX), (observe("large"), 1000)] {
         let (mut ours, served) = Server::new().pipe(1);
-        // It keeps sending, so the read timeout never fires.
+        // The client keeps sending, so the server's read timeout never fires.
         let sending = tokio::spawn(async move {
             write(&mut ours, &hello()).await?;
             for id in 0..count {
@@ -214,12 +214,13 @@ async fn stalled_observer(server: &Server, count: u64) -> (DuplexStream, JoinHan
     (ours, served)
 }
 
-/// Each stream has a value of its own, as if the client had changed its value between them.
+/// Each stream holds a separate value, as if the leader had changed its value each time that a stream was
+/// opened.
 #[tokio::test(start_paused = true)]
 async fn values_that_wait_to_be_sent_are_charged_to_the_memory_quota() {
     let server = Server::new();
     let own = server.connect(1).await;
-    // Room for all the streams, but for few of the values that do not fit into the send queue.
+    // Leave room for all the streams, but for only a few of the values that overflow the send queue.
     let _used = quota(&server, 1).try_charge(QUOTA_MEMORY - QUOTA_MEMORY_RESERVE - 1_000_000, false).unwrap();
     let (mut stalled, _) = stalled_observer(&server, 0).await;
     for id in 0..100 {

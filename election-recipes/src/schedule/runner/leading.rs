@@ -1,4 +1,4 @@
-//! What a job's process does while it leads.
+//! The part of a job's runner that is active while the process is the leader.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -22,27 +22,28 @@ use crate::schedule::store::{Store, retry};
 use crate::schedule::tick::Tick;
 use crate::schedule::{refused, report};
 
-/// With two TTLs and the tolerance, how long before a tick a process comes back to the election. That is enough to
-/// outwait a dead leader.
+/// A process that left the election rejoins this long before the next tick, plus two TTLs and the clock
+/// tolerance. That leaves enough time for a dead leader's session to expire.
 const BACK_EARLY: Duration = Duration::from_secs(30);
 
-/// With two TTLs, how long the scheduler may hang before the watchdog passes the leadership on.
+/// The scheduler may hang for this long, plus two TTLs, before the watchdog gives up the leadership.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// A wait for the next attempt is logged from this length on.
-const WORTH_A_LINE: Duration = Duration::from_secs(10);
+/// A delay before the next attempt is logged only if it is at least this long.
+const MIN_LOGGED_DELAY: Duration = Duration::from_secs(10);
 
-/// What has become of the future of an attempt.
+/// How the future of an attempt ended.
 enum Exit {
     Succeeded,
     Failed(Failure),
     Panicked(Failure),
-    /// It has outlasted the timeout and the grace time.
+    /// The future was dropped because it ran for longer than the timeout plus the grace period.
     Dropped,
 }
 
 impl Runner<'_> {
-    /// The work of one leadership. After an error the process campaigns again, with backoff.
+    /// Runs the job for the duration of one leadership. After an error, the process campaigns again with
+    /// backoff.
     pub(super) async fn lead(&self, leadership: LeadershipHandle) -> Result<(), Failure> {
         let _leading = Leading::begin(&self.activity);
         let ticks = async {
@@ -56,7 +57,8 @@ impl Runner<'_> {
         };
         match (ticks.await, self.goal) {
             (Ok(_), Goal::Every) if leadership.check().is_err() => {}
-            // Resigning gives a process with a better clock its turn, or `rewind`.
+            // If the saved tick lies in the future, resign so that `rewind` or a process with a correct clock
+            // can become the leader.
             (Ok(state), Goal::Every) => return self.refuse_future(&state).map_err(Failure::declined),
             (Ok(state), Goal::One(tick)) => {
                 if let Some(end) = self.result(&state, tick) {
@@ -72,7 +74,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Loads the state, and makes it this leadership's.
+    /// Loads the job's state, adapts it to this process's goal, and saves it under the new leadership.
     async fn load(&self, leadership: LeadershipHandle) -> Result<Store> {
         expect_progress(&leadership, Duration::ZERO);
         let cutover = self.cutover(&leadership).await?;
@@ -89,27 +91,31 @@ impl Runner<'_> {
         if checkpoint.may_be_stale && !state.cursor.is_empty() {
             tracing::warn!(
                 election = self.election,
-                "the job's cursor may be stale: the service may have lost a later save"
+                "the job's cursor may be stale: the service may have lost the latest saved progress, so some work may be repeated"
             );
         }
         Store::create(leadership, state).await
     }
 
-    /// Calls the function of [`with_cutover`](crate::schedule::Job::with_cutover), unless this is a run by hand.
+    /// Calls the function that was passed to [`with_cutover`](crate::schedule::Job::with_cutover), unless
+    /// this is a manual run.
     async fn cutover(&self, leadership: &LeadershipHandle) -> Result<Option<Tick>> {
         let (Some(ReadCutover(read)), Goal::Every | Goal::One(_)) = (&self.job.cutover, self.goal) else {
             return Ok(None);
         };
-        // A cutover from a clock that was far ahead would keep the job from running until then.
+        // The cutover is the time at which the job took effect. Ignore a cutover in the future: it comes from
+        // a clock that was ahead, and would block the job until that time.
         let is_credible = |cutover: &Tick| *cutover <= self.job.now().plus(self.job.tolerance.as_secs());
         Ok(leadership.idle(retry(|| read())).await??.filter(is_credible))
     }
 
-    /// Makes a loaded record this job's. A new or changed schedule begins after the cutover, or else after `origin`. A new
-    /// job also gets the ticks for which this process has waited.
+    /// Adapts a loaded state to this job. A new or changed schedule begins after `cutover` (the time at which
+    /// the job took effect), or after `origin` if `cutover` is `None`. A new job also runs the ticks that
+    /// became due while this process was waiting.
     fn adopt(&self, loaded: Option<State>, origin: Tick, cutover: Option<Tick>) -> State {
         let job = self.job;
-        // A tick in the future may have been rewound.
+        // This process remembers ticks from states that it saw earlier. Ignore any that lie in the future,
+        // because an operator may have rewound the schedule since.
         let is_past = |tick: &Tick| *tick <= job.now().plus(job.tolerance.as_secs());
         let concluded = self.seen.lock().as_ref().map(State::concluded).filter(is_past);
         let seen = concluded.max(self.latest.lock().as_ref().map(Run::tick).filter(is_past));
@@ -121,37 +127,50 @@ impl Runner<'_> {
             } else {
                 let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
                 let default = concluded.unwrap_or(started).min(origin);
-                // A job without a record long after its cutover has lost that record, and its ticks may have run.
+                // A job normally saves its state right after it takes effect (its cutover). If there is still
+                // no state long afterwards, the state was lost. Ticks since the cutover may already have run,
+                // so do not start from the cutover.
                 cutover.filter(|cutover| default <= cutover.plus(job.tolerance.as_secs())).unwrap_or(default)
             };
             (state.is_retired, state.retired_at) = (false, None);
             if let Some(from) = state.next_tick().filter(|next| was_scheduled && *next <= after) {
-                tracing::warn!(election = self.election, from = %job.schedule.in_zone(from), "the job was retired, and its ticks since then are not made up");
+                tracing::warn!(
+                    election = self.election, from = %job.schedule.in_zone(from),
+                    "resuming a retired job: the ticks that it missed while retired will not run"
+                );
             }
             state.switch_to(&job.schedule, after);
         }
         self.restore_lost_results(&mut state);
-        // The job was taken out of force and put back before it could be retired. The ticks in between are not its own.
+        // The cutover is the time at which the job last took effect. If it is later than the last handled tick,
+        // the job was disabled and re-enabled before it could be retired. The ticks in between must not run.
         if let Some(cutover) = cutover.filter(|cutover| state.handled < *cutover)
             && state.schedule == job.schedule.to_string()
         {
             if let Some(from) = state.next_tick().filter(|next| *next <= cutover) {
-                tracing::warn!(election = self.election, from = %job.schedule.in_zone(from), "the job was not in force, and its ticks since then are not made up");
+                tracing::warn!(
+                    election = self.election, from = %job.schedule.in_zone(from),
+                    "resuming a job that was disabled: the ticks it missed meanwhile will not run"
+                );
             }
             state.switch_to(&job.schedule, cutover);
         }
         job.adopt(self.election, &mut state, cutover.unwrap_or(origin));
         state.is_resident = self.goal == Goal::Every && !job.leaves_between_ticks;
         if let Some(seen) = seen.filter(|seen| !was_scheduled || state.handled < *seen) {
-            tracing::warn!(election = self.election, %seen, "the job's record is gone, or older than this process has seen it");
+            tracing::warn!(
+                election = self.election, %seen,
+                "the job's saved state is missing or outdated: the service may have lost the outcomes of recent ticks"
+            );
             state.doubt_until(job.now());
         }
         state
     }
 
-    /// Runs ticks until the leadership ends, which is an error, or until this process should resign.
+    /// Runs ticks until this process should resign. Returns an error if the leadership ends first.
     async fn run_ticks(&self, store: &Arc<Store>) -> Result<()> {
-        // After a failure, which may be this host's fault, another gets its turn.
+        // Resign after a failed attempt, so that another host can try. The failure may be specific to this
+        // host.
         let mut has_failed = false;
         if let Some(run) = self.unsaved() {
             if store.state().unfinished() == Some(run.started()) {
@@ -175,7 +194,7 @@ impl Runner<'_> {
             self.report_progress(&state);
             let is_done = match self.goal {
                 Goal::One(tick) => state.is_done_with(tick),
-                // A rerun waits for its turn.
+                // Resign between ticks if a manual run has requested the leadership.
                 _ => {
                     state.unfinished().is_none() && store.leadership.turn_requested().now_or_never().is_some()
                 }
@@ -195,7 +214,7 @@ impl Runner<'_> {
         }
     }
 
-    /// When to come back, if it is worth leaving the election until the next tick.
+    /// Returns the time at which to rejoin, if this process should leave the election until the next tick.
     fn away_until(&self, state: &State, ttl: Duration) -> Option<SystemTime> {
         let job = self.job;
         let is_idle = self.goal == Goal::Every && state.unfinished().is_none() && state.change.is_none();
@@ -205,7 +224,7 @@ impl Runner<'_> {
         (next.duration_since(job.clock.now()).ok()? / 2 > early).then(|| next - early)
     }
 
-    /// What is saved with the start of a run.
+    /// Returns the summary that is saved when a run starts.
     fn summary(&self) -> LastRun {
         let (host, manual) = (self.candidate.id().to_string(), self.goal == Goal::Now);
         LastRun { host, started: self.job.now(), duration_ms: None, exit_code: None, manual }
@@ -213,15 +232,17 @@ impl Runner<'_> {
 
     fn report_progress(&self, state: &State) {
         let due = match (state.unfinished(), state.change) {
-            // An idle leader comes here every second, and need not parse its own schedule.
+            // An idle leader calls this every second, so avoid `due_tick`, which parses the saved schedule.
             (None, None) => self.job.schedule.after(state.handled),
             _ => state.due_tick(),
         };
         report::progress(self.election, due, state.last_success);
     }
 
-    /// Saves that the next attempt has started, and returns it. If none is due, it saves what it has given up, or waits.
-    /// `logged` is the last tick whose wait was logged.
+    /// Saves that the next attempt has started, and returns the attempt. If no attempt is due, this either
+    /// saves the ticks that were skipped or given up, or sleeps briefly, and returns `None`.
+    ///
+    /// `logged` is the last tick for which "waiting for the next tick" was logged.
     async fn start_next(
         &self,
         store: &Store,
@@ -251,7 +272,9 @@ impl Runner<'_> {
             store.leadership.sleep(left.unwrap_or(Duration::MAX).min(READ_CLOCK_EVERY)).await?;
             return Ok(None);
         }
-        // In one save, or on a slow service each tick could be missed while the skip of the last is saved.
+        // Save the skipped ticks and the new start together. If the skip were saved first on a slow service,
+        // the next tick could become due during that save. The tick that was about to start would then be
+        // skipped too, and so on for ever.
         let mut next = state.clone();
         if let Some(started) = started {
             next.record(started);
@@ -269,14 +292,14 @@ impl Runner<'_> {
         Ok(started)
     }
 
-    /// Runs the work, and notes in the [`Run`] how it has ended.
+    /// Runs the work once, and records how it ended in the returned [`Run`].
     async fn attempt(&self, store: &Arc<Store>, started: LastTick) -> Run {
         let (job, election) = (self.job, self.election);
         let LastTick { tick, attempts: attempt, .. } = started;
         if self.goal == Goal::One(tick) && attempt == 1 {
             job.warn_if_out_of_step(tick);
         }
-        let key = if self.goal == Goal::Now { key_of_no_tick(job.clock.now()) } else { tick.to_string() };
+        let key = if self.goal == Goal::Now { manual_run_key(job.clock.now()) } else { tick.to_string() };
         let run = Run::new(store.clone(), started, key, job.timeout);
         *self.latest.lock() = Some(run.clone());
         let cursor = run.cursor();
@@ -300,7 +323,7 @@ impl Runner<'_> {
             never = report::long_run(election, job, tick) => match never {},
         };
         let reported = run.reported_stop();
-        // For the tasks that the attempt has left behind.
+        // Stop any tasks that the attempt spawned and left running.
         run.leadership().stop(StopReason::Ended);
         if let Activity::Draining(why) = self.activity.send_replace(Activity::Leading) {
             store.leadership.stop(why);
@@ -308,7 +331,8 @@ impl Runner<'_> {
         expect_progress(&store.leadership, Duration::ZERO);
         run.leadership().leave_watchdog();
         if let Exit::Dropped = exit {
-            // That may have been just after a check.
+            // The work may have been dropped just after a successful `check`. Wait for the safety margin, so
+            // that an action which followed the check can finish.
             sleep(store.leadership.timing().margin).await;
         }
 
@@ -319,12 +343,12 @@ impl Runner<'_> {
         };
         let stopped = |error: Option<Failure>| {
             let error = error.filter(|error| !error.is_stop()).map(tracing::field::display);
-            tracing::warn!(election, %tick, attempt, error, "the attempt was stopped");
+            tracing::warn!(election, %tick, attempt, error, "the attempt was stopped before the tick finished");
             Ending::Stopped { has_advanced: run.cursor() != cursor }
         };
         run.end(match (exit, reported) {
             (Exit::Succeeded, None) => Ending::Finished,
-            // It has called `complete`.
+            // The work has called `Run::complete`.
             (Exit::Succeeded | Exit::Dropped, _) if run.ending() == Some(Ending::Finished) => {
                 Ending::Finished
             }
@@ -336,11 +360,12 @@ impl Runner<'_> {
         run
     }
 
-    /// Saves what has become of an attempt, which may be an earlier leadership's. Returns whether it has failed.
+    /// Saves the result of an attempt, which may have run under an earlier leadership. Returns whether the
+    /// attempt failed.
     async fn settle(&self, store: &Store, run: &Run) -> Result<bool> {
         let mut last = run.started();
         match run.ending() {
-            // Both are treated like any attempt that is found started.
+            // A dropped or abandoned attempt leaves its tick as `Started`, so it is handled like a crash.
             None => {}
             Some(Ending::Abandoned) => save_end(store, Some(run), |_| ()).await?,
             Some(Ending::Finished) => self.conclude(store, last, Ok(()), Some(run)).await?,
@@ -359,10 +384,11 @@ impl Runner<'_> {
                     None => {
                         run.mark_settled();
                         save_end(store, Some(run), |_| ()).await?;
-                        if pause >= WORTH_A_LINE {
-                            tracing::warn!(election = self.election, tick = %self.job.schedule.in_zone(last.tick), "the next attempt is in {:?}", rounded(pause));
+                        if pause >= MIN_LOGGED_DELAY {
+                            tracing::warn!(election = self.election, tick = %self.job.schedule.in_zone(last.tick), "retrying the tick in {:?}", rounded(pause));
                         }
-                        // It waits as the leader, because a successor would start at once.
+                        // Keep the leadership during the backoff, because a successor would retry
+                        // immediately.
                         store.leadership.sleep(pause).await?;
                     }
                     Some(reason) => self.conclude(store, last, Err(reason), Some(run)).await?,
@@ -373,14 +399,17 @@ impl Runner<'_> {
         Ok(matches!(run.ending(), Some(Ending::Failed | Ending::Abandoned)))
     }
 
-    /// Saves that an attempt of this process has succeeded. Another leader has meanwhile recorded its tick as interrupted,
-    /// and has not repeated it.
+    /// Saves the success of this process's earlier attempt, if another leader has meanwhile recorded the tick
+    /// as interrupted and has not repeated it.
     async fn correct(&self, store: &Store, run: &Run) -> Result<()> {
         let (state, own) = (store.state(), run.started());
         let has_no_repeat = self.job.is_at_most_once || own.failures() >= self.job.attempts;
         if has_no_repeat && state.gap_at(own.tick).is_some_and(|gap| gap.reason.is_in_doubt()) {
             save_end(store, Some(run), |state| _ = state.set_outcome(own, Ok(()))).await?;
-            tracing::warn!(election = self.election, tick = %self.job.schedule.in_zone(own.tick), "the tick had succeeded after all");
+            tracing::warn!(
+                election = self.election, tick = %self.job.schedule.in_zone(own.tick),
+                "corrected the tick's outcome to finished: its work had succeeded in this process"
+            );
         }
         Ok(())
     }
@@ -403,13 +432,15 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Returns the state if it allows the rerun. Once the attempt is made, only its outcome is left to save.
+    /// Checks that the job's state allows the rerun, and returns the state. If this process has already run
+    /// the work and only needs to save the outcome, the checks are relaxed as for a forced rerun.
     pub(super) fn permit(&self, rerun: Rerun, state: Option<State>) -> Result<State> {
         Rerun { is_forced: rerun.is_forced || self.unsaved().is_some(), ..rerun }
             .check(state, &self.job.schedule)
     }
 
-    /// Makes the one attempt that an operator has asked for, unless an earlier leadership has. `start` is saved before it.
+    /// Runs the work of a manual run once, unless this process already ran it under an earlier leadership.
+    /// Before the work begins, applies `start` to the job's state and saves the state.
     async fn attempt_once(
         &self,
         store: &Arc<Store>,
@@ -423,14 +454,15 @@ impl Runner<'_> {
         if before.is_retired {
             tracing::warn!(
                 election = self.election,
-                "the job's schedule is not running: if a process has the job under another name, this run may overlap its ticks"
+                "no process runs a schedule in this election: if the job is scheduled in another election, this manual \
+                 run may overlap a scheduled run"
             );
         }
         if let Some(other) =
             before.unfinished().filter(|other| other.tick != started.tick && !before.cursor.is_empty())
         {
             return Err(refused(format!(
-                "the tick {} is half done, and this run would share its cursor: let the job end that tick first",
+                "the tick {} is partly done, and this run would share its cursor (saved progress): let the job finish that tick first",
                 other.tick
             )));
         }
@@ -446,7 +478,8 @@ impl Runner<'_> {
     async fn run_again(&self, store: &Arc<Store>, Rerun { tick, .. }: Rerun) -> Result<()> {
         let started = store.state().next_attempt(tick);
         let start = |state: &mut State| {
-            // The rerun was forced, and no process is left to count the attempt that crashed.
+            // If the tick has no outcome yet, the rerun was forced after a crash. No other process will
+            // record the crashed attempt, so record it here.
             if let Some(crashed) = state.unfinished().filter(|last| last.tick == tick) {
                 state.conclude(crashed, Err(Reason::CutShort));
             }
@@ -458,37 +491,38 @@ impl Runner<'_> {
             Some(Ending::Failed) => Err(Reason::Error),
             _ => Err(Reason::Rerun),
         };
-        // Unless a forced rerun has overtaken this one during an outage.
+        // Save the result, unless another forced rerun has replaced this rerun during an outage.
         if store.state().gap_at(tick).is_some_and(|gap| gap.reason == Reason::Rerun) {
             save_end(store, Some(&run), |state| _ = state.set_outcome(run.started(), result)).await?;
         }
-        verdict_of_one(&run, &format!("the rerun of {tick}"))
+        manual_result(&run, &format!("the rerun of {tick}"))
     }
 
     async fn run_now(&self, store: &Arc<Store>) -> Result<()> {
         let run = self.attempt_once(store, LastTick::first_attempt(self.job.now()), |_| ()).await?;
         save_end(store, Some(&run), |_| ()).await?;
-        verdict_of_one(&run, "the run")
+        manual_result(&run, "the run")
     }
 }
 
-/// What is returned for the one attempt that an operator has asked for, once its end is saved.
-fn verdict_of_one(run: &Run, what: &str) -> Result<()> {
+/// Returns the result of a manual run. Call this after the end of the run has been saved.
+fn manual_result(run: &Run, what: &str) -> Result<()> {
     run.mark_settled();
     match run.ending() {
         Some(Ending::Finished) => Ok(()),
         Some(Ending::Failed) => Err(refused(format!("{what} has failed"))),
-        _ => Err(refused(format!("{what} was cut short, and is not repeated"))),
+        _ => Err(refused(format!("{what} was interrupted, and will not be repeated"))),
     }
 }
 
-/// Its fraction is never zero, so it differs from every tick also when it is parsed.
-fn key_of_no_tick(now: SystemTime) -> String {
+/// Returns the idempotency key of a manual run outside the schedule. The key has a non-zero fraction of a
+/// second, so it differs from every tick even when it is parsed as a time.
+fn manual_run_key(now: SystemTime) -> String {
     let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().subsec_micros().max(1);
     Tick::floor(now).to_string().replace('Z', &format!(".{micros:06}Z"))
 }
 
-/// Saves `change`, and how `run` has ended.
+/// Saves `change`, together with the duration and exit code of `run`.
 async fn save_end(store: &Store, run: Option<&Run>, change: impl FnOnce(&mut State)) -> Result<()> {
     let save = store.save(|state| {
         if let Some(run) = run {
@@ -499,7 +533,8 @@ async fn save_end(store: &Store, run: Option<&Run>, change: impl FnOnce(&mut Sta
     save.await
 }
 
-/// If the stop began while a start was saved, the work must not run, and the successor may start it.
+/// Restores the state `before` if the leader was told to stop while it was saving the start of an attempt.
+/// The work must not run in that case, and undoing the start lets the successor run the tick.
 async fn undo_if_stopping(store: &Store, before: State) -> Result<()> {
     let Err(loss) = store.leadership.check() else { return Ok(()) };
     store.save(|state| *state = before).await?;
@@ -511,7 +546,7 @@ fn expect_progress(leadership: &LeadershipHandle, wait: Duration) {
     leadership.restart_internal_watchdog(wait.saturating_add(leadership.timing().ttl * 2 + PATIENCE));
 }
 
-/// Lasts as long as the scheduler runs under one leadership.
+/// A guard that marks the process as leading while the scheduler runs under one leadership.
 struct Leading<'a>(&'a watch::Sender<Activity>);
 
 impl<'a> Leading<'a> {

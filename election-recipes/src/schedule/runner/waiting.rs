@@ -1,4 +1,5 @@
-//! What a job's process does while it waits in the queue. The leader may never resign, so it reads the checkpoint.
+//! The part of a job's runner that is active while the process waits in the queue. The leader may never
+//! resign, so a waiting process polls the checkpoint to follow the job's progress.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -13,17 +14,20 @@ use super::{Activity, Goal, READ_CLOCK_EVERY, Runner, STARTING};
 use crate::schedule::store::{read, retry};
 use crate::schedule::tick::Tick;
 
-/// The longest time between two looks at what the leader does.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+/// The longest interval at which a waiting process checks what the leader is doing.
+const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// How many ticks have a waiting one-shot process, however long the catch-up is. The latest make up the others.
+/// Limits how many `run_once` processes pile up. A waiting process may give up once this many newer ticks are
+/// due, even if the catch-up limit is higher. The processes of the newer ticks then catch up on its tick.
 const MAX_WAITING_TICKS: u32 = 3;
 
-/// After this long a process that is away looks at the record, which the service may have lost.
+/// A process that left the election rejoins after at most this long, in case the service has lost the job's
+/// state.
 const LONGEST_ABSENCE: Duration = Duration::from_secs(3600);
 
 impl Runner<'_> {
-    /// Waits for as long as this process is [away](Activity::Away), unless its clock is set back to before that began.
+    /// Waits while this process is [away](Activity::Away) from the election. Returns early if the clock is
+    /// set back to before the process left.
     pub(super) async fn stay_away(&self) {
         let Activity::Away(until) = *self.activity.borrow() else { return };
         let left = self.job.clock.now();
@@ -33,7 +37,8 @@ impl Runner<'_> {
         self.activity.send_replace(Activity::Waiting);
     }
 
-    /// Returns when this process should campaign no more. It sends no request while the process leads.
+    /// Returns when this process should stop campaigning. No requests are sent while the process is the
+    /// leader.
     pub(super) async fn wait(&self) -> Result<()> {
         let mut activity = self.activity.subscribe();
         loop {
@@ -43,12 +48,12 @@ impl Runner<'_> {
                     Goal::Every => pending().await,
                     Goal::One(tick) => self.wait_for_tick(tick).await,
                     Goal::Again(rerun) => {
-                        // A rerun that will be refused should move no leader.
+                        // Check first, so that a rerun that will be refused does not displace the leader.
                         self.permit(rerun, read(self.coordinator, self.election).await?.0)?;
                         self.ask_for_turn().await
                     }
                     Goal::Now => {
-                        // The read fails if the checkpoint is not a job's, and then no leader should move either.
+                        // Read first, so that the leader is not displaced if the checkpoint is not a job's.
                         read(self.coordinator, self.election).await?;
                         self.ask_for_turn().await
                     }
@@ -84,15 +89,16 @@ impl Runner<'_> {
             if !self.is_overdue(tick, running == Some(tick)) {
                 (in_the_way, queued) = (None, Instant::now());
             } else if let Some(why) = in_the_way {
-                // Only after one more read, because seeing a leader alive takes a while.
+                // Give up only after reading the state once more. Confirming that the leader is alive takes
+                // time, and the tick may have finished meanwhile.
                 break why;
             } else {
                 let queue = self.coordinator.live_candidates(self.election).await.unwrap_or_default();
                 if queue.iter().any(|candidate| candidate.id == self.candidate.id().as_str()) {
                     queued = Instant::now();
                 }
-                let shut_out =
-                    (queued.elapsed() > unreachable).then(|| "this process cannot join the queue".to_owned());
+                let shut_out = (queued.elapsed() > unreachable)
+                    .then(|| "this process cannot join the election".to_owned());
                 in_the_way = self.in_the_way(&queue, running).or(shut_out);
                 if in_the_way.is_some() {
                     continue;
@@ -104,7 +110,8 @@ impl Runner<'_> {
             .with_message(format!("gave up waiting for the tick {tick}, which is overdue: {why}")))
     }
 
-    /// A tick that has started in time may end late.
+    /// Returns whether a process in `run_once` has waited too long for `tick`. The maximum lateness does not
+    /// apply to a tick that has already started.
     fn is_overdue(&self, tick: Tick, has_started: bool) -> bool {
         let job = self.job;
         let waiting = job.catch_up.min(MAX_WAITING_TICKS) as usize;
@@ -113,10 +120,11 @@ impl Runner<'_> {
         (is_superseded || is_too_late) && self.began.elapsed() >= STARTING
     }
 
-    /// Why this process will not lead soon. A dead leader does not count: it may stay until a candidate has outwaited it.
+    /// Returns the reason why this process will not lead soon, if any. A dead leader does not count,
+    /// because its record may remain until some candidate has waited for its session to expire.
     fn in_the_way(&self, queue: &[CandidateStatus], running: Option<Tick>) -> Option<String> {
         if let Some(reason) = self.candidate.health().and_then(Health::unfit_reason) {
-            return Some(format!("this process is unfit ({reason})"));
+            return Some(format!("the health check reports this process as unfit ({reason})"));
         }
         let own = self.candidate.id().as_str();
         let is_behind = queue.iter().skip(1).any(|candidate| candidate.id == own);
@@ -127,7 +135,8 @@ impl Runner<'_> {
         })
     }
 
-    /// Asks each leader to resign after its tick, until this process leads.
+    /// Repeatedly asks the current leader to resign once its running tick has ended, until this process
+    /// leads.
     async fn ask_for_turn(&self) -> Result<()> {
         loop {
             retry(|| request_turn(self.coordinator, self.election)).await?;
@@ -135,19 +144,20 @@ impl Runner<'_> {
         }
     }
 
-    /// Logs what keeps this process's ticks from running.
+    /// Periodically logs a warning if something prevents this process's ticks from running.
     async fn warn_of_obstacles(&self) -> Infallible {
         let look = || self.obstacle().map(|found| found.unwrap_or_else(|error| Some(error.reason())));
         let mut pause = STARTING;
         loop {
             sleep(pause).await;
-            pause = (pause * 4).min(LOOK_EVERY);
+            pause = (pause * 4).min(MAX_POLL_INTERVAL);
             let Some(obstacle) = look().await else { continue };
-            // A new leader needs a moment for its first save, and on a store must win it against those that join.
+            // Check again before warning. A new leader needs time for its first save, and on a
+            // compare-and-swap store that save competes with the writes of joining candidates.
             sleep(profile(self.coordinator).map_or(STARTING, |profile| profile.timeout).max(STARTING * 2))
                 .await;
             if look().await.as_ref() == Some(&obstacle) {
-                tracing::warn!(election = self.election, "the job waits: {obstacle}");
+                tracing::warn!(election = self.election, "the job is waiting: {obstacle}");
             }
         }
     }
@@ -173,7 +183,7 @@ impl Runner<'_> {
                 .is_some_and(|run| run.manual && run.host == *id && run.duration_ms.is_none())
                 && leader.priority == u64::MAX =>
             {
-                Some(format!("the leader, {id:?}, is still at a run by hand"))
+                Some(format!("the leader, {id:?}, is still busy with a manual run"))
             }
             Goal::Again(_) | Goal::Now => running.map(|running| still_runs(id, running)),
             _ if !state.is_retired && !state.follows(&self.job.schedule, state.handled) => {
@@ -188,5 +198,5 @@ impl Runner<'_> {
 }
 
 fn still_runs(leader: &str, tick: Tick) -> String {
-    format!("the leader, {leader:?}, is still at the tick {tick}")
+    format!("the leader, {leader:?}, is still running the tick {tick}")
 }

@@ -1,4 +1,5 @@
-//! Five hosts and a tick each second, with crashes, partitions, shutdowns and steps of the clocks.
+//! Runs a job with a tick every second on five hosts, while injecting crashes, partitions, shutdowns and
+//! clock steps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +13,10 @@ const HOSTS: usize = 5;
 const SEEDS: u64 = 4;
 const SECONDS: u64 = 1000;
 
-/// No clock is further from the true time. It is more than the tolerance.
+/// The maximum clock skew in seconds. It deliberately exceeds the job's clock tolerance.
 const MAX_SKEW: u64 = 20;
 
-/// What the work and the injector of faults have seen. Ticks are in seconds after [`START`].
+/// The events that the work and the fault injector have recorded. Ticks are in seconds after [`START`].
 #[derive(Default)]
 struct History {
     /// How often each tick was started.
@@ -27,7 +28,8 @@ struct History {
     is_cut_off: [bool; HOSTS],
 }
 
-/// Counts an interruption, unless the work ends on a host that can save its outcome.
+/// A guard that counts an interruption when dropped, unless the work ended on a host that can save its
+/// outcome.
 struct Call {
     history: Arc<Mutex<History>>,
     tick: u64,
@@ -83,7 +85,7 @@ async fn run_with_faults(seed: u64, configure: impl Fn(Job) -> Job) -> History {
                 assert!(stopped.as_ref().err().is_none_or(|error| error.is_retryable()), "{stopped:?}");
             }
             2 => {
-                // It may end its work before it learns of this.
+                // Mark the host as cut off, because its work may end before it notices the session's expiry.
                 history.lock().is_cut_off[host] = true;
                 memory::expire(&hosts[host].coordinator);
                 sleep(TTL).await;

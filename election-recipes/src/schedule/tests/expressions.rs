@@ -16,7 +16,7 @@ fn assert_ticks(schedule: &str, after: &str, expected: &[&str]) {
     assert_eq!(found, expected, "{schedule}");
 }
 
-/// As crontab(5) describes them. [`START`] is a Monday.
+/// The expected ticks follow crontab(5). [`START`] is a Monday.
 #[test]
 fn expressions_mean_what_they_mean_to_vixie_cron() {
     for (schedule, days) in [
@@ -51,7 +51,7 @@ fn expressions_mean_what_they_mean_to_vixie_cron() {
     assert_ticks("0 0 29 2 *", START, &["2028-02-29T00:00:00", "2032-02-29T00:00:00"]);
 }
 
-/// As robfig/cron 3.0.1 reads them.
+/// The expected ticks follow robfig/cron 3.0.1, the parser that Kubernetes uses.
 #[test]
 fn forms_that_vixie_cron_lacks_mean_what_they_mean_to_kubernetes() {
     for (schedule, plain) in [
@@ -63,7 +63,7 @@ fn forms_that_vixie_cron_lacks_mean_what_they_mean_to_kubernetes() {
         ("0,,30, * * * *", "0,30 * * * *"),
         ("TZ=Asia/Tokyo 0 9 * * *", "0 0 * * *"),
         ("@every 1.5h", "@every 1h30m"),
-        // The week ends on Saturday.
+        // A weekday range without an end stops at Saturday, so it does not include Sunday.
         ("0 0 * * 1/2", "0 0 * * MON,WED,FRI"),
         // Either day field matches, unless one has a star without a step.
         ("0 0 ?/2 * MON", "0 0 1-31/2 * MON"),
@@ -78,7 +78,7 @@ fn forms_that_vixie_cron_lacks_mean_what_they_mean_to_kubernetes() {
 fn weekday_numbers_and_years_of_quartz_and_aws_are_refused_with_a_remedy_that_works() {
     for (schedule, says, mended, day) in [
         ("0 0 12 ? * 2-6", r#""2-6", the day of the week: write "MON-FRI""#, "0 0 12 ? * MON-FRI", 4),
-        ("0 0 12 ? * 2-6", r#""*" for "?" if 1 is Monday"#, "0 0 12 * * 2-6", 5),
+        ("0 0 12 ? * 2-6", r#""?" with "*" if 1 is Monday"#, "0 0 12 * * 2-6", 5),
         ("0 0 12 ? * 1,7", "SUN,SAT", "0 0 12 ? * SUN,SAT", 9),
         ("0 0 12 ? * 3/2", "TUE/2", "0 0 12 ? * TUE/2", 5),
         ("0 0 12 ? * 6#3", "FRI#3", "0 0 12 ? * FRI#3", 15),
@@ -87,8 +87,8 @@ fn weekday_numbers_and_years_of_quartz_and_aws_are_refused_with_a_remedy_that_wo
         ("0 0 12 L * ? 2027", r#""2027", the year"#, "0 0 12 L * ?", 31),
         ("0 0 12 ? * 1 *", r#"write "SUN" for "1""#, "0 0 12 ? * SUN", 10),
         ("0 12 * * ? *", r#""*", the year"#, "0 12 * * ?", 4),
-        ("0 12 ? * WED *", "leave it out", "0 12 ? * WED", 6),
-        ("0 12 ? * 2-6 *", r#"leave it out, and write "MON-FRI""#, "0 12 ? * MON-FRI", 4),
+        ("0 12 ? * WED *", "remove it", "0 12 ? * WED", 6),
+        ("0 12 ? * 2-6 *", r#"remove it, and write "MON-FRI""#, "0 12 ? * MON-FRI", 4),
     ] {
         let error = schedule.parse::<Schedule>().expect_err(schedule);
         assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains(says), "{error}");
@@ -98,25 +98,25 @@ fn weekday_numbers_and_years_of_quartz_and_aws_are_refused_with_a_remedy_that_wo
     assert_ticks("0 0 12 ? * 0", START, &["2027-01-10T12:00:00"]);
 }
 
-/// The kinds of difference that a comparison with Python's cronsim 2.9 found. Times are in UTC.
+/// Covers each kind of difference that a comparison with Python's cronsim 2.9 found. Times are in UTC.
 #[test]
 fn odd_changes_of_the_clock_give_the_same_tick_from_any_start() {
     for (schedule, from, next) in [
-        // The gap ends on a day that does not match.
+        // The interval that the clock change skips ends on a day that does not match.
         ("America/Nuuk 30 23 * * SAT", "2027-03-27T12:00", "2027-03-28T01:00"),
         ("Pacific/Apia 0 12 30 * *", "2011-12-29T12:00", "2011-12-30T10:00"),
         // The clock moves by part of an hour, or within an hour: cronsim misses ticks.
         ("Australia/Lord_Howe * 2 * * *", "2012-03-31T14:00", "2012-03-31T15:30"),
         ("Asia/Kathmandu * 1 * * *", "1985-12-31T15:00", "1985-12-31T19:15"),
         ("Pacific/Chatham * 3 * * *", "2024-09-28T10:00", "2024-09-28T14:00"),
-        // The clock goes back to the day before.
+        // The clock is set back across midnight, to the previous day.
         ("America/St_Johns 1 * 1 * *", "2008-11-02T02:21", "2008-11-02T02:31"),
         // Midnight does not occur: cronsim is an hour off with wildcards.
         ("America/Havana * 0 * * SUN", "2014-03-09T04:00", "2014-03-16T04:00"),
         ("America/Sao_Paulo * 1 * * SUN", "2016-10-16T02:00", "2016-10-16T03:00"),
-        // In the repeated time, cronsim goes back to the first.
+        // When a local time occurs twice, cronsim jumps back to the first occurrence.
         ("Antarctica/Troll 30 2 * * *", "2026-10-25T00:30", "2026-10-26T02:30"),
-        // To cronsim, six fields are never a fixed time, and `0/2` is one.
+        // Unlike us, cronsim never treats six fields as a fixed time, and does treat `0/2` as a fixed time.
         ("Africa/Casablanca 0 30 2 * * *", "2024-04-14T00:00", "2024-04-14T02:00"),
         ("Europe/Berlin 0 0/2 * * *", "2024-03-30T23:00", "2024-03-31T02:00"),
     ] {
@@ -137,7 +137,7 @@ fn seconds_and_periods_go_down_to_one_second() {
     assert_ticks("@every 7s", "1970-01-01T00:00:08Z", &["1970-01-01T00:00:14", "1970-01-01T00:00:21"]);
 }
 
-/// go-co-op/gocron#911: skipped in spring, and twice in autumn.
+/// Reproduces go-co-op/gocron#911: a daily job was skipped in spring, and ran twice in autumn.
 #[test]
 fn a_local_time_is_one_tick_when_summer_time_begins_and_ends() {
     let spring = ["2026-03-08T07:00:00", "2026-03-09T06:30:00"];
@@ -149,7 +149,7 @@ fn a_local_time_is_one_tick_when_summer_time_begins_and_ends() {
     );
     let autumn = ["2026-11-01T05:30:00", "2026-11-02T06:30:00"];
     assert_ticks("CRON_TZ=America/New_York 30 1 * * *", "2026-11-01T04:58:00Z", &autumn);
-    // From within the second 1:00 to 2:00.
+    // Start within the second occurrence of the hour from 1:00 to 2:00.
     assert_ticks("CRON_TZ=America/New_York 30 1 * * *", "2026-11-01T06:10:00Z", &autumn[1..]);
     assert_ticks(
         "CRON_TZ=America/New_York 0-30/30 1 * * *",
@@ -160,14 +160,14 @@ fn a_local_time_is_one_tick_when_summer_time_begins_and_ends() {
     assert_ticks("CRON_TZ=America/Sao_Paulo @daily", "2018-11-03T12:00:00Z", &["2018-11-04T03:00:00"]);
 }
 
-/// go-co-op/gocron#69: an hour early, and then again.
+/// Reproduces go-co-op/gocron#69: a daily job ran an hour early, and then ran again.
 #[test]
 fn a_day_of_25_hours_has_one_daily_tick() {
     let ticks = ["2020-10-24T22:01:00", "2020-10-25T23:01:00", "2020-10-26T23:01:00"];
     assert_ticks("CRON_TZ=Europe/Berlin 1 0 * * *", "2020-10-24T12:00:00Z", &ticks);
 }
 
-/// mgefvert/Cronical#26: an hour without ticks.
+/// Reproduces mgefvert/Cronical#26: no job ran for an hour at a summer time change.
 #[test]
 fn wildcards_keep_their_pace_when_summer_time_begins_and_ends() {
     for night in ["2024-10-26T22:00:00Z", "2024-03-30T22:00:00Z"] {
@@ -205,7 +205,7 @@ fn an_invalid_schedule_is_refused_with_a_remedy() {
         ("0 22-2 * * *", "22-23,0-2"),
         ("0 0 * * FRI-MON", "FRI-SAT,SUN-MON"),
         ("0 0 * * 7/2", "Sunday as 0"),
-        ("TZ=Asia/Tokyo @every 24h", "leave out the time zone"),
+        ("TZ=Asia/Tokyo @every 24h", "remove the time zone"),
         ("@reboot", "five fields"),
         ("@every often", "@every 90s"),
         ("@every 0s", "whole number of seconds"),
@@ -232,7 +232,7 @@ fn schedules_and_ticks_are_parsed_as_they_are_displayed() {
     assert!("2027-01-04T00:00:00.5Z".parse::<Tick>().is_err());
 }
 
-/// A later version must go on from this, and the longest state must fit.
+/// Later versions must be able to resume from this checkpoint, and the largest state must fit the size limit.
 #[test]
 fn the_format_of_the_checkpoint_is_fixed() {
     let saved = concat!(

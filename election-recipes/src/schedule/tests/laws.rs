@@ -1,4 +1,12 @@
-//! T1 to T5 of `docs/safety.md`, under deployments, crashes, outages, new epochs and edits of the schedule, with work that
+//! Checks the guarantees for scheduled jobs in `docs/safety.md`:
+//!
+//! - T1: an at-most-once job never starts a tick twice.
+//! - T2: an at-least-once job with unlimited catch-up loses no tick, and repeats only interrupted ticks.
+//! - T3: every tick is accounted for in the log, the metrics and the job's state.
+//! - T4: a tick is recorded as finished only if its work succeeded.
+//! - T5: a tick that fails or hangs causes a bounded number of attempts and waiting processes.
+//!
+//! The test injects deployments, crashes, outages, restores from backup and schedule changes, with work that
 //! fails and hangs. `JOB_SEEDS` sets the number of seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +21,8 @@ const HOSTS: usize = 2;
 const FAULTS: usize = 24;
 const PERIODS: [u64; 3] = [10, 15, 20];
 
-/// The processes of a job, and what is known of them without its record.
+/// The simulated processes of a job, and the facts that the test tracks independently of the job's saved
+/// state.
 struct Fleet {
     world: World,
     seed: u64,
@@ -23,17 +32,17 @@ struct Fleet {
     catch_up: u32,
     period: u64,
     second: u64,
-    /// Whether processes are started.
+    /// Whether the job is deployed, so that `pass` starts new processes.
     is_up: bool,
-    /// Each with its tick, if it is a one-shot process.
+    /// The running processes. A one-shot process is paired with the tick for which it was started.
     hosts: Vec<(Option<Tick>, Host)>,
     stopping: Vec<(Option<Tick>, JoinHandle<Result<()>>)>,
-    /// The ticks of the schedule that was in force at their time.
+    /// The ticks that the job must account for, according to the schedule that was in effect at each time.
     expected: BTreeSet<Tick>,
     is_in_force: bool,
-    /// A tick for each time that work has reached its end.
+    /// The tick of each successful run of the work, including repeats.
     succeeded: Arc<Mutex<Vec<Tick>>>,
-    /// The ticks whose saves a fault may have kept from the service, or taken from it.
+    /// The ticks whose saves may have been prevented by an outage, or lost in a restore.
     unsaved: BTreeSet<Tick>,
     backup: Checkpoint,
 }
@@ -90,7 +99,7 @@ impl Fleet {
         self.stopping.extend(self.hosts.drain(..).map(|(tick, host)| (tick, host.task)));
     }
 
-    /// Lets time pass, and does what cron and a supervisor would.
+    /// Advances the time, and starts processes as cron or a process supervisor would.
     async fn pass(&mut self, seconds: u64) {
         for _ in 0..seconds {
             self.second += 1;
@@ -108,7 +117,8 @@ impl Fleet {
                     }
                 }
             }
-            // Those of three ticks wait, those of a fourth are giving up, and one leads.
+            // At most, the processes of three ticks are waiting, those of a fourth tick are giving up, and
+            // one process is the leader.
             assert!(self.hosts.len() <= 5 * HOSTS + 1, "T5: {} processes", self.hosts.len());
             match tick {
                 _ if !self.is_up => {}
@@ -117,7 +127,7 @@ impl Fleet {
                 None => {}
             }
         }
-        // A fault between a save and its line in the log would lose that line.
+        // Let pending tasks run, because a fault between a save and its log line would lose the line.
         for _ in 0..200 {
             tokio::task::yield_now().await;
         }
@@ -147,7 +157,7 @@ impl Fleet {
         assert!(self.stopping.is_empty(), "T5: a process does not stop");
     }
 
-    /// With a `backup`, the service comes back with that, in a new epoch.
+    /// Stops the service for `seconds`. If `backup` is set, the service restarts from it in a new epoch.
     async fn outage(&mut self, seconds: u64, backup: Option<Checkpoint>) {
         let succeeded = self.succeeded.lock().len();
         self.world.service.stop();
@@ -204,7 +214,7 @@ impl Fleet {
         }
     }
 
-    /// Returns the counts that the log adds up to.
+    /// Checks the logged outcomes, and returns their totals.
     fn check_log(&self) -> Counts {
         let mut counts = Counts::default();
         let mut reported = Vec::new();
@@ -218,7 +228,7 @@ impl Fleet {
             {
                 counts.add(serde_json::from_value(outcome.into()).unwrap(), count.parse().unwrap());
                 let may_skip = self.is_at_most_once || self.catch_up < u32::MAX;
-                // Every schedule names the full minutes.
+                // Full minutes are ticks of every schedule in this test, so no schedule change may drop them.
                 let is_kept = |tick: &Tick| tick.unix_seconds() % 60 == 0;
                 let is_lost = self.expected.range(ticks[0]..=ticks[ticks.len() - 1]).any(is_kept)
                     || line.contains("catch-up");

@@ -1,6 +1,7 @@
 use super::*;
 
-/// lukas-krecan/ShedLock#8: the second host starts after the first has finished.
+/// Reproduces lukas-krecan/ShedLock#8: a job ran twice if the second host started after the first had
+/// finished.
 #[tokio::test(start_paused = true)]
 async fn hosts_that_start_early_together_or_late_run_the_tick_once() {
     let world = World::new();
@@ -68,7 +69,7 @@ async fn it_returns_when_a_leader_that_stays_has_run_the_tick() {
 #[tokio::test(start_paused = true)]
 async fn it_says_that_a_tick_has_failed_or_is_too_late() {
     let world = World::new();
-    // The second is the restarted pod.
+    // The second iteration simulates a restarted pod, which must not run the failed tick again.
     for _ in 0..2 {
         world
             .start_once(world.job(MINUTELY), async |_| Err("no"))
@@ -103,9 +104,9 @@ async fn behind_a_tick_that_hangs_waiting_processes_say_so_and_do_not_pile_up() 
         }
         world.until(665).await;
         assert_eq!(world.service.records(&ELECTION.parse().unwrap()), 1 + waiting);
-        hosts.remove(0).fails(ErrorKind::Timeout, "is still at the tick 2027-01-04T00:00:00Z").await;
-        assert_logged("the job waits: the leader, \"host\", is still at the tick");
-        assert_logged("the tick still runs after 8m");
+        hosts.remove(0).fails(ErrorKind::Timeout, "is still running the tick 2027-01-04T00:00:00Z").await;
+        assert_logged("the job is waiting: the leader, \"host\", is still running the tick");
+        assert_logged("the tick is still running after 8m");
         assert_eq!(hosts.pop().unwrap().exit().await.unwrap(), Once::Ran(at(660)));
         assert_eq!(world.ticks().len(), 1 + made_up);
         assert_eq!(world.state().await.counts.skipped, 11 - made_up as u64);
@@ -170,7 +171,7 @@ async fn the_success_of_another_schedule_is_not_its_own() {
         .fails(ErrorKind::Refused, "an election of its own")
         .await;
 
-    // Behind a one-shot process it gets to lead.
+    // The other job is now a one-shot process that exits, so this process becomes the leader itself.
     let world = World::new();
     let _other_job = world.start_once(world.job(MINUTELY), take_20s);
     world.until(1).await;

@@ -1,4 +1,4 @@
-//! Outages after which a process is elected that does not know the result of the last run.
+//! Tests of outages after which the new leader does not know the result of the last run.
 
 use election_core::memory;
 
@@ -86,7 +86,8 @@ async fn a_new_process_that_leads_after_a_restore_yields_to_a_process_that_remem
     let backup = world.checkpoint().await;
     world.until(61).await;
     memory::sever(&first.coordinator);
-    // A plain leader stands in for the wait of a restored service, during which both processes join the queue.
+    // A restored service elects no leader for a while, during which both processes join the queue. Simulate
+    // that delay with a leader that does not run the job.
     let elector = world.service.connect().elector(ELECTION).unwrap();
     let wait = elector.campaign(candidate()).await.unwrap();
     world.service.roll_back_checkpoint(&ELECTION.parse().unwrap(), backup);

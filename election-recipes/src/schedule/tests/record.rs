@@ -1,4 +1,4 @@
-//! What the record says besides the ticks, and who else touches it.
+//! Tests of a job's saved state: manual runs, retirement, cursors, cutovers and time zones.
 
 use election_core::LeadershipHandle;
 
@@ -140,11 +140,13 @@ async fn a_rewind_names_the_leader_whose_clock_is_still_ahead() {
 #[tokio::test(start_paused = true)]
 async fn a_job_has_the_ticks_after_its_cutover() {
     let hourly = "0 * * * *";
-    // The job's earlier schedule and whether it was retired, its cutover, and the ticks that it runs when started at 185.
+    // The columns are: the job's earlier schedule, whether the job was retired, its cutover, and the ticks
+    // that it runs when started at second 185.
     for (before, is_retired, cutover, ticks) in [
         (None, false, 179, vec![180]),
         (None, false, 180, vec![]),
-        // The record was lost, so the ticks may have run.
+        // No saved state exists long after the cutover, so the state counts as lost and the ticks may have
+        // run.
         (None, false, 100, vec![]),
         (Some(MINUTELY), false, 0, vec![60, 120, 180]),
         (Some(MINUTELY), false, 130, vec![180]),
@@ -204,7 +206,7 @@ async fn a_host_in_another_time_zone_makes_up_a_time_of_day_that_has_passed_ther
 
 #[tokio::test(start_paused = true)]
 async fn a_job_that_moves_west_later_in_the_day_neither_runs_nor_reports_that_day() {
-    // In the second case it has begun after its time of day.
+    // In the second case, the job first starts after that day's tick has passed.
     for (begins, ticks) in [(0, vec![60]), (100, vec![])] {
         let world = World::new();
         world.until(begins).await;

@@ -29,7 +29,7 @@ async fn a_rerun_waits_for_the_running_tick_and_leaves_the_schedule_alone() {
     let second = world.rerun(Manual::Rerun(at(60)), succeed);
     first.exit().await.unwrap();
     second.fails(ErrorKind::Refused, "has finished").await;
-    assert_logged("is still at the tick 2027-01-04T00:02:00Z");
+    assert_logged("is still running the tick 2027-01-04T00:02:00Z");
     assert_eq!((world.last().await, world.gaps().await), ((at(120), Outcome::Finished, 1), vec![]));
     world.until(230).await;
     assert_eq!(world.ticks(), [60, 120, 60, 180]);
@@ -46,7 +46,7 @@ async fn a_rerun_must_be_forced_unless_its_tick_is_known_not_to_have_finished() 
         world.start_once(world.job(MINUTELY), succeed).exit().await.unwrap();
     }
     for (tick, why) in [
-        (of(0), "does not tell"),
+        (of(0), "does not show"),
         (of(60), "has finished"),
         (of(130), "not a tick"),
         (Manual::ForcedRerun(at(360)), "no outcome yet"),
@@ -59,7 +59,7 @@ async fn a_rerun_must_be_forced_unless_its_tick_is_known_not_to_have_finished() 
     let crashes = world.rerun(of(180), take_20s);
     sleep(secs(1)).await;
     crashes.crash();
-    world.rerun(of(180), succeed).fails(ErrorKind::Refused, "may be done").await;
+    world.rerun(of(180), succeed).fails(ErrorKind::Refused, "may already be done").await;
     world.rerun(Manual::ForcedRerun(at(180)), succeed).exit().await.unwrap();
     assert_eq!((world.ticks(), world.gaps().await), (vec![60, 300, 180, 180, 180], others.to_vec()));
 }
@@ -88,7 +88,7 @@ async fn a_rerun_leaves_the_cursor_to_a_tick_that_is_half_done() {
         world.start(world.job(MINUTELY), async |run| run.save_cursor("half").then(|_| pending()).await);
     world.until(61).await;
     host.crash();
-    world.rerun(Manual::Rerun(at(0)), succeed).fails(ErrorKind::Refused, "is half done").await;
+    world.rerun(Manual::Rerun(at(0)), succeed).fails(ErrorKind::Refused, "is partly done").await;
     // No process is left to finish that tick, so a forced rerun continues from its cursor.
     world.rerun(Manual::Rerun(at(60)), succeed).fails(ErrorKind::Refused, "its process has died").await;
     let resume = async |run: Run| if run.cursor() == "half" { Ok(()) } else { Err("no cursor") };

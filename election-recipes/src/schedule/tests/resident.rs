@@ -7,7 +7,7 @@ use super::*;
 use crate::schedule::Job;
 use crate::schedule::run::TIMED_OUT;
 
-/// lukas-krecan/ShedLock#6 and #870: hosts that start at different times each run a short job.
+/// Reproduces lukas-krecan/ShedLock#6 and #870: hosts that started at different times each ran a short job.
 #[tokio::test(start_paused = true)]
 async fn each_tick_runs_once_and_on_time_however_many_hosts_there_are() {
     let world = World::new();
@@ -92,7 +92,8 @@ async fn after_a_failure_a_waiting_host_makes_the_next_attempt_or_runs_the_next_
     }
 }
 
-/// dkron-io/dkron#1210 and #998: no runs during and after an election. mesos/chronos#371: two after a re-election.
+/// Reproduces dkron-io/dkron#1210 and #998, where jobs did not run during and after an election, and
+/// mesos/chronos#371, where a job ran twice after a re-election.
 #[tokio::test(start_paused = true)]
 async fn a_tick_without_a_leader_runs_once_when_the_same_host_leads_again() {
     let world = World::new();
@@ -106,7 +107,8 @@ async fn a_tick_without_a_leader_runs_once_when_the_same_host_leads_again() {
     assert_eq!(world.ticks(), [60, 120, 180]);
 }
 
-/// riverqueue/river#791: a job never runs if its process restarts more often.
+/// Reproduces riverqueue/river#791: a job never ran if its process restarted more often than the job's
+/// period.
 #[tokio::test(start_paused = true)]
 async fn restarts_neither_postpone_a_tick_nor_lose_the_first() {
     let world = World::new();
@@ -119,7 +121,8 @@ async fn restarts_neither_postpone_a_tick_nor_lose_the_first() {
     assert_eq!((world.ticks(), world.times()), (vec![60], vec![65]));
 }
 
-/// kubernetes/kubernetes#42649: no runs after 100 missed ticks. riverqueue/river#1035: a run for each of them.
+/// Reproduces kubernetes/kubernetes#42649, where a job stopped running after 100 missed ticks, and
+/// riverqueue/river#1035, where a job ran once for every missed tick.
 #[tokio::test(start_paused = true)]
 async fn after_years_without_a_leader_the_latest_tick_runs() {
     const YEARS: u64 = 3 * 365 * 86_400;
@@ -136,7 +139,7 @@ async fn after_years_without_a_leader_the_latest_tick_runs() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_numbers_say_which_missed_ticks_run() {
+async fn catch_up_and_max_lateness_decide_which_missed_ticks_run() {
     for (catch_up, lateness, ticks) in [
         (3, 3600, vec![180, 240, 300]),
         (u32::MAX, 3600, vec![60, 120, 180, 240, 300]),
@@ -155,7 +158,7 @@ async fn two_numbers_say_which_missed_ticks_run() {
     }
 }
 
-/// lukas-krecan/ShedLock#1502: a job that outlasts its period runs on all hosts at once.
+/// Reproduces lukas-krecan/ShedLock#1502: a job that outlasted its period ran on all hosts at once.
 #[tokio::test(start_paused = true)]
 async fn work_that_outlasts_its_period_never_overlaps() {
     let world = World::new();
@@ -175,7 +178,7 @@ async fn work_that_fails_or_panics_is_retried_with_backoff_and_the_schedule_goes
     });
     world.until(100).await;
     assert_eq!((world.last().await, world.state().await.last_success), ((at(60), Outcome::Failed, 3), None));
-    assert_logged("it panicked: a bug");
+    assert_logged("the work panicked: a bug");
     assert!(matches!(world.times()[..], [60, 62..=64, 66..=72]), "{:?}", world.times());
     world.until(120).await;
     assert_eq!(world.last().await, (at(120), Outcome::Finished, 1));
@@ -266,7 +269,7 @@ async fn no_tick_starts_before_its_save_nor_once_the_stop_has_begun() {
     memory::heal(&coordinator);
     task.await.unwrap().unwrap();
     assert!(world.ticks().is_empty());
-    // The tick was given back.
+    // The first host undid its start of the tick, so the second host can still run the tick.
     let _second = world.start(job, succeed);
     world.until(65).await;
     assert_eq!(world.ticks(), [60]);
@@ -315,7 +318,7 @@ async fn after_lost_saves_at_most_once_skips_what_is_due() {
     }
 }
 
-/// kubernetes/kubernetes#65457: a changed schedule runs at once.
+/// Reproduces kubernetes/kubernetes#65457: changing a job's schedule made the job run immediately.
 #[tokio::test(start_paused = true)]
 async fn a_changed_schedule_invents_no_tick_and_loses_none_that_both_name() {
     for (changed, ticks) in [("30 * * * * *", vec![60, 150]), ("@every 2m", vec![60, 120])] {
@@ -343,7 +346,7 @@ async fn a_step_of_the_clock_is_noticed_within_a_second_and_repeats_nothing() {
     assert_eq!(world.ticks(), [3600]);
 }
 
-/// lukas-krecan/ShedLock#231: clocks three minutes apart.
+/// Reproduces lukas-krecan/ShedLock#231, where the hosts' clocks were three minutes apart.
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_clock_is_behind_repeats_nothing_and_makes_way() {
     let world = World::new();
@@ -396,7 +399,8 @@ async fn a_tick_in_the_future_does_not_fail_the_shutdown() {
     let first = world.start(world.job(MINUTELY), succeed);
     world.until(61).await;
     first.stop().await;
-    // It comes between the leader's refusal and the end of its resignation.
+    // Trigger the shutdown after the leader has refused the future tick, but before it has finished
+    // resigning.
     let metrics = recorder.handle();
     let shutdown = std::future::poll_fn(move |_| {
         let has_refused = metrics.render().contains("election_job_tick_in_future_total{election=\"job\"} 1");
@@ -434,7 +438,7 @@ async fn a_checkpoint_that_is_not_a_schedules_is_an_error_and_is_kept() {
     }
 }
 
-/// riverqueue/river#342: only the jobs of the one leader run.
+/// Reproduces riverqueue/river#342: only the jobs that were registered with a single global leader ran.
 #[tokio::test(start_paused = true)]
 async fn jobs_in_one_process_are_independent_and_have_their_own_metrics() {
     let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
@@ -480,7 +484,7 @@ async fn after_an_edit_the_catch_up_has_every_missed_tick_that_both_schedules_na
         let old = world.start(world.job(MINUTELY), succeed);
         world.until(1).await;
         old.stop().await;
-        // Each process makes up one tick.
+        // Each short-lived process catches up on one tick.
         for second in 325..331 {
             world.until(second).await;
             let new = world.start(world.job(changed).with_catch_up(catch_up), |_| sleep(secs(1)).map(Ok));
@@ -513,7 +517,7 @@ async fn neither_the_work_nor_another_leader_overwrites_the_record() {
     let work = async |run: Run| {
         assert_eq!(run.leadership().save_checkpoint("7").await.unwrap_err().kind(), ErrorKind::Refused);
         assert_eq!(
-            election_core::backend::next_save(run.leadership(), b"7").unwrap_err().kind(),
+            election_core::backend::next_save_sequence(run.leadership(), b"7").unwrap_err().kind(),
             ErrorKind::Refused
         );
         Ok(())
@@ -543,7 +547,8 @@ async fn a_process_that_outlives_the_record_accounts_for_the_ticks_in_between() 
     }
 }
 
-/// That this compiles is part of the test: a boxed error easily makes a future lose `Send`.
+/// This test also checks at compile time that the job's future is `Send`, which a boxed error can easily
+/// break.
 #[tokio::test(start_paused = true)]
 async fn a_constant_backoff_is_kept_and_the_error_is_logged() {
     let world = World::new();
@@ -558,11 +563,11 @@ async fn a_constant_backoff_is_kept_and_the_error_is_logged() {
     assert!(test_log::text().lines().any(|line| line.starts_with("ERROR") && line.contains(&words)));
 }
 
-/// As when etcd is restored from a backup, which the backend cannot know.
+/// Simulates a restore of etcd from a backup, which the backend cannot detect.
 #[tokio::test(start_paused = true)]
 async fn a_record_that_has_gone_back_counts_as_stale() {
     let world = World::new();
-    // The first tick fails, because the process would restore a success.
+    // Make the first tick fail. If it succeeded, the process would restore that result from memory.
     let work = async |run: Run| if run.tick() == at(60) { Err("no") } else { Ok(()) };
     let host = world.start(world.job(MINUTELY).at_most_once(), work);
     world.until(1).await;

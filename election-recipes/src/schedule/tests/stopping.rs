@@ -1,4 +1,5 @@
-//! What counts as finished when a shutdown, a transfer or an outage meets a tick.
+//! Tests of whether a tick counts as finished when a shutdown, a transfer or an outage occurs during the
+//! tick.
 
 use election_core::{StopReason, memory};
 
@@ -52,7 +53,7 @@ async fn work_that_succeeds_has_finished_unless_it_was_told_to_stop() {
     }
 }
 
-/// A health probe, a request handler or a log line may look at any time.
+/// A health probe, a request handler or a log statement may read the leadership status at any time.
 #[tokio::test(start_paused = true)]
 async fn a_look_at_the_leadership_by_another_task_repeats_no_tick() {
     let world = World::new();
@@ -191,7 +192,7 @@ async fn a_tick_that_is_always_stopped_fails_unless_it_advances_its_cursor() {
     }
 }
 
-/// Signals concern the whole process, so this runs itself in a child for each case.
+/// Signals affect the whole process, so this test runs itself in a child process for each signal.
 #[cfg(unix)]
 #[tokio::test]
 async fn ctrl_c_or_a_second_signal_ends_the_drain() {

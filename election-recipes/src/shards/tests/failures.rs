@@ -1,4 +1,4 @@
-//! Work that fails: in one member, on one shard, or everywhere.
+//! Tests of work that fails in one member, on one shard, or everywhere.
 
 use std::future::pending;
 use std::time::Duration;
@@ -14,7 +14,7 @@ use crate::test_log;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// Every third, because each takes up to hours of paused time.
+/// Runs `test` for every third seed only, because each run simulates up to several hours.
 fn for_some_seeds(test: impl AsyncFn(u64)) {
     for_seeds(600, async |seed| {
         if seed % 3 == 0 {
@@ -23,7 +23,7 @@ fn for_some_seeds(test: impl AsyncFn(u64)) {
     });
 }
 
-/// Lets the work fail at once, soon, or after a long timeout.
+/// Randomly chooses whether failing work fails immediately, soon, or after a long timeout.
 fn draw_delay(world: &mut World) -> Duration {
     let delay = [Duration::ZERO, MOMENT * 4, MOMENT * 40][world.draw(0..=2) as usize];
     world.defects.send_modify(|defects| defects.delay = delay);
@@ -62,7 +62,7 @@ fn broken_members_give_up_their_shards_and_get_them_back_when_mended() {
         let broken = world.draw(1..=members - 1);
         world.defects.send_modify(|defects| defects.processes.extend(0..broken as usize));
         let working = || world.shares()[broken as usize..].iter().sum::<u32>();
-        // Only the one shard of each probation is without a working owner.
+        // The only shards without a working owner are those that broken members try during their probation.
         sleep((MOMENT * 20 + delay * 8) * broken).await;
         for _ in 0..20 {
             assert!(working() + broken >= world.shards, "{:?}", world.shares());
@@ -108,11 +108,11 @@ async fn a_poisoned_shard_is_tried_on_a_second_member_and_stays_there() {
     let first = group.owner(0).await.unwrap().unwrap().id;
     world.defects.send_modify(|defects| defects.shards.extend([0]));
     sleep(MINUTE * 5).await;
-    // The first member has taken another in its place.
+    // There are two moves, because the first member has taken another shard in exchange.
     assert_eq!(world.take_moves(), 2);
     let second = group.owner(0).await.unwrap().unwrap().id;
     assert_ne!(first, second);
-    // It stays also when that member gives up another shard.
+    // The poisoned shard stays even when its new owner gives up another shard.
     let members = group.summary().await.unwrap().members;
     let beside = members.iter().find(|member| member.id == second).unwrap().shards[1];
     let process = world.worker_of(beside).unwrap();
@@ -127,7 +127,7 @@ async fn a_failing_shard_keeps_its_owner_while_another_is_about_to_move() {
     let world = World::balanced(0, 2, 1).await;
     world.defects.send_modify(|defects| defects.shards.extend([0]));
     sleep(MINUTE).await;
-    // A member that gets a quota, and is slow to take its part.
+    // Simulate a member that gets a quota, but is slow to take over its shard.
     let coordinator = world.service.connect();
     let slow = Candidate::new("slow").unwrap().with_value("shards=2&limit=1&rank=1").unwrap();
     let elector = coordinator.elector("billing.shards").unwrap();
@@ -137,7 +137,8 @@ async fn a_failing_shard_keeps_its_owner_while_another_is_about_to_move() {
     sleep(MINUTE).await;
     assert_ne!(world.take_starts(), 0);
 
-    // Its part is the other shard, also if it lists the owners between two attempts.
+    // The slow member is assigned the healthy shard, even if it lists the owners while the failing shard is
+    // vacant between two attempts.
     let roster = Roster::new(2, coordinator.candidates("billing.shards").await.unwrap());
     assert_eq!(roster.part("slow", &[None, Some(&roster.members[0].id)]), [1].into());
 }
@@ -184,8 +185,8 @@ async fn a_broken_newcomer_is_tried_ever_more_rarely_with_one_shard() {
     world.start();
     sleep(SETTLING + MOMENT * 20).await;
     assert_eq!((world.shares(), world.take_moves()), (vec![6, 6, 0], 8));
-    test_log::assert_logged("giving up the quota");
-    // After 0.5, 1, 2, 4, 8 and 10 minutes.
+    test_log::assert_logged("giving up the failing shards");
+    // Six probations follow, after suspensions of 0.5, 1, 2, 4, 8 and 10 minutes. Each causes two moves.
     sleep(MINUTE * 30).await;
     assert_eq!((world.shares(), world.take_moves()), (vec![6, 6, 0], 12));
 }
@@ -259,7 +260,7 @@ async fn a_member_with_a_poisoned_shard_takes_over_from_a_broken_one() {
     let (first, second) = (world.worker_of(0), world.worker_of(1));
     world.defects.send_modify(|defects| defects.shards.extend([0]));
     sleep(MINUTE * 5).await;
-    // The two have swapped their shards.
+    // The two members have swapped their shards.
     assert_eq!(world.worker_of(1), first);
     world.defects.send_modify(|defects| defects.processes.extend(first));
     until(MINUTE, || world.worker_of(1) == second).await;

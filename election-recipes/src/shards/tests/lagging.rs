@@ -9,10 +9,10 @@ use election_core::{Coordinator, Operation, memory};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-/// What the processes of one world share.
+/// The simulated network that all processes of a test share.
 pub(super) struct Network {
     lags: Mutex<StdRng>,
-    /// Requests and responses, except those of renewals.
+    /// The number of requests and responses, excluding session renewals.
     messages: AtomicU32,
 }
 

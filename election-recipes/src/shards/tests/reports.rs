@@ -1,4 +1,4 @@
-//! Public bug reports about the balancing of shards, partitions and leases, replayed.
+//! Reproduces public bug reports from other libraries that balance shards, partitions or leases.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ async fn an_owner_saves_its_checkpoint_before_the_shard_moves() {
     world.start();
     sleep(SETTLING + TTL * 2 + MOMENT).await;
     world.assert_balanced();
-    // Two starts, one stop, and one more start.
+    // The work counts each start and each graceful stop: two starts, one stop, and the new owner's start.
     assert_eq!(world.counted(), 4);
 }
 
@@ -53,7 +53,8 @@ async fn limits_that_add_up_to_the_shards_leave_none_over() {
     assert_eq!(world.take_starts(), 120);
 }
 
-/// Azure/azure-sdk-for-js#6945: a consumer without a partition was invisible, and fought the owner of all four for ever.
+/// Azure/azure-sdk-for-js#6945: a consumer without a partition was invisible to the owner of all four
+/// partitions, and the two kept stealing from each other.
 #[tokio::test(start_paused = true)]
 async fn a_member_without_shards_is_counted() {
     let mut world = World::balanced(5, 4, 1).await;

@@ -1,6 +1,8 @@
-//! The table of movements, and recovery from faults, on many seeds. `SHARD_SEEDS` sets their number for each test.
+//! Randomised tests of how many shards move (the table in the `shards` module documentation), and of recovery
+//! from faults. `SHARD_SEEDS` sets the number of seeds for each test.
 //!
-//! A seed fixes the group, the faults and the lags. The library's own random numbers vary, so repeat a seed that failed.
+//! A seed determines the group, the faults and the network delays. The library's own random numbers still
+//! vary, so a failing seed may need several runs to fail again.
 
 use std::time::Duration;
 

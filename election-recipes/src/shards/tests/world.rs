@@ -1,4 +1,4 @@
-//! [`World`]: processes with faults in one shard group, and a ledger of their work.
+//! [`World`]: a simulated shard group with fault injection, and a ledger of the work that its processes do.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -21,10 +21,11 @@ use super::lagging::Network;
 use crate::shards::ShardGroup;
 
 pub(super) const TTL: Duration = Duration::from_secs(9);
-/// Less than the TTL, so that the record of a crashed newcomer outlasts it.
+/// The settling time. It is less than the TTL, so that a crashed newcomer's record outlasts the settling
+/// time.
 pub(super) const SETTLING: Duration = Duration::from_secs(6);
 pub(super) const WATCHDOG: Duration = Duration::from_secs(4);
-/// Enough for any balancing that waits for no timeout.
+/// Enough time for any rebalancing that does not wait for a timeout.
 pub(super) const MOMENT: Duration = Duration::from_secs(1);
 
 const NO_LIMIT: u32 = 1000;
@@ -32,23 +33,23 @@ const NO_LIMIT: u32 = 1000;
 pub(super) struct Process {
     pub(super) coordinator: Coordinator,
     pub(super) task: JoinHandle<Result<()>>,
-    /// `None` once it was stopped or has crashed.
+    /// `None` once the process has been stopped or has crashed.
     shutdown: Option<oneshot::Sender<()>>,
     is_hung: watch::Sender<bool>,
     health: Health,
     limit: u32,
 }
 
-/// Where the work fails.
+/// The processes and shards on which the simulated work fails.
 #[derive(Default)]
 pub(super) struct Defects {
     pub(super) processes: BTreeSet<usize>,
     pub(super) shards: BTreeSet<u32>,
-    /// Shards that fail in one process only, with that process.
+    /// Pairs of a process and a shard, for shards that fail in that process only.
     pub(super) pairs: BTreeSet<(usize, u32)>,
     /// A shard that has nothing to do, and so never fails.
     pub(super) idle: Option<u32>,
-    /// How long it takes to fail: 60 to 100% of this, depending on the shard.
+    /// The work fails after 60% to 100% of this delay, depending on the shard.
     pub(super) delay: Duration,
 }
 
@@ -58,7 +59,8 @@ struct Shard {
     latest: Option<(usize, LeadershipHandle)>,
     /// When the latest work returned.
     stopped: Option<Instant>,
-    /// The highest count whose save was confirmed, and the highest that was sent.
+    /// The highest counter value whose save was confirmed. `sent` is the highest value whose save was
+    /// attempted.
     confirmed: u64,
     sent: u64,
     stop_time: Duration,
@@ -77,11 +79,11 @@ impl Shard {
 struct Ledger {
     shards: Vec<Shard>,
     starts: u32,
-    /// The starts in another process than the one before.
+    /// The number of starts in a different process from the shard's previous start.
     moves: u32,
     /// The longest time from the return of a shard's work to the start of the next.
     longest_gap: Duration,
-    /// A panic in the work would only be logged.
+    /// Violated invariants. They are collected here because a panic in the work would only be logged.
     violations: Vec<String>,
 }
 
@@ -112,7 +114,7 @@ impl World {
         }
     }
 
-    /// Starts the members a little apart, and checks that each shard is given out once.
+    /// Starts the members at short intervals, and checks that each shard is assigned exactly once.
     pub(super) async fn balanced(seed: u64, shards: u32, members: u32) -> Self {
         let mut world = Self::new(seed, shards);
         for _ in 0..members {
@@ -179,7 +181,7 @@ impl World {
         self.stop(process);
     }
 
-    /// Stops polling the application's futures, as a blocked runtime does. The library's tasks go on.
+    /// Stops polling the application's futures, as a blocked runtime does. The library's tasks keep running.
     pub(super) fn hang(&self, process: usize) {
         self.processes[process].is_hung.send_replace(true);
     }
@@ -230,7 +232,7 @@ impl World {
         std::mem::take(&mut self.ledger.lock().starts)
     }
 
-    /// Like [`take_starts`](Self::take_starts), without the restarts in the same process.
+    /// Like [`take_starts`](Self::take_starts), but does not count restarts in the same process.
     pub(super) fn take_moves(&self) -> u32 {
         std::mem::take(&mut self.ledger.lock().moves)
     }
@@ -261,7 +263,8 @@ impl World {
         assert!(running.iter().all(|&(share, limit)| share == limit || share + 1 >= most), "{running:?}");
     }
 
-    /// Also checks that no waiting candidacy is left, and that exactly the stopped processes have ended.
+    /// Asserts that the group is balanced and sends no requests, that no candidate is left waiting, and that
+    /// only the stopped processes have exited.
     pub(super) async fn assert_balanced_and_silent(&self) {
         self.assert_balanced();
         let before = (self.network.requests(), self.ledger.lock().starts);
@@ -299,7 +302,7 @@ struct Worker {
 }
 
 impl Worker {
-    /// Counts one unit of work in the checkpoint when it starts, and one after it is told to stop.
+    /// Increments the counter in the shard's checkpoint once at the start, and once after being told to stop.
     async fn work(self, shard: u32, leadership: LeadershipHandle) -> Result<(), BoxError> {
         let failure = self.failure(shard);
         let shard = shard as usize;
@@ -353,7 +356,8 @@ impl Worker {
         }
     }
 
-    /// Does the unit after `done`. It must not have been confirmed before, and none may be skipped.
+    /// Saves the counter value `done + 1`. Records a violation if that repeats a confirmed value or skips a
+    /// value.
     async fn count(&self, number: usize, done: u64, leadership: &LeadershipHandle) -> Result<()> {
         leadership.claim().check()?;
         {

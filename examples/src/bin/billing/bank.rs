@@ -23,9 +23,9 @@ pub(crate) struct Bank {
 
 enum Fencing {
     Off,
-    /// Compares each token with the highest so far.
+    /// Rejects any token lower than the highest token seen so far.
     Tokens(MemoryFence),
-    /// Commits each charge in a transaction that holds the leader's row.
+    /// Commits each charge in a transaction that locks the leader's row.
     #[cfg(feature = "postgres")]
     RowLock(crate::ledger::Ledger),
 }
@@ -41,12 +41,12 @@ pub(crate) struct Request {
 #[derive(Clone, Copy)]
 pub(crate) enum Action {
     Charge(usize),
-    /// Asks for the first unpaid invoice from this one on. After the last invoice comes the first.
+    /// Asks for the first unpaid invoice, starting at this number and wrapping around at the end.
     Find(usize),
 }
 
 impl Request {
-    /// The invoice to charge.
+    /// Returns the invoice to charge, or `None` if the request is only a query.
     pub(crate) fn invoice(&self) -> Option<usize> {
         match self.action {
             Action::Charge(invoice) => Some(invoice),
@@ -75,7 +75,8 @@ impl Bank {
     /// If the request comes from a former leader. The worker receives the error too.
     pub(crate) async fn serve(&mut self, request: Request) -> anyhow::Result<()> {
         let checked = match &mut self.fence {
-            // Check reads too, so that no former leader can charge the invoice that this read returns.
+            // Check the token on reads too. The fence then knows the new token, and rejects a former leader's
+            // late charge of the invoice that this read returns.
             Fencing::Tokens(fence) => {
                 fence.check_token(&ElectionName::new("billing")?, request.token).map_err(anyhow::Error::from)
             }
@@ -100,12 +101,12 @@ impl Bank {
         checked
     }
 
-    /// How often an invoice was charged.
+    /// Returns how often an invoice was charged.
     pub(crate) fn charges(&self, invoice: usize) -> u32 {
         self.charges[invoice]
     }
 
-    /// How many invoices were charged more than `times` times.
+    /// Returns how many invoices were charged more than `times` times.
     pub(crate) fn charged_over(&self, times: u32) -> usize {
         self.charges.iter().filter(|charges| **charges > times).count()
     }
@@ -165,7 +166,7 @@ impl Client {
         Ok(Self { worker, connection: BufReader::new(TcpStream::connect(address).await?) })
     }
 
-    /// Returns the first unpaid invoice from `from` on, if there is one.
+    /// Returns the first unpaid invoice, starting at `from` and wrapping around at the end.
     pub(crate) async fn unpaid(&mut self, token: FencingToken, from: usize) -> anyhow::Result<Option<usize>> {
         let answer = self.ask(token, &format!("find {from}")).await?;
         Ok(if answer == "none" { None } else { Some(answer.parse()?) })

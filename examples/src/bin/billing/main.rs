@@ -34,7 +34,7 @@ enum Fault {
     Stop,
 }
 
-/// Where the workers elect.
+/// The backend on which the workers hold their election.
 #[derive(Clone, Copy)]
 enum Service<'a> {
     Raft,
@@ -49,24 +49,24 @@ const FAULTS: [Fault; 9] = {
     [Kill, pause, Stop, Kill, pause, Stop, Kill, pause, Stop]
 };
 
-/// Far longer than the slowest takeover, which takes a few seconds.
+/// Far longer than the slowest failover, which takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// For Raft and Paxos. The times are from `docs/measurements.md`.
+/// The notice that is printed on Raft and Paxos. The times are from `docs/measurements.md`.
 const TUNED_TIMINGS: &str =
-    "This demo uses tuned timings. With the defaults, a takeover after a kill or pause takes 2 to 3 s.";
+    "This demo uses tuned timings. With the defaults, a failover after a kill or pause takes 2 to 3 s.";
 
 const USAGE: &str = "\
 usage: billing [--no-fence] [URL | --backend NAME]
 
 Three workers elect a leader, which charges 300 invoices. Meanwhile leaders are killed, paused and stopped.
 
-  URL         where to elect: etcd://127.0.0.1:2379 (build with --features etcd), zk://127.0.0.1:2181 (--features zk) or
-              postgres://user@127.0.0.1/database?create=yes (--features postgres), where the fence is a row lock;
-              by default the workers are a Raft group
-  --backend   raft, or etcd, zk or postgres on their usual port of 127.0.0.1; postgres takes DATABASE_URL if that is set,
-              and creates the schema `election` there; paxos (--features paxos) needs no disk, and starts after 5 s
-  --no-fence  the bank ignores fencing tokens, and customers are charged twice
+  URL         The backend to use, such as etcd://127.0.0.1:2379, zk://127.0.0.1:2181 or
+              postgres://user@127.0.0.1/database?create=yes. Build with its feature, as in --features etcd.
+  --backend   raft (the default) and paxos are embedded in the workers. Paxos takes 5 s to start.
+              etcd, zk and postgres connect to the default port on 127.0.0.1. Each backend except raft needs
+              its feature. postgres uses DATABASE_URL if set, and creates the schema `election`.
+  --no-fence  Make the bank ignore fencing tokens, so that customers are charged twice.
 
 The exit code is 0 if every invoice was charged once.";
 
@@ -99,7 +99,7 @@ async fn main() -> ExitCode {
     }
 }
 
-/// The URL for `--backend postgres`.
+/// Returns the URL for `--backend postgres`.
 fn database_url() -> String {
     let url =
         std::env::var("DATABASE_URL").unwrap_or_else(|_| "postgres://postgres@127.0.0.1/postgres".into());
@@ -177,7 +177,8 @@ fn workers(service: Service<'_>, bank: &str, data: &Path) -> anyhow::Result<Vec<
     Ok((1..=WORKERS).map(worker).collect())
 }
 
-/// The shortest timings that the disk allows. With `lan`, no Raft leader is elected unless a vote is on disk within 20 ms.
+/// Returns the fastest Raft profile that the disk supports. With `profile=lan`, Raft cannot elect a leader
+/// unless a vote is synced to disk within 20 ms.
 fn raft_profile(data: &Path) -> anyhow::Result<&'static str> {
     let mut file = tempfile::tempfile_in(data)?;
     let began = Instant::now();
@@ -268,12 +269,13 @@ impl Demo {
     async fn next_request(&mut self) -> anyhow::Result<Request> {
         let request = loop {
             let request = tokio::time::timeout(TIMEOUT, self.requests.recv()).await;
-            let request = request.with_context(|| format!("nobody has led for {TIMEOUT:?}"))?;
+            let request = request.with_context(|| format!("no leader sent a request for {TIMEOUT:?}"))?;
             let request = request.context("the bank has stopped listening")?;
             if request.token.get() >= self.token {
                 break request;
             }
-            // A busy machine pauses leaders too, and the fence refuses their late requests as well.
+            // This is a former leader's request. An overloaded machine can delay one without any injected
+            // fault, so a rejection by the fence is not an error.
             self.bank.serve(request).await.ok();
         };
         if request.token.get() > self.token {
@@ -284,7 +286,7 @@ impl Demo {
                 self.takeovers.push((fault, after));
                 line += &format!(", {} ms later", after.as_millis());
                 if let Action::Find(from) = request.action {
-                    line += &format!(", and goes on from the checkpoint: invoice {from}");
+                    line += &format!(", and resumes from the checkpoint: invoice {from}");
                 }
             }
             self.log(line);
@@ -316,7 +318,7 @@ impl Demo {
         }
         if let Some(charge) = late {
             let outcome = match self.bank.serve(charge).await {
-                Ok(()) => format!("is carried out: invoice {invoice} is charged twice"),
+                Ok(()) => format!("is accepted: invoice {invoice} is charged twice"),
                 Err(_) => format!("is refused, as {token} is older than {}", self.token),
             };
             self.log(format_args!("{name}'s charge of invoice {invoice} arrives late, and {outcome}"));

@@ -15,14 +15,15 @@ pub(crate) async fn run(
     let coordinator = election::connect(url).await?;
     let work = |leadership| charge_invoices(leadership, name.to_owned(), bank);
     coordinator.worker("billing").candidate(Candidate::new(name)?).stop_on(shutdown).run(work).await?;
-    // An unconfirmed close is harmless: the session expires with its TTL.
+    // A failure to close is harmless, because the session expires after its TTL.
     coordinator.close().await.unwrap_or_else(|error| tracing::warn!("{error}"));
     Ok(())
 }
 
 async fn charge_invoices(leadership: LeadershipHandle, name: String, bank: &str) -> anyhow::Result<()> {
     let mut bank = Client::connect(name, bank).await?;
-    // The checkpoint says where the last leader stopped. It may have charged that invoice too, so the bank is asked.
+    // The checkpoint holds the next invoice. The previous leader may have charged that invoice without saving
+    // its progress, so the loop asks the bank which invoice is unpaid.
     let checkpoint = leadership.load_checkpoint().await?;
     let mut next = str::from_utf8(&checkpoint.value)?.parse().unwrap_or(0);
     // The process can be paused right after a successful check, so the bank checks the token too.

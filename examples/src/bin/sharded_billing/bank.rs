@@ -1,4 +1,4 @@
-//! The bank: charges invoices, and has a fence for each shard. It does not notice a second charge of an invoice.
+//! The bank: charges invoices, and has a fence for each shard. It does not deduplicate charges.
 //!
 //! A request is a line over TCP, with a fencing token, `charge` or `paid`, the customer and the month. The response is
 //! whether the invoice had been paid before, or why the request was refused.
@@ -35,13 +35,14 @@ pub(crate) struct Bank {
 pub(crate) struct State {
     /// How often each invoice was charged.
     pub(crate) charges: HashMap<Invoice, usize>,
-    /// The shards whose charges are held up as by a slow network, each with the charge that is on its way.
+    /// The keys are the shards whose charges are delayed, to simulate a slow network. A value holds the shard's
+    /// delayed charge, once the worker has sent it.
     pub(crate) delayed: BTreeMap<u32, Option<Request>>,
     fence: Option<MemoryFence>,
 }
 
 impl Bank {
-    /// Without a fence, the bank ignores tokens.
+    /// Creates the bank. Without a fence, the bank ignores tokens.
     pub(crate) fn new(group: ShardGroup, has_fence: bool) -> Self {
         let state = State { fence: has_fence.then(MemoryFence::default), ..State::default() };
         Self { group, state: Arc::new(Mutex::new(state)) }
@@ -51,11 +52,13 @@ impl Bank {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether the invoice had been paid before. Fails if the request is from a former owner of the shard.
+    /// Executes a request, and returns whether the invoice had been paid before. Fails if the request is from
+    /// a former owner of the shard.
     pub(crate) fn execute(&self, request: Request) -> Result<bool> {
         let shard = self.group.elector(self.group.shard_of(&request.invoice.customer))?;
         let mut state = self.state();
-        // Reads are checked too, so that no former owner can charge an invoice that its successor has found unpaid.
+        // Check the token on reads too. Once the new owner has found an invoice unpaid, the fence then
+        // rejects a former owner's late charge of that invoice.
         if let Some(fence) = &mut state.fence {
             fence.check_token(shard.election(), request.token)?;
         }
@@ -66,7 +69,7 @@ impl Bank {
         Ok(was_paid)
     }
 
-    /// Accepts connections for ever.
+    /// Accepts connections forever.
     pub(crate) async fn serve(self, listener: TcpListener) {
         while let Ok((connection, _)) = listener.accept().await {
             tokio::spawn(self.clone().converse(connection));

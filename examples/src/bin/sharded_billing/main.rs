@@ -1,5 +1,5 @@
 //! Billing by customer on 64 shards, while workers join, are replaced and are killed. At the end, each shard's checkpoint
-//! must count the invoices that the bank has charged, and each of those must have been charged once.
+//! must match the invoices that the bank has charged, and no invoice may have been charged twice.
 //!
 //! ```console
 //! $ cargo run --release -p examples --bin sharded_billing
@@ -29,18 +29,18 @@ use worker::{CUSTOMERS, SETTLING_TIME};
 /// Far longer than the slowest step, which takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The pause between two reads of the group.
+/// The interval at which the demo polls the shard group's state.
 const REFRESH: Duration = Duration::from_millis(100);
 
-/// The pause after each step, on a terminal.
+/// The pause after each step, if the output is a terminal.
 const READING_TIME: Duration = Duration::from_millis(2500);
 
 const USAGE: &str = "\
 usage: sharded_billing [--no-fence]
 
-Workers bill customers on 64 shards, while they join, are replaced and are killed.
+Workers bill customers on 64 shards. Meanwhile workers are added, replaced and killed.
 
-  --no-fence  the bank ignores fencing tokens, and the audit fails
+  --no-fence  Make the bank ignore fencing tokens, so that the audit fails.
 
 The exit code is 0 if no invoice was skipped, and none was charged twice.";
 
@@ -84,9 +84,9 @@ struct Demo {
     began: Instant,
     /// The members before this step.
     before: Vec<MemberSummary>,
-    /// The members at the last read.
+    /// The members at the last poll.
     now: Vec<MemberSummary>,
-    /// The names of the workers that were alive then.
+    /// The names of the workers that were alive at the last poll.
     alive: Vec<String>,
 }
 
@@ -121,14 +121,14 @@ impl Demo {
         (1..=3).try_for_each(|number| self.workers.start(number))?;
         self.balance().await?;
 
-        let settles = format!("The others give it a share once it has stayed up for {SETTLING_TIME:?}.");
+        let settles = format!("It gets its share of the shards after staying up for {SETTLING_TIME:?}.");
         self.begin("worker-4 joins", &settles);
         self.workers.start(4)?;
         self.balance().await?;
 
         self.begin(
             "worker-5 replaces worker-4",
-            "As in a rolling deployment: the newcomer inherits the share.",
+            "As in a rolling deployment: the new worker inherits the shards.",
         );
         self.workers.start(5)?;
         self.watch("worker-5 has joined", |demo| demo.member("worker-5").is_some()).await?;
@@ -142,11 +142,11 @@ impl Demo {
         );
         self.kill("worker-2").await?;
 
-        self.begin("worker-2 starts again", "It is a newcomer like any other.");
+        self.begin("worker-2 restarts", "It joins like any other new worker.");
         self.workers.start(2)?;
         self.balance().await?;
 
-        self.begin("Audit", "The bank's records against the shards' checkpoints.");
+        self.begin("Audit", "Comparing the bank's records with the shards' checkpoints.");
         self.audit().await
     }
 
@@ -164,7 +164,7 @@ impl Demo {
         screen::bars(self.group.shards() as usize, &self.now, &self.before, &self.alive)
     }
 
-    /// Reads the group and redraws the shares, until `is_done`.
+    /// Polls the shard group and redraws each worker's share, until `is_done` returns `true`.
     async fn watch(&mut self, goal: &str, is_done: impl Fn(&Self) -> bool) -> Result<()> {
         loop {
             self.alive = self.workers.alive()?;
@@ -187,7 +187,7 @@ impl Demo {
         }
     }
 
-    /// Whether the members are the living workers, and each owns its quota.
+    /// Returns whether the group's members are exactly the live workers, and each member owns its quota.
     fn is_balanced(&self) -> bool {
         let has_share = |member: &MemberSummary| {
             member.state == MemberState::Settled && member.shards.len() == member.quota as usize
@@ -217,14 +217,15 @@ impl Demo {
         Ok(())
     }
 
-    /// Holds up the next charge of each of these shards. Its owner has then saved all earlier ones.
+    /// Waits for the next charge of each of `shards`, and holds it back. At that point, each shard's
+    /// checkpoint covers all earlier charges.
     async fn delay_charges(&mut self, shards: Vec<u32>) -> Result<()> {
         self.bank.state().delayed = shards.into_iter().map(|shard| (shard, None)).collect();
-        self.watch("each shard charges", |demo| demo.bank.state().delayed.values().all(Option::is_some)).await
+        self.watch("charges are sent", |demo| demo.bank.state().delayed.values().all(Option::is_some)).await
     }
 
-    /// Kills a worker with a charge on the way for each of its shards. Half of them reach the bank at once, and the others
-    /// only after the next owners have charged those invoices.
+    /// Kills a worker while each of its shards has a charge in flight. Half of the charges reach the bank
+    /// immediately. The rest arrive after the next owners have charged the same invoices.
     async fn kill(&mut self, worker: &str) -> Result<()> {
         self.delay_charges(self.member(worker).map(|member| member.shards.clone()).unwrap_or_default())
             .await?;
@@ -236,15 +237,15 @@ impl Demo {
         let is_paid = |demo: &Self, charge: &Request| demo.bank.state().charges.contains_key(&charge.invoice);
         self.watch("the next owners charge", |demo| late.iter().all(|charge| is_paid(demo, charge))).await?;
         self.balance().await?;
-        println!("  {unsaved} charges were made but not saved: the next owners have found them paid.");
+        println!("  {unsaved} charges were not checkpointed, but the next owners found them paid.");
         let sent = late.len();
         match self.deliver(late) {
             0 => println!(
-                "  {sent} more reach the bank only now, and are {}: their tokens are too old.",
+                "  {sent} more charges reach the bank late, and are {}: their tokens are too old.",
                 paint(GREEN, "refused")
             ),
             made => println!(
-                "  {made} more reach the bank only now, and are {}: it has no fence.",
+                "  {made} more charges reach the bank late, and are {}: fencing is off.",
                 paint(RED, "accepted")
             ),
         }
@@ -252,7 +253,7 @@ impl Demo {
         Ok(())
     }
 
-    /// Returns how many of these charges the bank accepts.
+    /// Delivers delayed charges to the bank, and returns how many were accepted.
     fn deliver(&self, charges: Vec<Request>) -> usize {
         charges.into_iter().filter_map(|charge| self.bank.execute(charge).ok()).count()
     }

@@ -1,4 +1,4 @@
-//! Starts, stops and kills the workers. Each is this program, with the arguments `worker NAME URL BANK`.
+//! Starts, stops and kills the workers. Each worker runs this binary with the arguments `worker NAME URL BANK`.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,10 +13,10 @@ const RAFT_MEMBERS: u32 = 3;
 pub(crate) struct Processes {
     /// The directory for the workers' logs and Raft's data.
     directory: PathBuf,
-    /// The URL of a client of the Raft group.
+    /// The URL for connecting to the Raft group as a client.
     pub(crate) url: String,
     bank: SocketAddr,
-    /// By name. A worker that was told to stop has no standard input.
+    /// The worker processes by name. `stdin` is `None` for a worker that was told to stop.
     children: BTreeMap<String, Child>,
 }
 
@@ -52,7 +52,7 @@ impl Processes {
         }
     }
 
-    /// Returns the names of the workers that have not exited. Fails if one has exited unasked.
+    /// Returns the names of the workers that have not exited. Fails if a worker exited unexpectedly.
     pub(crate) fn alive(&mut self) -> Result<Vec<String>> {
         let mut alive = Vec::new();
         for (name, child) in &mut self.children {
@@ -63,7 +63,7 @@ impl Processes {
                     let log = std::fs::read_to_string(self.directory.join(format!("{name}.log")))?;
                     // A backtrace may follow the error.
                     let error = log.lines().rfind(|line| line.starts_with("Error: ")).or(log.lines().last());
-                    bail!("{name} has ended ({status}): {}", error.unwrap_or("its log is empty"));
+                    bail!("{name} exited unexpectedly ({status}): {}", error.unwrap_or("its log is empty"));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! Draws the shares as bars. On a terminal they have colours, and are redrawn in place.
+//! Draws each worker's share of the shards as a bar. On a terminal, the bars are coloured and redrawn in place.
 
 use std::io::{IsTerminal, stdout};
 
@@ -29,7 +29,7 @@ pub(crate) struct Frame {
 }
 
 impl Frame {
-    /// Does nothing unless the output is a terminal.
+    /// Replaces the frame's lines. Does nothing unless the output is a terminal.
     pub(crate) fn redraw(&mut self, lines: &[String]) {
         if is_live() {
             // Moves the cursor up, clears the screen below it, and turns off line wrapping, which would add to the height.
@@ -38,7 +38,7 @@ impl Frame {
         }
     }
 
-    /// Draws lines that stay.
+    /// Draws the frame's final lines, which later redraws do not overwrite.
     pub(crate) fn finish(&mut self, lines: &[String]) {
         self.redraw(lines);
         self.height = 0;
@@ -48,17 +48,17 @@ impl Frame {
     }
 }
 
-/// A member's id without its random number.
+/// Returns a member's id without its random suffix.
 pub(crate) fn name(member: &MemberSummary) -> &str {
     member.id.rsplit_once('.').map_or(&member.id, |(name, _)| name)
 }
 
-/// The shards that `member` has in another list of members.
+/// Returns the shards that `member` owns according to `members`, which may be an earlier snapshot.
 pub(crate) fn share_in<'a>(members: &'a [MemberSummary], member: &MemberSummary) -> &'a [u32] {
     members.iter().find(|other| other.id == member.id).map_or(&[], |other| &other.shards)
 }
 
-/// A bar for each member, with the change since `before`, and one for the shards without an owner.
+/// Returns a bar for each member, with the change since `before`, and a bar for the unowned shards.
 pub(crate) fn bars(
     shards: usize,
     now: &[MemberSummary],

@@ -9,14 +9,16 @@ use crate::bank::{Client, Invoice};
 
 pub(crate) const CUSTOMERS: u32 = 1000;
 
-/// The default of 10 s suits a real deployment, but is long to watch.
+/// How long a new worker waits for its share. The default of 10 s would make the demo slow.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 pub(crate) fn group(coordinator: &Coordinator) -> election::Result<ShardGroup> {
     Ok(ShardGroup::new(coordinator, "billing", 64)?.with_settling_time(SETTLING_TIME))
 }
 
-/// A service would pass [`election::shutdown_signal`] as `shutdown`.
+/// Runs the worker until `shutdown` completes.
+///
+/// A real service would pass [`election::shutdown_signal`] as `shutdown`.
 pub(crate) async fn run(
     name: &str,
     url: &str,
@@ -33,7 +35,7 @@ pub(crate) async fn run(
     Ok(coordinator.close().await?)
 }
 
-/// The work of one shard.
+/// Charges the invoices of one shard, resuming from its checkpoint.
 async fn charge(
     invoices: impl Iterator<Item = Invoice>,
     leadership: LeadershipHandle,
@@ -42,7 +44,8 @@ async fn charge(
     let mut bank = Client::connect(&bank).await?;
     let saved = count(&leadership.load_checkpoint().await?.value)?;
     for (number, invoice) in invoices.enumerate().skip(saved) {
-        // The last owner may have been killed between a charge and its save, so the bank is asked about the first invoice.
+        // The previous owner may have been killed between a charge and its checkpoint, so ask the bank
+        // whether the first invoice is already paid.
         if number > saved || !bank.is_paid(leadership.check()?, &invoice).await? {
             // The request can be delayed after a successful check, so the bank checks the token too.
             bank.charge(leadership.check()?, &invoice).await?;
@@ -53,7 +56,7 @@ async fn charge(
     Ok(())
 }
 
-/// A shard's invoices in the order of charging: month by month, one for each of its customers.
+/// Returns a shard's invoices in the order in which they are charged: one per customer, month by month.
 pub(crate) fn invoices(group: &ShardGroup, shard: u32) -> impl Iterator<Item = Invoice> + use<> {
     let all = (0..CUSTOMERS).map(|number| format!("customer-{number}"));
     let customers: Vec<_> = all.filter(|customer| group.shard_of(customer) == shard).collect();
@@ -61,7 +64,7 @@ pub(crate) fn invoices(group: &ShardGroup, shard: u32) -> impl Iterator<Item = I
         .flat_map(move |month| customers.clone().into_iter().map(move |customer| Invoice { customer, month }))
 }
 
-/// A shard's checkpoint is the number of its invoices that have been charged.
+/// Parses a shard's checkpoint, which is the number of its invoices that have been charged.
 pub(crate) fn count(checkpoint: &[u8]) -> anyhow::Result<usize> {
     Ok(if checkpoint.is_empty() { 0 } else { str::from_utf8(checkpoint)?.parse()? })
 }

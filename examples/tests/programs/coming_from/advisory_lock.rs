@@ -22,10 +22,10 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     Ok(coordinator.close().await?)
 }
 
-/// Takes the old lock too, and works until either ends.
+/// Takes the old lock too, and works until the lock or the leadership is lost.
 async fn hold_both(pool: PgPool, leadership: LeadershipHandle) -> anyhow::Result<()> {
     let key = PgAdvisoryLock::new("report").key().as_bigint(); // the key that you lock today
-    // It never returns to the pool, so dropping it releases the lock.
+    // Detach the connection from the pool, so that dropping it releases the lock.
     let mut connection = pool.acquire().await?.detach();
     loop {
         leadership.restart_watchdog(Duration::from_secs(30));
@@ -43,7 +43,7 @@ async fn hold_both(pool: PgPool, leadership: LeadershipHandle) -> anyhow::Result
     }
 }
 
-/// Fails when the connection does.
+/// Returns an error when the connection fails.
 async fn watch(connection: &mut PgConnection) -> anyhow::Result<()> {
     loop {
         sleep(Duration::from_secs(1)).await;
@@ -56,6 +56,6 @@ async fn report(leadership: LeadershipHandle) -> anyhow::Result<()> {
     loop {
         leadership.restart_watchdog(Duration::from_secs(30));
         println!("reporting with token {}", leadership.check()?);
-        leadership.sleep(Duration::from_millis(100)).await?; // fails when this process has to stop
+        leadership.sleep(Duration::from_millis(100)).await?; // fails when the work has to stop
     }
 }

@@ -9,7 +9,7 @@ use election::{Coordinator, LeaderStatus};
 pub(crate) async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let cluster = kube::Config::infer().await?;
-    let namespace = cluster.default_namespace.clone(); // must be that of your Lease
+    let namespace = cluster.default_namespace.clone(); // must be your Lease's namespace
     let open = move || kube::Client::try_from(cluster.clone());
     let config = Config::default()
         .with_client(&namespace, open, async |client, request| client.send(request.map(Into::into)).await);
@@ -21,7 +21,7 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     Ok(coordinator.close().await?)
 }
 
-/// Runs in every process. `status` replaces the `AtomicBool` that your renewal loop has set.
+/// Runs in every process. `status` replaces the `AtomicBool` of your old renewal loop.
 async fn report(status: LeaderStatus) {
     loop {
         if let Some(guard) = status.leadership() {

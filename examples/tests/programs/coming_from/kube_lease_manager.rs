@@ -9,7 +9,7 @@ use election::{Coordinator, LeadershipHandle};
 pub(crate) async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let cluster = kube::Config::infer().await?;
-    let namespace = cluster.default_namespace.clone(); // must be that of your Lease
+    let namespace = cluster.default_namespace.clone(); // must be your Lease's namespace
     let open = move || kube::Client::try_from(cluster.clone());
     let config = Config::default()
         .with_client(&namespace, open, async |client, request| client.send(request.map(Into::into)).await);
@@ -25,6 +25,6 @@ async fn report(leadership: LeadershipHandle) -> anyhow::Result<()> {
     loop {
         leadership.restart_watchdog(Duration::from_secs(30));
         println!("reporting with token {}", leadership.check()?);
-        leadership.sleep(Duration::from_millis(100)).await?; // fails when this process has to stop
+        leadership.sleep(Duration::from_millis(100)).await?; // fails when the work has to stop
     }
 }

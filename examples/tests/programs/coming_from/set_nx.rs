@@ -23,7 +23,7 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     Ok(coordinator.close().await?)
 }
 
-/// Takes the old key too, and works until either ends. If the leadership is lost, the key is left to expire.
+/// Takes the old key too, and works until the key or the leadership is lost.
 async fn hold_both(client: Client, leadership: LeadershipHandle) -> anyhow::Result<()> {
     let mut redis = client.get_multiplexed_async_connection().await?;
     let owner = format!("{}-{}", leadership.candidate().id().as_str(), leadership.token());
@@ -40,11 +40,11 @@ async fn hold_both(client: Client, leadership: LeadershipHandle) -> anyhow::Resu
         lost = renew(&mut redis, &owner, sent) => lost.context("lost the old key"),
         done = report(leadership) => done,
     };
-    expire_in(&mut redis, &owner, 0).await.ok(); // deletes it
+    expire_in(&mut redis, &owner, 0).await.ok(); // deletes the key
     done
 }
 
-/// Renews the key until that fails. It gives up with a third of the TTL left.
+/// Renews the key until a renewal fails, or only a third of the TTL is left.
 async fn renew(redis: &mut MultiplexedConnection, owner: &str, mut sent: Instant) -> anyhow::Result<()> {
     let third = Duration::from_millis(TTL_MS / 3);
     loop {
@@ -58,7 +58,7 @@ async fn renew(redis: &mut MultiplexedConnection, owner: &str, mut sent: Instant
 async fn expire_in(redis: &mut MultiplexedConnection, owner: &str, ms: u64) -> anyhow::Result<()> {
     let script = "return redis.call('GET', KEYS[1]) == ARGV[1] and redis.call('PEXPIRE', KEYS[1], ARGV[2])";
     let is_ours: bool = cmd("EVAL").arg((script, 1, KEY, owner, ms)).query_async(redis).await?;
-    ensure!(is_ours, "it is gone, or has another owner");
+    ensure!(is_ours, "the key is gone, or has another owner");
     Ok(())
 }
 
@@ -67,6 +67,6 @@ async fn report(leadership: LeadershipHandle) -> anyhow::Result<()> {
     loop {
         leadership.restart_watchdog(Duration::from_secs(30));
         println!("reporting with token {}", leadership.check()?);
-        leadership.sleep(Duration::from_millis(100)).await?; // fails when this process has to stop
+        leadership.sleep(Duration::from_millis(100)).await?; // fails when the work has to stop
     }
 }

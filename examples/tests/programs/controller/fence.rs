@@ -5,7 +5,7 @@ use kube::ResourceExt;
 
 const TOKEN: &str = "example.com/fencing-token";
 
-/// Puts `token` on the object. Returns `false` if a later leader has written it.
+/// Puts `token` on the object. Returns `false` if a later leader has written the object.
 pub(crate) fn fence(object: &mut impl ResourceExt, token: FencingToken) -> bool {
     let highest = object.annotations().get(TOKEN).and_then(|token| token.parse::<u64>().ok());
     if highest > Some(token.get()) {

@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz job`
+//! The fuzz target that `cargo xtask fuzz job` runs.
 #![cfg_attr(fuzzing, no_main)]
 
 fuzz::main!(job);

@@ -1,7 +1,7 @@
-//! The laws of the checkpoint, C1 to C4.
+//! Checks the checkpoint laws, C1 to C4: a load sees acknowledged saves, and saves take effect in order.
 //!
-//! A save is known by its leadership's token and its number, and saves are ordered by that pair. Each load is compared
-//! with the saves and the loads that had ended before it began.
+//! A save is identified and ordered by its leadership's token and its sequence number. Each load is compared
+//! with the saves and loads that had finished before the load began.
 
 use std::collections::HashSet;
 

@@ -1,13 +1,14 @@
 //! [`Claim`]: one leadership, from its first successful check to its end.
 //!
-//! By the contract, a claim runs from the first successful check to the earliest of its deadline, the start of its
-//! resignation and its drop. A history shows only intervals ([`Bracket`]) around these instants: a claim started
-//! between `start.earliest` and `start.latest`, and lasted at least until [`sure_end`](Claim::sure_end). Two claims
-//! *certainly* overlapped if each had started by the other's `sure_end`, so a reported overlap is never a false
-//! positive.
+//! The contract says that a claim lasts from the first successful check until its deadline passes, its
+//! resignation starts or it is dropped, whichever comes first. A history shows only an interval ([`Bracket`])
+//! around each of these instants. So the checker knows that a claim started between `start.earliest` and
+//! `start.latest`, and lasted at least until [`sure_end`](Claim::sure_end). Two claims *certainly* overlapped
+//! if each had started by the other's `sure_end`, so a reported overlap is never a false positive.
 //!
-//! No overlap longer than the bracket of one check is missed (microseconds, unless the process was paused inside it),
-//! because the deadline counts as well as the checks: a paused or killed leader keeps its claim until its deadline.
+//! The checker can only miss an overlap that is shorter than the interval around one check. That interval is
+//! microseconds long, unless the process was paused during the check. A paused or killed leader cannot hide
+//! an overlap by making no further checks, because its claim lasts until its deadline.
 
 use std::collections::BTreeMap;
 
@@ -86,7 +87,6 @@ impl Claim {
     }
 
     /// The interval in which both claims certainly held, if any.
-    #[must_use]
     pub fn overlap(&self, other: &Self) -> Option<(u64, u64)> {
         let from = self.start.latest.max(other.start.latest);
         let until = self.sure_end().min(other.sure_end());

@@ -1,4 +1,4 @@
-//! [`Clocks`]: converts a deadline on a process's own, possibly faked, clock to real time.
+//! [`Clocks`]: converts a deadline from a process's own clock, which may be faked, to real time.
 
 use crate::{Event, Op};
 

@@ -1,4 +1,4 @@
-//! Checks that the required faults took effect. A run in which they did not proves nothing, and is rejected.
+//! Checks that the required faults took effect. Otherwise the run proves nothing, and is rejected.
 
 use super::claim::Claim;
 use super::run::{FaultSpan, Run};

@@ -1,4 +1,5 @@
-//! The laws L1 to L5: takeover and handover in time, and the removal of records by campaigns, resignations and faults.
+//! Checks the laws L1 to L5: failovers and handovers finish in time, no record is left behind, a resignation
+//! ends the leadership, and no candidate leads without a record.
 
 use std::collections::{HashMap, HashSet};
 

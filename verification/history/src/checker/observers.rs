@@ -1,4 +1,5 @@
-//! The laws of observers, S5 and S6: leaders are delivered in order and in time, and a new stream starts up to date.
+//! Checks the observer laws, S5 and S6: observers see leaders in order and in time, and a new stream never
+//! starts with an outdated leader.
 
 use std::collections::HashMap;
 

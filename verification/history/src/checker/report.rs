@@ -97,7 +97,6 @@ impl Report {
     }
 
     /// The overall verdict.
-    #[must_use]
     pub fn verdict(&self) -> Verdict {
         if !self.violations.is_empty() {
             Verdict::Violated

@@ -82,7 +82,6 @@ pub struct FaultSpan {
 
 impl FaultSpan {
     /// The index of the target process, if the fault has one.
-    #[must_use]
     pub fn process(&self, processes: &[Process]) -> Option<usize> {
         let distance = |process: &Process| {
             let (first, last) = process.lines;
@@ -132,7 +131,6 @@ pub struct Run<'h> {
 impl<'h> Run<'h> {
     /// Parses the events of `election`, and all faults except those that name another election (two elections can use
     /// the same token).
-    #[must_use]
     pub fn of(history: &'h History, election: &str) -> Self {
         Self::of_shard(history, election, None)
     }
@@ -184,14 +182,12 @@ impl<'h> Run<'h> {
     }
 
     /// Formats a process for a message: `worker-2/1`.
-    #[must_use]
     pub fn name(&self, process: usize) -> String {
         let process = &self.processes[process];
         format!("{}/{}", process.id, process.incarnation)
     }
 
     /// Formats a timestamp for a message, relative to the start of the run: `12.345678 s`.
-    #[must_use]
     pub fn at(&self, stamp: u64) -> String {
         let nanos = i128::from(stamp) - i128::from(self.span.0);
         format!("{:.6} s", nanos as f64 / 1e9)
@@ -298,7 +294,6 @@ impl<'h> Run<'h> {
 
     /// When the system had recovered from all faults that started by `until`: `recovery` after the last of them ended.
     /// `None` if it had not recovered by `until`.
-    #[must_use]
     pub fn settled(&self, until: u64, recovery: u64) -> Option<u64> {
         let faults = self.faults.iter().filter(|injected| injected.began <= until);
         let settled = faults.map(|injected| injected.over.saturating_add(recovery)).max().unwrap_or(0);

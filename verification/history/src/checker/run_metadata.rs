@@ -1,4 +1,5 @@
-//! [`RunMetadata`]: the checker's input besides the histories: time bounds, final state and required faults.
+//! [`RunMetadata`]: the time bounds, final state and required faults of a run, which the checker needs in
+//! addition to the histories.
 
 use std::fs;
 use std::path::Path;
@@ -97,7 +98,6 @@ pub enum Exercise {
 
 impl RunMetadata {
     /// Metadata with only the election and the bounds.
-    #[must_use]
     pub fn new(election: impl Into<String>, bounds: Bounds) -> Self {
         Self {
             election: election.into(),
@@ -135,14 +135,12 @@ impl RunMetadata {
 impl Bounds {
     /// Bounds for a TTL. A takeover may take two TTLs plus `allowance`, because a service whose own leader dies extends
     /// every session by one TTL. Everything else may take `allowance`.
-    #[must_use]
     pub fn with_allowance(ttl: Duration, allowance: Duration) -> Self {
         let takeover = ttl * 2 + allowance;
         Self { ttl, takeover, handover: allowance, depose: allowance, observe: allowance }
     }
 
     /// Bounds with an allowance of one second, enough for a busy machine.
-    #[must_use]
     pub fn for_ttl(ttl: Duration) -> Self {
         Self::with_allowance(ttl, Duration::from_secs(1))
     }

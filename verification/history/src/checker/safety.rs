@@ -1,4 +1,5 @@
-//! The safety laws of leaders, S1 to S4: mutual exclusion, token order, fencing, and no successful check after the end.
+//! Checks the safety laws for leaders, S1 to S4: mutual exclusion, increasing tokens, fencing, and no
+//! successful check after a leadership has ended.
 
 use std::collections::{HashMap, HashSet};
 

@@ -1,5 +1,8 @@
-//! The laws of a shard group. Each shard is an election that keeps S1, S2, S4 and C1 to C4; its work keeps G1, and the
-//! group G2.
+//! Checks the laws of a shard group.
+//!
+//! Each shard is an election, and must satisfy the safety laws S1, S2 and S4 and the checkpoint laws C1 to
+//! C4. A shard's work must not skip a unit or repeat an acknowledged unit (G1). After the last fault, every
+//! shard must have an owner and the group must be balanced (G2).
 
 use std::collections::HashMap;
 

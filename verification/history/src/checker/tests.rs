@@ -1,4 +1,4 @@
-//! Small hand-written histories that satisfy and break each law.
+//! Tests of the checker, on small hand-written histories that satisfy or violate each law.
 
 mod faked_clocks;
 mod fault_coverage;

@@ -1,4 +1,5 @@
-//! The laws of a scheduled job, T1 and T2. They assume a tick each second, all of which are made up and retried.
+//! Checks the laws for scheduled jobs: at most once (T1) and at least once (T2). The checks assume a job with
+//! one tick per second, which catches up on every missed tick and retries every failed tick.
 
 use std::collections::{BTreeMap, HashMap};
 

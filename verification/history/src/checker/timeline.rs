@@ -1,12 +1,12 @@
 //! Draws a run as an SVG timeline.
 //!
-//! | drawn | means |
+//! | shape | meaning |
 //! | --- | --- |
-//! | dark bar with a number | a claim with that token, from its first to its last successful check |
-//! | hatched bar after it | the rest of the claim: until its deadline, its release or its known loss |
-//! | thin line | a campaign that waits |
-//! | box in an observer's lane | what it sees: a token, `–` for a vacancy, `?` for no service |
-//! | dotted band | a fault, with its kind above |
+//! | dark bar with a number | a leadership with that token, from its first to its last successful check |
+//! | hatched bar after the dark bar | the rest of the leadership, until its deadline, its release or its known loss |
+//! | thin line | a waiting campaign |
+//! | box in an observer's lane | what the observer sees: a token, `–` for no leader, or `?` for an unreachable service |
+//! | dotted band | a fault, labelled with its kind |
 //! | dashed frame | the violation |
 //!
 //! The picture is readable without colour. Every shape has a `<title>` with its details.
@@ -20,7 +20,6 @@ use crate::{History, View};
 use svg::{Canvas, Scale};
 
 /// Draws the time around a violation.
-#[must_use]
 pub fn render(history: &History, election: &str, violation: &Violation) -> String {
     let run = Run::of(history, election);
     let lasts = violation.until_ns - violation.from_ns;
@@ -31,7 +30,6 @@ pub fn render(history: &History, election: &str, violation: &Violation) -> Strin
 }
 
 /// Draws a whole run.
-#[must_use]
 pub fn render_all(history: &History, election: &str) -> String {
     let run = Run::of(history, election);
     draw(&run, run.span, None)

@@ -1,4 +1,5 @@
-//! The laws ([`Law`]), and the evidence that one was broken ([`Violation`]).
+//! The properties that the checker verifies ([`Law`]), and the evidence that a run violated one
+//! ([`Violation`]).
 
 use std::fmt;
 
@@ -78,7 +79,6 @@ impl Law {
     }
 
     /// The law in one sentence.
-    #[must_use]
     pub const fn text(self) -> &'static str {
         match self {
             Self::S1 => {

@@ -1,4 +1,5 @@
-//! Runs the model checker: on a correct algorithm ([`holds`]) and on a naive variant ([`breaks`]).
+//! Runs the model checker. [`holds`] expects a correct algorithm to pass, and [`breaks`] expects a naive
+//! variant to fail.
 
 use std::fmt::Debug;
 use std::hash::Hash;

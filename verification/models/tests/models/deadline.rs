@@ -1,16 +1,16 @@
 //! Model of a session's deadline (`SessionState` and `Timing::validity` in `election-core`).
 //!
-//! Three candidates compete for one lease, which stands for a session together with the leader's record. The service
-//! keeps the lease for a TTL after the last renewal it handled, by its own clock. One candidate's clock is as slow as
-//! the drift bound allows, one is exact and one is fast: per tick the service counts six units and the candidates five,
-//! six and seven. A TTL is three ticks.
+//! Three candidates compete for one lease, which represents a session together with the leader's record. The
+//! service keeps the lease for one TTL, on its own clock, after the last renewal that it handled. One
+//! candidate's clock is as slow as the drift bound allows, one is exact and one is fast. Per tick, the
+//! service counts six time units, and the candidates count five, six and seven. A TTL is three ticks.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Ask`, `Renew` | read the clock, then send the request; its age counts from here |
+//! | `Ask`, `Renew` | the candidate reads its clock, then sends the request; the deadline counts from that reading |
 //! | `Grant`, `Handle` | the service handles the request |
 //! | `Won`, `Proven` | the response arrives: `SessionState::new`, `SessionState::prove` |
-//! | `Notice` | the timer, a check or a late proof finds the deadline passed |
+//! | `Notice` | the timer, a check or a late renewal response finds that the deadline has passed |
 //! | `Resign`, `Cancel`, `Release` | `Leadership::resign`, a dropped campaign, and the removal of the record |
 //! | `Pause`, `Resume` | SIGSTOP, a suspended machine, a starved runtime |
 //! | `Failover` | another server takes over and gives the session a full TTL |

@@ -1,15 +1,18 @@
 //! Model of the etcd backend's candidate queue (`backend-etcd/src/campaign.rs` and `session.rs`).
 //!
-//! There are three candidacies, in one of two scopes:
+//! There are three candidacies, which are checked in one of two scopes:
 //!
-//! - `Together` combines every fault in one history. Process 0 campaigns twice, against one other process. Two sessions
-//!   are paused past their deadlines and expire, an administrator revokes one, a request may time out and be applied at
-//!   any later time (a failover), and a session's lease is replaced.
-//! - `Apart` has three processes, but leaves out the faults within one session (timed-out requests, lease replacement).
-//!   For those, a third process would differ from the second only by its place in the queue.
+//! - `Together` combines every fault in one history. Process 0 campaigns twice, against one other process.
+//!   Two sessions are paused past their deadlines and expire, and an administrator revokes a session. A
+//!   request may time out and be applied at any later time, as in a failover, and a session's lease is
+//!   replaced.
+//! - `Apart` has three processes, but omits the faults within one session (timed-out requests and lease
+//!   replacement). For those faults, a third process would differ from the second only by its place in the
+//!   queue.
 //!
-//! In both, a candidacy may be dropped at any step, and members may lag: a read returns any revision not older than the
-//! one requested. The shortcut for a predecessor in the same process is not modelled.
+//! In both scopes, a candidacy may be dropped at any step. etcd members may lag, so a read can return any
+//! revision that is at least the requested revision. The shortcut for a predecessor in the same process is
+//! not modelled.
 //!
 //! | action | code |
 //! | --- | --- |

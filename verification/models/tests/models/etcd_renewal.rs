@@ -1,16 +1,17 @@
-//! Model of the etcd backend's proof of renewal (`backend-etcd/src/session.rs`), and why a keep-alive is not one.
+//! Model of how the etcd backend proves that a session was renewed (`backend-etcd/src/session.rs`). It also
+//! shows why a keep-alive response alone is not such a proof.
 //!
-//! One session with one record, on a cluster whose leader may be deposed once without noticing. The deposed leader
-//! keeps answering keep-alives, and its revocations apply to the whole cluster (etcd #15247).
+//! There is one session with one record. The cluster's leader may be deposed once without noticing. The
+//! deposed leader keeps answering keep-alives, and its revocations apply to the whole cluster (etcd #15247).
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Begin` | a renewal is due; `sent` is read |
+//! | `Begin` | a renewal is due, and the client reads its clock into `sent` |
 //! | `AtLeader`, `AtDeposed` | the current or the deposed leader answers the keep-alive |
-//! | `Verify`, `Commit`, `Verified` | a comparison of the record is sent, committed, and answered with a term |
+//! | `Verify`, `Commit`, `Verified` | a transaction that compares the record is sent; it commits; its response reports the Raft term |
 //! | `Grant`, `Move`, `Moved` | `replace_lease`: grant a new lease, move the record with a guard, get the response |
 //! | `Revoke` | the old lease is revoked |
-//! | `GiveUp` | an attempt times out; its effects so far remain |
+//! | `GiveUp` | an attempt times out, but any effects that it already had remain |
 
 use stateright::{Model, Property};
 

@@ -1,17 +1,18 @@
 //! Model of the Kubernetes backend's queue and tokens (`backend-kubernetes/src/campaign.rs` and `lease.rs`).
 //!
-//! Three candidates share one Lease. Each changes its own, possibly old, copy and writes it with a compare-and-swap.
-//! Candidates 0 and 1 run in a pod of the same name, as before and after a restart.
+//! Three candidates share one Lease. Each candidate modifies its own copy, which may be stale, and writes it
+//! with a compare-and-swap. Candidates 0 and 1 have the same pod name, as a process does before and after a
+//! restart.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Read` | a read or an event brings the candidate's view up to date |
-//! | `Write` | it creates the Lease, joins, claims or withdraws, whichever is due; the response arrives, is lost, or the request is held back |
-//! | `Arrive` | the request that was held back reaches the server |
+//! | `Read` | a read or a watch event updates the candidate's copy |
+//! | `Write` | the candidate creates the Lease, joins, claims or withdraws, whichever is due. The response arrives or is lost, or the request is delayed |
+//! | `Arrive` | the delayed request reaches the server |
 //! | `Leave` | the campaign is dropped, or the leader resigns |
-//! | `Lapse` | its deadline passes, so that rivals may find its TTL over |
-//! | `Evict` | it takes the one ahead for dead, rightly or not |
-//! | `Delete` | an administrator deletes the Lease, and the holder's deadline passes before anybody creates it anew |
+//! | `Lapse` | the candidate's deadline passes, so rivals may now find that its TTL has expired |
+//! | `Evict` | the candidate concludes, rightly or wrongly, that its predecessor is dead |
+//! | `Delete` | an administrator deletes the Lease, and the holder's deadline passes before the Lease is recreated |
 
 use stateright::{Model, Property};
 

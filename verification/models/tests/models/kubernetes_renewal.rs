@@ -1,18 +1,20 @@
-//! Model of the Kubernetes backend's proof of renewal (`backend-kubernetes/src/session.rs`), and of the timer after
-//! which a rival takes a Lease over (`election.rs`).
+//! Model of how the Kubernetes backend proves that a session was renewed
+//! (`backend-kubernetes/src/session.rs`), and of the timer after which a rival takes over a Lease
+//! (`election.rs`).
 //!
-//! The API server expires nothing by itself. The *holder* has been named in the Lease. It claims and renews it by
-//! changing `renewTime`. The *rival*, one of ours or of client-go, replaces a version whose `renewTime` it has known for
-//! the holder's TTL on its own clock. Drift is left to `deadline`.
+//! The API server never expires a Lease by itself. The *holder* is the candidate that the Lease names. The
+//! holder claims and renews the Lease by changing `renewTime`. The *rival* is a candidate of this library or
+//! of client-go. It takes over once `renewTime` has not changed for the holder's TTL, on the rival's own
+//! clock. The `deadline` model covers clock drift.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Begin`, `Commit`, `Confirm` | the holder sends a claim or a renewal, it commits, the response arrives |
+//! | `Begin`, `Commit`, `Confirm` | the holder sends a claim or a renewal; it commits; the response arrives |
 //! | `GiveUp`, `CommitLate` | the attempt times out; it may still commit |
-//! | `RenewSession` | before the holder leads, its session is proven without this Lease |
-//! | `Join` | another candidate changes the queue, and with it the version |
-//! | `Ask`, `Snapshot`, `Receive` | the rival asks for the Lease or its next event, the server sends it, it arrives |
-//! | `SendSwap`, `Swap` | the rival sends its claim on the version that it knows; the claim commits |
+//! | `RenewSession` | before the holder leads, its session is renewed without a write to this Lease |
+//! | `Join` | another candidate changes the queue, which also changes the Lease's version |
+//! | `Ask`, `Snapshot`, `Receive` | the rival requests the Lease or its next event; the server responds; the response arrives |
+//! | `SendSwap`, `Swap` | the rival sends its claim, conditional on the last version that it saw; the claim commits |
 //! | `Delete` | an administrator deletes the Lease |
 //! | `StepClock` | the rival's wall clock is set forward |
 

@@ -1,36 +1,49 @@
-//! Model of Paxos without a disk: seats, leases and foundings together. `backend-paxos/PROTOCOL.md` has the rules.
+//! Model of diskless Paxos, which checks consensus, leases and bootstraps together.
 //!
-//! Three members. A group is running, and a client holds its lease. Any member may restart, leave its group, or promise
-//! a founder, any number of times.
+//! `backend-paxos/PROTOCOL.md` has the rules and defines the terms. A *seat* is the right to vote for one
+//! member id. An *incarnation* identifies one acceptor, and changes when a process restarts or joins another
+//! group. A *founding* is the bootstrap of a new, empty group, and the *founder* is the member that initiates
+//! it.
+//!
+//! There are three members. Initially a group is running, and a client holds a lease from it. Any member may
+//! restart, leave its group or join a bootstrap, any number of times.
 //!
 //! | action | meaning |
 //! | --- | --- |
-//! | `Restart` | a member forgets everything |
-//! | `Offer`, `Found` | a silent member promises a founder; the founder seats the majority that has promised |
-//! | `Promise`, `Lead` | phase one: a member's answer; the proposer counts against the seats of a state that no answer is ahead of |
-//! | `Propose`, `ProposeSeat`, `Accept`, `Choose` | phase two |
-//! | `Renew`, `Heartbeat`, `Confirm` | a renewal arrives; a member answers the round that follows; the lease is extended |
+//! | `Restart` | a member loses all of its state |
+//! | `Offer`, `Found` | a member that has not voted for one TTL joins a bootstrap; the founder assigns seats to the majority that has joined |
+//! | `Promise`, `Lead` | phase 1: a member replies; the proposer counts the replies against the seats of a state that is at least as new as every reply |
+//! | `Propose`, `ProposeSeat`, `Accept`, `Choose` | phase 2 |
+//! | `Renew`, `Heartbeat`, `Confirm` | a renewal arrives; a member replies to the following heartbeat round; the lease is extended |
 //!
 //! # Abstractions
 //!
-//! - A proposer is one ballot. It lives on no member and never dies, which covers pauses, and requests that outlive
-//!   their sender. Its own vote is a vote like any other.
-//! - An answer is recorded when it is given. The proposer may act on it at any later time, or never.
-//! - An incarnation is the set of foundings and batches that name it. A new one is named by none.
-//! - A member learns chosen batches, and turns to another group, at the last moment: when it answers, or is proposed for
-//!   a seat. Doing so earlier only makes it refuse more. It may learn from anyone; the engine, only from a proposer.
-//! - A group's lowest ballot skips phase one, which can find nothing. Where no client leads, a proposer's first batch
-//!   may already be a grant.
-//! - Drift is taken at its worst: during any wait a member's clock gains [`GAIN`] on the client's. A slower clock is a
-//!   later action, and no action is forced.
-//! - Wall clocks are useless: they all show zero.
+//! - Each proposer has exactly one ballot. It is not tied to a member and never crashes, which covers pauses,
+//!   and requests that outlive their sender. The proposer's own vote is modelled like any other vote.
+//! - A reply is recorded when the member sends it. The proposer may act on the reply at any later time, or
+//!   never.
+//! - An incarnation is represented by the set of foundings and batches that name it. For a new incarnation,
+//!   that set is empty.
+//! - A member learns chosen batches, and switches to another group, as late as possible: when it replies, or
+//!   is proposed for a seat. Doing so earlier would only make the member refuse more often. In the model, a
+//!   member may learn from anyone, whereas in the implementation it learns only from a proposer.
+//! - A group's lowest ballot skips phase 1, which cannot find an accepted batch. If no client leads, a
+//!   proposer's first batch may already grant the leadership.
+//! - Clock drift is always the worst case: during any wait, a member's clock gains [`GAIN`] on the client's
+//!   clock. A slower clock only delays an action, which is covered because no action is forced.
+//! - Wall clocks provide no information, because they all read zero.
 //!
 //! # Not covered
 //!
-//! Five members; more ballots, batches and foundings than the [`Bounds`] of the tests; two live processes under one id;
-//! a request that arrives after its proposer has begun another round; renewals beside a batch in flight (`raft_renewal`
-//! has those); liveness. The simulation has all of these but the two live processes.
-//! Neither has members whose lists differ, or whose names lead to another group (rules 14 to 16).
+//! - Groups of five members.
+//! - More ballots, batches and foundings than the [`Bounds`] of the tests allow.
+//! - A request that arrives after its proposer has begun another round.
+//! - Renewals while a batch is in flight, which the `raft_renewal` model covers.
+//! - Liveness.
+//! - Two live processes with the same id.
+//! - Members whose member lists differ, or whose addresses lead to another group (rules 14 to 16).
+//!
+//! The simulation covers all of these except the last two.
 
 mod state;
 mod tests;

@@ -1,18 +1,19 @@
 //! Model of the PostgreSQL backend's epochs (`backend-postgres/src/schema.sql`), across failovers that lose commits.
 //!
-//! The standby is any earlier state of the primary. A new epoch begins up to twice: the standby is promoted onto a new
-//! timeline, or an operator raises `epoch_offset`. The queue is reduced to its first row; `postgres_queue` and
-//! `postgres_renewal` cover the rest. Two clients lead in turn, and a third opens new epochs.
+//! The standby can be any earlier state of the primary. A new epoch begins at most twice, either because the
+//! standby is promoted onto a new timeline or because an operator raises `epoch_offset`. The model keeps only
+//! the first row of the queue, because `postgres_queue` and `postgres_renewal` cover the rest. Two clients
+//! lead in turn, and a third client opens new epochs.
 //!
 //! | action | code |
 //! | --- | --- |
 //! | `Replicate`, `Promote` | the standby catches up; it becomes the primary |
-//! | `RaiseOffset` | an operator, or a sign of a restore, raises the offset on the running primary, and that is replicated |
-//! | `Enter`, `Lead` | `join_queue` or `poll` of a new session passes `enter`; its next statement finds no row ahead |
+//! | `RaiseOffset` | the offset is raised on the running primary, by an operator or because a restore was detected, and the change is replicated |
+//! | `Enter`, `Lead` | a new session's `join_queue` or `poll` passes the `enter` check; the session's next statement finds no preceding row |
 //! | `Renew`, `Resign` | `renew`; the leadership ends locally |
-//! | `Delete` | the leader's row is deleted: it has resigned, or its session has expired or belongs to an earlier epoch |
+//! | `Delete` | the leader's row is deleted, because the leader resigned, or its session expired or belongs to an earlier epoch |
 //! | `SeeEpoch`, `SendOpen`, `Open` | `open_session` returns the epoch; after `max_ttl`, `open_epoch` is sent; it commits |
-//! | `Write` | a present or past leader runs a transaction with `fence` |
+//! | `Write` | a current or former leader runs a transaction with `fence` |
 
 use stateright::{Model, Property};
 

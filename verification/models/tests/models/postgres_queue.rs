@@ -1,18 +1,19 @@
 //! Model of the PostgreSQL backend's queue and fence (`backend-postgres/src/schema.sql`), under READ COMMITTED.
 //!
-//! Three candidates, each with a session of its own, campaign once. A statement reads what was committed when it began,
-//! and a lock is held until the commit. A client may stop waiting for any statement, which then still runs.
+//! Three candidates with separate sessions each campaign once. A statement reads what was committed when it
+//! began, and a lock is held until the commit. A client may stop waiting for any statement, but the statement
+//! still runs.
 //!
 //! | action | code |
 //! | --- | --- |
 //! | `Send`, `Begin` | the client sends `join_queue`; the statement begins |
-//! | `Lock`, `Commit` | the join takes the election's lock and a number, inserts its row and reads the queue; it commits |
+//! | `Lock`, `Commit` | the join takes the election's lock and a sequence number, inserts its row and reads the queue; it commits |
 //! | `Resend` | a naive client repeats a join that has timed out |
 //! | `Read`, `Receive` | a waiting candidate runs `poll`; the response to a join or a poll arrives |
-//! | `Leave`, `Withdraw` | the client resigns or cancels; `withdraw` ends its row, or inserts a tombstone |
+//! | `Leave`, `Withdraw` | the client resigns or cancels; `withdraw` marks the client's row as ended, or inserts a tombstone |
 //! | `Lapse`, `EndSession` | the client's deadline passes; `expire` or `close_session` ends the session |
-//! | `Delete` | `withdraw` or `purge` deletes a row that has ended, or whose session has, unless it is locked |
-//! | `CheckFence`, `LockFence`, `Write` | `fence` reads the row of a present or past leader, and locks it; the commit |
+//! | `Delete` | `withdraw` or `purge` deletes an unlocked row, if the row or its session has ended |
+//! | `CheckFence`, `LockFence`, `Write` | `fence` reads the row of a current or former leader; it locks the row; the transaction commits |
 //!
 //! Where the code ends and deletes a row in one transaction, the model takes two steps, which allows more interleavings.
 

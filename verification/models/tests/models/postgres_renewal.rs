@@ -1,17 +1,18 @@
-//! Model of the PostgreSQL backend's proof of renewal (`backend-postgres/src/session.rs`), and of the rule by which one
-//! client ends another's session (`poller.rs`, `timers.rs`).
+//! Model of how the PostgreSQL backend proves that a session was renewed (`backend-postgres/src/session.rs`),
+//! and of the rule by which one client ends another client's session (`poller.rs`, `timers.rs`).
 //!
-//! The database expires nothing by itself. The *holder* renews its session by incrementing a counter. The *waiter* reads
-//! that counter, and ends the session once the counter has not changed for the session's TTL on the waiter's own clock.
-//! At first the waiter may be timing another session, whose counter has the same value. Drift is left to `deadline`.
+//! The database never expires a session by itself. The *holder* renews its session by incrementing a counter.
+//! The *waiter* reads that counter, and ends the session once the counter has not changed for the session's
+//! TTL, on the waiter's own clock. Initially, the waiter may be timing a different session whose counter has
+//! the same value. The `deadline` model covers clock drift.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Begin`, `Renew`, `Prove` | the holder sends `renew`, it commits, the response arrives |
+//! | `Begin`, `Renew`, `Prove` | the holder sends `renew`; it commits; the response arrives |
 //! | `GiveUp`, `RenewLate` | the attempt times out; the statement may still commit |
-//! | `Poll`, `Read`, `Receive` | the waiter sends `poll`, it takes its snapshot, the response arrives |
-//! | `SendEnd`, `End` | the waiter sends `expire` with the counter that it timed; the statement commits |
-//! | `Save`, `Exit` | `save_timers` stores the waiter's timer; another process takes the waiter's place, and continues it |
+//! | `Poll`, `Read`, `Receive` | the waiter sends `poll`; the statement takes its snapshot; the response arrives |
+//! | `SendEnd`, `End` | the waiter sends `expire` with the counter value that it timed; the statement commits |
+//! | `Save`, `Exit` | `save_timers` stores the waiter's timer; another process replaces the waiter and resumes the timer |
 //! | `StepClock` | the wall clock of the database's host is set forward |
 
 use stateright::{Model, Property};

@@ -1,17 +1,19 @@
-//! Model of the Raft backend's proof of renewal (the read index and the session deadlines of `election-embedded`).
+//! Model of how the Raft backend proves that a session was renewed (the read index and the session deadlines
+//! in `election-embedded`).
 //!
-//! One session, and two successive Raft leaders. Raft's log safety is assumed: only the newest leader commits, and an
-//! entry that its predecessor left uncommitted may be inherited or lost. The old leader may keep serving indefinitely.
+//! There is one session, and two successive Raft leaders. The model assumes Raft's log safety: only the
+//! newest leader commits, and an entry that its predecessor left uncommitted may be inherited or lost. The
+//! old leader may keep serving indefinitely.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Send`, `Arrive` | the client reads `sent`; the leader reads the arrival time |
+//! | `Send`, `Arrive` | the client reads its clock into `sent`; the leader reads the renewal's arrival time |
 //! | `Confirm` | read index: a quorum acknowledges a round that started after the arrival |
-//! | `Renew`, `Proven` | the leader extends the session under the lock of the deadlines; `SessionState::prove` |
+//! | `Renew`, `Proven` | the leader extends the session while it holds the lock on the deadlines; `SessionState::prove` |
 //! | `Mark`, `Propose`, `Commit` | an overdue session is marked as expiring, its end is proposed, and the entry is applied |
-//! | `StepDown`, `StartServing` | the leader stops serving (also on losing its quorum); it commits its barrier and starts serving |
-//! | `Elect` | a new leader, at any time: the proof uses no leader lease, so it needs no restriction on voting |
-//! | `Restart`, `Heartbeat` | only in the variants that answer from a leader lease |
+//! | `StepDown`, `StartServing` | a leader stops serving, for example on losing its quorum; a leader commits its barrier entry and starts serving |
+//! | `Elect` | a new leader is elected at any time. Renewals use no leader lease, so voting need not be restricted |
+//! | `Restart`, `Heartbeat` | only in the naive variants that confirm renewals from a leader lease |
 
 use stateright::{Model, Property};
 

@@ -1,17 +1,22 @@
-//! Model of a store that forgets, and of the opening of its generations (`backend-store/src/meta.rs`).
+//! Model of a store that can lose writes, such as Redis (`backend-store/src/meta.rs`).
 //!
-//! Requests are atomic here. One that arrives in another generation fails, and a slow answer only lengthens a wait or
-//! shortens a deadline. Delays within a generation are left to `store_renewal` and `store_queue`. Tokens are not modelled:
-//! across generations they rest on the wall clock.
+//! The store starts a new *generation* whenever it may have lost data. No candidate leads in a new generation
+//! until a process has waited for `max_ttl` and marked the generation as *open* in the `meta` cell.
+//!
+//! Requests are atomic in this model. That is sufficient, because a request that arrives in another
+//! generation fails, and a slow response only lengthens a wait or shortens a deadline. `store_renewal` and
+//! `store_queue` cover delays within a generation. Tokens are not modelled, because their order across
+//! generations depends on the wall clock.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Connect` | a new session, or a new process, has its first swap confirmed, and begins to wait |
-//! | `ReadMeta`, `WriteMeta` | `meta::read` continues the stored wait; `meta::write` stores it, or opens the generation |
+//! | `Connect` | the first swap of a new session or a new process is confirmed, and its wait begins |
+//! | `ReadMeta`, `WriteMeta` | `meta::read` resumes the stored wait; `meta::write` stores the wait's progress, or opens the generation |
 //! | `Lead`, `Renew`, `Save` | a swap that takes the token, renews the session, or saves the checkpoint |
-//! | `Snapshot`, `Restore`, `Flush` | the store copies its cells; it begins a generation with that copy, or with nothing |
+//! | `Snapshot`, `Restore`, `Flush` | the store copies its cells; it starts a generation from that copy; it starts an empty generation |
 //!
-//! All processes have one `max_ttl`, so the time left stands for the time waited, and `check_max_ttl` is not modelled.
+//! All processes use the same `max_ttl`. So the model tracks the remaining wait instead of the elapsed time,
+//! and omits `check_max_ttl`.
 
 use stateright::{Model, Property};
 

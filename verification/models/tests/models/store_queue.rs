@@ -1,15 +1,17 @@
-//! Model of an election's cell on a store that can compare and swap: rules 2 to 5 of `backend-store/PROTOCOL.md`.
+//! Model of the candidate queue on a compare-and-swap store (rules 2 to 5 of `backend-store/PROTOCOL.md`).
+//! The queue is stored in the election's *cell*, which is a key with a value and a version.
 //!
-//! Versions are implicit. Every value is unique, so a swap that succeeds discards all that are in flight, its own
-//! repetitions included. A swap from an outdated copy can only fail, so `Send` starts from the current cell. Tokens do not
-//! use the wall clock here. There are two candidates, and each goes on sending after its session has ended.
+//! Versions are implicit. Every written value is unique, so a successful swap invalidates all swaps in
+//! flight, including its own duplicates. A swap from an outdated copy can only fail, so `Send` starts from
+//! the current cell. Tokens do not use the wall clock in this model. There are two candidates, and each keeps
+//! sending after its session has ended.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Open`, `Expire` | the session's cell is confirmed; it is ended, which `store_renewal` shows to be after the deadline |
-//! | `Send`, `SendPruned` | `Election::update` joins, takes the token, saves or removes; also without dead records |
-//! | `Apply`, `Confirm` | the swap succeeds; the answer arrives |
-//! | `GiveUp`, `ApplyLate` | a timeout, or a conflict with a repetition; the swap may have succeeded, or still do so |
+//! | `Open`, `Expire` | the creation of the session's cell is confirmed; the session is ended, which `store_renewal` shows to happen after its deadline |
+//! | `Send`, `SendPruned` | `Election::update` joins, takes the token, saves or withdraws; the same, but it also removes the records of dead sessions |
+//! | `Apply`, `Confirm` | the swap succeeds; the response arrives |
+//! | `GiveUp`, `ApplyLate` | the swap times out or conflicts with its own duplicate; it may have succeeded, or may still succeed |
 //! | `Withdraw` | the campaign is dropped, or the leader resigns |
 
 use stateright::{Model, Property};

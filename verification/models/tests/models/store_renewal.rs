@@ -1,16 +1,18 @@
-//! Model of a session on a store that can compare and swap: rules 1 and 4 of `backend-store/PROTOCOL.md`.
+//! Model of session renewal and expiry on a compare-and-swap store (rules 1 and 4 of
+//! `backend-store/PROTOCOL.md`).
 //!
-//! The *holder* renews its session by swapping its cell. The *waiter* ends it once a listed version has not changed for
-//! the TTL. Every write that was sent may arrive at any time, any number of times, or never, and a swap succeeds on a
-//! deleted cell. Drift is left to `deadline`.
+//! The *holder* renews its session by swapping the session's *cell*, which is a key with a value and a
+//! version. The *waiter* ends the session once the cell's listed version has not changed for one TTL. Every
+//! write that was sent may arrive at any time, any number of times, or never. A swap may succeed even on a
+//! deleted cell, as on MinIO. The `deadline` model covers clock drift.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Begin`, `Renew`, `Prove` | `Session::write` sends a swap and gives up the last; a swap succeeds; the answer arrives |
-//! | `Find` | after a conflict, the holder reads a version that was not confirmed |
-//! | `Poll`, `Read`, `Receive` | `poller::poll` sends `list`, the store reads the version, the answer arrives |
-//! | `SendEnd`, `End`, `Delete` | `poller::end` sends a swap from the timed version; that succeeds; the deletion |
-//! | `Save`, `Exit`, `Resume` | the timer is stored in `meta`; another process takes the waiter's place; it reads `meta` |
+//! | `Begin`, `Renew`, `Prove` | `Session::write` sends a swap and abandons the previous swap; a swap succeeds; the response arrives |
+//! | `Find` | after a conflict, the holder reads a version whose write was not confirmed |
+//! | `Poll`, `Read`, `Receive` | `poller::poll` sends `list`; the store reads the version; the response arrives |
+//! | `SendEnd`, `End`, `Delete` | `poller::end` sends a swap that expects the timed version; the swap succeeds; the cell is deleted |
+//! | `Save`, `Exit`, `Resume` | the waiter stores its timer in `meta`; another process replaces the waiter; that process resumes the timer |
 
 use stateright::{Model, Property};
 

@@ -1,19 +1,19 @@
 //! Model of the ZooKeeper backend's candidate queue (`backend-zk/src/campaign.rs`).
 //!
-//! Three processes, each with one session and one candidacy. A connection is lost while a record is being created, two
-//! sessions expire, an administrator expires a waiting candidate's session and removes the empty parent once, and a
-//! candidacy may be dropped at any step. Followers may lag: a listing returns any state not older than what the session
-//! has already seen.
+//! There are three processes, each with one session and one candidacy. A connection is lost while a record is
+//! being created, and two sessions expire. An administrator expires a waiting candidate's session, and
+//! removes the empty parent znode once. A candidacy may be dropped at any step. Followers may lag, so a
+//! listing can return any state that is at least as new as what the session has already seen.
 //!
 //! | action | code |
 //! | --- | --- |
 //! | `Campaign`, `Create`, `Created` | create a sequential node with a unique prefix, and learn whether it is the only one |
 //! | `Disconnect`, `Late`, `Dropped` | the connection is lost; the request in flight is applied later, or never |
-//! | `Find` | search for the own node after a `sync`, so that no request of the old connection can follow |
-//! | `List`, `SeesEnd` | list the queue; the watches on the predecessor and on the own node |
+//! | `Find` | the client searches for its own node after a `sync`, which ensures that no request of the old connection is applied later |
+//! | `List`, `SeesEnd` | the client lists the queue; a watch on the predecessor or on the client's own node fires |
 //! | `Cancel`, `Resign`, `Delete` | drop the campaign or the leadership; the node is deleted |
 //! | `Lapse`, `Expire`, `AdminExpires`, `Notices` | the client's deadline passes; the server ends the session; the client notices |
-//! | `RemoveParent` | the election's sequence numbers restart |
+//! | `RemoveParent` | the parent znode is removed, so the election's sequence numbers restart |
 
 use stateright::{Model, Property};
 

@@ -1,14 +1,15 @@
-//! Model of the ZooKeeper backend's proof of renewal (`backend-zk/src/session.rs`, argued in
-//! `backend-zk/src/proof.md`).
+//! Model of how the ZooKeeper backend proves that a session was renewed (`backend-zk/src/session.rs`).
+//! `backend-zk/src/proof.md` has the argument in prose.
 //!
-//! One session, whose client is connected to a follower. A model tick is half of ZooKeeper's `tickTime`, so the
-//! shortest session timeout is four ticks. On every tick the leader pings the follower, which answers with the sessions
-//! it has heard from ("touches"). The gap between two renewals (0.3 of the timeout) spans one tick. Follower and leader
-//! are connected by one ordered stream in each direction.
+//! There is one session, whose client is connected to a follower. A model tick is half of ZooKeeper's
+//! `tickTime`, so the shortest session timeout is four ticks. On every tick the leader pings the follower,
+//! which answers with the sessions that it has heard from ("touches"). The gap between two renewals (0.3 of
+//! the timeout) spans one tick. The follower and the leader are connected by one ordered stream in each
+//! direction.
 //!
 //! | action | code |
 //! | --- | --- |
-//! | `Begin` | after the gap, `sent` is read and the `sync` is sent |
+//! | `Begin` | after the gap, the client reads its clock into `sent` and sends the `sync` |
 //! | `Follower` | the follower handles a message from the leader: a ping (answered with the touches), the `sync` response (the client repeats a slow `sync`, then writes), or the commit |
 //! | `Leader` | the leader handles a message from the follower: touches, a `sync`, or a write (refused if the session has expired) |
 //! | `Sleep`, `Wake`, `Ping` | the leader is paused and resumed; it then pings before it handles the newest messages |
@@ -16,8 +17,9 @@
 //! | `Reconnect` | the client moves to another server, which revalidates the session: `Leader.revalidateSession` |
 //! | `Failover` | a new leader gives every session its full timeout |
 //!
-//! The model shares one assumption with `proof.md`: a resumed leader pings before it answers messages that arrived
-//! after its last tick. Without it, the model finds the remaining risk that `proof.md` describes.
+//! The model shares one assumption with `proof.md`: a resumed leader pings before it answers messages that
+//! arrived after its last tick. Without this assumption, the model finds the remaining risk that `proof.md`
+//! describes.
 
 use stateright::{Model, Property};
 

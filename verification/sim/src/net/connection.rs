@@ -1,4 +1,4 @@
-//! [`Connection`]: one connection, as the network sees it.
+//! [`Connection`]: the state of one connection in the simulated network.
 
 use std::collections::VecDeque;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,4 +1,5 @@
-//! The administrator: removes members and deletes records, retrying until it succeeds.
+//! The simulated administrator, which removes members and deletes records. It retries each action until it
+//! succeeds.
 
 use std::time::Duration;
 

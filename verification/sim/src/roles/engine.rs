@@ -1,4 +1,5 @@
-//! What differs between the engines for a process: its configuration and its coordinator.
+//! The parts of a simulated process that differ between Raft and Paxos: its configuration and its
+//! coordinator.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +23,7 @@ pub(super) fn config(role: Role, machine: usize, shared: &Shared) -> Engine {
     match &mut engine {
         Engine::Raft { config, snapshot_every } => {
             let known = shared.raft.members();
-            let forms = matches!(role, Role::Member { join: Join::Form, .. });
+            let forms = matches!(role, Role::Member { join: Join::Bootstrap, .. });
             if !forms && !known.is_empty() {
                 let own = role.is_member().then_some(own);
                 let ids: BTreeSet<u64> = known.into_iter().chain(own).collect();

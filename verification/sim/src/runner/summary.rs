@@ -64,13 +64,11 @@ impl Summary {
     }
 
     /// How many runs there were.
-    #[must_use]
     pub fn runs(&self) -> u64 {
         self.passed + self.idle + self.violated.len() as u64
     }
 
     /// Coverage gaps: faults that no run had, and laws that no run decided. Empty if there were too few runs to tell.
-    #[must_use]
     pub fn missing(&self, backend: Backend) -> Vec<String> {
         if self.runs() < MIN_RUNS_FOR_COVERAGE {
             return Vec::new();

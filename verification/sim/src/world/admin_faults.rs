@@ -24,7 +24,7 @@ impl World {
                 self.ask(Task::Delete(election));
             }
             Kind::AddMember => {
-                self.start_new_member(fault, Join::Ask);
+                self.start_new_member(fault, Join::Request);
             }
             _ => {
                 let Some(old) = self.member_to_remove(fault) else { return };
@@ -57,7 +57,7 @@ impl World {
     /// Starts a joining member on a spare machine. False if that is not possible.
     fn start_new_member(&mut self, fault: &PlannedFault, join: Join) -> bool {
         let is_free = |machine: &&mut Machine| {
-            machine.role == Role::Member { campaigns: false, join: Join::Ask } && machine.is_new()
+            machine.role == Role::Member { campaigns: false, join: Join::Request } && machine.is_new()
         };
         // There is no group to join yet.
         if self.shared.raft.members().is_empty() {
@@ -90,7 +90,7 @@ impl World {
 
     /// Restarts a removed member with an empty disk. The group must refuse it.
     pub(super) fn rejoin_under_old_id(&mut self, index: usize) {
-        let again = Role::Member { campaigns: false, join: Join::Ask };
+        let again = Role::Member { campaigns: false, join: Join::Request };
         let machine = &mut self.machines[index];
         // Each machine tries only once, and only while faults are still being injected.
         if machine.tried_to_rejoin || self.now > FAULTS_UNTIL {

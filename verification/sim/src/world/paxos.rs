@@ -1,7 +1,8 @@
-//! What only a Paxos run has: faults that cost a group its memory, and the wait for a founding.
+//! The parts of a run that are specific to Paxos: faults that make a group lose its state, and the wait until
+//! the members bootstrap a new group (a "founding").
 //!
-//! A founding takes longer than the whole schedule of faults. So the schedule stands still during most of the wait, and
-//! goes on just before the members may found: the next faults hit the founding itself.
+//! That wait is longer than the whole fault schedule. So the schedule pauses for most of the wait, and
+//! resumes just before the members may bootstrap. The next faults then hit the bootstrap itself.
 
 use election_paxos::MAX_TTL;
 use rand::RngExt;

@@ -1,4 +1,5 @@
-//! Runs the member of a Paxos group at the URL in the first argument, and prints when it is ready, as `raft-node` does.
+//! Runs one member of a Paxos group, like `raft-node` does for Raft. The first argument is the member's URL.
+//! The process prints a line when it is ready.
 #![forbid(unsafe_code)]
 
 use anyhow::{Context, Result};

@@ -1,4 +1,4 @@
-//! The command line.
+//! The command-line arguments of `cargo xtask chaos`.
 
 use std::{env, path::PathBuf, time::Duration};
 
@@ -19,54 +19,59 @@ Examples:
   cargo xtask chaos --backend raft --servers 5 --members
   cargo xtask chaos --backend zk --list
 Exit codes:
-  0  no law was broken, and every requested fault was exercised
-  1  a law was broken: what happened, pictures, and the command that repeats it are printed
+  0  no violation was found, and every requested fault took effect
+  1  a violation was found: prints a description, timelines and the command that repeats the run
   2  the arguments are invalid
-  3  no law was broken, but a requested fault was not exercised: the run proves nothing about it
+  3  no violation was found, but a requested fault was not exercised, so it remains untested
   4  the run could not be carried out";
 
-/// Injects faults into servers and six worker processes, and checks every law of the contract afterwards.
+/// Injects faults into servers and six worker processes, then checks their histories against the election
+/// guarantees.
 ///
 /// Each server and process runs in its own network namespace, which requires root.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask chaos", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {
-    /// The service
+    /// The backend to test
     #[arg(long, value_enum)]
     pub backend: Backend,
-    /// How long faults are injected; it goes on until each was exercised, or missed twice
+    /// The number of minutes to inject faults for. The run then continues until each fault has taken effect
+    /// or missed twice
     #[arg(long, default_value_t = 2.0)]
     pub minutes: f64,
-    /// Decides the faults, their order, targets and durations, and what the workers do
+    /// The seed that determines the faults, their order, targets and durations, and the workers' behaviour
     #[arg(long, default_value_t = 1)]
     pub seed: u64,
-    /// How many servers: 3 or 5. With five, elections continue after two fail. Redis always has one
+    /// The number of servers, 3 or 5. Five servers tolerate two failures. Redis always has one server
     #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = servers)]
     pub servers: usize,
-    /// On raft and paxos: each member also runs a candidate, in addition to two clients
+    /// For raft and paxos: run a candidate in each member, in addition to two client candidates
     #[arg(long)]
     pub members: bool,
-    /// Five candidates, whose leader runs two jobs with a tick each second: one at most once, one at least once
+    /// Use five candidates, whose leader runs two scheduled jobs every second: one at most once, and one at
+    /// least once
     #[arg(long)]
     pub jobs: bool,
-    /// The candidates are also the members of a shard group, and each shard's work counts with its checkpoint
+    /// Make the candidates members of a shard group too. Each shard's owner advances a counter in the shard's
+    /// checkpoint
     #[arg(long)]
     pub shards: bool,
-    /// The servers' timeouts, and with them the sessions' TTL
+    /// The servers' timeouts, which also determine the session TTL
     #[arg(long, value_enum, default_value_t)]
     pub tuning: Tuning,
-    /// The hosts have IPv6 addresses
+    /// Use IPv6 addresses for the hosts
     #[arg(long)]
     pub ipv6: bool,
-    /// How many faults are injected at once; by default a quarter of the rounds have two
+    /// The number of simultaneous faults. By default, a quarter of the rounds have two faults and the rest
+    /// have one
     #[arg(long, value_name = "NUMBER")]
     pub at_once: Option<usize>,
-    /// Only this fault; may be given more than once
+    /// Inject only this fault; may be repeated
     #[arg(long = "fault", value_name = "NAME")]
     pub faults: Vec<String>,
-    /// Keep the histories, logs and metadata in this folder, which must be new or empty
+    /// Keep the histories, logs and metadata in this directory, which must be new or empty
     ///
-    /// Without it they are removed if the run passed, and are under target/chaos otherwise.
+    /// Without this option, the files are removed if the run passes, and kept under target/chaos if it fails.
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,
     /// List the faults and exit
@@ -118,13 +123,11 @@ impl Args {
     }
 
     /// The hosts' address family.
-    #[must_use]
     pub fn family(&self) -> Family {
         if self.ipv6 { Family::V6 } else { Family::V4 }
     }
 
     /// Where the run's files go.
-    #[must_use]
     pub fn folder(&self) -> PathBuf {
         let target = || env::var_os("CARGO_TARGET_DIR").map_or_else(|| "target".into(), PathBuf::from);
         let own = || format!("chaos/{}-seed{}-{}", self.backend, self.seed, std::process::id());
@@ -132,7 +135,6 @@ impl Args {
     }
 
     /// The command that repeats the run.
-    #[must_use]
     pub fn command(&self) -> String {
         let Self { backend, minutes, seed, servers, .. } = self;
         let mut command = format!("cargo xtask chaos --backend {backend} --minutes {minutes} --seed {seed}");

@@ -1,4 +1,5 @@
-//! Reads the tail of a running worker's history: whether it led at a given time, and how its clocks ran.
+//! Reads the end of a running worker's history, to find out whether the worker led at a given time and how
+//! its clocks ran.
 
 use std::{
     fs::File,

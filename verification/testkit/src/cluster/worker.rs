@@ -1,4 +1,4 @@
-//! [`Worker`]: one worker process, on its host, with a clock that may be wrong.
+//! [`Worker`]: a handle to one worker process, which runs on a simulated host and may have a faked clock.
 
 use std::{
     fs::{self, OpenOptions},
@@ -162,13 +162,11 @@ impl Worker {
     }
 
     /// The candidate's or observer's id.
-    #[must_use]
     pub fn id(&self) -> &str {
         &self.id
     }
 
     /// Where it runs.
-    #[must_use]
     pub fn host(&self) -> &Arc<Host> {
         &self.host
     }
@@ -179,13 +177,11 @@ impl Worker {
     }
 
     /// Its proxies, in the order of the servers; empty if it connects directly.
-    #[must_use]
     pub fn links(&self) -> &[Proxy] {
         self.links.as_ref().map_or(&[], |links| &links.proxies)
     }
 
     /// The id of the running process.
-    #[must_use]
     pub fn pid(&self) -> Option<u32> {
         self.node().as_ref().and_then(|node| node.id())
     }

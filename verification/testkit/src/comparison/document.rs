@@ -1,16 +1,16 @@
 //! Writes the tables of `docs/faults.md`.
 //!
-//! Each stands between `<!-- faults:begin KIND LIBRARY… -->` and `<!-- faults:end -->`. [`content`] has the kinds. A marker
-//! that names no library stands for all.
+//! Each table is placed between the markers `<!-- faults:begin KIND LIBRARY… -->` and `<!-- faults:end -->`.
+//! See [`content`] for the values of `KIND`. A marker that names no library selects all libraries.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use clap::ValueEnum;
 
 use super::{
     Library, ROWS, Row,
-    table::{Table, nobody_led, two_led},
+    table::{Table, nobody_led},
 };
 
 const BEGIN: &str = "<!-- faults:begin ";
@@ -45,38 +45,23 @@ fn content(marker: &str, table: &Table) -> Result<String> {
             origins.extend(trials.into_iter().map(|trial| (row, trial.origin.as_str())));
         }
     }
-    let summary = |faults: &str, counts: fn(&Row) -> bool| {
+    let summary = |counts: fn(&Row) -> bool| {
         let counted = origins.iter().filter(|(row, _)| counts(row)).map(|(_, origin)| *origin);
         let origins = Vec::from_iter(counted.collect::<BTreeSet<_>>()).join(" and ");
         format!(
-            "{}\nTrials with two leaders under {faults}, and the longest overlap.\n\
-             The totals differ because not every fault applies to every library. Measured {origins}.\n",
+            "{}\nCells show the trials with two leaders, and the longest overlap. \
+             Not every fault applies to every library.\nMeasured {origins}.\n",
             table.summary(&libraries, counts)
         )
     };
     Ok(match kind {
-        "failures" => summary("crashes, pauses, restarts and partitions", Row::is_failure),
-        "deletions" => summary("an administrator's deletions", Row::is_deletion),
-        "two-leaders" => format!("{}\n{}", table.markdown(&libraries, two_led), dashes(&libraries)),
+        "failures" => summary(Row::is_failure),
+        "deletions" => summary(Row::is_deletion),
+        "overlaps" => table.overlaps(&libraries),
         "no-leader" => table.markdown(&libraries, nobody_led),
         "setups" => table.setups(&libraries),
-        _ => bail!("its kind is {kind:?}: give failures, deletions, two-leaders, no-leader or setups"),
+        _ => bail!("its kind is {kind:?}: give failures, deletions, overlaps, no-leader or setups"),
     })
-}
-
-/// The reasons for the dashes in a table of `libraries`, each with its faults.
-fn dashes(libraries: &[Library]) -> String {
-    let mut reasons = BTreeMap::<&str, BTreeSet<&str>>::new();
-    for row in &ROWS {
-        for reason in libraries.iter().filter_map(|library| row.why_not(*library)) {
-            reasons.entry(reason).or_default().insert(row.title);
-        }
-    }
-    let mut text = "A dash means that the fault was not injected:\n\n".to_owned();
-    for (reason, titles) in reasons {
-        text += &format!("- {reason} (*{}*).\n", Vec::from_iter(titles).join("*; *"));
-    }
-    text
 }
 
 #[cfg(test)]
@@ -106,16 +91,14 @@ mod tests {
     }
 
     #[test]
-    fn the_document_has_both_tables_and_the_setup_of_every_library() {
+    fn the_document_has_every_library_and_the_setup_of_the_others() {
         let document = with_tables(&fs::read_to_string(DOCUMENT).unwrap(), &complete()).unwrap();
         for library in Library::value_variants() {
-            assert_eq!(document.matches(&format!("| {} |", library.title())).count(), 3, "{library:?}");
+            let title = library.title();
+            assert!(document.contains(&format!("| {title} |")), "{title}");
+            assert!(library.is_ours() || document.contains(&format!("| {title} | a TTL |")), "{title}");
         }
-        assert!(
-            document.contains("| PostgreSQL: ours | a TTL | a version | 11 on a day at a commit |"),
-            "{document}"
-        );
-        assert!(document.contains("- Only PostgreSQL has standbys (*A standby"), "{document}");
+        assert!(document.contains("| Leader killed | none |"), "{document}");
         assert_eq!(with_tables(&document, &complete()).unwrap(), document);
     }
 
@@ -128,6 +111,8 @@ mod tests {
         for trial in table.0.iter_mut().filter(|trial| trial.fault == "delete-leader") {
             trial.origin = "later".to_owned();
         }
+        let overlaps = content("overlaps", &table).unwrap();
+        assert!(overlaps.contains("| Leader killed | Raft: ours: **1 of 1**, 0.5 s |"), "{overlaps}");
         let summary = content("failures", &table).unwrap();
         for row in [
             "| PostgreSQL | 0 of 7 | sqlx's `PgAdvisoryLock`: 0 of 6 |",
@@ -150,7 +135,7 @@ mod tests {
         let mut table = complete();
         let new = with_tables(&document, &table).unwrap();
         assert!(new.starts_with("before\n") && new.ends_with("\nafter\n") && !new.contains("stale"), "{new}");
-        assert!(new.contains("keeps running | 1.5 s |") && new.contains("is replaced | – |"), "{new}");
+        assert!(new.contains("still running | 1.5 s |") && !new.contains("Consensus leader"), "{new}");
         table.0.retain(|trial| trial.fault != "failover");
         let refusal = format!("{:#}", with_tables(&document, &table).unwrap_err());
         assert!(refusal.contains("no trial of failover on ours-postgres"), "{refusal}");

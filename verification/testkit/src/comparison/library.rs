@@ -48,7 +48,7 @@ pub(super) enum Library {
     AdvisoryLock,
     /// This project on PostgreSQL
     OursPostgres,
-    /// `concurrency.Election` of etcd's client in Go
+    /// `concurrency.Election` of etcd's Go client
     GoEtcd,
     /// This project on etcd
     OursEtcd,
@@ -66,7 +66,7 @@ pub(super) enum Library {
     OursPaxos,
     /// `leaderelection` of client-go, on Kubernetes
     ClientGo,
-    /// The same with `ReleaseOnCancel`
+    /// `leaderelection` of client-go with `ReleaseOnCancel`, on Kubernetes
     ClientGoRelease,
     /// The crate kube-lease-manager
     KubeLeaseManager,
@@ -399,7 +399,7 @@ impl Service for HashicorpService {
         SESSION
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         SESSION
     }
 

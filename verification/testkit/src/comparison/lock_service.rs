@@ -72,8 +72,8 @@ impl Service for LockService {
         self.servers.ttl()
     }
 
-    fn takeover_bound(&self) -> Duration {
-        self.servers.takeover_bound()
+    fn failover_bound(&self) -> Duration {
+        self.servers.failover_bound()
     }
 
     async fn records(&self, _root: &str, election: &ElectionName) -> Result<Vec<Record>> {

@@ -1,6 +1,6 @@
 //! [`Table`]: the results of all trials as Markdown.
 
-use std::{collections::BTreeMap, fmt, fs, path::Path};
+use std::{collections::BTreeSet, fmt, fs, path::Path};
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -24,8 +24,7 @@ impl Table {
         self.0.iter().filter(fits).collect()
     }
 
-    /// A table with a column for each of `libraries`, and a row for each fault that they have trials of, or that applies to
-    /// none of them.
+    /// A table with a column for each of `libraries`, and a row for each fault that they have trials of.
     pub(super) fn markdown(&self, libraries: &[Library], cell: fn(&[&Trial]) -> String) -> String {
         let titles: Vec<&str> = libraries.iter().map(|library| library.title()).collect();
         let mut text =
@@ -33,11 +32,28 @@ impl Table {
         for row in &ROWS {
             let cells = libraries.iter().map(|library| cell(&self.trials(*library, row)));
             let cells: Vec<String> = cells.collect();
-            if cells.iter().any(|cell| cell != NONE) || !libraries.iter().any(|it| row.applies_to(*it)) {
+            if cells.iter().any(|cell| cell != NONE) {
                 text += &format!("| {} | {} |\n", row.title, cells.join(" | "));
             }
         }
         text
+    }
+
+    /// A row for each fault, which lists the libraries that had two leaders.
+    pub(super) fn overlaps(&self, libraries: &[Library]) -> String {
+        let mut text = String::new();
+        for row in &ROWS {
+            let mut entries = Vec::new();
+            for &library in libraries {
+                let trials = self.trials(library, row);
+                if trials.iter().any(|trial| trial.two_led.is_some()) {
+                    entries.push(format!("{}: {}", library.title(), two_led(&trials)));
+                }
+            }
+            let entries = if entries.is_empty() { "none".to_owned() } else { entries.join("<br>") };
+            text += &format!("| {} | {entries} |\n", row.title);
+        }
+        format!("| fault | trials with two leaders, and the longest overlap |\n| --- | --- |\n{text}")
     }
 
     /// A row for each backend, with each library's sum over the faults that `counts` accepts.
@@ -61,14 +77,12 @@ impl Table {
 
     /// What the trials ran with. A library has several rows if that changed between the parts of a run.
     pub(super) fn setups(&self, libraries: &[Library]) -> String {
-        let mut text = format!("| library | settings | versions | trials |\n|{}\n", " --- |".repeat(4));
+        let mut text = "| library | settings | versions |\n| --- | --- | --- |\n".to_owned();
         for library in libraries {
-            let mut counts = BTreeMap::new();
-            for trial in self.0.iter().filter(|trial| trial.library == library.name()) {
-                *counts.entry((&trial.settings, &trial.versions, &trial.origin)).or_insert(0) += 1;
-            }
-            for ((settings, versions, origin), count) in counts {
-                text += &format!("| {} | {settings} | {versions} | {count} {origin} |\n", library.title());
+            let trials = self.0.iter().filter(|trial| trial.library == library.name());
+            let setups: BTreeSet<_> = trials.map(|trial| (&trial.settings, &trial.versions)).collect();
+            for (settings, versions) in setups {
+                text += &format!("| {} | {settings} | {versions} |\n", library.title());
             }
         }
         text
@@ -136,7 +150,7 @@ mod tests {
             trial("ours-zk", None, 1.0),
         ];
         let table = Table(trials).to_string();
-        assert!(table.contains("| Leader's host cut off | **1 of 2**, 0.2 s | 0 of 1 |"), "{table}");
+        assert!(table.contains("| Leader partitioned | **1 of 2**, 0.2 s | 0 of 1 |"), "{table}");
         assert!(table.contains("| 1.5 s | 1.0 s |"), "{table}");
         assert!(!table.contains("kazoo") && !table.contains("killed"), "{table}");
     }

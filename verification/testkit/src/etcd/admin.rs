@@ -1,4 +1,4 @@
-//! An administrator's client, which shares no code with the backend under test.
+//! An etcd client for administrative actions, which shares no code with the backend under test.
 
 use std::{fs, time::Duration};
 

@@ -1,5 +1,5 @@
-//! An administrator's actions as faults: transferring the leadership, deleting a record, ending a session, compacting or
-//! flushing the store.
+//! Faults that an administrator causes: transferring the leadership, deleting a record, ending a session, and
+//! compacting or flushing the store.
 
 use std::time::Duration;
 

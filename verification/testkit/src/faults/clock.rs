@@ -1,4 +1,5 @@
-//! Clock faults in a leading worker (wrong rates, wall-clock steps, suspend), and in the founders of a Paxos group.
+//! Clock faults: wrong rates, wall-clock steps and suspend in a leading worker, and wrong wall clocks in the
+//! members that bootstrap a Paxos group.
 
 use std::{fs, path::PathBuf, time::Duration};
 

@@ -1,4 +1,4 @@
-//! The promotion of a Postgres standby while the old primary keeps running.
+//! The fault that promotes a PostgreSQL standby while the old primary keeps running.
 
 use anyhow::Result;
 use async_trait::async_trait;

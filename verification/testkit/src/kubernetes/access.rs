@@ -1,4 +1,4 @@
-//! [`Access`]: who talks to which API server, in which namespace.
+//! [`Access`]: the credentials, API server address and namespace of a Kubernetes client.
 
 use std::{
     fs,
@@ -40,31 +40,26 @@ impl Access {
     }
 
     /// The namespace.
-    #[must_use]
     pub fn namespace(&self) -> &str {
         &self.namespace
     }
 
     /// The bearer token.
-    #[must_use]
     pub fn token(&self) -> &str {
         &self.token
     }
 
     /// The certificates of the servers.
-    #[must_use]
     pub fn certificates(&self) -> &Certificates {
         &self.certificates
     }
 
     /// The same at another `<ip>:<port>`: of another server, a proxy or a balancer.
-    #[must_use]
     pub fn at(&self, endpoint: &str) -> Self {
         Self { endpoint: endpoint.to_owned(), ..self.clone() }
     }
 
     /// The same with another bearer token.
-    #[must_use]
     pub fn with_token(&self, token: &str) -> Self {
         Self { token: token.to_owned(), ..self.clone() }
     }

@@ -44,6 +44,7 @@ rules:
 
 /// How a [`Kubernetes`] is started. The default is one API server of the current release on loopback.
 #[derive(Clone, Debug)]
+#[must_use]
 pub struct KubernetesOptions {
     hosts: Vec<Arc<Host>>,
     etcd: EtcdOptions,
@@ -61,50 +62,42 @@ impl Default for KubernetesOptions {
 
 impl KubernetesOptions {
     /// One API server with default settings.
-    #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
     /// That many API servers on loopback.
-    #[must_use]
     pub fn nodes(self, nodes: usize) -> Self {
         Self { hosts: vec![Host::loopback(); nodes], ..self }
     }
 
     /// One API server and one etcd member on each host, as kubeadm sets them up.
-    #[must_use]
     pub fn on(self, hosts: Vec<Arc<Host>>) -> Self {
         Self { etcd: self.etcd.on(hosts.clone()), hosts, ..self }
     }
 
     /// The etcd cluster. If it has a member for each API server, each of these uses only its own.
-    #[must_use]
     pub fn etcd(self, etcd: EtcdOptions) -> Self {
         Self { etcd, ..self }
     }
 
     /// The release before the current one, until [`Kubernetes::upgrade`].
-    #[must_use]
     pub fn previous(self) -> Self {
         Self { previous: true, ..self }
     }
 
     /// Keeps an audit log, for [`Kubernetes::requests`].
-    #[must_use]
     pub fn audited(self) -> Self {
         Self { audited: true, ..self }
     }
 
     /// One more flag, e.g. `--min-request-timeout=1`.
-    #[must_use]
     pub fn flag(mut self, flag: impl Into<String>) -> Self {
         self.extra.push(None, flag);
         self
     }
 
     /// One more flag for server `i`. If a flag is given twice, the last one wins.
-    #[must_use]
     pub fn flag_of(mut self, i: usize, flag: impl Into<String>) -> Self {
         self.extra.push(Some(i), flag);
         self
@@ -230,13 +223,11 @@ impl Kubernetes {
     }
 
     /// The etcd behind them.
-    #[must_use]
     pub fn etcd(&self) -> &Etcd {
         &self.etcd
     }
 
     /// The administrator's access to a namespace, which need not exist, at the first server.
-    #[must_use]
     pub fn admin(&self, namespace: &str) -> Access {
         Access::new(&self.certificates, &self.endpoints()[0], namespace, ADMIN_TOKEN)
     }

@@ -1,4 +1,4 @@
-//! [`Balancer`]: one address for several API servers.
+//! [`Balancer`]: a load balancer in front of several API servers.
 
 use std::time::Duration;
 
@@ -44,7 +44,6 @@ impl Balancer {
     }
 
     /// Its address, as `<ip>:<port>`.
-    #[must_use]
     pub fn endpoint(&self) -> String {
         self.port.address().to_string()
     }

@@ -1,4 +1,4 @@
-//! [`ClientGo`]: a candidate of client-go's `leaderelection`, the real one.
+//! [`ClientGo`]: a candidate process that uses client-go's real `leaderelection` package.
 
 use std::{
     fs::{self, File},
@@ -44,13 +44,11 @@ impl ClientGo {
     }
 
     /// The `RetryPeriod` that goes with a lease duration.
-    #[must_use]
     pub fn retry_period(lease: Duration) -> Duration {
         lease * 2 / 15
     }
 
     /// Its `holderIdentity`.
-    #[must_use]
     pub fn identity(&self) -> &str {
         &self.identity
     }
@@ -64,7 +62,6 @@ impl ClientGo {
     }
 
     /// Whether it has begun to lead since its output was last read.
-    #[must_use]
     pub fn has_led(&mut self) -> bool {
         std::iter::from_fn(|| self.process.try_read().ok().flatten()).any(|line| line == "leads")
     }
@@ -91,7 +88,6 @@ impl ClientGo {
     }
 
     /// Its process, whose output `client_go.go` describes.
-    #[must_use]
     pub fn into_process(self) -> LineProcess {
         self.process
     }

@@ -1,4 +1,4 @@
-//! [`KubernetesService`]: an administrator who reads and edits the Leases of one namespace.
+//! [`KubernetesService`]: an administrator's client that reads and edits the Leases of one namespace.
 
 use std::{
     hash::{DefaultHasher, Hash, Hasher},
@@ -195,7 +195,7 @@ impl Service for KubernetesService {
         self.ttl
     }
 
-    fn takeover_bound(&self) -> Duration {
+    fn failover_bound(&self) -> Duration {
         // One TTL and the drift for a dead holder, and up to two for dead candidates that wait behind it.
         self.ttl.mul_f64(2.02) + Duration::from_millis(200)
     }

@@ -1,4 +1,4 @@
-//! [`Usage`]: the wake-ups, processor time and memory of a process and its children.
+//! [`Usage`]: the wake-ups, CPU time and memory of a process and its children.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
@@ -43,7 +43,6 @@ impl Usage {
     }
 
     /// What its threads have spent since `earlier`.
-    #[must_use]
     pub fn since(&self, earlier: &Self) -> Spent {
         let mut sum = Spent::default();
         for (id, now) in &self.threads {

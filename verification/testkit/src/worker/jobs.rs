@@ -1,5 +1,5 @@
-//! The scheduled jobs of a worker. They run only while it leads the run's election, so that the faults which aim at that
-//! leader hit theirs.
+//! The scheduled jobs of a worker. The jobs run only while the worker leads the run's main election, so that
+//! faults aimed at that leader also hit the jobs' leader.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! A worker as a member of a shard group, beside its campaigns and on the same session. Each shard's work counts.
+//! Makes a worker a member of a shard group, on the same session as its campaigns. For each shard that it
+//! owns, the worker advances a counter in the shard's checkpoint.
 
 use std::{future::pending, sync::Arc, time::Duration};
 

@@ -1,4 +1,4 @@
-//! An administrator's client, with a session of its own.
+//! A ZooKeeper client for administrative actions, with its own session.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -160,7 +160,6 @@ impl ZkAdmin {
     }
 
     /// The underlying client.
-    #[must_use]
     pub fn client(&self) -> &Client {
         &self.client
     }

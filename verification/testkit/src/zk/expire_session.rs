@@ -1,7 +1,8 @@
 //! Ends another client's session, as if it had expired.
 //!
-//! ZooKeeper has no command for it. Its own tests attach to the session from a second connection and close it there. That
-//! takes the session's password, which the server computes from the session's id with a constant in its source.
+//! ZooKeeper has no command for this. Its own tests attach to the session from a second connection and close
+//! the session there, and this module does the same. Attaching requires the session's password, which the
+//! server derives from the session id and a constant in its source code.
 
 use std::{net::SocketAddr, time::Duration};
 

@@ -1,4 +1,5 @@
-//! Mutations of a real, valid history. The checker must report each under the law that it breaks.
+//! Corrupts a real, valid history in several ways. The checker must report each corruption as a violation of
+//! the right law.
 
 use std::collections::HashSet;
 

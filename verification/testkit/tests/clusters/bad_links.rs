@@ -1,5 +1,5 @@
-//! A client with default settings whose link to the service is slow, or drops large packets. Raft and Paxos have these
-//! tests in their own crates, because there the links between the members matter too.
+//! Tests a client with default settings on a link that is slow or drops large packets. Raft and Paxos have
+//! such tests in their own crates, because the links between their members matter too.
 
 use std::time::Duration;
 

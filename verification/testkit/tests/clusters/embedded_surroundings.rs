@@ -1,4 +1,5 @@
-//! Raft and Paxos groups behind a firewall that blocks one port, with members that stall, and under a CPU limit.
+//! Tests Raft and Paxos groups behind a firewall that blocks one port, with members that stall, and under a
+//! CPU limit.
 
 use std::fmt::Display;
 use std::fs;

@@ -1,4 +1,4 @@
-//! `cargo xtask faults` with one fault, on Curator and on this library.
+//! Tests `cargo xtask faults` by injecting one fault into Curator and into this library.
 
 use std::process::Command;
 

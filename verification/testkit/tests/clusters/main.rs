@@ -1,5 +1,6 @@
-//! The conformance laws on three servers, on an embedded member of Raft or Paxos, and on a Raft group of five.
-//! Also both embedded groups behind a firewall and under a CPU limit, and the other backends on bad links.
+//! Runs the conformance tests on three servers, on an embedded Raft or Paxos member, and on a Raft group of
+//! five. Also tests both embedded backends behind a firewall and under a CPU limit, and the other backends on
+//! bad network links.
 #![forbid(unsafe_code)]
 
 mod bad_links;

@@ -1,5 +1,5 @@
-//! The laws of cancellation and closing, with a process that embeds the Paxos proposer. Each waits 5 s for its group, so
-//! the other laws run only on clients.
+//! The conformance tests for cancellation and closing, in a process that embeds the Paxos proposer. Each test
+//! waits 5 s for its group to bootstrap, so the other conformance tests run only on clients.
 
 use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::{Backend, conformance::raft::Members};

@@ -1,5 +1,5 @@
-//! The laws about faults on a Raft group of five, which tolerates two failures. `conformance/raft.rs` covers the other
-//! laws with three members.
+//! The conformance tests that inject faults, on a Raft group of five, which tolerates two failures.
+//! `conformance/raft.rs` runs the other conformance tests with three members.
 
 use std::time::Duration;
 

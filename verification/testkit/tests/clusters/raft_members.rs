@@ -1,4 +1,5 @@
-//! The conformance laws with a process that embeds the Raft leader, except those that cut links or stop the service.
+//! The conformance tests in a process that embeds the Raft leader, except the tests that cut links or stop
+//! the service.
 
 use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::{Backend, conformance::raft::Members};

@@ -1,4 +1,5 @@
-//! Processes on one host that use two separate services of the same backend, whose session ids may coincide.
+//! Tests processes on one host that use two separate clusters of the same backend, whose session ids may
+//! collide.
 
 use election_conformance::{Fixture, Needs, restart};
 use testkit::conformance::{etcd, postgres, raft, zk};

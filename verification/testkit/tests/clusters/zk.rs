@@ -1,4 +1,4 @@
-//! The conformance laws on three ZooKeeper servers of the current release.
+//! The conformance tests on three ZooKeeper servers of the current release.
 
 use election_conformance::conformance_tests;
 use testkit::conformance::zk;

@@ -1,4 +1,4 @@
-//! The laws on one server of the current etcd.
+//! The conformance tests on one server of the current etcd release.
 
 use election_conformance::conformance_tests;
 use testkit::conformance::etcd;

@@ -1,4 +1,4 @@
-//! The conformance laws on a Kubernetes API server. Every candidate has the smallest Role.
+//! The conformance tests on a Kubernetes API server. Every candidate has only the minimal RBAC Role.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The laws of `election_conformance` on one server each of etcd, ZooKeeper, PostgreSQL, Kubernetes, Redis, Valkey
-//! and MinIO, and on one group each of Raft and Paxos.
+//! Runs the tests of `election_conformance` on one server each of etcd, ZooKeeper, PostgreSQL, Kubernetes,
+//! Redis, Valkey and MinIO, and on one group each of Raft and Paxos.
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 

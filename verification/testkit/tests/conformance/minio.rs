@@ -1,4 +1,4 @@
-//! The conformance laws on one MinIO server.
+//! The conformance tests on one MinIO server.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The laws on one server of the oldest etcd that we support.
+//! The conformance tests on one server of the oldest supported etcd release.
 
 use election_conformance::conformance_tests;
 use testkit::conformance::etcd;

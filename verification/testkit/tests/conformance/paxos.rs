@@ -1,4 +1,4 @@
-//! The laws on an embedded Paxos group of three processes, with TLS between them and for their clients.
+//! The conformance tests on an embedded Paxos group of three processes, with TLS for members and clients.
 
 use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::conformance::raft;

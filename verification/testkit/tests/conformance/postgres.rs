@@ -1,4 +1,4 @@
-//! The laws on one PostgreSQL server.
+//! The conformance tests on one PostgreSQL server.
 
 use election_conformance::conformance_tests;
 use testkit::conformance::postgres;

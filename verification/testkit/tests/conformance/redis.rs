@@ -1,4 +1,4 @@
-//! The laws on one Redis server.
+//! The conformance tests on one Redis server.
 
 use election_conformance::conformance_tests;
 use testkit::conformance::redis::server;

@@ -1,4 +1,4 @@
-//! The laws on one Valkey server.
+//! The conformance tests on one Valkey server.
 
 use election_conformance::conformance_tests;
 use testkit::conformance::redis::valkey;

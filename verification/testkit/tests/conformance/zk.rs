@@ -1,4 +1,4 @@
-//! The laws on one server of the oldest ZooKeeper that we support.
+//! The conformance tests on one server of the oldest supported ZooKeeper release.
 
 use election_conformance::conformance_tests;
 use testkit::conformance::zk;

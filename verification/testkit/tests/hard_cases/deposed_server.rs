@@ -1,10 +1,15 @@
-//! The hardest case: the service's leading server is cut off from the others, and the client knows no other server.
+//! The hardest case: the service's consensus leader is partitioned from the other servers, and the client
+//! knows no other server.
 //!
-//! That server cannot learn that it was deposed, and answers keep-alives and pings until it notices its lost quorum.
-//! The next leader gives every session a full TTL, so with equal timeouts this is harmless: the old leader has stepped
-//! down before that TTL starts. But the old leader may have been paused, or have longer timeouts than the others. Then
-//! a client that trusts its responses overlaps with its successor, as the mutants `etcd-keep-alive-trusted` and
-//! `zk-pings-trusted` do in these tests.
+//! The partitioned server cannot learn that it was deposed, and answers keep-alives and pings until it
+//! notices that it has lost its quorum. The new consensus leader gives every session a full TTL. If all
+//! servers have the same timeouts, this is harmless, because the old server steps down before that TTL
+//! starts.
+//!
+//! However, the old server may have been paused, or may have longer timeouts than the others. A client that
+//! trusts the old server's responses then keeps leading after its successor is elected. The mutants
+//! (deliberately injected bugs) `etcd-keep-alive-trusted` and `zk-pings-trusted` fail these tests in that
+//! way.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,10 +1,12 @@
 //! Named fault scenarios that election libraries often get wrong, each repeated on three servers in network namespaces.
 //!
-//! A client that trusts a single server's response fails here, as the mutants `zk-pings-trusted` and
-//! `etcd-keep-alive-trusted` do. `servers/recorded_histories.rs` checks histories recorded with them.
+//! A client that trusts a single server's response fails these tests, as the mutants `zk-pings-trusted` and
+//! `etcd-keep-alive-trusted` do. `servers/recorded_histories.rs` checks histories that were recorded with
+//! those mutants.
 //!
-//! `HARD_TRIALS=50 cargo xtask test hard-cases` runs 50 trials of each; the default is one. A trial whose fault did not
-//! take effect is repeated; a test fails if more trials miss than were requested.
+//! `HARD_TRIALS=50 cargo xtask test hard-cases` runs 50 trials of each scenario, instead of one. A trial
+//! whose fault did not take effect is repeated. A test fails if the number of such trials exceeds the number
+//! of requested trials.
 #![forbid(unsafe_code)]
 
 mod deposed_server;

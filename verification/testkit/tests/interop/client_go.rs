@@ -1,5 +1,5 @@
-//! Elections shared with client-go's `leaderelection`, and what `kubectl` shows of them. client-go has no queue, so the
-//! laws of the other libraries do not apply.
+//! Tests elections that are shared with client-go's `leaderelection`, and how `kubectl` displays them.
+//! client-go has no queue, so the common interoperability tests in `laws.rs` do not apply.
 
 use std::{sync::Arc, time::Duration};
 

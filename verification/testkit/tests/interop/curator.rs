@@ -1,4 +1,4 @@
-//! The laws with Curator's `LeaderLatch`.
+//! The interoperability tests with Curator's `LeaderLatch`.
 
 use std::time::Duration;
 

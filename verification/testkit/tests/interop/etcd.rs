@@ -1,4 +1,4 @@
-//! The laws with `etcdctl elect`.
+//! The interoperability tests with `etcdctl elect`.
 
 use std::time::Duration;
 

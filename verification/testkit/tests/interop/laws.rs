@@ -1,4 +1,5 @@
-//! The laws of an election shared by this library's candidates ("ours") and another library's ("theirs").
+//! The common tests of an election that this library's candidates ("ours") share with another library's
+//! ("theirs").
 
 use std::sync::Arc;
 

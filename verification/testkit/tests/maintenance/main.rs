@@ -1,7 +1,9 @@
-//! The maintenance matrix: what operators do on purpose, on every backend, with default settings.
+//! The maintenance matrix: tests each planned operator action ("event") on every backend, with default
+//! settings.
 //!
-//! Each cell has its own servers and three [application] processes. A test runs the cells of one backend side by side.
-//! `MAINTENANCE_EVENT=Rotation` selects one event. The logs of a cell that fails are kept.
+//! Each cell of the matrix is one event on one backend, and has its own servers and three [application]
+//! processes. A test runs the cells of one backend concurrently. `MAINTENANCE_EVENT=Rotation` selects one
+//! event. The logs of a failed cell are kept.
 
 mod application;
 mod service;

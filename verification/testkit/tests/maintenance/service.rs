@@ -1,4 +1,4 @@
-//! Each service, and how its operator carries out each event.
+//! Starts each service, and carries out each maintenance event on it as an operator would.
 
 use std::{fs, path::Path, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The events and the checks, and the cells that cannot pass. `docs/operations.md` shows them as a table.
+//! The maintenance events, the checks, and the known exceptions where a backend cannot pass a check.
+//! `docs/operations.md` shows them as a table.
 
 use testkit::Backend::{self, *};
 
@@ -110,7 +111,7 @@ pub(crate) fn causes(backend: Backend, event: Event) -> &'static [&'static str] 
         (_, Down(_)) => &["Connection refused", "unreachable"],
         (_, Rotation) => &["authentication failed", "certificate", "credentials", "login"],
         (_, Move) => &["leads to another server"],
-        (_, Reset) => &["restored or reset", "does not exist", "was deleted", "formed anew"],
+        (_, Reset) => &["restored or reset", "does not exist", "was deleted", "tokens went backwards"],
     }
 }
 

@@ -1,4 +1,4 @@
-//! The etcd servers that the other tests rely on, and the administrator's view of them.
+//! Tests the testkit's etcd servers and its administrator's client.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The API servers of the testkit.
+//! Tests the testkit's Kubernetes API servers.
 
 use std::process::Command;
 

@@ -1,4 +1,5 @@
-//! Tests of the testkit itself: its servers, networks and faked clocks. Also the SQL fence and recorded histories.
+//! Tests the testkit itself: its servers, networks and faked clocks. Also tests the SQL fence, and runs the
+//! checker on recorded histories.
 #![forbid(unsafe_code)]
 
 mod etcd;

@@ -1,4 +1,4 @@
-//! The network of namespaces that test clusters run on, and its faults.
+//! Tests the testkit's virtual network of namespaces, and its fault injection.
 
 use std::{
     env, fs,

@@ -1,4 +1,4 @@
-//! The fence in a real Postgres, and through `sqlx` also in SQLite.
+//! Tests the SQL fence on a real PostgreSQL server, and on SQLite through `sqlx`.
 
 use std::time::Duration;
 

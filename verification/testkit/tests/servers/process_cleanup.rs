@@ -1,4 +1,5 @@
-//! Everything that the testkit starts ends with the test process, even if that is killed.
+//! Tests that everything the testkit starts stops when the test process exits, even if that process is
+//! killed.
 
 use std::{
     env, fs,

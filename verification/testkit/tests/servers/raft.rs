@@ -1,4 +1,4 @@
-//! The Raft group that the other tests rely on.
+//! Tests the testkit's Raft group.
 
 use std::time::Duration;
 

@@ -1,7 +1,8 @@
-//! Regression tests of the checker, on histories from real servers in which a law was broken.
+//! Regression tests of the history checker, on histories from real servers that contain a violation.
 //!
-//! `hard_cases` recorded each of them. Those named after a mutant are one unedited trial. A history that breaks a law
-//! without a mutant belongs here too, shortened if it is long.
+//! The `hard_cases` tests recorded each history. A history that is named after a mutant (a deliberately
+//! injected bug) is one unedited trial. If you find a violation without a mutant, add its history here too,
+//! and shorten it if it is long.
 
 use std::path::Path;
 

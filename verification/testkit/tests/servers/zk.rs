@@ -1,4 +1,4 @@
-//! The ZooKeeper servers that the other tests rely on, and the administrator's view of them.
+//! Tests the testkit's ZooKeeper servers and its administrator's client.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Skewed and jumping clocks, and interrupted clock reads.
+//! Tests of the checker with skewed and jumping clocks, and with interrupted clock reads.
 
 use super::scenario::{Candidacy, MS, VALID};
 use super::*;

@@ -1,4 +1,4 @@
-//! A run whose required faults did not take effect proves nothing.
+//! Tests that the checker rejects a run whose required faults did not take effect.
 
 use super::scenario::Candidacy;
 use super::*;

@@ -1,4 +1,4 @@
-//! L1 to L5.
+//! Tests of the liveness laws, L1 to L5.
 
 use super::scenario::{Candidacy, VALID, pid};
 use super::*;

@@ -1,4 +1,4 @@
-//! S5 and S6.
+//! Tests of the observer laws, S5 and S6.
 
 use std::time::Duration;
 

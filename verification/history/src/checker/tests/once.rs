@@ -1,4 +1,4 @@
-//! The laws of the checkpoint and of scheduled jobs.
+//! Tests of the laws for checkpoints and scheduled jobs.
 
 use super::scenario::{MS, Scenario};
 use super::{Law, broken};

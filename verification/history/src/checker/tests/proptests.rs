@@ -1,4 +1,5 @@
-//! Property tests: a random valid history breaks no law, and each mutation of it breaks the expected law.
+//! Property tests: a random valid history violates no law, and each mutated history violates the expected
+//! law.
 
 use proptest::prelude::*;
 use proptest::sample::Index;

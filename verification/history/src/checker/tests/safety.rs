@@ -1,4 +1,4 @@
-//! S1 to S4.
+//! Tests of the safety laws for leaders, S1 to S4.
 
 use super::scenario::{Candidacy, MS, VALID, pid};
 use super::*;

@@ -1,4 +1,4 @@
-//! The laws of a shard group.
+//! Tests of the laws for shard groups.
 
 use super::scenario::{Candidacy, MS, Scenario};
 use super::{Law, RunMetadata, broken_with};

@@ -1,4 +1,4 @@
-//! The timeline is well-formed XML and shows what happened.
+//! Tests that the SVG timeline is well-formed XML and shows the run's events.
 
 use super::scenario::Candidacy;
 use super::*;

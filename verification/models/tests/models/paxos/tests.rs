@@ -1,4 +1,5 @@
-//! The searches. All mechanisms are active in each; the bounds decide which of them has room to go deep.
+//! The model checker runs for Paxos. Every run has all of the protocol's mechanisms, and the run's bounds
+//! decide which mechanism is explored in depth.
 
 use super::{Bounds, GAIN, ONE_HISTORY, Paxos, S1, S2, Variant};
 use crate::check::{breaks, holds};

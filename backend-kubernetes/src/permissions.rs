@@ -1,4 +1,4 @@
-//! [`Rights`]: asks the API server which verbs are missing, so that one error names them all before any is needed.
+//! [`Permissions`]: asks the API server up front which RBAC verbs are missing, so that a single error lists them all.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -11,17 +11,18 @@ use tokio::sync::Mutex;
 use crate::api::{Api, retry, with_json};
 use crate::error::{error, is_foreign};
 
-/// What observers need.
+/// The verbs that observers need on Leases.
 const TO_READ: [&str; 2] = ["list", "watch"];
-/// What candidates need in addition.
+/// The additional verbs that candidates need on Leases.
 const TO_WRITE: [&str; 3] = ["create", "update", "delete"];
-/// What the leader's label needs, on pods.
+/// The verbs that are needed on pods to label the leader's pod.
 const TO_LABEL: [&str; 2] = ["list", "patch"];
 
-pub(crate) struct Rights {
+pub(crate) struct Permissions {
     /// The namespace of the pod to label, if any.
     pods: Option<String>,
-    /// Whether all rights have been found. They are not checked again: a request that is refused names its verb.
+    /// Whether a check has found all permissions granted. The check is then never repeated: if a permission
+    /// is revoked later, the denied request's own error names the missing verb.
     complete: AtomicBool,
     /// Lets concurrent campaigns share one check.
     checking: Mutex<()>,
@@ -33,7 +34,7 @@ struct Missing {
     rule: String,
 }
 
-impl Rights {
+impl Permissions {
     pub(crate) fn new(pods: Option<String>) -> Self {
         Self { pods, complete: false.into(), checking: Mutex::new(()) }
     }
@@ -42,7 +43,7 @@ impl Rights {
         self.complete.load(Ordering::Relaxed)
     }
 
-    /// Checks that this process may observe. If it may not, the error names what a candidate lacks.
+    /// Checks that this process may observe. If it may not, the error lists all verbs that a candidate would lack.
     pub(crate) async fn require_reading(&self, api: &Api) -> Result<()> {
         let missing = self.missing(api).await?;
         if missing[0].verbs.iter().any(|verb| TO_READ.contains(verb)) { refuse(&missing) } else { Ok(()) }
@@ -53,12 +54,12 @@ impl Rights {
         if self.are_complete() {
             return Ok(());
         }
-        // Bounded, because a campaign must fail in bounded time however many others wait here.
+        // Limit the wait for the lock, so that a campaign fails in bounded time however many others are waiting here.
         let _checking = tokio::time::timeout(api.timeout, self.checking.lock()).await;
         if self.are_complete() { Ok(()) } else { refuse(&self.missing(api).await?) }
     }
 
-    /// Returns what is missing on Leases, then on pods.
+    /// Returns the missing verbs on Leases, followed by the missing verbs on pods if labelling is enabled.
     async fn missing(&self, api: &Api) -> Result<Vec<Missing>> {
         let review_all = || async {
             let verbs = [TO_READ.as_slice(), &TO_WRITE].concat();
@@ -88,8 +89,9 @@ async fn review(
         let body = json!({ "spec": { "resourceAttributes": attributes } });
         let request =
             with_json(Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews", &body);
-        // Every user may ask, unless an administrator has changed that. Then the requests themselves will tell.
-        let review: Option<Value> = match api.send_unless(&[403, 404], "check the rights", request).await {
+        // By default every user may request an access review. If an administrator has disabled that, assume that
+        // the verb is allowed: the real requests will report any denial.
+        let review: Option<Value> = match api.send_unless(&[403, 404], "check permissions", request).await {
             Err(error) if is_foreign(&error) => None,
             review => review?,
         };
@@ -102,15 +104,15 @@ async fn review(
         verbs.join(", ")
     );
     if !verbs.is_empty() {
-        api.check_ready().await.map_err(|error| error.with_source(format!("it denies {rule}")))?;
+        api.check_ready().await.map_err(|error| error.with_source(format!("access denied for {rule}")))?;
         if is_restricted_by_name(api, resource, namespace, &verbs).await {
-            rule += " (an existing rule covers only named objects: remove resourceNames from it)";
+            rule += " (an existing rule covers only named objects: remove `resourceNames` from it)";
         }
     }
     Ok(Missing { verbs, rule })
 }
 
-/// Whether a rule with `resourceNames` grants one of `verbs`. Returns `false` if the API server does not list the rules.
+/// Returns whether a rule with `resourceNames` grants one of `verbs`, or `false` if the rules cannot be listed.
 async fn is_restricted_by_name(api: &Api, resource: &str, namespace: &str, verbs: &[&str]) -> bool {
     let body = json!({ "spec": { "namespace": namespace } });
     let request = with_json(Method::POST, "/apis/authorization.k8s.io/v1/selfsubjectrulesreviews", &body);
@@ -133,6 +135,6 @@ fn refuse(missing: &[Missing]) -> Result<()> {
     let rules = rules.join(" and ");
     Err(error(
         ErrorKind::PermissionDenied,
-        format!("rights are missing: bind this user to a Role with {rules}"),
+        format!("RBAC permissions are missing: bind this user to a Role with {rules}"),
     ))
 }

@@ -1,4 +1,4 @@
-//! [`Folder`]: the temporary folder of a supervisor, which is restored if it is cleaned away.
+//! A supervisor's temporary directory, which is recreated if a cleanup job deletes it.
 
 use std::{
     env,
@@ -16,19 +16,20 @@ use std::{
 
 use anyhow::{Context, Result};
 use election::clock::Instant;
-use election_core::backend::{Mutex, log_due};
+use election_core::backend::{Mutex, should_log};
 use rustix::process::geteuid;
 use tempfile::TempDir;
 
 use super::deadline_file;
 
-/// How often the folder is looked for, unless a renewal or `elect check` has that done sooner.
+/// How often to check that the directory exists. A renewal or `elect check` triggers an earlier check.
 const RESTORED_EVERY: Duration = Duration::from_secs(10);
 
-/// Holds the session file, unless the URL names one, and the deadline file. It is removed when dropped.
-pub(crate) struct Folder {
+/// The directory for the deadline file and, unless the URL names another path, the session file. Removed on
+/// drop.
+pub(crate) struct RuntimeDir {
     shared: Arc<Shared>,
-    /// Writes the deadline file, so that a slow disk delays only the file.
+    /// The thread that writes the deadline file, so that a slow disk cannot block the supervisor.
     keeper: Thread,
     /// Counts the runs of COMMAND.
     run: u64,
@@ -39,13 +40,13 @@ pub(crate) struct Folder {
 struct Shared {
     path: PathBuf,
     deadline_file: PathBuf,
-    /// In nanoseconds; 0 until the leadership begins.
+    /// The deadline in nanoseconds, or 0 until the leadership begins.
     deadline: AtomicU64,
-    /// Locked while folders are restored, so that none comes back after the end.
+    /// Locked while directories are recreated, so that none is recreated after the run has ended.
     has_ended: Mutex<bool>,
 }
 
-impl Folder {
+impl RuntimeDir {
     pub(crate) fn create() -> Result<Self> {
         Self::in_first_parent(|_| Ok(()))
     }
@@ -58,7 +59,7 @@ impl Folder {
         self.shared.deadline_file.clone()
     }
 
-    /// Prepares for the next run, if the last one has [ended](Self::end).
+    /// Prepares for the next run, if the previous run has [ended](Self::end).
     pub(crate) fn reopen(&mut self) -> Result<()> {
         if *self.shared.has_ended.lock() {
             self.run += 1;
@@ -68,7 +69,8 @@ impl Folder {
         Ok(())
     }
 
-    /// Writes the deadline file. If the folder has become unusable, moves to a new one, without the session file.
+    /// Writes the deadline file. If the directory has become unusable, switches to a new directory, which
+    /// does not contain the session file.
     pub(crate) fn begin(&mut self, deadline: Instant) -> Result<()> {
         if self.shared.begin(deadline).is_err() {
             *self = Self::in_first_parent(|shared| shared.begin(deadline))?;
@@ -77,48 +79,50 @@ impl Folder {
         Ok(())
     }
 
-    /// Has the deadline file rewritten. Never blocks.
+    /// Asks the keeper thread to write a new deadline. Never blocks.
     pub(crate) fn extend(&self, deadline: Instant) {
         self.shared.deadline.store(deadline.as_nanos(), Ordering::SeqCst);
         self.keeper.unpark();
     }
 
-    /// Has the deadline file written again if it was cleaned away. Never blocks.
+    /// Asks the keeper thread to recreate the deadline file if it was deleted. Never blocks.
     pub(crate) fn restore(&self) {
         self.keeper.unpark();
     }
 
-    /// Makes every later check fail.
+    /// Makes every later `elect check` fail.
     pub(crate) fn end(&self) {
         *self.shared.has_ended.lock() = true;
         deadline_file::remove(&self.shared.deadline_file);
         self.keeper.unpark();
     }
 
-    /// `/dev/shm` comes before `/tmp`, where each renewal would write to the disk. A container with a read-only root has
-    /// it too.
+    /// Creates the directory in the first of `TMPDIR`, `/dev/shm` and `/tmp` that works.
+    ///
+    /// `/dev/shm` precedes `/tmp`, where each renewal would write to disk. It is also writable in a container
+    /// with a read-only root file system.
     fn in_first_parent(prepare: impl Fn(&Shared) -> io::Result<()>) -> Result<Self> {
         let create = |parent: &Path| {
-            let folder = tempfile::Builder::new().prefix("elect-").tempdir_in(parent)?;
-            // It becomes part of a URL.
-            let path = folder.path().to_str().ok_or(ErrorKind::InvalidFilename)?.into();
-            open_to_command(folder.path())?;
+            let dir = tempfile::Builder::new().prefix("elect-").tempdir_in(parent)?;
+            // The path must be UTF-8, because it becomes part of a URL.
+            let path = dir.path().to_str().ok_or(ErrorKind::InvalidFilename)?.into();
+            open_to_command(dir.path())?;
             let shared = Shared::new(path, 0);
-            prepare(&shared).map(|()| (folder, shared))
+            prepare(&shared).map(|()| (dir, shared))
         };
         let wanted = env::var_os("TMPDIR").filter(|path| !path.is_empty());
         let first = Path::new(wanted.as_deref().unwrap_or("/dev/shm".as_ref()));
         let fallback =
             |error| ["/dev/shm", "/tmp"].iter().find_map(|path| create(path.as_ref()).ok()).ok_or(error);
-        let (folder, shared) = create(first).or_else(fallback).with_context(|| {
+        let (dir, shared) = create(first).or_else(fallback).with_context(|| {
             let wanted = wanted.as_ref().map(|path| format!("{}, ", path.display())).unwrap_or_default();
-            format!("cannot write to {wanted}/dev/shm or /tmp: set TMPDIR to a writable folder")
+            format!("cannot write to {wanted}/dev/shm or /tmp: set `TMPDIR` to a writable directory")
         })?;
-        Ok(Self { keeper: shared.start_keeper()?, shared, run: 0, _removal: folder })
+        Ok(Self { keeper: shared.start_keeper()?, shared, run: 0, _removal: dir })
     }
 }
 
-impl Drop for Folder {
+impl Drop for RuntimeDir {
     fn drop(&mut self) {
         self.end();
     }
@@ -132,8 +136,8 @@ impl Shared {
 
     fn start_keeper(self: &Arc<Self>) -> Result<Thread> {
         let kept = self.clone();
-        let keeper = thread::Builder::new().name("folder".into()).spawn(move || kept.keep());
-        Ok(keeper.context("cannot start a thread")?.thread().clone())
+        let keeper = thread::Builder::new().name("runtime-dir".into()).spawn(move || kept.keep());
+        Ok(keeper.context("cannot start the thread that writes the deadline file")?.thread().clone())
     }
 
     fn begin(&self, deadline: Instant) -> io::Result<()> {
@@ -145,7 +149,7 @@ impl Shared {
 
     fn write(&self, deadline: Instant) -> io::Result<()> {
         self.restore(&self.path)?;
-        self.restore(deadline_file::own_folder(&self.deadline_file))?;
+        self.restore(deadline_file::own_dir(&self.deadline_file))?;
         deadline_file::write(&self.deadline_file, deadline)
     }
 
@@ -165,30 +169,30 @@ impl Shared {
             }
             let failure = kept.err().filter(|_| deadline != 0);
             if let Some(error) = &failure
-                && log_due("the deadline file cannot be written")
+                && should_log("the deadline file cannot be written")
             {
-                tracing::warn!(folder = ?self.path, %error, "cannot write the deadline file: `elect check` will fail");
+                tracing::warn!(dir = ?self.path, %error, "cannot write the deadline file: `elect check` will fail");
             }
             thread::park_timeout(if failure.is_some() { deadline_file::RETRY_AFTER } else { RESTORED_EVERY });
         }
     }
 
-    /// Creates `folder` if it is missing.
-    fn restore(&self, folder: &Path) -> io::Result<()> {
-        if !folder.exists() {
+    /// Creates `dir` if it is missing.
+    fn restore(&self, dir: &Path) -> io::Result<()> {
+        if !dir.exists() {
             let has_ended = self.has_ended.lock();
-            if !*has_ended && DirBuilder::new().mode(0o700).create(folder).is_ok() {
-                open_to_command(folder)?;
+            if !*has_ended && DirBuilder::new().mode(0o700).create(dir).is_ok() {
+                open_to_command(dir)?;
             }
         }
-        // In a shared /tmp, any user can take the name once it is free.
-        let found = fs::symlink_metadata(folder)?;
+        // Check the owner: in a shared /tmp, any user can create this path once it has been deleted.
+        let found = fs::symlink_metadata(dir)?;
         let is_ours = found.is_dir() && found.uid() == geteuid().as_raw();
-        if is_ours { Ok(()) } else { Err(io::Error::other("another user has replaced the folder")) }
+        if is_ours { Ok(()) } else { Err(io::Error::other("another user has replaced the directory")) }
     }
 }
 
-/// COMMAND may run as another user.
-fn open_to_command(folder: &Path) -> io::Result<()> {
-    fs::set_permissions(folder, Permissions::from_mode(0o711))
+/// Lets all users traverse the directory, because COMMAND may run as another user.
+fn open_to_command(dir: &Path) -> io::Result<()> {
+    fs::set_permissions(dir, Permissions::from_mode(0o711))
 }
