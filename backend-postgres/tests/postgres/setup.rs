@@ -196,7 +196,7 @@ async fn a_url_with_unrelated_servers_is_refused() -> Result<()> {
     // A standby gives its cluster away as well as a primary.
     for server in &servers {
         let url = format!("postgres://postgres@{server},{other}/postgres?{LONG}&create=yes");
-        refused(&url, ErrorKind::InvalidConfig, &format!("{server} and {other} are different")).await;
+        refused(&url, ErrorKind::InvalidConfig, &format!("{server} and {other} belong to different")).await;
     }
     lead(&connect(&servers, LONG).await?, "e").await.map(drop)
 }

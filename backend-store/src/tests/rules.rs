@@ -293,7 +293,7 @@ async fn another_max_ttl_is_refused_until_the_cell_is_deleted() {
     let world = World::new(true, false);
     let config = |max_ttl| Config { max_ttl, ..world.link().config() };
     let error = Coordinator::connect(Paused(config(TTL / 2))).await.unwrap_err();
-    assert!(error.to_string().contains("ttl is 4s, and max_ttl is 2s"), "{error}");
+    assert!(error.to_string().contains("ttl is 4s, which exceeds max_ttl of 2s"), "{error}");
 
     // An observer neither stores its `max_ttl` nor shortens the wait.
     let began = Instant::now();

@@ -209,7 +209,7 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     let host = Running::start(&cron(&site, &[], "* * * * * *", "echo ran"))?;
     host.logs("rewind the schedule").await?;
     let status = status(&site).await?;
-    assert!(status.stdout.contains("Z here)") && status.stdout.contains("only if the clock"), "{status:?}");
+    assert!(status.stdout.contains("host's time is") && status.stdout.contains("only in that"), "{status:?}");
     let remedy = status.stdout.split('`').nth(1).with_context(|| format!("{status:?}"))?;
     let mended = finish(&site.elect(&remedy.split(' ').skip(1).collect::<Vec<_>>())).await?;
     assert!(mended.code == Some(0) && mended.stdout.contains("discarded the future tick"), "{mended:?}");

@@ -452,7 +452,7 @@ async fn status_is_red_for_a_job_that_a_host_has_even_if_its_record_is_retired_o
     let stranger = site.elect(&["run", &election(&site, "taken"), "--", "sh", "-c", UNTIL_GO]);
     let _stranger = Running::started(&stranger).await?;
     reload(&site, &host, "a", &job("taken", "true"))?;
-    is_red(&site, "taken: a host has this job").await
+    is_red(&site, "taken: this job is in a host's crontab").await
 }
 
 #[tokio::test]

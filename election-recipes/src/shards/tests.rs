@@ -485,7 +485,8 @@ async fn a_transfer_moves_no_shard() -> Result<()> {
     let _plain =
         ["a", "b"].map(|id| coordinator.worker("e").candidate(Candidate::new(id).unwrap()).spawn_flag());
     sleep(TTL * 2).await;
-    for (name, advice) in [("e.shards", "recipe"), ("e.shards.3", "recipe"), ("e.shards.4", "has no leader")]
+    for (name, advice) in
+        [("e.shards", "manages"), ("e.shards.3", "manages"), ("e.shards.4", "has no leader")]
     {
         let error = coordinator.transfer(name, None, TTL).await.unwrap_err();
         assert!(error.kind() == ErrorKind::Refused && error.to_string().contains(advice), "{error}");

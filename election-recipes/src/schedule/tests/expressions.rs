@@ -85,7 +85,7 @@ fn weekday_numbers_and_years_of_quartz_and_aws_are_refused_with_a_remedy_that_wo
         ("0 0 12 ? * 6L", "FRIL", "0 0 12 ? * FRIL", 29),
         ("0 12 ? * 6#3", "FRI#3", "0 12 ? * FRI#3", 15),
         ("0 0 12 L * ? 2027", r#""2027", the year"#, "0 0 12 L * ?", 31),
-        ("0 0 12 ? * 1 *", r#"write "SUN" for "1""#, "0 0 12 ? * SUN", 10),
+        ("0 0 12 ? * 1 *", r#"write "SUN" instead of "1""#, "0 0 12 ? * SUN", 10),
         ("0 12 * * ? *", r#""*", the year"#, "0 12 * * ?", 4),
         ("0 12 ? * WED *", "remove it", "0 12 ? * WED", 6),
         ("0 12 ? * 2-6 *", r#"remove it, and write "MON-FRI""#, "0 12 ? * MON-FRI", 4),
