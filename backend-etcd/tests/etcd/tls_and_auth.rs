@@ -62,7 +62,7 @@ async fn mutual_tls() -> Result<()> {
     for (identity, says) in [
         (format!("cert={cert}&key={key}"), format!("key is {key}: the key does not match")),
         (format!("cert={key}&key={cert}"), format!("cert is {key}: it holds no certificate")),
-        ("domain=a%20b".into(), "the name \"a b\"".into()),
+        ("domain=a%20b".into(), "\"a b\" is not a valid".into()),
     ] {
         let url = format!("etcds://{host}?ca={}&{identity}", certificates.authority().display());
         let error = connect_to(&url).await.unwrap_err();

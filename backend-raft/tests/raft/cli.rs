@@ -129,7 +129,7 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     // The test can still reach all three.
     let cut = NetworkFault::begin(Rule::around(&hosts[0], &hosts, Packets::Dropped)).unwrap();
     let said = says(3, &["status", url, "--member", "1"]);
-    assert!(said.contains("confirmed the group's leader to this member within 2s"), "{said}");
+    assert!(said.contains("could not confirm within 2s that the group has a leader"), "{said}");
     wait_until_ready("2").await;
 
     // Two of three still respond, but cannot reach each other.

@@ -129,7 +129,7 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     // A removal that would leave no majority up.
     let dead = (1..=3).find(|id| *id != leader && *id != follower).unwrap();
     // A member counts as up until the Raft leader reports it.
-    let report = format!("a member does not answer the Raft leader node={dead}");
+    let report = format!("a member is not responding to the Raft leader node={dead}");
     let reports = cluster.count(&report);
     cluster.kill(dead);
     cluster.logs_more(&report, reports).await;

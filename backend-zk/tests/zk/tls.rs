@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::common::{assert_error, campaign, elector, open, records, start_with, try_open, within};
+use crate::common::{ROOT, assert_error, campaign, elector, open, records, start_with, try_open, within};
 use crate::ensemble_identity::assert_url_rejected;
 use crate::observer_errors::end;
 use election_core::{Coordinator, Credential, ErrorKind, Result, TlsOptions};
@@ -120,7 +120,8 @@ async fn a_revoker_uses_tls_and_the_password() {
     let admin = zk.admin_as("bob", "secret").await.unwrap();
     let session = records(&admin, "ended", 1).await[0].session;
     let revoker = election_core::backend::Revoker::new(url.parse::<Config>().unwrap()).await.unwrap();
-    revoker.end(&session.to_string()).await.unwrap();
+    let (nonce, _) = admin.client().get_data(&format!("{ROOT}/.sessions/{session:016x}")).await.unwrap();
+    revoker.end(&format!("{session} {}", String::from_utf8_lossy(&nonce))).await.unwrap();
     records(&admin, "ended", 0).await;
 }
 
