@@ -175,6 +175,11 @@ impl Record {
                 self.campaigns.group.stream(request, self.session.timeout).await.unwrap_or_default();
             let mut next = views.next().await;
             while let Some(Item::View(view)) = next {
+                // This candidate may see itself as the leader just before its session reports the win. The
+                // win cancels this future, so a delay keeps the candidate from logging that it waits for itself.
+                if view.leader.as_ref().is_some_and(|leader| leader.id == self.candidate.id().as_str()) {
+                    sleep(LOG_AFTER).await;
+                }
                 next = match view.leader {
                     Some(leader) => log_waiting(election, &leader.id, leader.token, views.next()).await,
                     None => views.next().await,
