@@ -33,7 +33,9 @@ pub(crate) fn backend_of(url: &str) -> Result<Functions> {
     let scheme = url.split_once("://").map(|(scheme, _)| scheme).filter(is_scheme).unwrap_or_default();
     let Some((_, feature)) = SCHEMES.into_iter().find(|(known, _)| *known == scheme) else {
         let known = SCHEMES.map(|(scheme, _)| format!("{scheme}://")).join(", ");
-        return Err(Error::invalid_config(format!("unknown scheme {scheme:?} in the URL: expected {known}")));
+        let problem =
+            if scheme.is_empty() { "no scheme".into() } else { format!("unknown scheme {scheme:?}") };
+        return Err(Error::invalid_config(format!("{problem} in the URL: expected {known}")));
     };
     let enabled: &[(&str, Functions)] = &[
         #[cfg(feature = "postgres")]

@@ -376,7 +376,7 @@ impl Config {
             ));
         }
         if node.data.as_os_str().is_empty() {
-            return invalid("`data` is empty: set it to the member's data directory".into());
+            return invalid("`data` is missing: set it to the member's data directory".into());
         }
         if node.epoch > MAX_EPOCH {
             return invalid(format!("`epoch` is {}: it must be at most {MAX_EPOCH}", node.epoch));

@@ -157,7 +157,7 @@ impl Group<'_> {
         match self.node {
             Some(id) if !seen.contains_key(&id) => invalid(format!(
                 "`node={id}` is not in the member list: set `node` to this member's position in the list (1 to {count}), \
-                 or list the member with its id, as in `{id}@host:port`"
+                 or to a positive id that is listed as `ID@host:port`"
             )),
             _ => Ok(()),
         }

@@ -189,7 +189,7 @@ fn errors_name_the_invalid_parameter() {
         ("raft://[::1]:1,[::1]:2?node=1&data=x&join=maybe", "use `yes`, `wait` or `no`"),
         ("raft://[::1]:1,[::1]:2?node=1&data=x&replaces=2", "requires `join=yes`"),
         ("raft://[::1]:1,[::1]:2?node=1&data=x&join=yes&replaces=1", "new member needs a new id"),
-        ("raft://h1:1?node=1", "`data` is empty"),
+        ("raft://h1:1?node=1", "`data` is missing"),
         ("raft://h1:1?data=x", "`data` requires `node`"),
         ("raft://h1:1?nod=1&data=x", "unknown parameter \"nod\""),
         ("raft://h1:1?node=1&data=x&jion=yes&replaces=2", "unknown parameter \"jion\""),

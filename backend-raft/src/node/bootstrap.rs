@@ -95,8 +95,8 @@ async fn form_group(ctx: Arc<NodeContext>, clients: Vec<(NodeId, NodeClient)>) -
         let waiting = match probe_all(&ctx, &clients).await? {
             Probed::Missing(missing) if missing.is_empty() => break,
             Probed::Missing(missing) => format!(
-                "waiting to bootstrap the group, which needs all listed members: node {} is down, did not respond within \
-                 {PROBE_TIMEOUT:?}, was started with `join`, or already has data",
+                "waiting to bootstrap the group, which needs all listed members (missing: {}). A member is missing if \
+                 it does not respond within {PROBE_TIMEOUT:?}, was started with `join`, or already has data",
                 comma_separated(missing)
             ),
             Probed::Formed => "the group is already bootstrapped: waiting for its Raft leader".into(),

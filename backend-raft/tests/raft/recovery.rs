@@ -159,7 +159,7 @@ fn a_group_is_formed_once_all_its_members_are_up_in_any_order_and_by_repeated_st
 async fn missing_and_unresponsive_members_are_logged() {
     let mut cluster = Cluster::prepare("profile=wan");
     cluster.start_node(1);
-    cluster.logs_somewhere("to bootstrap the group, which needs all listed members: node 2, 3").await;
+    cluster.logs_somewhere("to bootstrap the group, which needs all listed members (missing: 2, 3)").await;
     [2, 3].into_iter().for_each(|id| cluster.start_node(id));
     assert!([1, 2, 3].map(|id| cluster.node(id).ready()).into_iter().all(|leader| leader > 0));
     let follower = cluster.follower();
