@@ -29,8 +29,8 @@ pub async fn a_restart_ends_only_the_dead_session(fixture: &dyn Fixture) {
     with_a_bystander_in(fixture, fixture).await;
 }
 
-/// Runs [`a_restart_ends_only_the_dead_session`] with the live process connected to the service `other`. If
-/// `other` is a different cluster, its session ids may collide with those of `fixture`.
+/// Tests that a restart ends only the dead session, while the live process is connected to the service `other`.
+/// If `other` is a different cluster, its session ids may collide with those of `fixture`.
 pub async fn with_a_bystander_in(fixture: &dyn Fixture, other: &dyn Fixture) {
     let Some(host) = cfg!(target_os = "linux").then(|| tempfile::tempdir_in("/dev/shm")) else { return };
     let (host, election) = (host.expect("a directory"), fixture.election("e"));
