@@ -53,6 +53,8 @@ pub enum Role {
     /// The node is listed in this process's configuration, but is not in the group, according to the most
     /// up-to-date member that responded.
     Listed,
+    /// No member responded, so the node's role is not known.
+    Unknown,
 }
 
 /// A member's replication progress, as reported by that member.
@@ -387,9 +389,11 @@ fn summarize(reports: MemberReports) -> GroupStatus {
     let (term, committed) = known()
         .fold((0, 0), |(term, committed), status| (term.max(status.term), committed.max(status.committed)));
     let observers = known().map(|status| status.observers).sum();
+    let none_responded = known().next().is_none();
     let role = |id: u64| match newest.members.iter().find(|member| member.id == id) {
         Some(member) if member.votes => Role::Voter,
         Some(_) => Role::Learner,
+        None if none_responded => Role::Unknown,
         None => Role::Listed,
     };
     let member = |(id, MemberReport { address, status, confirmed }): (u64, MemberReport)| {

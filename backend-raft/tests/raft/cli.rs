@@ -105,6 +105,12 @@ async fn an_administrator_sees_and_changes_a_group() {
     cluster.kill(leader);
     cluster.kill(other);
     assert!(says(3, &["status", &format!("{url}?timeout=1s")]).contains("the group is unhealthy"));
+
+    // Without any response, neither the membership nor the number of sessions is known.
+    cluster.kill((1..=3).find(|id| ![leader, other].contains(id)).unwrap());
+    let said = says(3, &["status", &format!("{url}?timeout=1s")]);
+    assert!(said.matches("unknown").count() == 3 && !said.contains("sessions"), "{said}");
+    assert!(says(3, &["status", "--json", &format!("{url}?timeout=1s")]).contains(r#""sessions": null"#));
 }
 
 /// A partitioned member still responds and has applied all that it knows of, so its own report proves nothing.

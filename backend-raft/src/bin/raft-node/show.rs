@@ -10,14 +10,19 @@ fn role(role: Role) -> &'static str {
     match role {
         Role::Voter => "voter",
         Role::Learner => "learner",
-        Role::Listed => "no member",
-        _ => "?",
+        Role::Listed => "non-member",
+        _ => "unknown",
     }
 }
 
 /// Returns whether a quorum confirms the Raft leader, and the leader responds and reports no problem.
 pub(crate) fn is_sound(group: &GroupStatus) -> bool {
     group.leader.is_some_and(|leader| group.is_ready(leader))
+}
+
+/// Returns whether any member responded. Otherwise the group's counters are unknown, not zero.
+fn has_responded(group: &GroupStatus) -> bool {
+    group.members.iter().any(|member| member.state.is_ok())
 }
 
 pub(crate) fn status(group: &GroupStatus, as_json: bool) -> io::Result<()> {
@@ -42,6 +47,9 @@ pub(crate) fn status(group: &GroupStatus, as_json: bool) -> io::Result<()> {
         &["NODE", "ADDRESS", "ROLE", "TERM", "APPLIED", "BEHIND", ""],
         &group.members.iter().map(row).collect::<Vec<_>>(),
     )?;
+    if !has_responded(group) {
+        return writeln!(io::stdout(), "no member reported its status: see the errors above");
+    }
     let leader = group.leader.map_or("no Raft leader".to_owned(), |leader| format!("Raft leader {leader}"));
     let sessions = group.sessions;
     let elections = group.elections;
@@ -70,14 +78,15 @@ fn status_json(group: &GroupStatus) -> Value {
             "error": member.state.as_ref().err().or(member.confirmed.as_ref().err()),
         })
     };
+    let if_known = |count: u64| has_responded(group).then_some(count);
     json!({
         "healthy": is_sound(group),
         "leader": group.leader,
-        "term": group.term,
-        "committed": group.committed,
-        "sessions": group.sessions,
-        "elections": group.elections,
-        "observers": group.observers,
+        "term": if_known(group.term),
+        "committed": if_known(group.committed),
+        "sessions": if_known(group.sessions),
+        "elections": if_known(group.elections),
+        "observers": if_known(group.observers),
         "members": group.members.iter().map(member).collect::<Vec<_>>(),
     })
 }
