@@ -268,6 +268,11 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
             counts.by_outcome().into_iter().filter(|(outcome, n)| *n > 0 || *outcome == Outcome::Finished);
         let counts: Vec<_> = counts.map(|(outcome, count)| format!("{count} {outcome}")).collect();
         rows.push([election, tick, &outcome, &next, &counts.join(", "), schedule].map(output::printable));
+        if queue.state.leader().is_none() && ticks.as_ref().is_some_and(Ticks::needs_leader) {
+            problems.push(format!(
+                "{election}: this job has no leader: check that one of its processes is running"
+            ));
+        }
         let lines = gaps
             .iter()
             .map(|gap| &gap.message)

@@ -108,12 +108,17 @@ impl Ticks {
     /// Returns whether the job is healthy: no tick has been left unfinished since the last success, and nothing
     /// blocks the next tick. A job that is no longer scheduled is unhealthy only if it has a `missed` tick.
     pub(crate) fn is_healthy(&self, has_leader: bool) -> bool {
-        let needs_leader =
-            self.resident || self.last.as_ref().is_some_and(|last| last.outcome == Outcome::Started);
         let has_recovered = self.gaps.last().is_none_or(|latest| Some(latest.gap.last) < self.last_success);
         let is_running =
-            (has_leader || !needs_leader) && has_recovered && !self.overdue && self.problem.is_none();
+            (has_leader || !self.needs_leader()) && has_recovered && !self.overdue && self.problem.is_none();
         (self.retired || is_running) && self.missed().is_none()
+    }
+
+    /// Returns whether the job should have a leader now, because its processes keep campaigning between ticks
+    /// or because a tick is unfinished.
+    pub(crate) fn needs_leader(&self) -> bool {
+        let is_unfinished = self.last.as_ref().is_some_and(|last| last.outcome == Outcome::Started);
+        !self.retired && (self.resident || is_unfinished)
     }
 
     /// Returns the first tick that did not run because the leading host's crontab lacks its line.

@@ -211,9 +211,9 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     let status = status(&site).await?;
     assert!(status.stdout.contains("host's time is") && status.stdout.contains("only in that"), "{status:?}");
     let remedy = status.stdout.split('`').nth(1).with_context(|| format!("{status:?}"))?;
-    let mended = finish(&site.elect(&remedy.split(' ').skip(1).collect::<Vec<_>>())).await?;
-    assert!(mended.code == Some(0) && mended.stdout.contains("discarded the future tick"), "{mended:?}");
-    assert!(mended.stdout.contains("resumes from 2"), "{mended:?}");
+    let rewound = finish(&site.elect(&remedy.split(' ').skip(1).collect::<Vec<_>>())).await?;
+    assert!(rewound.code == Some(0) && rewound.stdout.contains("discarded the future tick"), "{rewound:?}");
+    assert!(rewound.stdout.contains("resumes from 2"), "{rewound:?}");
     host.prints("ran").await?;
 
     let mistyped = finish(&site.elect(&["checkpoint", "--rewind", &site.election("f")])).await?;
@@ -361,6 +361,10 @@ async fn a_failed_tick_stays_red_until_it_is_run_again_beside_the_running_job(si
     let status = site.elect(&["status", &site.election("e")]);
     finish_until("a healthy job", &status, |status| status.code == Some(0)).await?;
     assert_eq!(resident.stdout(), "");
+
+    resident.ended_after(Signal::TERM).await?;
+    let stopped = finish(&status).await?;
+    assert!(stopped.code == Some(1) && stopped.stdout.contains("this job has no leader"), "{stopped:?}");
     Ok(())
 }
 
