@@ -104,11 +104,13 @@ impl Schedule {
             return Err(Error::invalid_config(format!("the schedule {expression:?} {reason}")));
         }
         let cron = parse(&fields).map_err(|error| {
-            let field = invalid_field(&fields).unwrap_or_default();
+            let reason = invalid_field(&fields).unwrap_or_else(|| match fields[..] {
+                [name] if name.starts_with('@') => "is not a supported shorthand".to_owned(),
+                _ if matches!(fields.len(), 5 | 6) => format!("is invalid ({error})"),
+                _ => format!("has the wrong number of fields ({})", fields.len()),
+            });
             let remedy = if error.to_string().contains("Range") { RANGES } else { SYNTAX };
-            Error::invalid_config(format!(
-                "the schedule {expression:?} is invalid{field} ({error}): {remedy}"
-            ))
+            Error::invalid_config(format!("the schedule {expression:?} {reason}: {remedy}"))
         })?;
         let text = match zone.iana_name().unwrap_or(time_zone) {
             "UTC" => expression,
@@ -366,18 +368,18 @@ fn parse(fields: &[&str]) -> Result<Cron, croner::CronError> {
 /// Describes the first field that is invalid by itself, because croner's errors do not identify the field.
 fn invalid_field(fields: &[&str]) -> Option<String> {
     const NAMES: [&str; 6] = [
-        "second, 0 to 59",
-        "minute, 0 to 59",
-        "hour, 0 to 23",
-        "day of the month, 1 to 31",
-        "month, 1 to 12",
-        "day of the week, 0 to 7",
+        "second (0 to 59)",
+        "minute (0 to 59)",
+        "hour (0 to 23)",
+        "day of the month (1 to 31)",
+        "month (1 to 12)",
+        "day of the week (0 to 7)",
     ];
     let first = NAMES.len().checked_sub(fields.len()).filter(|first| *first <= 1)?;
     fields.iter().zip(first..).find_map(|(field, place)| {
         let mut alone = ["*"; 6];
         alone[place] = field;
-        parse(&alone).is_err().then(|| format!(" at {field:?}, the {}", NAMES[place]))
+        parse(&alone).is_err().then(|| format!("has the invalid value {field:?} for the {}", NAMES[place]))
     })
 }
 
