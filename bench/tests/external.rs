@@ -43,7 +43,7 @@ async fn a_bad_url_is_explained_without_its_password() {
     for (url, reason) in [
         ("me:hunter2@host", "scheme"),
         ("memory://", "scheme"),
-        ("raft://127.0.0.1:1?node=1&data=x", "without `node`"),
+        ("raft://127.0.0.1:1?node=1&data=x", "`node` is specific"),
         ("etcd://me:hunter2@127.0.0.1:1?tll=4s", "tll"),
         ("etcd://me:hunter2@127.0.0.1:1?timeout=1s", "refused"),
         ("postgres://127.0.0.1:1/db?password=hunter2&timeout=1s", "refused"),

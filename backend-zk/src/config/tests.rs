@@ -1,5 +1,5 @@
 use election_core::ErrorKind;
-use election_core::backend::{Credentials, SessionOptionsExt};
+use election_core::backend::Credentials;
 #[cfg(target_os = "linux")]
 use proptest::prelude::*;
 #[cfg(target_os = "linux")]
