@@ -15,7 +15,7 @@
 //! | save | a transaction that compares the create revision of the leader's key and the mod revision of the checkpoint |
 //! | request to step down or requeue | a put of `<root>/.mailboxes/<mailbox>` on the sender's lease; each session watches its own mailbox key for these requests |
 //!
-//! The key layout matches that of Go's `concurrency.Election` and `etcdctl elect`, so their candidates can
+//! The key layout is the same as in Go's `concurrency.Election` and `etcdctl elect`, so their candidates can
 //! share an election with this library's: `etcdctl elect /election/billing` competes with
 //! `elector("billing")`. This backend ignores other keys under an election's prefix and logs a warning,
 //! whereas Go's candidates wait for such keys to be deleted.

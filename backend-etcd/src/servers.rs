@@ -376,7 +376,7 @@ impl ClusterId {
 /// A single endpoint is not compared, even if its name resolves to several servers, because they cannot be addressed
 /// individually. Its responses are still checked, so a replaced cluster is detected.
 impl Servers {
-    /// Rejects a response whose cluster id differs from that of the first response.
+    /// Rejects a response whose cluster id differs from the id in the first response.
     pub(crate) fn check_cluster_id(
         &self,
         index: usize,

@@ -19,7 +19,7 @@ use crate::pod::Pod;
 
 pub(crate) struct LeaderLabel {
     api: Api,
-    /// The pod's namespace, which need not be that of the Leases.
+    /// The pod's namespace, which may differ from the Leases' namespace.
     pub(crate) namespace: String,
     pod: String,
     /// How often the leader corrects the labels.

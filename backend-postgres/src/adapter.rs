@@ -46,7 +46,7 @@ pub trait Adapter: Send + Sync + 'static {
     /// which works through every pooler.
     ///
     /// # Errors
-    /// The client's error. Its text, or that of one of its sources, must contain the server's message.
+    /// The client's error. The error or one of its sources must contain the server's message.
     fn query(
         connection: &mut Self::Connection,
         sql: &str,

@@ -123,7 +123,7 @@ const TRANSIENT: [&str; 8] =
 
 fn explain(cause: Error) -> StoreError {
     let text = cause.to_string();
-    // The only URL that object_store redacts in errors is that of AWS STS. So "REDACTED" means that the
+    // The only URL that object_store redacts in errors is the AWS STS URL. So "REDACTED" means that the
     // request to assume the IAM role has failed.
     let role =
         if text.contains("REDACTED") { "cannot assume the role AWS_ROLE_ARN through STS: " } else { "" };

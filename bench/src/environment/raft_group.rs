@@ -202,7 +202,7 @@ impl Group {
                 Backend::Raft => self.url().parse::<election::raft::Config>()?.admin().await?.status().await,
                 backend => Err(anyhow::anyhow!("the feature `{backend}` is disabled"))?,
             };
-            // Report no leader until every member is ready. Callers go on to stop a member, and the group
+            // Report no leader until every member is ready. Callers then stop a member, and the group
             // would lose its majority if a restarted member were still rejoining.
             let all_ready = status.members.iter().all(|member| status.is_ready(member.id));
             Ok((status.leader.filter(|_| all_ready), status.committed))

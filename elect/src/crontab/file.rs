@@ -1,4 +1,4 @@
-//! Parses a crontab. The format is that of Debian's cron, plus `CRON_TZ`, `@every`, and options in comments.
+//! Parses a crontab in the format of Debian's cron, plus `CRON_TZ`, `@every`, and options in comments.
 
 #[cfg(test)]
 mod tests;

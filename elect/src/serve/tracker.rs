@@ -91,7 +91,7 @@ pub(super) struct Report {
     /// For a job or a shard group: whether `elect status` would exit with 0.
     #[serde(skip_serializing_if = "Option::is_none")]
     healthy: Option<bool>,
-    /// Present if the name is that of a shard group, and `null` while its shares are unknown.
+    /// Present if the name refers to a shard group, and `null` while its shares are unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) group: Option<Option<Shares>>,
 }

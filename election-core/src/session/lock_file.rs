@@ -194,7 +194,7 @@ fn write(file: &File, identity: &str, wait: Duration, handles: &[String]) -> io:
 }
 
 /// Opens and locks a file, unless its owner is alive and still holds the exclusive lock. This takes a shared
-/// lock. Otherwise a second process that checks the same file would mistake our lock for that of a live
+/// lock. Otherwise a second process that checks the same file would attribute our lock to a live
 /// owner.
 async fn lock_if_dead(path: &Path) -> Option<File> {
     let mut delays = RETRY_DELAYS_MS.into_iter();

@@ -218,7 +218,7 @@ impl<C: GroupConfig> Backend for Embedded<C> {
     }
 
     async fn send(&self, _: &Sessions<Self>, election: &ElectionName, to: &str, request: &str) -> Result<()> {
-        // A key that does not parse cannot belong to any candidacy, so there is nobody to notify.
+        // A key that does not parse cannot belong to any candidacy, so there is no candidate to notify.
         let Some(to) = CandidacyId::parse(to) else { return Ok(()) };
         let request = Request::Send { election: election.as_str().into(), to, request: request.into() };
         let sent = self.client.group.call(request, self.client.timeout).await;

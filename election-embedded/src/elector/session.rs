@@ -89,7 +89,7 @@ impl SessionClient {
              instead, so failover is slower: raise `ttl` if the network is always this slow",
             longer.ttl
         );
-        // Leave the first session to expire. It has no candidacies, so it blocks nobody.
+        // Leave the first session to expire. It has no candidacies, so it blocks no election.
         Ok(self.open_with(longer, self.timeout * 2).await?.0)
     }
 

@@ -1,8 +1,8 @@
 //! [`PaxosChecker`]: compares what the members of a Paxos group apply, and tracks who holds a seat (the right
 //! to vote).
 //!
-//! - Between two bootstraps ("foundings"), every member applies the same batch at each index and reaches the
-//!   same state.
+//! - Within one bootstrapped group ("founding"), every member applies the same batch at each index and
+//!   reaches the same state.
 //! - The members that bootstrap a group never include a majority that held seats in an earlier group, because
 //!   that earlier group could have continued.
 

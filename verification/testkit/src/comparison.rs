@@ -122,7 +122,7 @@ impl Row {
 
     fn find(name: &str) -> Result<&'static Self> {
         let names = || ROWS.iter().map(|row| row.fault).collect::<Vec<_>>().join(", ");
-        ROWS.iter().find(|row| row.fault == name).with_context(|| format!("give one of {}", names()))
+        ROWS.iter().find(|row| row.fault == name).with_context(|| format!("specify one of {}", names()))
     }
 
     /// Whether this fault is injected into `library`.
@@ -204,7 +204,7 @@ pub async fn run(args: &Args) -> Result<()> {
     }
     ensure!(
         failed.is_empty(),
-        "some trials failed; the candidates' logs are in {}. To make the missing ones, add --results {}",
+        "some trials failed; the candidates' logs are in {}. To run the missing trials, add --results {}",
         logs.display(),
         results.display()
     );

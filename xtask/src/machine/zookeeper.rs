@@ -25,7 +25,7 @@ pub(super) fn is_here() -> bool {
 pub(super) fn unpack() -> Result<()> {
     get().with_context(|| {
         format!(
-            "no ZooKeeper from Debian {RELEASE}; to go on, put zookeeper.jar and zookeeper-jute.jar of ZooKeeper 3.9.4 \
+            "no ZooKeeper from Debian {RELEASE}; to continue, put zookeeper.jar and zookeeper-jute.jar of ZooKeeper 3.9.4 \
              or later into {FOLDER}, under these names"
         )
     })

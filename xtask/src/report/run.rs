@@ -42,16 +42,16 @@ pub(super) fn describe(figures: &[Figure]) -> Run {
     #[expect(clippy::cast_precision_loss, reason = "a number of processors")]
     let is_busy = busy > cores as f64 * 0.2;
     let flaws = [
-        (commits.len() > 1, format!("The figures are of several commits: {}.", join(&commits))),
+        (commits.len() > 1, format!("The figures come from several commits: {}.", join(&commits))),
         (contexts().any(|at| at.commit.is_none()), "The commit is unknown.".into()),
         (
             commits.iter().any(|commit| commit.ends_with('+')),
             "The sources differed from the commit (marked +).".into(),
         ),
-        (machines.len() > 1, "The figures are of several machines: do not compare them.".into()),
+        (machines.len() > 1, "The figures come from several machines: do not compare them.".into()),
         (quick > 0, format!("{quick} of {} figures were measured with --quick.", figures.len())),
     ];
-    let warning = format!("Other programs used {busy:.1} of {cores} processors when a bench began.");
+    let warning = format!("Other programs used {busy:.1} of {cores} cores when a benchmark began.");
     Run {
         count: figures.len(),
         when: format!("{} to {}", date(first), date(last)),
