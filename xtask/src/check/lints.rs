@@ -9,8 +9,10 @@ const FACADE: &str = "election";
 
 /// Lints the whole workspace with all features.
 pub(super) fn clippy(provided: &Provided) -> Result<()> {
-    let all = ["clippy", "--workspace", "--all-targets", "--all-features", "--keep-going"];
-    deny_warnings(provided, Run::cargo().args(all))
+    let all = ["clippy", "--workspace", "--all-features", "--keep-going"];
+    // `--all-targets` would lint every binary a second time, as a benchmark harness.
+    let targets = ["--lib", "--bins", "--examples", "--tests", "--bench=*"];
+    deny_warnings(provided, Run::cargo().args(all).args(targets))
 }
 
 /// What takes too long for the gate. The facade is linted as users build it: with each backend alone, and with none. So
