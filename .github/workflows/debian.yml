@@ -1,4 +1,4 @@
-# Runs one command as root, with the setup that the gate and the long runs share. `cargo xtask` installs the servers.
+# Runs one command as root, with the setup shared by CI checks and extended tests. `cargo xtask` installs the servers.
 # This workflow has passed actionlint, and has not run on GitHub yet.
 name: Run on Debian
 
@@ -18,11 +18,11 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      # Debian 12 has the oldest supported etcd and ZooKeeper. Rust is pinned, so that a new lint cannot fail the gate.
+      # Debian 12 has the oldest supported etcd and ZooKeeper. Rust is pinned, so that a new lint cannot break CI.
       image: rust:1.95-bookworm
       # Tests create namespaces and cgroups, and keep the servers' data in /dev/shm.
       options: --privileged --init --tmpfs /dev/shm:exec,size=4g
-    # As in .ci/run. GitHub sets CI=true, so a test whose server is missing fails.
+    # These settings match .ci/run. GitHub sets CI=true, so a test whose server is missing fails.
     env:
       CARGO_INCREMENTAL: "0"
       CARGO_PROFILE_DEV_DEBUG: "false"

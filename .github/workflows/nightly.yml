@@ -1,4 +1,4 @@
-# What takes too long for the gate, or can fail without a change to the code.
+# Runs the checks that are too slow to run for each change, or that can fail without a code change.
 # This workflow has passed actionlint, and has not run on GitHub yet.
 name: Nightly
 
@@ -29,7 +29,7 @@ jobs:
         id: list
         run: |
           release=$(git describe --tags --abbrev=0 --match 'v[0-9]*' 2>/dev/null || echo HEAD)
-          seed=$((GITHUB_RUN_NUMBER * 10000)) # other seeds in each run
+          seed=$((GITHUB_RUN_NUMBER * 10000)) # different seeds in each run
           commands=$(cargo xtask test --list | jq -Rnc --arg release "$release" --arg seed "$seed" '[
             inputs | split("  ")[0] |
             if   . == "cargo xtask test gate"     then empty
@@ -51,7 +51,7 @@ jobs:
     with:
       command: ${{ matrix.command }}
 
-  # As a user would build it: with the runner's stable Rust, and without root or servers.
+  # Builds the project as a user would: with the runner's stable Rust, and without root permissions or servers.
   platforms:
     strategy:
       fail-fast: false
@@ -63,12 +63,12 @@ jobs:
       - uses: actions/checkout@v4
       - run: cargo test --locked
       - run: cargo demo
-      - uses: arduino/setup-protoc@v3 # only now, because the steps above must work without it
+      - uses: arduino/setup-protoc@v3 # installed late, because the steps above must work without it
         with:
           repo-token: ${{ github.token }}
       - run: cargo build --locked -p election -p elect --all-features
 
-  # Every feature but `sqlx`, which is documented to need a later Rust.
+  # Checks every feature except `sqlx`, which is documented to require a newer Rust version.
   minimum-rust:
     uses: ./.github/workflows/debian.yml
     with:

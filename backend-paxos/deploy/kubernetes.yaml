@@ -72,7 +72,8 @@ spec:
                 matchLabels: { app: billing }
       containers:
         - name: billing
-          # Your service. It connects to ELECTION_URL, and answers /ready with is_ready() of coordinator.backend::<Paxos>().
+          # Your service. It connects to ELECTION_URL, and answers /ready by calling is_ready() on
+          # coordinator.backend::<Paxos>().
           image: registry.example.org/billing:1.0
           env:
             - name: NODE

@@ -42,7 +42,7 @@ data:
       [ "$place" != "${HOSTNAME##*-}" ] || own=$id
       place=$((place + 1))
     done
-    : "${own:?ids has none for $HOSTNAME}"
+    : "${own:?the ids list has no entry for $HOSTNAME}"
     tls="cluster=$(cat cluster)&ca=/tls/ca.pem&cert=/tls/node-$own.pem&key=/tls/node-$own.key"
     profile="profile=$(cat profile)"
     # Members 1 to 3 form the group. Members with higher ids join the existing group.

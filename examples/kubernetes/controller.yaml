@@ -14,11 +14,11 @@ kind: Role
 metadata:
   name: controller
 rules:
-  # The election.
+  # Permissions for leader election.
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
     verbs: [list, watch, create, update, delete]
-  # The controller's own work.
+  # Permissions for the controller's own work.
   - apiGroups: [""]
     resources: [configmaps]
     verbs: [list, watch, update]
