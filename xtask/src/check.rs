@@ -30,7 +30,7 @@ pub(crate) fn all(steps: &mut Steps, long: bool) {
     let mut provided = Provided::default();
     steps.then("clippy, all features", || {
         provided = machine::provide(machine::needs::BUILD)?;
-        lints::clippy(&provided)
+        lints::clippy(&provided, long)
     });
     if long && !steps.any_failed() {
         lints::long(steps, &provided);

@@ -43,8 +43,8 @@ pub(crate) enum Task {
     /// Run the static checks: formatting, links, architecture invariants, that the mutant patches apply, and
     /// clippy
     Check {
-        /// Also lint each feature on its own, compile the mutants and run rustdoc. This more than doubles the
-        /// time
+        /// Also lint the unit tests and each feature on its own, compile the mutants and run rustdoc. This more
+        /// than doubles the time
         #[arg(long)]
         all: bool,
     },

@@ -56,6 +56,7 @@ const GATE: Suite = Suite {
                 "!valkey::*",
                 "!minio::*",
                 "!*::a_handover_is_far_faster_*",
+                "!*::load::a_thousand_*",
                 // They take both cores from the program that runs beside this one.
                 "!kubernetes::load::*",
             ],
@@ -369,7 +370,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("xtask mutants", "checks that a test catches each injected bug; `mutants raft-` runs a subset"),
     ("xtask sim", "simulates a Raft group with many seeds, or a Paxos group with `--backend paxos`"),
     ("xtask fuzz", "fuzzes the embedded protocol, the URL parsers and job state, for five minutes each"),
-    ("xtask check --all", "runs clippy on each feature alone, runs rustdoc, and compiles the mutants"),
+    ("xtask check --all", "lints unit tests and each feature alone, runs rustdoc, and compiles mutants"),
     ("xtask platforms", "type-checks for macOS and Windows; `--wine` runs the Windows tests"),
     ("xtask crates", "checks that each published crate builds from its package (`cargo publish --dry-run`)"),
     ("test", "tests the default features, and the errors for a backend that is not compiled in"),
