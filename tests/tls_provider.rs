@@ -1,4 +1,5 @@
-//! The library installs no provider for rustls, and uses the one that the process has installed.
+//! Checks that the library installs no rustls crypto provider, and uses the one that the
+//! process has installed.
 //!
 //! This file has a single test, because the installed provider is global to the process.
 

@@ -1,4 +1,5 @@
-//! Thousands of elections on one session. They need the cores to themselves, so they are a program of their own.
+//! Thousands of elections on one session. These tests are a separate binary, so that they do not compete with
+//! other tests for CPU time.
 #![cfg(target_os = "linux")]
 
 #[allow(dead_code)] // The other tests use the rest.
@@ -40,8 +41,8 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
         held.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // One renewal every 6.7 s: two whole ones, and parts of two more. There is no request per election, and no new
-    // stream.
+    // The session renews every 6.7 s, so allow for two complete renewals and parts of two more. Holding the
+    // leaderships must not cost a request per election, or open a new stream.
     let used = requests(&etcd).await? - before;
     println!("{used} requests in 13 s");
     assert!(used > 0.0 && used <= 5.0 * REQUESTS_PER_RENEWAL, "TIMING: {used} requests in 13 s");
@@ -73,8 +74,8 @@ async fn renewals_adapt_to_a_low_max_txn_ops() -> Result<()> {
     Ok(())
 }
 
-/// This happens at process start and after an outage. No campaign may time out because of the others, and renewals
-/// must not queue behind the campaigns or the observers.
+/// Thousands of campaigns start at once when a process starts, and again after an outage. No campaign may
+/// time out because of the others, and renewals must not queue behind the campaigns or the observers.
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_campaigns_at_once() -> Result<()> {
     const ELECTIONS: usize = 3_000;
@@ -128,7 +129,7 @@ async fn thousands_of_campaigns_at_once() -> Result<()> {
     let (lost, again) = all_lead("after an outage").await?;
     assert_eq!(lost, ELECTIONS);
     assert!(again < at_first * 10, "TIMING: {again:?} after an outage, {at_first:?} at first");
-    // All resign at once.
+    // Dropping the tasks resigns all leaderships at once.
     drop(leaders);
     records(&etcd, "/election/", 0).await?;
     Ok(())

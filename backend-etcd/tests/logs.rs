@@ -1,4 +1,5 @@
-//! Log output. This is a separate test binary, because the log of waiting candidates is rate-limited per process.
+//! Log output. These tests are a separate binary, because the messages that waiting candidates log are
+//! rate-limited per process.
 #![cfg(target_os = "linux")]
 
 use std::time::Duration;
@@ -54,7 +55,8 @@ async fn a_foreign_key_is_logged() -> Result<()> {
     Ok(())
 }
 
-/// One candidate writes a revision every 2 s, so 7,200 revisions look like four hours of history.
+/// The backend estimates the age of etcd's history from the write rate. The only candidate here writes a
+/// revision every 2 s, so 7,200 revisions look like four hours of history.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<()> {
     let options = EtcdOptions::new().flag("--quota-backend-bytes=33554432");
@@ -84,7 +86,7 @@ async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<
     Ok(())
 }
 
-/// One test, because the warning is logged only once a minute.
+/// Both cases are in one test, because the warning is logged at most once a minute.
 #[test]
 fn work_that_blocks_is_logged_but_a_synchronous_program_is_not() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;

@@ -1,4 +1,5 @@
-//! The metrics of a group. A program of its own, because all members of a process share one recorder.
+//! Tests a group's metrics. This is a separate test binary, because all members in a process share one
+//! metrics recorder.
 #![cfg(target_os = "linux")]
 
 use std::time::Duration;

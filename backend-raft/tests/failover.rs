@@ -1,9 +1,10 @@
-//! What a crash or stop of the Raft leader costs the elections.
+//! Tests how a crash or clean shutdown of the Raft leader affects elections.
 //!
-//! By default the tests run a few trials. For figures:
+//! By default the tests run only a few trials. To take measurements, run:
 //!
 //! ```text
-//! PROFILE=fast TRIALS=100 cargo test --release -p election-raft --test failover -- --nocapture raft_leader_ends
+//! PROFILE=fast TRIALS=100 cargo test --release -p election-raft --test failover \
+//!     -- --nocapture raft_leader_ends
 //! cargo test --release -p election-raft --test failover -- --ignored --nocapture idle
 //! ```
 #![cfg(target_os = "linux")]
@@ -31,8 +32,8 @@ fn random_delay() -> Duration {
     Duration::from_millis(100 + u64::from(rand::random::<u8>()))
 }
 
-/// Three workers each embed a member and lead an election. The one with the Raft leader is killed, so its session must be
-/// expired by a Raft leader that has never seen it renewed.
+/// Three workers each embed a member and lead an election. The worker that hosts the Raft leader is killed,
+/// so the new Raft leader must expire a session that it has never seen renewed.
 async fn crash_with_the_raft_leader(profile: &str) {
     let cluster = Cluster::prepare(&format!("profile={profile}"));
     let start =
@@ -47,7 +48,7 @@ async fn crash_with_the_raft_leader(profile: &str) {
     let next = win(&successor, &format!("e{id}")).await;
     let token = next.token().get();
     assert!(token > tokens[id as usize - 1], "SAFETY BROKEN: tokens out of order");
-    // The killed member comes back with its data, and leads again.
+    // The killed worker restarts with its member's data, and wins the election again.
     let restarted = start(id);
     next.resign().await.ok();
     assert!(restarted.wins() > token, "SAFETY BROKEN: tokens out of order");
@@ -59,7 +60,7 @@ async fn a_leader_that_crashes_with_the_raft_leader_is_replaced() {
     crash_with_the_raft_leader("lan").await;
 }
 
-/// Four client processes that each lead an election.
+/// Starts four client processes, and waits until each leads its own election.
 fn leading_clients(cluster: &Cluster, parameters: &str) -> [Worker; 4] {
     let url = format!("raft://{}?{parameters}", cluster.members.join(","));
     let start =
@@ -71,8 +72,8 @@ fn leading_clients(cluster: &Cluster, parameters: &str) -> [Worker; 4] {
     clients
 }
 
-/// Repeatedly ends the Raft leader with `end`, and returns how many leaderships in other processes were lost. Only
-/// trials for which `end` returns true count, and there must be at least one.
+/// Repeatedly stops the Raft leader by calling `end`, and returns how many leaderships the client processes
+/// lost. A trial counts only if `end` returns true. Panics if no trial counts.
 fn raft_leader_ends(parameters: &str, end: impl Fn(&mut Cluster, u64) -> bool) -> usize {
     let mut cluster = Cluster::start(parameters);
     let clients = leading_clients(&cluster, parameters);
@@ -106,15 +107,16 @@ fn raft_leader_ends(parameters: &str, end: impl Fn(&mut Cluster, u64) -> bool) -
     lost
 }
 
-/// The profile in `PROFILE`, by default `wan`, which works on a busy machine.
+/// Returns the URL parameter and the timings of the profile named in `PROFILE`. The default is `wan`, which
+/// works on a busy machine.
 fn profile() -> (String, election_raft::RaftTiming) {
     let name = env_or("PROFILE", "wan".to_owned());
     let url = format!("raft://127.0.0.1:1?profile={name}");
     (format!("profile={name}"), url.parse::<election_raft::Config>().unwrap().raft)
 }
 
-/// A trial counts only if the failover was as fast as the profile promises. A slower one means that the machine is
-/// overloaded.
+/// A trial counts only if the failover was as fast as the profile promises. A slower one means that the
+/// machine is overloaded.
 #[test]
 fn the_crash_of_the_raft_leader_ends_no_leadership_elsewhere() {
     let (parameters, timing) = profile();
@@ -127,7 +129,8 @@ fn the_crash_of_the_raft_leader_ends_no_leadership_elsewhere() {
     assert_eq!(raft_leader_ends(&parameters, crash), 0);
 }
 
-/// The sessions are too short to outlive a crash of the Raft leader, so they survive only if the transfer works.
+/// The sessions are too short to outlive a crash of the Raft leader, so they survive only if the transfer
+/// works.
 #[test]
 fn a_clean_stop_transfers_the_raft_leadership_and_ends_no_leadership() {
     const HANDED_OVER: &str = "the Raft leadership was transferred";
@@ -146,8 +149,8 @@ fn a_clean_stop_transfers_the_raft_leadership_and_ends_no_leadership() {
     assert!(2 * handovers.get() >= stops.get(), "TIMING: {handovers:?} of {stops:?}");
 }
 
-/// Records stalls of the whole machine, with a real-time thread on each core. Virtual machines have them, and members
-/// cannot distinguish them from a crash.
+/// Records stalls of the whole machine, using a real-time thread on each core. Such stalls occur on virtual
+/// machines, and members cannot distinguish them from a crash.
 #[derive(Default, Clone)]
 struct Stalls(Arc<Mutex<Vec<(Instant, Duration)>>>);
 
@@ -201,8 +204,8 @@ fn schedule(policy: &str, priority: &str) {
 #[ignore = "takes an hour and needs root; `cargo xtask test raft-idle` runs it for ten minutes"]
 fn idle_on_busy_cores() {
     let seconds = env_or("IDLE_SECONDS", 3600);
-    // Set the priority before starting any process. testkit starts all processes from one thread, which inherits the
-    // priority only when it is created, for the first process.
+    // Set the priority before starting any process. testkit starts all processes from one thread, which
+    // inherits the priority only when it is created, for the first process.
     schedule("--rr", "1");
     let groups = ["profile=fast", "profile=lan"].map(|profile| {
         let cluster = Cluster::start(profile);

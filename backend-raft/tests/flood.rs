@@ -1,4 +1,4 @@
-//! One client floods the group, and the other clients' elections carry on.
+//! Tests that one client flooding the group does not disrupt the elections of other clients.
 #![cfg(target_os = "linux")]
 
 mod common;
@@ -25,7 +25,7 @@ const FLOOD: Duration = Duration::from_secs(12);
 /// The flood's source address. Without TLS, clients are told apart by address.
 const FLOOD_ADDRESS: [u8; 4] = [127, 0, 0, 2];
 
-/// Opens connections in a loop and sends only `bytes` on each. Counts those that the node closes.
+/// Opens connections in a loop and sends only `bytes` on each. Counts the connections that the node closes.
 async fn connections(to: String, bytes: &'static [u8], refused: Arc<AtomicUsize>) {
     loop {
         let mut held = Vec::new();
@@ -44,7 +44,8 @@ async fn connections(to: String, bytes: &'static [u8], refused: Arc<AtomicUsize>
     }
 }
 
-/// Sends requests as fast as the node reads them. Counts the responses, and those that report the session limit.
+/// Sends requests as fast as the node reads them. Counts all responses in `answers`, and the responses that
+/// report the session limit in `limited`.
 async fn requests(to: String, target: u64, first: u64, answers: Arc<AtomicUsize>, limited: Arc<AtomicUsize>) {
     let mut stream = raw_client::connect_from(FLOOD_ADDRESS, &to).await.unwrap();
     raw_client::greet(&mut stream, &Hello::new(Sender::Client, target)).await.unwrap().unwrap();
@@ -87,7 +88,7 @@ async fn a_flood_from_one_host_leaves_the_elections_of_the_others_alone() {
     let counts: [Arc<AtomicUsize>; 4] = Default::default();
     let [silent, garbled, answers, limited] = &counts;
     let mut flood = JoinSet::new();
-    // These connect first, before the silent connections use up the address's handshake slots.
+    // Start the request floods first, before the silent connections use up the address's handshake slots.
     for index in 0..3 {
         flood.spawn(requests(to.clone(), leader, index << 32, answers.clone(), limited.clone()));
     }
@@ -95,7 +96,7 @@ async fn a_flood_from_one_host_leaves_the_elections_of_the_others_alone() {
         flood.spawn(connections(to.clone(), b"", silent.clone()));
     }
     flood.spawn(connections(to.clone(), &[0xff; 16], garbled.clone()));
-    // Meanwhile another client leads and resigns, and a new one connects.
+    // During the flood, another client keeps winning and resigning, and a new client connects.
     neighbour.assert_progress(FLOOD).await;
     let late = soon("a newcomer", Coordinator::connect(cluster.client_config().with_ttl(TTL))).await.unwrap();
     let won = win_at_once(&late, "late", "late").await;
@@ -170,8 +171,8 @@ async fn stalled_observers_take_little_memory_and_get_their_updates_later() {
         let mut updated = 0;
         while updated < OBSERVERS {
             let frame = raw_client::read_frame(&mut read).await.unwrap();
-            // A leader that briefly loses its quorum ends its streams (variant 2, `End`). A real observer would reopen
-            // them.
+            // A Raft leader that briefly loses its quorum ends its streams (variant 2, `End`). A real
+            // observer would reopen its stream.
             updated += usize::from(frame.len() > 64 * 1024 || frame[0] == 2);
         }
     };
@@ -211,8 +212,8 @@ async fn a_flood_of_handshakes_leaves_the_elections_of_the_others_alone() {
     steady.assert_held(&cluster).await;
 }
 
-/// Sends a recorded `ClientHello` on 100 connections at a time, up to a thousand times a second. That takes no
-/// computation. Counts those that were answered.
+/// Replays a recorded `ClientHello` on 100 connections at a time, up to a thousand connections per second. A
+/// replay costs the sender no computation. Counts the replays that the node answers.
 async fn replays(to: String, answered: Arc<AtomicUsize>) {
     let hello = raw_client::client_hello();
     let mut bursts = tokio::time::interval(Duration::from_millis(100));
@@ -239,13 +240,13 @@ async fn replayed_tls_hellos_take_no_threads_and_end_no_leadership() {
     let before = threads();
     let answered = Arc::new(AtomicUsize::new(0));
     let flood = tokio::spawn(replays(cluster.members[leader as usize - 1].clone(), answered.clone()));
-    // A new client gets in meanwhile.
+    // A new client can connect and make progress during the flood.
     Neighbour::of(&cluster).await.assert_progress(TTL / 2).await;
     let during = threads();
     flood.abort();
     eprintln!("{answered:?} hellos were answered; {before} threads before, {during} during the flood");
     assert!(answered.load(Ordering::Relaxed) >= 100, "not exercised");
-    // Reading the certificates may start one.
+    // Reading the certificate files may start another thread.
     assert!(during <= before + 2, "{before} threads have become {during}");
     steady.assert_held(&cluster).await;
 }
@@ -258,14 +259,14 @@ async fn a_flood_of_campaigns_leaves_the_elections_of_the_others_alone() {
     let cluster = Cluster::start_secure("profile=wan");
     let steady = MonitoredLeadership::lead(&cluster, cluster.client(TTL).await).await;
     let neighbour = Neighbour::of(&cluster).await;
-    // A separate certificate makes it a separate client.
+    // With its own certificate, the flooding client counts as a separate client.
     let files = cluster.authority().client("greedy", "election");
     let greedy = secured(cluster.client_config(), &files).with_ttl(TTL);
     let greedy = soon("a client", Coordinator::connect(greedy)).await.unwrap();
 
     let (mut flood, terms) = (JoinSet::new(), Arc::new(AtomicUsize::new(0)));
     for index in 0..CAMPAIGNS {
-        // Also in the election that the neighbour wants to win.
+        // Some of the campaigns compete in the election that the neighbour wants to win.
         let election = if index % 8 == 0 { "wanted".to_owned() } else { format!("greedy-{index}") };
         let (elector, terms) = (greedy.elector(&election).unwrap(), terms.clone());
         flood.spawn(async move {
@@ -289,15 +290,15 @@ async fn term(elector: &dyn Elector) {
     elector.campaign(Candidate::new("c").unwrap()).await.unwrap().resign().await.unwrap();
 }
 
-/// A well-behaved client that leads and resigns in a loop, and knows its rate without a flood.
+/// A well-behaved client that wins and resigns in a loop. `baseline` is its rate without a flood.
 struct Neighbour {
     client: Coordinator,
     baseline: f64,
 }
 
 impl Neighbour {
-    /// The fraction of its baseline rate that it must keep. It is low because the flood saturates the two cores that
-    /// all processes share.
+    /// The fraction of the baseline rate that the client must sustain during a flood. The fraction is low
+    /// because the flood saturates the two cores that all processes share.
     const SHARE: f64 = 0.01;
 
     async fn of(cluster: &Cluster) -> Self {

@@ -1,5 +1,5 @@
-//! One process campaigns in ten thousand elections at once. It wins all of them, loses none, and wins them again after
-//! an outage.
+//! One process campaigns in ten thousand elections at once. It wins all of them, loses none, and wins them
+//! again after an outage.
 #![cfg(target_os = "linux")]
 
 mod common;
@@ -20,7 +20,7 @@ use tokio::task::JoinSet;
 const ELECTIONS: usize = 10_000;
 const TTL: Duration = Duration::from_secs(10);
 
-/// Serializes the tests: each loads the whole machine.
+/// Serializes the tests, because each test saturates the machine.
 static ALONE: Mutex<()> = Mutex::const_new(());
 
 #[derive(Default)]
@@ -30,7 +30,7 @@ struct Counts {
 }
 
 impl Counts {
-    /// Waits until exactly `wanted` elections are led, and returns how long that took.
+    /// Waits until the process leads exactly `wanted` elections, and returns how long that took.
     async fn leading(&self, wanted: usize) -> Duration {
         let start = Instant::now();
         let reached = async {

@@ -1,7 +1,8 @@
-//! Many sessions from several processes, over TLS: none lapses, even across a change of the Raft leader.
+//! Holds many sessions from several processes over TLS, and checks that no session expires, even when the
+//! Raft leader changes.
 //!
-//! Each session leads its own election and must always have a quarter of its TTL left. The default is 200 sessions,
-//! because a debug build on two cores cannot do a thousand handshakes within one TTL. For more, run
+//! Each session leads its own election and must always have a quarter of its TTL left. The default is 200
+//! sessions, because a debug build on two cores cannot do a thousand handshakes within one TTL. For more, run
 //! `ELECTION_SESSIONS=1000 cargo test --release -p election-raft --test many_sessions -- --nocapture`.
 //! `ELECTION_PROFILE=fast` uses that profile's timings.
 #![cfg(target_os = "linux")]
@@ -25,7 +26,7 @@ const HELD: Duration = Duration::from_secs(30);
 /// How many sessions a process opens concurrently.
 const AT_ONCE: usize = 16;
 
-/// By default, sessions are long enough for a machine that runs other tests too.
+/// Returns the URL parameters. The default TTL is long enough for a machine that is also running other tests.
 fn parameters() -> String {
     std::env::var("ELECTION_PROFILE")
         .map_or_else(|_| "profile=wan&ttl=10s".to_owned(), |name| format!("profile={name}"))
@@ -52,7 +53,7 @@ async fn no_session_of_many_clients_lapses() {
     let status = cluster.client_config().admin().await.unwrap().status().await;
     assert_eq!((status.sessions, status.elections), (all, all));
 
-    // Hold them undisturbed, and then across a change of the Raft leader.
+    // Hold the sessions without any fault at first, and then across a change of the Raft leader.
     tokio::time::sleep(HELD / 2).await;
     let leader = cluster.raft_leader();
     assert!(cluster.terminate(leader).success());

@@ -20,14 +20,15 @@ async fn received(zk: &Zk) -> u64 {
     line.split_whitespace().last().unwrap().parse().unwrap()
 }
 
-/// Wins all these elections, 64 at a time.
+/// Wins all `elections`, 64 at a time.
 async fn lead_all(coordinator: &Coordinator, elections: &[String], id: &str) -> Vec<Leadership> {
     let electors = elections.iter().map(|election| elector(coordinator, election));
     let campaigns = electors.map(|elector| async move { campaign(&elector, id).await });
     iter(campaigns).buffer_unordered(64).collect().await
 }
 
-/// Deletes the record of the one among `leaders` that leads `election`, and checks that it notices.
+/// Deletes the record of the leader of `election`, and checks that the matching leadership in `leaders` ends
+/// as deposed.
 async fn depose(admin: &ZkAdmin, leaders: &[Leadership], election: &str) {
     let record = admin.records(&format!("{}/{election}", common::ROOT)).await.unwrap().remove(0);
     assert!(admin.delete(&record.key).await.unwrap());
@@ -49,7 +50,7 @@ async fn a_thousand_elections_share_one_session_and_its_renewals() {
     tokio::time::sleep(idle).await;
     let packets = received(&zk).await - before;
     println!("{packets} packets in {idle:?} of holding them");
-    // A sync and a write per renewal, the client's pings, and our `mntr` request.
+    // Expect a sync and a write per renewal, the client's pings, and our `mntr` request.
     assert!(packets <= 30, "TIMING: {packets} packets in {idle:?}");
     for leader in &leaders {
         leader.check().unwrap();
@@ -57,7 +58,7 @@ async fn a_thousand_elections_share_one_session_and_its_renewals() {
     let before = received(&zk).await;
     assert_eq!(coordinator.leaders("many-").await.unwrap().len(), 1000);
     let packets = received(&zk).await - before;
-    // Two requests, and two for each 128 elections. The slack is for pings and renewals.
+    // Listing takes two requests, plus two for every 128 elections. The slack is for pings and renewals.
     assert!(packets <= 18 + 20, "TIMING: {packets} packets to list the leaders");
     let admin = zk.admin().await.unwrap();
     depose(&admin, &leaders, "many-17").await;
@@ -184,11 +185,13 @@ async fn a_hundred_observers_cost_one_request_per_change() {
     }
     let packets = received(&zk).await - before;
     println!("{packets} packets for 20 rounds");
-    // Per round: the create, the own-record watch, the delete, and one read for all observers.
+    // Each round costs four requests: the create, the leader's watch on its own record, the delete, and one
+    // read that all observers share.
     assert!(packets <= 20 * 4 + 20, "TIMING: {packets} packets for 20 rounds");
 }
 
-/// After a reconnect, zookeeper-client restores watches in frames of 128 KiB, and fails if it needs two.
+/// After a reconnect, zookeeper-client restores its watches in frames of 128 KiB, and fails if they need more
+/// than one frame.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_thousand_elections_outlive_a_reset_connection() {
     let Some(zk) = single().await else { return };
@@ -198,7 +201,8 @@ async fn two_thousand_elections_outlive_a_reset_connection() {
     tokio::time::sleep(Duration::from_millis(500)).await;
     proxy.cut().await.unwrap();
     proxy.heal().await.unwrap();
-    // Wait past every deadline that was proven before the reset.
+    // Wait until every deadline from before the reset has passed, so that only a session that still renews
+    // survives.
     tokio::time::sleep(Duration::from_secs(14)).await;
     let lost: Vec<_> = leaders.iter().filter_map(|leader| leader.check().err()).collect();
     assert!(lost.is_empty(), "{} lost: {:?}", lost.len(), lost[0]);
@@ -249,7 +253,8 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
     .await;
     proxy.cut().await.unwrap();
     proxy.heal().await.unwrap();
-    // Wait past every deadline that was proven before the reset.
+    // Wait until every deadline from before the reset has passed, so that only a session that still renews
+    // survives.
     tokio::time::sleep(Duration::from_secs(24)).await;
     drop(leaders);
     for _ in &names {
@@ -261,7 +266,7 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn thousands_of_concurrent_campaigns_all_win() {
     const ELECTIONS: usize = 4_000;
-    /// It normally takes seconds, but longer on a busy machine.
+    /// Winning all elections normally takes seconds, but can take much longer on a busy machine.
     const TIMEOUT: Duration = Duration::from_secs(120);
     let Some(zk) = single().await else { return };
     let coordinator = connect(&zk.authority(), 10_000).await;

@@ -12,7 +12,7 @@ use testkit::Backend;
 /// The TTL of every session.
 const TTL: Duration = Duration::from_secs(4);
 
-/// The backend's servers; `None` if they are not installed (on a laptop: see [`testkit::need`]).
+/// Starts the backend's servers. Returns `None` if they are not installed (see [`testkit::need`]).
 async fn environment(backend: Backend, servers: usize) -> Option<Environment> {
     if !is_available(backend) {
         return None;
@@ -42,7 +42,7 @@ fn numbers(event: &Value, field: &str) -> usize {
     event[field].as_array().unwrap_or_else(|| panic!("no {field} in {event}")).len()
 }
 
-/// Checks the result of `cycle`, as a verb or as a command.
+/// Checks the result of `cycle`, which is both a verb on the command line and a command on standard input.
 fn check_cycles(result: &Value, candidates: u64) {
     assert_eq!(number(result, "candidates"), candidates);
     assert_eq!(number(result, "elapsed_ns"), 3_000_000_000);
@@ -134,7 +134,7 @@ async fn idle(environment: &Environment) -> Result<()> {
     worker.end().await
 }
 
-/// The next `count` events of this kind, which must be about different shards.
+/// Waits for the next `count` events of this kind, and indexes them by shard. No shard may appear twice.
 async fn by_shard(worker: &mut Driver, kind: &str, count: usize) -> Result<BTreeMap<u64, Value>> {
     let mut events = BTreeMap::new();
     for _ in 0..count {
@@ -190,7 +190,8 @@ verbs! { raft, Raft: candidate }
 #[cfg(feature = "paxos")]
 verbs! { paxos, Paxos: candidate shards }
 
-/// Three members in processes of their own: cycles through one of them, notices, a crash, a restart.
+/// Runs three Raft members as separate processes, and tests observer notices, `cycle` on one member, a crash
+/// and a restart.
 #[cfg(feature = "raft")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_of_drivers() -> Result<()> {
@@ -226,7 +227,7 @@ async fn shards_are_lost_before_they_are_taken_after_a_join_and_at_quit() -> Res
     let environment = environment(Backend::Raft, 1).await.expect("raft needs no server");
     let mut stays = start(&environment, "shards", 0, &["--elections", "4"])?;
     by_shard(&mut stays, "leader", 4).await?;
-    // Without a data directory, it is a client of the Raft group.
+    // Without a data directory, the second driver is a client of the Raft group instead of a member.
     let mut client = arguments(&environment, "shards", 1, &["--elections", "4"])?;
     let data = client.iter().position(|arg| arg == "--data-dir").context("no data directory")?;
     client.drain(data..data + 2);

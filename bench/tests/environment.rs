@@ -10,8 +10,9 @@ async fn start(setting: Setting) -> Environment {
     Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap()
 }
 
-/// A failover that waits for a session to expire takes at least half the TTL, and a clean exit or a restart takes less. A
-/// stall of the machine can blur that, so there are three attempts.
+/// Checks that `fault` causes a failover of the expected duration: more than half the TTL if a session has to
+/// expire, and less after a clean exit or a restart. A stall of the machine can distort the measurement, so
+/// there are three attempts.
 async fn ends_in_a_failover(environment: &Environment, fault: Fault) {
     let mut candidates = Candidates::start(environment, fault).await.unwrap();
     let mut times = Vec::new();
@@ -59,7 +60,7 @@ async fn client_links_and_server_links_are_delayed() {
     }
 }
 
-/// What ten campaigns and resignations cost.
+/// Returns how much the servers' counters grow during ten campaigns and resignations.
 async fn cost_of_ten_cycles(setting: Setting) -> Counters {
     let environment = start(setting.with_long_ttl()).await;
     let coordinator = environment.local().await.unwrap();
@@ -68,7 +69,8 @@ async fn cost_of_ten_cycles(setting: Setting) -> Counters {
     environment.counters().await.unwrap() - before
 }
 
-/// A request has three statements, and counts once. A few renewals and polls may come on top.
+/// A request consists of three SQL statements, but must be counted once. The upper bound allows for a few
+/// renewals and polls.
 #[tokio::test]
 async fn requests_to_postgres_are_counted() {
     if is_available(Backend::Postgres) {
@@ -78,7 +80,7 @@ async fn requests_to_postgres_are_counted() {
     }
 }
 
-/// A few renewals and polls may come on top.
+/// The upper bound allows for a few renewals and polls.
 #[tokio::test]
 async fn a_campaign_on_redis_takes_two_requests() {
     if !is_available(Backend::Redis) {

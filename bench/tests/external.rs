@@ -1,4 +1,4 @@
-//! The benchmarks against a cluster that is given by its URL, and that an application uses too.
+//! Runs the benchmarks against an external cluster, which is specified by URL and shared with an application.
 
 use anyhow::Result;
 use bench::environment::{Environment, Setting, settings};

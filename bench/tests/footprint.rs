@@ -1,4 +1,5 @@
-//! Bounds the memory per held election, and checks that rounds of elections leak nothing. No timing.
+//! Checks the memory used per held election, and that repeated rounds of elections leak nothing. These tests
+//! do not measure time.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -56,7 +57,8 @@ fn raft_holds_elections_in_two_kibibytes_each_and_leaks_nothing() {
     check(Backend::Raft);
 }
 
-/// Holds the elections and resigns them. Concurrency is low, because connections keep buffers for their peak load.
+/// Wins the elections, and then resigns them. Concurrency is low, because connections keep the buffers that
+/// they allocated for their peak load.
 async fn hold(coordinator: &Coordinator, elections: usize) {
     let win = async |i| {
         coordinator.elector(&format!("held-{i}"))?.campaign(Candidate::new("leader").unwrap()).await

@@ -1,4 +1,4 @@
-//! `elect` on macOS and Windows. On Linux, the tests in `elect/` cover the same commands.
+//! Tests of `elect` on macOS and Windows. On Linux, the tests in `elect/` cover the same commands.
 #![cfg(not(target_os = "linux"))]
 
 use tokio::process::Command;

@@ -58,7 +58,7 @@ proptest! {
         let Timing { ttl, renew_every, attempt_timeout, drift, margin, .. } = timing;
         match timing.validate(proof_lag) {
             Ok(()) => {
-                // Even on the slowest clock that the drift allows, validity plus margin must not exceed the TTL.
+                // Even on the slowest clock that the drift allows, validity plus margin must fit in the TTL.
                 let real = (nanos(validity) + nanos(margin)) / (1.0 - drift);
                 // The validity is rounded to a nanosecond of our clock.
                 let rounded = 1.0 / (1.0 - drift);

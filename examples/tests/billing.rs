@@ -16,7 +16,8 @@ async fn run(billing: &mut Command) -> (Option<i32>, String) {
     (output.status.code(), String::from_utf8(text).unwrap())
 }
 
-/// For the first line of a failure, which decides whether `cargo xtask test` repeats the test.
+/// Returns the demo's error line. Put it in the first line of a failure message, because that line decides
+/// whether `cargo xtask test` retries the test.
 fn error_in(output: &str) -> &str {
     output.lines().find(|line| line.starts_with("error: ")).unwrap_or("no error")
 }
@@ -35,8 +36,9 @@ async fn every_invoice_is_charged_once(billing: &mut Command) -> String {
     output
 }
 
-/// The checkpoint names the invoice at which the fault came, or the next one if the leader could finish it. It is one
-/// behind if the leadership had changed just before.
+/// Checks the checkpoint that each successor resumes from. It names the invoice during which the fault
+/// occurred, or the next invoice if the leader was able to finish. It is one invoice behind if the leadership
+/// changed just before the fault.
 fn successors_go_on_from_the_checkpoint(output: &str) {
     let invoices_after = |words: &str| -> Vec<(&str, usize)> {
         let lines = output.lines().filter_map(|line| line.split_once(words));
@@ -46,7 +48,7 @@ fn successors_go_on_from_the_checkpoint(output: &str) {
     let checkpoints = invoices_after("resumes from the checkpoint: invoice ");
     assert_eq!((faults.len(), checkpoints.len()), (9, 9), "{output}");
     for ((fault, at), (_, saved)) in faults.into_iter().zip(checkpoints) {
-        // A signal takes time to arrive, and until then the leader rightly goes on charging.
+        // A signal takes time to arrive, and until then the leader correctly continues to charge invoices.
         assert!(!fault.contains("told to stop") || saved <= at + 1, "TIMING: a slow stop in {output}");
         assert!(at.abs_diff(saved) <= 1, "{output}");
     }

@@ -1,4 +1,4 @@
-//! The example of a shard group, from start to audit.
+//! End-to-end tests of the shard group example, including its final audit.
 #![cfg(feature = "raft")]
 
 use std::process::Command;
@@ -8,7 +8,8 @@ fn run(arguments: &[&str]) -> (Option<i32>, String) {
     let ended = Command::new(env!("CARGO_BIN_EXE_sharded_billing")).args(arguments).output().unwrap();
     let output = String::from_utf8(ended.stdout).unwrap();
     let errors = String::from_utf8(ended.stderr).unwrap();
-    // In the first line, which decides whether `cargo xtask test` repeats the test.
+    // Put the error in the first line of the failure message, because that line decides whether
+    // `cargo xtask test` retries the test.
     let error = errors.lines().find(|line| line.starts_with("Error: ")).unwrap_or("no error");
     assert!(errors.is_empty(), "{error}\n{output}{errors}");
     (ended.status.code(), output)

@@ -28,7 +28,8 @@ async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Res
 async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let (proxy, coordinator) = proxied(&etcd, "ttl=10s&timeout=2s").await?;
-    // Keep the session in use: an unused one is closed, and no new one can be opened while responses are blocked.
+    // Keep the session in use. An unused session is closed, and a new session cannot be opened while
+    // responses are blocked.
     let _busy = win(&coordinator, "other", "w-1").await?;
     let elector = coordinator.elector("billing")?;
     for _ in 0..3 {

@@ -1,4 +1,4 @@
-//! The checkpoint: its requests, lost responses, and keys that other programs have written.
+//! Checkpoints: the number of requests per save, lost responses, and keys that other programs have written.
 
 use anyhow::Result;
 use election_core::{Checkpoint, ErrorKind};
@@ -13,7 +13,7 @@ async fn a_save_is_one_request_and_one_commit() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=300s&timeout=30s").await?;
     let admin = etcd.admin().await?;
-    // The first leader creates the key, and the second finds it.
+    // The first leader creates the checkpoint key, and the second leader overwrites the existing key.
     for _ in 0..2 {
         let leadership = win(&coordinator, "billing", "w-1").await?;
         leadership.load_checkpoint().await?;
@@ -53,13 +53,14 @@ async fn a_save_whose_response_is_lost_succeeds_and_is_written_once() -> Result<
     Ok(())
 }
 
-/// Tokens start again in a new cluster, to which the key may have been copied.
+/// A checkpoint can have a higher token than the leader if its key was copied to a new cluster, where tokens
+/// start over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_with_a_higher_token_is_loaded_and_replaced() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
-    // So the save expects another revision than it finds.
+    // Load before the key is written, so that the save below expects an outdated mod revision.
     leadership.load_checkpoint().await?;
     etcd.admin().await?.put(KEY, b"token=1000000,sequence=9\ncopied").await?;
     let copied = coordinator.checkpoint("billing").await?;

@@ -18,13 +18,14 @@ use crate::support::{
     three, win, within,
 };
 
-/// Two separate single-server clusters.
+/// Starts two separate single-server clusters.
 async fn two() -> Result<Option<[Etcd; 2]>> {
     let Some(one) = single().await? else { return Ok(None) };
     Ok(Some([one, Etcd::single().await?]))
 }
 
-/// The error from `connect`, or from a campaign if no server responded in time for `connect`.
+/// Returns the error from `connect`. If `connect` succeeds because no server responded in time, returns the
+/// error from a campaign instead.
 async fn refusal(url: &str) -> Result<election_core::Error> {
     match within(connect_to(url)).await? {
         Err(error) => Ok(error),
@@ -81,7 +82,9 @@ async fn clusters_that_come_up_after_connecting_are_refused() -> Result<()> {
     let urls =
         [(&one, &other), (&other, &one)].map(|(one, other)| format!("etcd://{one},{other}?timeout=9s"));
     let (first, second) = tokio::try_join!(connect_to(&urls[0]), connect_to(&urls[1]))?;
-    // Both must come up at once: while one refuses connections, a process may lead in the other. A paused one is waited for.
+    // Both clusters must become reachable at the same time: while one cluster refuses connections, a process
+    // may be elected in the other. So pause the servers while healing the proxies, because a client waits for
+    // a paused server.
     clusters.iter().try_for_each(|etcd| etcd.pause(0))?;
     for proxy in &proxies {
         proxy.heal().await?;
@@ -113,12 +116,13 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
     Ok(())
 }
 
-/// A server started from a copy of a member's data has the same cluster id, and a member id that differs from the
-/// other endpoint's.
+/// A server started from a copy of a member's data has the same cluster id, and a member id that differs from
+/// the other endpoint's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_another_member_is_refused() -> Result<()> {
     let Some(production) = three().await? else { return Ok(()) };
-    // While the copy starts, it connects to its former peers. If it reaches their leader, it follows it and soon dies.
+    // Stop the original cluster first. A starting copy connects to its former peers, and if it reaches their
+    // leader, it becomes a follower and soon dies.
     for server in 0..3 {
         production.kill(server)?;
     }
@@ -132,7 +136,8 @@ async fn a_copy_of_another_member_is_refused() -> Result<()> {
     both_refuse([&production.endpoints()[0], &copy.endpoints()[0]], LONG_TIMEOUTS).await
 }
 
-/// While it connects, each coordinator can reach only one of the clusters.
+/// Each coordinator can reach only one of the clusters while it connects, so neither detects the conflict at
+/// first.
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<()> {
     let Some(clusters) = two().await? else { return Ok(()) };
@@ -159,7 +164,7 @@ async fn a_single_endpoint_is_not_probed() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let before = calls(&etcd).await?;
     let _coordinator = connect(&etcd, "ttl=300s&timeout=30s").await?;
-    // The grant of the session's lease.
+    // The only call is the grant of the session's lease.
     assert_eq!(calls(&etcd).await? - before, 1.0);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The leaders of many elections, and the watch on a queue.
+//! Listing the leaders of many elections, and watching an election's queue.
 
 use anyhow::{Context, Result};
 use futures::StreamExt;
@@ -10,7 +10,8 @@ use crate::support::{LONG_TIMEOUTS, connect, renewed, single, started, win, with
 async fn the_leaders_of_many_elections_are_one_request_unless_their_values_are_large() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let admin = etcd.admin().await?;
-    // The leader's key sorts after that of the waiting candidate, and a foreign key is older than both.
+    // In each election, the leader's key (`b`) sorts after the waiting candidate's key (`a`), and a foreign
+    // key (`config`) is older than both.
     for name in ["config", "b", "a"] {
         let keys: Vec<_> = (0..100).map(|shard| format!("/election/shard-{shard}/{name}")).collect();
         try_join_all(keys.iter().map(|key| admin.put(key, name.as_bytes()))).await?;

@@ -28,7 +28,7 @@ async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
         worst = worst.max(start.elapsed());
         assert_eq!(leadership.resign().await.unwrap_err().kind(), ErrorKind::NotLeader);
     }
-    // The watch must have detected it: the next renewal is 20 s away.
+    // Only the watch can detect the deletion this quickly, because renewals are 20 s apart.
     assert!(worst < Duration::from_secs(5), "TIMING: {worst:?}");
     Ok(())
 }
@@ -40,7 +40,7 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
     let other = connect(&etcd, LONG_TIMEOUTS).await?;
     let admin = etcd.admin().await?;
     let leader = win(&coordinator, "billing", "leader").await?;
-    // Enough waiters to overflow the server's buffer of watch events.
+    // Start enough waiting candidates to overflow the server's buffer of watch events.
     let elector = other.elector("billing")?;
     let waiters: Vec<_> = (0..300).map(|i| spawn_campaign(&elector, &format!("waiter-{i}"))).collect();
     let lease = records(&etcd, "/election/billing/", 301).await?[1].session;
@@ -65,10 +65,11 @@ async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()
     let waiter = spawn_campaign(&other.elector("billing")?, "next");
     let key = records(&etcd, "/election/billing/", 2).await?.remove(0).key;
     etcd.admin().await?.delete(&key).await?;
-    // This holds whether or not the loss has been noticed yet.
+    // The resignation fails whether or not the leader has noticed the deletion yet.
     assert_eq!(leader.resign().await.unwrap_err().kind(), ErrorKind::NotLeader);
     let next = within(waiter).await???;
-    // If the old leader wrongly deleted its successor's record in the background, it would do so within this time.
+    // If the old leader wrongly deleted its successor's record in the background, it would do so within this
+    // time.
     tokio::time::sleep(Duration::from_millis(100)).await;
     next.check().unwrap();
     records(&etcd, "/election/billing/", 1).await?;

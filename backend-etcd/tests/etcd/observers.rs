@@ -93,8 +93,8 @@ async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()>
     Ok(())
 }
 
-/// The data can be lost in a disk replacement, for example. Tokens then start over, and observers would wait forever
-/// for a higher one.
+/// etcd can lose its data, for example when a disk is replaced. Tokens then start over, so an observer that
+/// continued would wait forever for a higher token.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observation_ends_when_the_service_has_lost_its_data() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -185,14 +185,15 @@ async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> 
     proxy.cut().await?;
     event_where(&mut events, |event| matches!(event, LeaderEvent::Disconnected { .. })).await?;
     let before = started(&etcd, "Watch").await?;
-    // 25 MiB of changes in one election. A server that replays them puts up to 1,000 in one response.
+    // Write 25 MiB of changes to one election. A server that replays them puts up to 1,000 changes in one
+    // response.
     for _ in 0..400 {
         admin.put("/election/billing/694d8e0d7e2c1f0a", &[0; MAX_VALUE_BYTES]).await?;
     }
     proxy.heal().await?;
-    // The state is read again on the second stream.
+    // The observer reads the current state again once the new stream is open.
     event_where(&mut events, |event| event.leader().is_some()).await?;
-    // This event would come after any replayed backlog.
+    // If the server replayed the backlog, the observer would receive this deletion only afterwards.
     admin.delete("/election/billing/694d8e0d7e2c1f0a").await?;
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
     assert_eq!(started(&etcd, "Watch").await?, before + 1.0, "the stream broke again");
@@ -209,7 +210,8 @@ async fn a_renewal_that_rewrites_many_large_records_breaks_no_stream() -> Result
     let leadership = win(&coordinator, "billing", "w-0").await?;
     assert_eq!(event(&mut events).await?.leader().unwrap().token, leadership.token());
     let admin = etcd.admin().await?;
-    // Renewals also advance the revision, so a few joins may be missing. There is still far more than 4 MiB.
+    // Renewals also advance the revision, so a few candidates may not have joined when it reaches this value.
+    // The records still total far more than 4 MiB, gRPC's default message limit.
     let joined = admin.revision().await? + 100;
     for i in 0..100 {
         let candidate = Candidate::new(format!("w-{i}"))?.with_value(vec![0; MAX_VALUE_BYTES])?;
@@ -219,7 +221,7 @@ async fn a_renewal_that_rewrites_many_large_records_breaks_no_stream() -> Result
     eventually("all to be in the queue", async || Ok(admin.revision().await? >= joined)).await?;
     let before = started(&etcd, "Watch").await?;
     renewed(&leadership).await?;
-    // This event comes after all events of the renewal.
+    // The observer receives this deletion only after all events of the renewal.
     admin.delete_all("/election/billing/").await?;
     event_where(&mut events, |event| *event == LeaderEvent::Vacant).await?;
     assert_eq!(started(&etcd, "Watch").await?, before, "the stream broke");

@@ -40,7 +40,8 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
     let Some(etcd) = single().await? else { return Ok(()) };
     let one = connect(&etcd, "ttl=300s").await?;
     let other = connect(&etcd, "ttl=300s").await?;
-    // Test both paths: a predecessor on the same session needs a cheaper read than one on another session.
+    // Test both code paths: a candidate whose predecessor is on the same session uses a cheaper read than a
+    // candidate whose predecessor is on another session.
     for (election, coordinators, mailboxes) in
         [("alone", [&one, &one], 1.0), ("billing", [&one, &other], 2.0)]
     {
@@ -60,8 +61,8 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
         }
         let used = (calls(&etcd).await? - before.0, requests(&etcd).await? - before.1);
         assert!(used.0 <= 102.0, "TIMING: {election}: {used:?} requests for 50 handovers");
-        // Each handover also sends two messages on the watch stream, off the critical path: one cancels a watch and
-        // one starts the next. Each stream also sends heartbeats.
+        // Each handover also sends two messages on the watch stream, off the critical path: one cancels a
+        // watch and one starts the next. Each stream also sends heartbeats.
         let most = 204.0 + start.elapsed().as_secs_f64();
         assert!(used.1 <= most, "TIMING: {election}: {used:?} requests for 50 handovers");
         leadership.resign().await?;
@@ -69,7 +70,8 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
     Ok(())
 }
 
-/// etcd serves a watch that starts in the past only every 100 ms, and counts it as slow until then.
+/// etcd serves a watch that starts at a past revision from a catch-up loop that runs only every 100 ms. Until
+/// the watch has caught up, etcd's metrics count it as slow.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -78,7 +80,7 @@ async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() ->
     let (proxy, second) = proxied(&etcd, "ttl=60s").await?;
     proxy.delay(Direction::ToServer, Duration::from_millis(10));
     let admin = etcd.admin().await?;
-    // Keep both sessions open, so that the watches on their mailboxes start, and catch up, only once.
+    // Keep both sessions open, so that their mailbox watches start and catch up only once.
     let _held = [win(&first, "first", "first").await?, win(&second, "second", "second").await?];
     watches(&etcd, 4.0).await?;
     let slow = || etcd.metric(0, "etcd_debugging_mvcc_slow_watcher_total");
@@ -88,9 +90,10 @@ async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() ->
         let waiter = spawn_campaign(&second.elector("billing")?, "second");
         let joined = Instant::now();
         while joined.elapsed() < Duration::from_millis(40) {
-            // This moves the revision of the join into the past.
+            // Advance the revision, so that a watch from the revision of the join would have to catch up.
             admin.put("noise", b"x").await?;
-            // Each candidate watches its own record from its creation. The third watch is the one for the handover.
+            // Two watches may be slow, because each candidate watches its own record from the create
+            // revision. The third watch, which detects the handover, must not be slow.
             assert!(slow().await? <= 2.0, "TIMING");
         }
         leadership.resign().await?;
@@ -127,7 +130,7 @@ async fn a_handover_to_the_second_in_line_is_one_request() -> Result<()> {
 async fn an_elector_reuses_its_key() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let mut names = HashSet::new();
-    // The timeout is so long that no create is retried, which would prevent reuse.
+    // The timeout is so long that no create is retried. A key whose create was retried is not reused.
     let parameters = "ttl=60s&timeout=30s";
     let coordinators = [connect(&etcd, parameters).await?, connect(&etcd, parameters).await?];
     let electors = [coordinators[0].elector("billing")?, coordinators[1].elector("billing")?];
@@ -147,7 +150,8 @@ async fn an_elector_reuses_its_key() -> Result<()> {
     Ok(())
 }
 
-/// The foreign keys are settings with megabyte values, and the elections of a nested root.
+/// The test uses two kinds of foreign keys: application settings with 1 MB values, and the records of
+/// elections under a nested root.
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_keys_do_not_block_an_election() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };

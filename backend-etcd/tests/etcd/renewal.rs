@@ -1,4 +1,4 @@
-//! Renewing and closing sessions, and the leases that this leaves behind.
+//! Renewing and closing sessions, and cleaning up their leases.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::support::{
     two_leases, win, win_many, within,
 };
 
-/// A grant needs a quorum. A keep-alive does not: a deposed server answers it too.
+/// A renewal must grant a new lease, because a grant needs a quorum. A keep-alive would prove nothing,
+/// because a deposed etcd leader also answers it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_moves_the_record_to_a_new_lease() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -25,7 +26,8 @@ async fn a_renewal_moves_the_record_to_a_new_lease() -> Result<()> {
     Ok(())
 }
 
-/// Holds several leaderships for longer than the TTL, while another is won and resigned repeatedly.
+/// Holds several leaderships for longer than the TTL, while repeatedly winning and resigning another
+/// election.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_outlives_its_ttl() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -71,10 +73,11 @@ async fn a_ttl_raised_by_the_server_is_not_relied_on() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=1s").await?;
     assert!(etcd.options().minimum_ttl() > Duration::from_secs(1));
-    // A server with a lower minimum may become the etcd leader, and expire the lease after the requested TTL.
+    // The deadline must be based on the requested TTL: a server with a lower minimum TTL may become the etcd
+    // leader, and expire the lease after the requested TTL.
     let leadership = win(&coordinator, "billing", "w-1").await?;
     for _ in 0..10 {
-        // A busy machine may lose a session with a TTL of one second.
+        // A session with a TTL of one second may expire on a busy machine.
         let Ok(until) = leadership.valid_until() else { break };
         let left = until.saturating_duration_since(BootClock.now());
         assert!(left < Duration::from_secs(1), "SAFETY BROKEN: valid for {left:?}");
@@ -98,8 +101,8 @@ async fn an_idle_session_ends_and_the_next_campaign_opens_another() -> Result<()
     Ok(())
 }
 
-/// While a renewal is late, each read waits for up to a third of the timeout. That must stop when the session ends,
-/// even if no other session follows.
+/// While a renewal is late, each read is delayed by up to a third of the timeout. The delay must stop when
+/// the session ends, even if no new session is opened.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_session_that_ends_after_a_failed_renewal_does_not_delay_observers() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
@@ -148,8 +151,8 @@ fn work_that_blocks_every_thread_costs_no_leadership() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
-    // The lease is replaced three times per second. A record that is being deleted stays on the lease that is
-    // revoked.
+    // The lease is replaced three times per second. A renewal leaves a record that is being deleted on the
+    // old lease and then revokes that lease, so the revocation races with the resignation.
     let Some(etcd) = start_with(EtcdOptions::new().fast()).await? else { return Ok(()) };
     let coordinator = connect(&etcd, "ttl=1s&timeout=5s").await?;
     let keep = win(&coordinator, "held", "w-1").await?;

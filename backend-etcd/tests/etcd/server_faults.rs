@@ -57,8 +57,8 @@ async fn a_service_that_comes_up_later_is_used() -> Result<()> {
     Ok(())
 }
 
-/// Imitates a proxy that has lost etcd: answers every request with this HTTP status, and this gRPC status if there is
-/// one. It counts the requests.
+/// Simulates an HTTP proxy that cannot reach etcd. Answers every request with the HTTP status `status`, and
+/// with `grpc_status` if it is set. Returns the server's address and a counter of the answered requests.
 async fn http_server(status: u16, grpc_status: Option<u16>) -> Result<(String, Arc<AtomicUsize>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let address = listener.local_addr()?.to_string();
@@ -114,7 +114,8 @@ async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
     Ok(())
 }
 
-/// Many requests at once, because they share the choice of the server.
+/// Runs many campaigns concurrently, because all requests of a coordinator share the choice of which server
+/// to use.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_refusal_of_one_endpoint_is_not_fatal_while_the_other_is_away() -> Result<()> {
     const PERMISSION_DENIED: u16 = 7;
@@ -227,7 +228,8 @@ async fn a_leadership_survives_a_server_restart() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };
-    // The waiter's first requests may still be in flight when the server dies, and must outlast etcd's election.
+    // The waiter's first requests may still be in flight when the server dies, and must outlast etcd's
+    // election.
     let coordinator = connect(&etcd, "ttl=10s&timeout=9s").await?;
     let mut held = win_many(&coordinator, 10).await?;
     let waiter = spawn_campaign(&coordinator.elector("e-0")?, "waiter");
@@ -246,8 +248,8 @@ async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
     Ok(())
 }
 
-/// Here a quarter of the TTL exceeds the timeout for connecting and closing. One attempt must not use up that
-/// timeout.
+/// An attempt to connect or close may normally take a quarter of the TTL, which in this test exceeds the
+/// total timeout. The attempt on the hung server must still leave time to try another server.
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_and_close_succeed_when_the_first_server_hangs() -> Result<()> {
     let Some(etcd) = three().await? else { return Ok(()) };

@@ -24,7 +24,8 @@ pub(crate) fn log() {
     let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
 }
 
-/// Starts servers, and the [`log`]. Returns `None` if etcd is not installed, which is a failure in CI.
+/// Starts etcd servers and enables [`log`] output. Returns `None` if etcd is not installed, which is a
+/// failure in CI.
 pub(crate) async fn start_with(options: EtcdOptions) -> Result<Option<Etcd>> {
     log();
     Ok(if need::has(Tool::Etcd) { Some(Etcd::start(options).await?) } else { None })
@@ -40,7 +41,7 @@ pub(crate) async fn three() -> Result<Option<Etcd>> {
     start_with(EtcdOptions::new().nodes(3)).await
 }
 
-/// The URL of all servers.
+/// Returns a URL that lists all servers.
 pub(crate) fn url(etcd: &Etcd, parameters: &str) -> String {
     format!("etcd://{}?{parameters}", etcd.endpoints().join(","))
 }
@@ -79,8 +80,8 @@ pub(crate) async fn win_many(coordinator: &Coordinator, count: usize) -> Result<
     Ok(held)
 }
 
-/// Campaigns and resigns, and returns whether both were confirmed. A lost session is not an error: a busy machine may
-/// lose one with a TTL of one second.
+/// Campaigns and resigns, and returns whether both were confirmed. A lost session is not an error, because a
+/// session with a TTL of one second may expire on a busy machine.
 pub(crate) async fn cycle(elector: &Arc<dyn Elector>) -> election_core::Result<bool> {
     let cycle = async { elector.campaign(candidate("w-1")).await?.resign().await };
     let ended = |error: &Error| match error.downcast_ref() {
@@ -146,8 +147,9 @@ pub(crate) async fn started(etcd: &Etcd, method: &str) -> Result<f64> {
     Ok(count.context("no call at all")?.parse()?)
 }
 
-/// Waits until the server has exactly `count` watches. Each candidate watches its own record after 10 ms, and a
-/// waiting one also watches its predecessor. A session that has had a candidate watches its mailbox.
+/// Waits until the server has exactly `count` watches. Each candidate watches its own record once the record
+/// is 10 ms old, and a waiting candidate also watches its predecessor. A session that has had a candidate
+/// watches its mailbox.
 pub(crate) async fn watches(etcd: &Etcd, count: f64) -> Result<()> {
     testkit::until(&format!("{count} watches"), TIMEOUT, || async {
         let watches = etcd.metric(0, "etcd_debugging_mvcc_watcher_total").await;
@@ -156,7 +158,7 @@ pub(crate) async fn watches(etcd: &Etcd, count: f64) -> Result<()> {
     .await
 }
 
-/// Waits until there are at most two leases: the current one, and one that is being revoked.
+/// Waits until there are at most two leases: the current lease, and a previous lease that is being revoked.
 pub(crate) async fn two_leases(etcd: &Etcd) -> Result<()> {
     eventually("two leases at most", async || Ok(etcd.admin().await?.leases().await?.len() <= 2)).await
 }
@@ -166,8 +168,8 @@ pub(crate) async fn loss(leadership: &Leadership) -> Result<Loss> {
     within(leadership.ended()).await
 }
 
-/// Waits until a renewal that started after this call is proven. That is the second one, because one may be in
-/// flight.
+/// Waits until a renewal that started after this call has extended the deadline. This takes two extensions,
+/// because the first may come from a renewal that was already in flight.
 pub(crate) async fn renewed(leadership: &Leadership) -> Result<()> {
     for _ in 0..2 {
         let before = leadership.valid_until()?;
@@ -176,12 +178,12 @@ pub(crate) async fn renewed(leadership: &Leadership) -> Result<()> {
     Ok(())
 }
 
-/// The next event of an observation.
+/// Waits for the next event of an observation.
 pub(crate) async fn event(events: &mut LeaderEvents) -> Result<LeaderEvent> {
     Ok(within(events.next()).await?.context("the observation ended")??)
 }
 
-/// The error that ends an observation. Only `Disconnected` events may precede it.
+/// Waits for the error that ends an observation. Only `Disconnected` events may precede the error.
 pub(crate) async fn end(events: &mut LeaderEvents) -> Result<Error> {
     loop {
         match within(events.next()).await?.context("no error")? {

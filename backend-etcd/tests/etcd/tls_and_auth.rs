@@ -24,7 +24,7 @@ use crate::support::{
     spawn_campaign, start_with, started, watches, win, win_many, within,
 };
 
-/// The URL parameters with which a client trusts `ca`, and presents the certificate of `client`.
+/// Returns the URL parameters that make a client trust `ca` and present the certificate of `client`.
 fn tls_files(ca: &Path, client: &Certificates) -> String {
     let (cert, key) = (client.client_certificate(), client.client_key());
     format!("ca={}&cert={}&key={}", ca.display(), cert.display(), key.display())
@@ -40,15 +40,16 @@ async fn mutual_tls() -> Result<()> {
     win(&coordinator, "billing", "w-1").await?.resign().await?;
     let untrusted = Certificates::new("stranger")?;
     let refused = [
-        // The wrong CA; a client certificate that the server does not trust; the wrong server name; no client
-        // certificate.
+        // In order: the wrong CA, a client certificate that the server does not trust, the wrong server name,
+        // and no client certificate.
         format!("etcds://{host}?{}", tls_files(&untrusted.authority(), &certificates)),
         format!("etcds://{host}?{}", tls_files(&certificates.authority(), &untrusted)),
         format!("etcds://{host}?{files}&domain=example.org"),
         format!("etcds://{host}?ca={}", certificates.authority().display()),
     ];
     for url in refused {
-        // The server's reset can overtake its alert. That looks like a restart, which `connect` tolerates.
+        // The TCP reset can arrive before the server's TLS alert. `connect` then succeeds, because a reset
+        // looks like a server restart, so retry until it fails.
         let attempt = || async { Ok(within(connect_to(&url)).await?.err()) };
         let error = testkit::until("a refusal", Duration::from_secs(30), attempt).await?;
         println!("{error}");
@@ -69,7 +70,7 @@ async fn mutual_tls() -> Result<()> {
         println!("{error}");
         assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains(&says), "{error}");
     }
-    // Plain text on a TLS port, and the reverse.
+    // Connect without TLS to a TLS port, and with TLS to a plaintext port.
     let Some(plain) = single().await? else { return Ok(()) };
     for url in
         [format!("etcd://{host}?timeout=5s"), format!("etcds://{}?timeout=5s&{files}", plain.endpoints()[0])]
@@ -83,7 +84,8 @@ async fn mutual_tls() -> Result<()> {
     Ok(())
 }
 
-/// Writes an expired certificate for 127.0.0.1, its key, and a bundle of its CA and the CA of `others`.
+/// Writes three files: an expired certificate for 127.0.0.1, its key, and a bundle of its CA and the CA of
+/// `others`.
 fn expired(folder: &Path, others: &Certificates) -> Result<[PathBuf; 3]> {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -119,7 +121,7 @@ async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result
     let alone = connect_to(&format!("etcds://{one}?timeout=1s&{files}")).await?;
     let elector = alone.elector("billing")?;
     let campaign = within(elector.campaign(candidate("w-1"))).await?.unwrap_err();
-    // The observation must fail, or it would stay silent until the certificate is renewed.
+    // The observation must fail. Otherwise it would report nothing until the certificate is renewed.
     let observation = within(elector.observe().next()).await?.context("no error")?.unwrap_err();
     for error in [campaign, observation] {
         println!("{error}");
@@ -187,7 +189,8 @@ async fn passwords_and_permissions() -> Result<()> {
     let seen = tokio::time::timeout(TIMEOUT, elector.observe().next()).await?.unwrap();
     assert_eq!(seen.unwrap_err().kind(), ErrorKind::PermissionDenied);
     narrow.close().await?;
-    // Only the resignation above: a create that was refused needs no delete.
+    // The only delete is from the resignation above: a campaign whose create was denied has no record to
+    // delete.
     assert_eq!(started(&etcd, "DeleteRange").await?, 1.0);
     Ok(())
 }
@@ -201,7 +204,8 @@ async fn campaigns_succeed_while_users_are_added() -> Result<()> {
     let adding = tokio::spawn(async move {
         for i in 0..10 {
             root.add_user(&format!("u{i}"), "s3cret", "/elsewhere/").await?;
-            // Without a pause, every retry on a busy server would have a stale token too.
+            // Each change of users makes the auth token stale. Without this pause, every retry on a busy
+            // server would be rejected too.
             tokio::time::sleep(std::time::Duration::from_millis(200)).await;
         }
         anyhow::Ok(())
@@ -213,7 +217,7 @@ async fn campaigns_succeed_while_users_are_added() -> Result<()> {
     adding.await?
 }
 
-/// Enables authentication, and gives `worker:s3cret` access to the keys with this prefix.
+/// Enables authentication, and grants `worker:s3cret` access to the keys under `prefix`.
 async fn enable_auth_for_worker(etcd: &Etcd, prefix: &str) -> Result<()> {
     let admin = etcd.admin().await?;
     admin.add_user("worker", "s3cret", prefix).await?;
@@ -227,7 +231,7 @@ async fn with_worker(prefix: &str) -> Result<Option<Etcd>> {
     Ok(Some(etcd))
 }
 
-/// A root client, for permission changes that testkit's admin does not offer.
+/// Connects as `root`, for permission changes that testkit's admin client does not support.
 async fn root(etcd: &Etcd) -> Result<Client> {
     let options = ConnectOptions::new().with_user("root", "root");
     Ok(Client::connect([format!("http://{}", etcd.endpoints()[0])], Some(options)).await?)
@@ -251,7 +255,7 @@ async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> 
     Ok(())
 }
 
-/// Runs the `etcdctl` command with which an error's message ends.
+/// Runs the `etcdctl` command that the error message recommends.
 fn follow_advice(etcd: &Etcd, error: &Error) -> Result<()> {
     assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
     let text = error.to_string();
@@ -304,7 +308,8 @@ async fn the_permission_for_one_election_suffices_to_campaign_and_errors_name_th
     let leadership = win(&root, "billing", "w-3").await?;
     let _next = spawn_campaign(&root.elector("billing")?, "w-4");
     one_waits(&root).await?;
-    // A transfer reads its own election, campaigns there, and writes to a mailbox.
+    // The user lacks three permissions that a transfer needs, and each error names one of them: to read the
+    // transfer lock (a hidden election), to campaign for that lock, and to write to a mailbox.
     for _ in 0..3 {
         follow_advice(&etcd, &coordinator.transfer("billing", None, TIMEOUT).await.unwrap_err())?;
     }
@@ -319,7 +324,8 @@ async fn logins(etcd: &Etcd) -> Result<f64> {
     started(etcd, "Authenticate").await
 }
 
-/// Checks that a leader, a waiting candidate and an observer all go on after `rotate`.
+/// Checks that a leader, a waiting candidate and an observer all keep working after `rotate` has changed the
+/// credentials.
 async fn survives(config: Config, rotate: impl Future<Output = Result<()>>) -> Result<()> {
     let coordinator = Coordinator::connect(config).await?;
     let elector = coordinator.elector("billing")?;
@@ -369,13 +375,14 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
     let old = Certificates::new("worker")?;
     let new = Certificates::new("worker")?;
     let Some(etcd) = start_with(EtcdOptions::new().tls(&old)).await? else { return Ok(()) };
-    // One from each kind of source.
+    // Cover each kind of `Credential`: the CA is a fixed value, the certificate a file, and the key a
+    // callback.
     let both = Credential::new([fs::read(old.authority())?, fs::read(new.authority())?].concat());
     let key = old.client_key();
     let key = Credential::callback(move || std::future::ready(fs::read(&key)));
     let mut config: Config = format!("etcd://{}?ttl=15s&timeout=15s", etcd.authority()).parse()?;
     config.tls = Some(TlsOptions::new(both).with_identity(Credential::file(old.client_certificate()), key));
-    // From then on the server does not accept the old certificate.
+    // After the rotation, the server no longer accepts the old client certificate.
     let rotate = async {
         for file in [
             Certificates::authority,
@@ -443,7 +450,7 @@ async fn an_observation_outlasts_a_changed_password_with_few_login_attempts() ->
     Ok(())
 }
 
-/// Each denied watch is tried five times, each time on a new stream.
+/// Each denied watch is tried five times, and each attempt reopens the stream that all watches share.
 #[tokio::test(flavor = "multi_thread")]
 async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     let Some(etcd) = with_worker("/election/e-").await? else { return Ok(()) };
@@ -476,7 +483,7 @@ async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     Ok(())
 }
 
-/// The proxy assigns its own watch ids, so events could not be routed to their watchers.
+/// etcd's gRPC proxy assigns its own watch ids, so the backend cannot route events to their watchers.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
     if !need::has(Tool::OldestEtcd) {
@@ -534,7 +541,7 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
-    // Every change of users invalidates a JWT token. Any file will do as the signing key.
+    // Every change to etcd's users or roles makes existing JWTs stale. Any file can serve as the signing key.
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     let token = format!("--auth-token=jwt,sign-method=HS256,priv-key={key}");
     let Some(etcd) = start_with(EtcdOptions::new().flag(token)).await? else { return Ok(()) };
@@ -548,7 +555,7 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
     let campaigns = names.iter().map(|election| win(&coordinator, election, "w-1"));
     let held = futures::future::try_join_all(campaigns).await?;
     let used = logins(&etcd).await? - before;
-    // One login, plus one for the watch stream, or a few on a busy machine.
+    // Expect one login for the requests and one for the watch stream. A busy machine may need a few more.
     assert!((1.0..=5.0).contains(&used), "{used} logins for {} campaigns", held.len());
     Ok(())
 }

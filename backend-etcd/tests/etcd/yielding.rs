@@ -1,4 +1,5 @@
-//! Requests to yield: the mailbox's key and watch, and records that have no mailbox.
+//! Requests to step down or requeue: the mailbox key and watch that deliver them, and records that have no
+//! mailbox.
 
 use anyhow::Result;
 use election_core::{Coordinator, ErrorKind, Leadership};
@@ -8,7 +9,7 @@ use crate::support::{
     within,
 };
 
-/// Transfers a leadership to `next`, and returns the new one.
+/// Transfers `leadership` to a candidate of `next`, and returns the new leadership.
 async fn transfer(operator: &Coordinator, leadership: Leadership, next: &Coordinator) -> Result<Leadership> {
     let waiting = spawn_campaign(&next.elector("billing")?, "next");
     one_waits(operator).await?;
@@ -27,7 +28,8 @@ async fn a_transfer_leaves_no_key_and_no_watch() -> Result<()> {
     let operator = connect(&etcd, "ttl=300s&timeout=15s").await?;
     let leadership = win(&worker, "billing", "w-1").await?;
     let _next = transfer(&operator, leadership, &worker).await?;
-    // The ping is on the operator's lease, and its answer on the worker's.
+    // The transfer ends with a ping to the new leader, which leaves two mailbox keys: the ping, attached to
+    // the operator's lease, and the reply, attached to the worker's lease.
     records(&etcd, "/election/.mailboxes/", 2).await?;
     operator.close().await?;
     records(&etcd, "/election/", 2).await?;

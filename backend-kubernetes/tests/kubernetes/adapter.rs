@@ -1,4 +1,4 @@
-//! Coordinators on the application's own kube.
+//! Coordinators that use the application's own `kube::Client`.
 
 use std::fs;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -19,7 +19,7 @@ use tokio::time::sleep;
 use crate::rotation::revoke;
 use crate::support::{ELECTION, HANG, LEASES, config, lead, link, namespace, ttl};
 
-/// Connects as the guide does, with this `user` in the kubeconfig.
+/// Connects in the way that the guide shows, with `user` as the kubeconfig's user entry.
 async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Coordinator> {
     let kubeconfig = Kubeconfig::read_from(access.kubeconfig()?)?;
     let mut cluster = kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
@@ -32,7 +32,7 @@ async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Coord
     Ok(Coordinator::connect(config).await?)
 }
 
-/// The test has one thread, which is the application's runtime.
+/// The test runs on a single-threaded runtime, so `thread::sleep` blocks the application's whole runtime.
 #[tokio::test]
 async fn a_blocked_runtime_does_not_cost_the_leadership() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
@@ -54,7 +54,8 @@ async fn a_new_client_leaves_dead_connections_and_a_revoked_token_behind() -> Re
     let coordinator = connect(&admin.at(&link.endpoint()), user, "ttl=30m").await?;
     let leader = lead(&coordinator).await?;
 
-    // Fills the pool. Only the first request after the cut may time out.
+    // Fill the connection pool, then silently drop its connections. Only the first request after that may
+    // time out.
     try_join_all((0..8).map(|_| coordinator.candidates(ELECTION))).await?;
     link.forget(Told::Nobody);
     coordinator.candidates(ELECTION).await.unwrap_err();

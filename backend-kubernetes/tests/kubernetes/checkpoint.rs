@@ -1,4 +1,4 @@
-//! The checkpoint, as an annotation of the election's Lease.
+//! Checkpoints, which are stored in an annotation of the election's Lease.
 
 use anyhow::{Context, Result, bail, ensure};
 use election_core::{Checkpoint, ErrorKind};
@@ -73,7 +73,7 @@ async fn saves_in_a_tight_loop_leave_room_for_renewals_and_for_slower_processes(
     let Some(admin) = namespace().await? else { return Ok(()) };
     let first = connect(&admin, "").await?;
     let second = Tap::connect(&admin, "").await?;
-    // It loses every race with a save.
+    // With this delay, the second process loses every race against a save.
     second.delay_writes(std::time::Duration::from_millis(80));
     let leader = lead(&first).await?;
     let saves = async {
@@ -177,7 +177,7 @@ async fn the_checkpoint_can_be_removed_after_the_last_leader_has_crashed() -> Re
     leader.save_checkpoint("saved").await?;
     link.sever();
     let coordinator = connect(&admin, "").await?;
-    // A renewal that was already on its way counts as a sign of life.
+    // Retry the removal, because a renewal that was already in flight makes the leader look alive.
     until("the removal", HANG, || async { Ok(coordinator.remove_checkpoint(ELECTION).await.ok()) }).await?;
     ensure!(leader.check().is_err(), "SAFETY BROKEN: removed while {leader:?} leads");
     assert_eq!(coordinator.checkpoint(ELECTION).await?, Checkpoint::default());

@@ -1,4 +1,4 @@
-//! The requests that a candidate costs the API server.
+//! The number of requests that a candidate sends to the API server.
 
 use anyhow::Result;
 use election_core::clock::Instant;
@@ -8,7 +8,7 @@ use crate::support::{
 };
 use crate::tap::Tap;
 
-/// In a minute with the default TTL, each request per TTL is four requests.
+/// With the default TTL, one request per TTL amounts to four requests per minute.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
@@ -28,7 +28,8 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
     let ttls = Instant::now().saturating_duration_since(began).div_duration_f64(ttl());
     for (sent, (_, writes, reads)) in sent.iter().zip(budgets) {
         let updates = sent.iter().filter(|verb| **verb == "update").count();
-        // A period that has begun counts, and on a busy machine a late renewal makes others check their watch.
+        // Allow a few extra requests. The measurement may include part of another period, and on a busy
+        // machine a late renewal makes the other processes check their watches with a read.
         assert!(updates as f64 <= ttls * f64::from(writes) + 2.0, "TIMING: {sent:?} in {ttls} TTLs");
         assert!(
             (sent.len() - updates) as f64 <= ttls * f64::from(reads) + 3.0,
@@ -47,7 +48,8 @@ async fn a_handover_is_two_writes_and_no_read() -> Result<()> {
     for tap in [&first, &second] {
         tap.sends(1, |exchange| exchange.verb == "watch").await?;
     }
-    // This brings the leader's view up to date, whether or not its watch has shown the join yet.
+    // This write brings the leader's view of the Lease up to date, even if its watch has not delivered the
+    // join yet.
     leader.set_value("address").await?;
     let _ = (first.take(), second.take());
     leader.resign().await?;
@@ -65,7 +67,7 @@ async fn a_process_has_one_watch_for_all_its_elections() -> Result<()> {
         let elector = tap.coordinator.elector(&format!("shard-{number}"))?;
         leaders.push(elector.campaign(election_core::Candidate::new("a")?).await?);
     }
-    // The watch on the first Lease is replaced by one on the namespace.
+    // Two watches are expected: the watch on the first Lease is replaced by a watch on the whole namespace.
     let watches = tap.take_verbs().into_iter().filter(|verb| *verb == "watch").count();
     assert!(watches <= 2, "TIMING: {watches} watches");
     admin.kubectl(&["delete", "lease", "shard-19"]).await?;

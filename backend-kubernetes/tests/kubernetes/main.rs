@@ -1,5 +1,5 @@
-//! The Kubernetes backend on real API servers. The conformance laws, the chaos runs and the elections with client-go are
-//! in `testkit`.
+//! Tests of the Kubernetes backend against real API servers. The conformance tests, the chaos tests and the
+//! tests of elections shared with client-go are in `testkit`.
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 

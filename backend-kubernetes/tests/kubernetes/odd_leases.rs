@@ -1,4 +1,4 @@
-//! Leases of other programs, with values that the API server accepts and that this library never writes.
+//! Leases written by other programs, with values that the API server accepts but this library never writes.
 
 use anyhow::Result;
 use kube::api::PostParams;
@@ -10,7 +10,7 @@ use crate::support::{Campaign, ELECTION, LONG, candidates_in, connect, lead, lea
 const FIRST: &str = "0000-01-01T00:00:00.000000Z";
 const LAST: &str = "9999-12-31T23:59:59.000000Z";
 
-/// Returns the name, metadata and spec of each.
+/// Returns the name, metadata and spec of each unusual Lease.
 fn odd_leases() -> [(&'static str, Value, Value); 6] {
     let managed = |time: &str, depth: usize| {
         let fields = (0..depth).fold(json!({}), |inner, _| json!({ "f:a": inner }));
@@ -37,7 +37,7 @@ async fn odd_leases_are_read_and_harm_no_other_election() -> Result<()> {
     let (client, requests) = (admin.client()?, Request::new(leases(&admin)?.resource_url()));
     let leading = connect(&admin, LONG).await?;
     let leader = lead(&leading).await?;
-    // With two elections, it watches the namespace.
+    // This coordinator takes part in two elections, so it watches the whole namespace.
     let waiting = connect(&admin, LONG).await?;
     let other = Campaign::in_election(&waiting, "other", Vec::new()).wins().await?;
     let successor = Campaign::queued(&waiting, 2).await?;
@@ -55,7 +55,7 @@ async fn odd_leases_are_read_and_harm_no_other_election() -> Result<()> {
     let _successor = successor.wins().await?;
     other.check()?;
 
-    // Other clients would take a changed time for a renewal.
+    // Joining the queue must not change `renewTime`, because other clients would mistake that for a renewal.
     let behind = Campaign::in_election(&waiting, "late", Vec::new());
     candidates_in(&waiting, "late", 2).await?;
     let stored: Value = client.request(requests.get("late", &Default::default())?).await?;

@@ -1,4 +1,4 @@
-//! Running in a pod, the label on the leader's pod, and manifests.
+//! Running in a pod, labelling the leader's pod, and validating manifests.
 
 use std::fs;
 use std::process::Command;
@@ -42,7 +42,7 @@ async fn labelled(admin: &Access, expected: &[&str]) -> Result<()> {
     .await
 }
 
-/// The test starts itself again, in a mount namespace that has what a pod has.
+/// The test runs itself as a child process, in a mount namespace that imitates a pod.
 #[tokio::test(flavor = "multi_thread")]
 async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
     if let Ok(url) = std::env::var("URL_IN_THE_POD") {
@@ -93,7 +93,7 @@ async fn in_a_pod_a_damaged_kubeconfig_is_an_error() -> Result<()> {
         |error: Option<String>| error.is_some_and(|error| error.contains("cannot use the kubeconfig"));
     assert_eq!(run("HOME", home.path().as_ref()).await?, None);
     assert!(is_refused(run("KUBECONFIG", file.as_ref()).await?), "a missing file");
-    // As for kubectl, one file of a list may be missing.
+    // As with kubectl, one of the files in a `KUBECONFIG` list may be missing.
     assert_eq!(run("KUBECONFIG", &std::env::join_paths([&file, &admin.kubeconfig()?])?).await?, None);
 
     let whole = fs::read(admin.kubeconfig()?)?;
@@ -120,7 +120,7 @@ async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Resul
     let successor = next.succeeds(&leader).await?;
     labelled(&admin, &["b"]).await?;
 
-    // As if a request of the former leader had arrived late.
+    // Simulate a label request from the former leader that arrives late.
     admin.kubectl(&["label", "pod", "a", "leader.election/billing=true"]).await?;
     labelled(&admin, &["b"]).await?;
     successor.resign().await?;
@@ -135,14 +135,14 @@ async fn a_waiting_candidate_removes_a_stale_label_from_its_pod() -> Result<()> 
     let Some(admin) = namespace().await? else { return Ok(()) };
     let account = admin.service_account("billing", &[LEASES, PODS]).await?;
     create_pod(&admin, "a").await?;
-    // As if a leader had crashed in this pod, and one that sets no labels had taken over.
+    // Simulate a leader that crashed in this pod, and a successor that does not manage labels.
     admin.kubectl(&["label", "pod", "a", "leader.election/billing=true"]).await?;
     let leader = lead(&connect(&admin, LONG).await?).await?;
     let restarted = connect(&account, &format!("{LONG}&label=yes&pod=a")).await?;
     let next = Campaign::queued(&restarted, 2).await?;
     labelled(&admin, &[]).await?;
 
-    // A candidate that waits behind a leader of its own process leaves the label.
+    // A waiting candidate keeps the label if the leader is in the same process.
     leader.resign().await?;
     let _successor = next.wins().await?;
     labelled(&admin, &["a"]).await?;
@@ -150,7 +150,7 @@ async fn a_waiting_candidate_removes_a_stale_label_from_its_pod() -> Result<()> 
     labelled(&admin, &["a"]).await
 }
 
-/// It is here because the tests of `backend-paxos` have no API server.
+/// This test is in this crate because the tests of `backend-paxos` have no API server.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_api_server_accepts_the_manifest_of_paxos() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };

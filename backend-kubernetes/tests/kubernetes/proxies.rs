@@ -20,12 +20,13 @@ use crate::support::{child, failure, list_if_child, namespace, ttl};
 
 /// An address of this machine that does not count as loopback.
 const HERE: &str = "0.0.0.0";
-/// A name that only the proxy knows.
+/// A host name that can be reached only through the proxy.
 const FAR: &str = "api.cluster.invalid";
 
 const HTTP: (&str, &str) = ("HTTPS_PROXY", "http://me:a-secret%40@PROXY");
 
-/// The server's host, and settings in which `PROXY` and `PORT` stand for the proxy's address and the server's port.
+/// Each case is the server's host and the proxy settings. In the settings, `PROXY` stands for the proxy's
+/// address and `PORT` for the server's port.
 const CASES: &[(&str, &[(&str, &str)])] = &[
     (FAR, &[HTTP]),
     (FAR, &[("https_proxy", "me:a-secret@@PROXY")]),
@@ -104,7 +105,7 @@ async fn run(mut command: Command, admin: &Access, host: &str, settings: &[(&str
     }
 }
 
-/// A proxy that connects every client with the right password to `server`.
+/// Runs an HTTP and SOCKS5 proxy that connects every client with the right password to `server`.
 async fn serve(listener: TcpListener, server: &str, used: &AtomicBool) -> Result<Infallible> {
     let mut connections = JoinSet::new();
     loop {
@@ -132,9 +133,9 @@ async fn accept_http(client: &mut BufReader<TcpStream>) -> Result<()> {
     Ok(())
 }
 
-/// RFC 1928 and 1929, for a destination that is a name.
+/// Performs the SOCKS5 handshake (RFC 1928 and RFC 1929). The destination must be a host name.
 async fn accept_socks(client: &mut BufReader<TcpStream>) -> Result<()> {
-    /// Skips some bytes, and reads a field that begins with its length.
+    /// Skips `skip` bytes, then reads a length-prefixed field.
     async fn field(client: &mut BufReader<TcpStream>, skip: usize) -> Result<Vec<u8>> {
         client.read_exact(&mut vec![0; skip]).await?;
         let mut field = vec![0; client.read_u8().await?.into()];

@@ -1,4 +1,4 @@
-//! Lists of candidates and of leaders, requests to yield, and the timers that outlive a campaign.
+//! Listing candidates and leaders, requests to yield, and the expiry timers that outlive a campaign.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use crate::support::{
 };
 use crate::tap::Tap;
 
-/// Skips to the first list of this length.
+/// Waits for the first list that has `length` candidates, and returns it.
 async fn lists(
     queue: &mut BoxStream<'static, election_core::Result<Vec<CandidateStatus>>>,
     length: usize,
@@ -35,7 +35,8 @@ async fn lists(
     timeout(HANG, found).await.with_context(|| format!("no list of {length} candidates"))?
 }
 
-/// Campaigns, and checks that the write that joined also won: the token is the version that it replaced.
+/// Campaigns, and checks that a single write both joined and won the election. A token is the Lease version
+/// that the winning write replaced, so it must equal the version from before the campaign.
 async fn takes_over_at_once(admin: &Access, coordinator: &Coordinator, dead: &Leadership) -> Result<()> {
     let before = leases(admin)?.get(ELECTION).await?.resource_version();
     let successor = Campaign::start(coordinator).succeeds(dead).await?;
@@ -52,14 +53,14 @@ async fn a_process_that_watches_a_queue_times_the_holders_of_all_leases() -> Res
     let mut group = member.observe_candidates("group");
     lists(&mut group, 0).await?;
     link.sever();
-    // Only the clock tells that the TTL has passed: asking would start a timer, too.
+    // Sleep instead of polling for the expiry, because a read would itself start an expiry timer.
     sleep(ttl() * 3 / 2).await;
     let listed = member.leaders("").await?;
     ensure!(listed.is_empty(), "TIMING: a dead leader is listed: {listed:?}");
     takes_over_at_once(&admin, &member, &leader).await
 }
 
-/// As when a shard's owner dies together with the member that was about to take the shard.
+/// Simulates a shard's owner dying together with the member that was next in line for the shard.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_of_a_group_times_the_waiters_of_all_leases() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
@@ -73,13 +74,14 @@ async fn a_member_of_a_group_times_the_waiters_of_all_leases() -> Result<()> {
     let (leader, _next) = lead_and_queue(&owner, &heir).await?;
     let _heirs_membership = Campaign::in_election(&heir, "group", Vec::new());
     lists(&mut group, 2).await?;
-    // The deletion of this Lease must not count as a renewal.
+    // Wait for the Lease of the heir's session. Its later deletion must not count as a renewal.
     session_leases(&admin, 1).await?;
     link.sever();
     lists(&mut group, 1).await?;
     session_leases(&admin, 0).await?;
     let listed = member.candidates(ELECTION).await?;
-    // Waiters are listed for as long as the holder is, which may have renewed later than they.
+    // The list has either both candidates or neither. Waiting candidates are listed for as long as the holder
+    // is, and the holder may have renewed later than they did.
     ensure!(listed.len() != 1, "TIMING: it times the waiter anew: {listed:?}");
     let successor = timeout(ttl(), Campaign::start(&member).succeeds(&leader)).await;
     successor.context("TIMING: it has timed the waiter anew")?.map(drop)
@@ -104,7 +106,8 @@ async fn repeated_lists_of_leaders_time_a_holder_and_a_later_campaign_uses_that(
 async fn an_old_timer_does_not_count_against_a_holder_that_has_renewed_since() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let leader = lead(&connect(&admin, "").await?).await?;
-    // It remembers the first renewal for much longer than the leader's TTL, and hears of no other.
+    // The second process remembers the first renewal that it sees for much longer than the leader's TTL. Its
+    // watch hangs, so it sees no later renewal.
     let second = Tap::connect(&admin, "ttl=30m&timeout=30m").await?;
     second.hang_watches();
     second.coordinator.leaders("").await?;

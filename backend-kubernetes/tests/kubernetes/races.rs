@@ -58,11 +58,11 @@ async fn a_leader_that_can_write_all_but_its_lease_stops_before_its_successor_st
     let first = Tap::connect(&admin, "").await?;
     let second = connect(&admin, "").await?;
     let (leader, next) = lead_and_queue(&first.coordinator, &second).await?;
-    // With it, the session has a Lease of its own, whose renewals go on.
+    // A waiting candidate gives the session its own Lease, whose renewals continue to succeed.
     let _waiting = Campaign::queued(&first.coordinator, 3).await?;
     let _gate = first.hold(Hold::Requests).await;
     let _successor = next.succeeds(&leader).await?;
-    // Not `Deposed`: the news of the takeover would have come too late.
+    // `Deposed` would mean that the leader stopped only when it learned of the takeover, which is too late.
     ensure!(leader.check() != Err(Loss::Deposed), "SAFETY BROKEN: {leader:?} led until it was replaced");
     assert_eq!(leader.check(), Err(Loss::Unproven));
     Ok(())
@@ -130,7 +130,7 @@ async fn after_a_replacement_a_candidate_waits_out_the_leader_that_it_knew() -> 
         let (leader, next) = lead_and_queue(&first, &second).await?;
         renewed(&leader, 1).await?;
         link.sever();
-        // What `kubectl replace` does, without the time that it takes to start.
+        // Do what `kubectl replace` does, but without kubectl's startup delay.
         vacant.metadata.resource_version = leases(&admin)?.get(ELECTION).await?.metadata.resource_version;
         leases(&admin)?.replace(ELECTION, &PostParams::default(), &vacant).await?;
         next.succeeds(&leader).await.map(drop)
@@ -148,7 +148,8 @@ async fn slow_joins_do_not_cost_the_leadership() -> Result<()> {
     let leader = lead(&taps[0].coordinator).await?;
     renewed(&leader, 1).await?;
     taps[0].delay_writes(ttl / 6);
-    // The joins are a little faster, so they win every race, and the first is on its way when the renewal is due.
+    // The joins are slightly faster than the leader's writes, so they win every race. The sleep ensures that
+    // the first join is in flight when the renewal is due.
     taps[1..].iter().for_each(|tap| tap.delay_writes(ttl / 7));
     sleep(ttl / 4).await;
     let _waiting: Vec<_> = taps[1..].iter().map(|tap| Campaign::start(&tap.coordinator)).collect();
@@ -191,14 +192,15 @@ async fn candidates_that_come_and_go_do_not_keep_a_dead_leader_in_place() -> Res
     }
 }
 
-/// A session that only leads renews no Lease of its own, so it looks like that of a dead waiter.
+/// A session without waiting candidates does not renew its own Lease, so a leader's session looks like the
+/// session of a dead waiting candidate.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_is_not_taken_for_a_dead_waiter() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
     let first = connect(&admin, "").await?;
     let second = connect(&admin, "").await?;
     let (leader, next) = lead_and_queue(&first, &second).await?;
-    // Three TTLs. A dead waiter is removed within two.
+    // Wait for three TTLs. A dead waiting candidate would be removed within two.
     renewed(&leader, 9).await?;
     next.waits_behind(&leader)
 }
@@ -216,13 +218,14 @@ async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> 
             dying.push(Campaign::with_value(&coordinator, vec![7; 1000]));
             candidates(&first, place).await?;
         }
-        // One for each session, and one for each value.
+        // Each of the three candidates has one Lease for its session and one for its value.
         session_leases(&admin, 6).await?;
         link.sever();
         candidates(&first, 1).await?;
         session_leases(&admin, 0).await.map(drop)
     };
-    // Without the leader no one removes them, and the wait would hide why.
+    // Only the leader is left to remove the dead candidates. If it loses its leadership, report the loss
+    // instead of a timeout that would hide the cause.
     tokio::select! {
         removed = removed => removed?,
         loss = leader.ended() => return Err(loss.into()),
@@ -244,7 +247,8 @@ async fn a_live_session_whose_holder_expires_keeps_its_value_in_another_election
     let _gate = second.hold(Hold::Requests).await;
     leader.resign().await?;
     let successor = next.wins().await?;
-    // Two TTLs. The clean-up decides after one.
+    // Wait for two TTLs. The successor decides after one TTL whether to delete the Leases of the expired
+    // holder's session.
     renewed(&successor, 6).await?;
     let listed = first.candidates("other").await?;
     ensure!(
@@ -259,7 +263,8 @@ async fn the_successor_deletes_the_leases_of_a_dead_leaders_session() -> Result<
     let Some(admin) = namespace().await? else { return Ok(()) };
     let (link, first, second) = rivals(&admin, "").await?;
     let leader = lead(&first).await?;
-    // It waits behind itself, so no other process checks it as a waiting candidate.
+    // In the election "other", the process waits behind its own leader, so no other process monitors it as a
+    // waiting candidate.
     let _other_leader = Campaign::in_election(&first, "other", Vec::new()).wins().await?;
     let _waiting = Campaign::in_election(&first, "other", vec![7; 1000]);
     candidates_in(&second, "other", 2).await?;
@@ -291,7 +296,7 @@ async fn a_closed_coordinator_leaves_only_the_elections_lease() -> Result<()> {
     Ok(())
 }
 
-/// The other holder's wall clock is decades behind, and must not matter.
+/// The other holder's wall clock is decades behind, which must not affect when it expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
@@ -322,9 +327,9 @@ async fn joins_that_keep_failing_do_not_block_other_elections() -> Result<()> {
     let leader = lead(&coordinator).await?;
     let full = json!([{ "id": "a".repeat(160 * 1024), "session": "s", "serial": 1, "ttlMs": 1_800_000 }]);
     patch(&admin, json!({ "metadata": { "annotations": { "election/queue": full.to_string() } } })).await?;
-    // This brings the view up to date.
+    // This write brings the coordinator's view of the Lease up to date.
     leader.set_value("address").await?;
-    // As many as there are permits.
+    // Start as many campaigns as the request limiter has permits.
     let failing: Vec<_> = (0..16).map(|_| Campaign::start(&coordinator)).collect();
     sleep(Duration::from_secs(1)).await;
     let _other = Campaign::in_election(&coordinator, "other", Vec::new()).wins().await?;

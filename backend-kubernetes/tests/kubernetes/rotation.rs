@@ -23,7 +23,8 @@ use crate::support::{
     Campaign, ELECTION, HANG, LEASES, LONG, config, connect_url, lead, leases, link, namespace, renewed, ttl,
 };
 
-/// Writes the kubeconfig of `access` to `path`, after a change. Returns its URL, which names no namespace.
+/// Applies `change` to the kubeconfig of `access`, and writes the result to `path`. Returns a URL that uses
+/// this kubeconfig and specifies no namespace.
 fn write_kubeconfig(path: &Path, access: &Access, change: impl FnOnce(&mut Value)) -> Result<String> {
     let mut kubeconfig = serde_json::from_slice(&fs::read(access.kubeconfig()?)?)?;
     change(&mut kubeconfig);
@@ -77,7 +78,7 @@ async fn the_first_request_after_a_rotation_succeeds_with_the_new_token() -> Res
     let file = NamedTempFile::new()?;
     let kubeconfig = NamedTempFile::new()?;
     fs::write(&file, format!("{}\n", old.token()))?;
-    // Overrides the administrator's token, which stays valid.
+    // `config.token` overrides the administrator's token, which stays valid.
     let with_token = |token| {
         let mut config = config(&admin, LONG)?;
         config.token = Some(token);
@@ -131,7 +132,7 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
             config["users"][0]["user"] = json!({ "client-certificate-data": cert, "client-key-data": key });
         })
     };
-    // Its credential plugin prints this file.
+    // The credential plugin of the kubeconfig `with_plugin` prints the file `credential`.
     let (credential, with_plugin) = (NamedTempFile::new()?, NamedTempFile::new()?);
     let issue = || {
         let [_, cert, key] = files.each_ref().map(|path| fs::read_to_string(path).unwrap());
@@ -205,7 +206,8 @@ async fn a_process_stays_on_its_cluster_and_namespace_whatever_its_kubeconfig_be
     ];
     for change in changes {
         write_kubeconfig(&path, &access, change)?;
-        // The request that times out has the client replaced.
+        // Make one request time out, so that the coordinator reads the kubeconfig again and replaces its
+        // client.
         link.forget(Told::Nobody);
         coordinator.candidates(ELECTION).await.unwrap_err();
         assert_eq!(coordinator.candidates(ELECTION).await?.len(), 1);

@@ -48,7 +48,8 @@ async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resourc
         leader.set_value(value).await?;
     }
 
-    // A server that is starting forbids everything for a moment, which must not end the worker.
+    // An API server briefly denies all requests while it starts. The error must be retryable, because
+    // otherwise it would stop a worker.
     let until_refused = async {
         loop {
             match first.candidates(ELECTION).await {
@@ -112,7 +113,8 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
     let tap = Tap::connect(&account, "ttl=30m&timeout=3s").await?;
     let leading = Tap::connect(&account, &format!("ttl={}ms", (ttl() * 10).as_millis())).await?;
     let leader = lead(&leading.coordinator).await?;
-    // The account's requests get one seat, and are rejected while it is taken.
+    // Limit the account to one concurrent request (one seat), and reject its requests while that seat is
+    // taken.
     let version = "flowcontrol.apiserver.k8s.io/v1";
     let mut limited = json!({ "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0 });
     limited["limitResponse"] = json!({ "type": "Reject" });
@@ -129,7 +131,7 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
             json!({ "apiVersion": version, "kind": kind, "metadata": { "name": name }, "spec": spec });
         admin.apply(&object.to_string()).await?;
     }
-    // Uploads that take most of a minute occupy it.
+    // Occupy the seat with throttled uploads, each of which takes most of a minute.
     let slow_link = link().await?;
     let mut uploads = JoinSet::new();
     slow_link.throttle(Direction::ToServer, 10_000);
@@ -154,7 +156,7 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
     assert!(rejected.iter().all(|exchange| exchange.status == 429), "{rejected:?}");
     assert!(rejected.is_sorted_by(|a, b| a.sent + Duration::from_secs(1) <= b.sent), "{rejected:?}");
     let campaign = Campaign::start(&tap.coordinator);
-    // A leader whose renewal was rejected goes on if the overload ends before its deadline.
+    // A leader whose renewal was rejected keeps its leadership if the overload ends before its deadline.
     leading.sends(1, |exchange| exchange.is_election_write && exchange.status == 429).await?;
     slow_link.cut().await?;
     renewed(&leader, 1).await?;
@@ -179,7 +181,7 @@ async fn watches_that_the_server_ends_go_unnoticed() -> Result<()> {
     next.wins().await.map(drop)
 }
 
-/// As when a load balancer fails over, and forgets all connections without resetting them.
+/// Simulates a load balancer that fails over and drops all connections without resetting them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_and_its_watch_recover_from_connections_that_hang() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };

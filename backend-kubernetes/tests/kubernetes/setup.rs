@@ -1,4 +1,4 @@
-//! Rights, credentials, and mistakes in the configuration.
+//! Permissions, credentials and configuration errors.
 
 use std::fs;
 
@@ -30,7 +30,7 @@ pub(crate) async fn assert_unavailable(coordinator: &Coordinator, says: &str) {
     assert_error(&coordinator.candidates(ELECTION).await.unwrap_err(), ErrorKind::Unavailable, says);
 }
 
-/// Returns the error of connecting, or else of campaigning.
+/// Returns the error from connecting or, if connecting succeeds, the error from campaigning.
 async fn refusal(access: &Access, parameters: &str) -> Result<Error> {
     match connect(access, parameters).await {
         Ok(coordinator) => Campaign::start(&coordinator).result().await?.err().context("elected"),
@@ -38,7 +38,7 @@ async fn refusal(access: &Access, parameters: &str) -> Result<Error> {
     }
 }
 
-/// Returns a URL whose kubeconfig is that of `access` after a change.
+/// Applies `change` to a copy of the kubeconfig of `access`, and returns a URL that uses the copy.
 fn url_with(access: &Access, change: impl FnOnce(&mut Value)) -> Result<String> {
     let mut kubeconfig = serde_json::from_slice(&fs::read(access.kubeconfig()?)?)?;
     change(&mut kubeconfig);
@@ -86,7 +86,7 @@ async fn a_full_quota_costs_no_leadership_and_is_named() -> Result<()> {
     let (link, first, second) = rivals(&admin, "").await?;
     let leader = lead(&first).await?;
     let other = Campaign::in_election(&second, "other", Vec::new()).wins().await?;
-    // No controller runs that would count the Leases.
+    // The test cluster runs no quota controller, so the test sets the quota's usage itself.
     let two = json!({ "count/leases.coordination.k8s.io": "2" });
     let quota = json!({ "metadata": { "name": "leases" }, "spec": { "hard": two } });
     let quotas = Api::<ResourceQuota>::default_namespaced(admin.client()?);

@@ -20,35 +20,37 @@ use testkit::until;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// Only a hang exceeds it.
+/// A timeout that is exceeded only if something hangs.
 pub(crate) const HANG: Duration = Duration::from_secs(90);
 
-/// The parameters of a session that needs no renewal during a test, and whose watch is never found silent.
+/// URL parameters with a TTL so long that, during a test, the session never renews and never checks whether
+/// its watch is stuck.
 pub(crate) const LONG: &str = "ttl=30m&timeout=30s";
 
-/// The smallest Role of a candidate.
+/// The minimal RBAC rule that a candidate needs.
 pub(crate) const LEASES: Rule =
     ("coordination.k8s.io", "leases", &["list", "watch", "create", "update", "delete"]);
 
 /// The name of the election, and of its Lease.
 pub(crate) const ELECTION: &str = "billing";
 
-/// The TTL, unless a test sets another.
+/// Returns the TTL that tests use by default.
 pub(crate) fn ttl() -> Duration {
     slowed(Duration::from_secs(3))
 }
 
-/// Returns the administrator's access to a new namespace on the shared server; `None` if there is no kube-apiserver.
+/// Creates a namespace on the shared API server, and returns the administrator's access to it. Returns `None`
+/// if kube-apiserver is not installed.
 pub(crate) async fn namespace() -> Result<Option<Access>> {
     Ok(if need::has(Tool::Kubernetes) { Some(Kubernetes::shared().await?.namespace().await?) } else { None })
 }
 
-/// Returns a new link to the shared server.
+/// Starts a proxy to the shared API server, with which a test can inject network faults.
 pub(crate) async fn link() -> Result<Proxy> {
     Proxy::to(&Kubernetes::shared().await?.endpoints()[0]).await
 }
 
-/// `parameters` override the defaults.
+/// Returns the configuration for `access`. The URL parameters in `parameters` override the defaults.
 pub(crate) fn config(access: &Access, parameters: &str) -> Result<Config> {
     let ttl = ttl().as_millis();
     Ok(format!("{}&ttl={ttl}ms&timeout={ttl}ms&{parameters}", access.url()?).parse()?)
@@ -58,7 +60,8 @@ pub(crate) async fn connect(access: &Access, parameters: &str) -> Result<Coordin
     Ok(Coordinator::connect(config(access, parameters)?).await?)
 }
 
-/// Returns a link, a process with `parameters` that connects through it, and a direct one with the defaults.
+/// Returns a proxy and two coordinators. The first uses `parameters` and connects through the proxy. The
+/// second uses the defaults and connects directly.
 pub(crate) async fn rivals(access: &Access, parameters: &str) -> Result<(Proxy, Coordinator, Coordinator)> {
     let link = link().await?;
     let first = connect(&access.at(&link.endpoint()), parameters).await?;
@@ -69,14 +72,15 @@ pub(crate) async fn connect_url(url: &str) -> election_core::Result<Coordinator>
     Coordinator::connect(url.parse::<Config>()?).await
 }
 
-/// Returns a command that runs `test` again, in a process with variables of its own. There, [`list_if_child`] applies.
+/// Returns a command that runs `test` in a child process, which can have its own environment variables. The
+/// test must begin by calling [`list_if_child`].
 pub(crate) fn child(test: &str, url: &str) -> Result<Command> {
     let mut itself = Command::new(std::env::current_exe()?);
     itself.args(["--exact", "--nocapture", test]).env("URL_TO_LIST", url);
     Ok(itself)
 }
 
-/// In a [`child`], lists the election's candidates, and returns the outcome.
+/// In a [`child`] process, lists the election's candidates and returns the result. Otherwise returns `None`.
 pub(crate) async fn list_if_child() -> Option<Result<()>> {
     let url = std::env::var("URL_TO_LIST").ok()?;
     Some(async { Ok(connect_url(&url).await?.candidates(ELECTION).await.map(drop)?) }.await)
@@ -97,7 +101,7 @@ pub(crate) async fn patch(admin: &Access, change: Value) -> Result<()> {
     Ok(leases(admin)?.patch(ELECTION, &PatchParams::default(), &Patch::Merge(change)).await.map(drop)?)
 }
 
-/// Waits until this many Leases belong to sessions, and returns them.
+/// Waits until exactly `count` Leases belong to sessions, and returns them.
 pub(crate) async fn session_leases(admin: &Access, count: usize) -> Result<Vec<Lease>> {
     let leases = leases(admin)?;
     let of_sessions = ListParams::default().labels("election/session");
@@ -108,7 +112,7 @@ pub(crate) async fn session_leases(admin: &Access, count: usize) -> Result<Vec<L
     .await
 }
 
-/// Waits until the election has this many candidates.
+/// Waits until the election has exactly `count` candidates.
 pub(crate) async fn candidates(coordinator: &Coordinator, count: usize) -> Result<()> {
     candidates_in(coordinator, ELECTION, count).await
 }
@@ -121,7 +125,7 @@ pub(crate) async fn candidates_in(coordinator: &Coordinator, election: &str, cou
     .await
 }
 
-/// A campaign on its own task, which retries what is retryable.
+/// A campaign that runs in its own task and retries after retryable errors.
 pub(crate) struct Campaign(JoinHandle<election_core::Result<Leadership>>);
 
 impl Campaign {
@@ -145,7 +149,8 @@ impl Campaign {
         }))
     }
 
-    /// Starts a campaign, and waits until it has this place, counting from the leader's as 1.
+    /// Starts a campaign, and waits until it is at position `place` in the queue. The leader is at position
+    /// 1.
     pub(crate) async fn queued(coordinator: &Coordinator, place: usize) -> Result<Self> {
         let campaign = Self::start(coordinator);
         candidates(coordinator, place).await?;
@@ -160,7 +165,7 @@ impl Campaign {
         Ok(self.result().await??)
     }
 
-    /// Wins, and checks that `former` had stopped by then and has a lower token.
+    /// Waits for the campaign to win, and checks that `former` has already stopped and has a lower token.
     pub(crate) async fn succeeds(self, former: &Leadership) -> Result<Leadership> {
         let successor = self.wins().await?;
         ensure!(former.check().is_err(), "SAFETY BROKEN: {former:?} and {successor:?} both lead");
@@ -172,7 +177,9 @@ impl Campaign {
         self.check_waiting().inspect_err(|_| assert_not_expired(leader))
     }
 
-    /// For a campaign that is held up by something that outlasts a stall, such as a write that is held back.
+    /// Checks that the campaign is still waiting. Use this if the campaign is blocked by something that
+    /// cannot expire while the machine stalls, such as a write that is held back. Otherwise use
+    /// `waits_behind`.
     pub(crate) fn check_waiting(&self) -> Result<()> {
         ensure!(!self.0.is_finished(), "SAFETY BROKEN: a campaign that must wait has ended");
         Ok(())
@@ -197,7 +204,8 @@ pub(crate) async fn lead_and_queue(
     Ok((lead(first).await?, Campaign::queued(second, 2).await?))
 }
 
-/// Waits until the deadline has moved this many times. The second move is by a renewal sent after this call.
+/// Waits until the deadline has been extended `times` times. The first extension may come from a renewal that
+/// was already in flight, but the second comes from a renewal sent after this call.
 pub(crate) async fn renewed(leader: &Leadership, times: usize) -> Result<()> {
     for _ in 0..times {
         let before = leader.valid_until()?;
@@ -210,7 +218,7 @@ pub(crate) fn observe(coordinator: &Coordinator) -> Result<LeaderEvents> {
     Ok(coordinator.elector(ELECTION)?.observe())
 }
 
-/// Skips to the first event that matches.
+/// Waits for the first event that matches, and returns it.
 pub(crate) async fn sees(
     events: &mut LeaderEvents,
     matches: impl Fn(&LeaderEvent) -> bool,

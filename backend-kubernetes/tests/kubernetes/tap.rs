@@ -1,5 +1,6 @@
-//! [`Tap`]: a coordinator on a `kube::Client` of the test's own, which records its requests to the real server and can
-//! delay some of them. A proxy cannot tell them apart, because of TLS.
+//! [`Tap`]: a coordinator whose `kube::Client` is wrapped by the test. The wrapper records the requests to
+//! the real API server, and can delay selected requests. A proxy cannot do this, because TLS hides the
+//! requests from it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,7 +26,7 @@ pub(crate) struct Exchange {
     pub(crate) status: u16,
 }
 
-/// What to hold back of the writes to the election's Lease.
+/// Which requests or responses to hold back. Only writes to the election's Lease are affected.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) enum Hold {
     Requests,
@@ -57,7 +58,8 @@ impl Tap {
         let tapped = state.clone();
         let mut config =
             config(access, parameters)?.with_client(access.namespace(), open, move |server, request| {
-                // On a task, because a request that is on its way still arrives when its sender gives up.
+                // Forward in a separate task, because a request in flight still reaches the server after its
+                // sender has given up.
                 let forwarded = tokio::spawn(forward(server, tapped.clone(), request.map(Body::from)));
                 async { anyhow::Ok(forwarded.await??) }
             });
@@ -65,7 +67,7 @@ impl Tap {
         Ok(Self { coordinator: Coordinator::connect(config).await?, state })
     }
 
-    /// Holds back until the returned value is dropped.
+    /// Holds back the writes that `hold` selects, until the returned guard is dropped.
     pub(crate) async fn hold(&self, hold: Hold) -> OwnedRwLockWriteGuard<()> {
         let gate = Arc::new(RwLock::new(()));
         let closed = gate.clone().write_owned().await;
@@ -74,7 +76,7 @@ impl Tap {
         closed
     }
 
-    /// Waits until something is held back.
+    /// Waits until a write is being held back.
     pub(crate) async fn holds(&self) -> Result<()> {
         until("a write to hold back", HANG, || async {
             Ok((self.state.lock().unwrap().held > 0).then_some(()))
@@ -87,7 +89,7 @@ impl Tap {
         self.state.lock().unwrap().has_short_watches = true;
     }
 
-    /// Leaves all later requests for a watch unanswered.
+    /// Leaves all later watch requests unanswered.
     pub(crate) fn hang_watches(&self) {
         self.state.lock().unwrap().has_hanging_watches = true;
     }
@@ -97,7 +99,8 @@ impl Tap {
         self.state.lock().unwrap().write_delay = delay;
     }
 
-    /// Answers all requests with a page of this status, as a gateway does that has no route to the server.
+    /// Answers all requests with a plain-text page and this HTTP status, like a gateway that has no route to
+    /// the API server. `None` resumes forwarding.
     pub(crate) fn answer_with_page(&self, status: Option<u16>) {
         self.state.lock().unwrap().page = status;
     }
@@ -106,7 +109,7 @@ impl Tap {
         self.state.lock().unwrap().exchanges.clone()
     }
 
-    /// Returns the exchanges so far, and forgets them.
+    /// Returns the recorded exchanges, and clears the record.
     pub(crate) fn take(&self) -> Vec<Exchange> {
         std::mem::take(&mut self.state.lock().unwrap().exchanges)
     }
@@ -116,7 +119,7 @@ impl Tap {
         self.take().iter().map(|exchange| exchange.verb).collect()
     }
 
-    /// Waits for this many matching exchanges.
+    /// Waits until at least `count` recorded exchanges match.
     pub(crate) async fn sends(&self, count: usize, matches: impl Fn(&Exchange) -> bool) -> Result<()> {
         until(format!("{count} such requests"), HANG, || async {
             Ok((self.exchanges().iter().filter(|one| matches(one)).count() >= count).then_some(()))

@@ -1,4 +1,5 @@
-//! Wall clocks that are ahead at a founding. An `epoch` stands for one: it is added to the member's clock.
+//! Wall clocks that are ahead when a group bootstraps. The tests simulate such a clock with `epoch`, which
+//! adds an offset to the member's clock.
 
 use anyhow::{Result, bail};
 use election_core::Candidate;
@@ -8,7 +9,8 @@ use tokio::time::timeout;
 
 use crate::group::{Group, PATIENCE, lead, logged};
 
-/// Starts the first members of three. Member 1 is the first to found a group, and its clock is ahead.
+/// Starts the first `members` members of a group of three. Member 1's clock is ahead, and member 1 is the
+/// first to attempt the bootstrap.
 async fn with_one_clock_ahead(members: u64) -> Result<Group> {
     let mut group = Group::of(3)?;
     group.members.insert(1, Member::start(&group.config("&node=1&epoch=1")?).await?);
@@ -49,7 +51,7 @@ async fn two_members_whose_clocks_differ_wait_for_the_third() -> Result<()> {
     Ok(())
 }
 
-/// Of two clocks that differ, either may be the wrong one.
+/// With only two clocks that disagree, the members cannot tell which clock is wrong.
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_ahead_of_a_clock_are_reported_and_a_client_that_saw_them_refuses_lower_ones() -> Result<()> {
     let mut group = with_one_clock_ahead(2).await?;

@@ -1,4 +1,4 @@
-//! The manifest in `deploy/`.
+//! Checks the Kubernetes manifest in `deploy/`.
 
 use election_paxos::Config;
 use saphyr::{LoadableYamlNode, Yaml};
@@ -18,7 +18,8 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group_and_have_no_volume(
 
     let container = &pod["containers"][0];
     assert!(container.contains_mapping_key("readinessProbe"));
-    // A variable can refer only to earlier ones.
+    // The order matters: in Kubernetes, an environment variable can refer only to variables defined before
+    // it.
     let (node, url) = (&container["env"][0], container["env"][2]["value"].as_str().unwrap());
     assert_eq!(container["env"][1]["name"].as_str(), Some("NAMESPACE"));
     let url = url.replace("$(NAMESPACE)", "staging");

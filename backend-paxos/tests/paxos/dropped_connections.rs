@@ -1,4 +1,5 @@
-//! Connections that end without a reset, as when a firewall or a NAT loses its state. New connections work.
+//! Connections that are silently dropped without a TCP reset, as when a firewall or NAT loses its state. New
+//! connections still work.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use testkit::proxy::{Proxy, Told};
 
 use crate::group::{Group, lead};
 
-/// Too short to wait for a connection's read timeout.
+/// Short enough that the session would expire if the client waited for a connection's read timeout.
 const TTL: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-//! Members that come and go. Each test waits [`MAX_TTL`] for its group to be founded.
+//! Members that start, stop and restart. Each test waits [`MAX_TTL`] for its group to bootstrap.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -20,10 +20,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Far above every bound.
+/// The timeout for waits in these tests. It is far longer than any expected delay.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The warnings of all tests.
+/// A log file that collects the warnings and errors of all tests.
 static LOG: LazyLock<NamedTempFile> = LazyLock::new(|| {
     let file = NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let writer = Arc::new(file.reopen().unwrap());
@@ -42,7 +42,7 @@ pub(crate) struct Group {
 }
 
 impl Group {
-    /// Reserves the addresses.
+    /// Reserves addresses for `size` members, without starting any member.
     pub(crate) fn of(size: usize) -> Result<Self> {
         LazyLock::force(&LOG);
         Ok(Self { members: BTreeMap::new(), ports: (0..size).map(|_| Port::lease()).collect::<Result<_>>()? })
@@ -59,7 +59,7 @@ impl Group {
         self.ports.iter().map(|port| port.address().to_string()).collect()
     }
 
-    /// With timings for a busy machine.
+    /// Returns a configuration for this group, with timings that suit a busy machine.
     pub(crate) fn config(&self, parameters: &str) -> Result<Config> {
         let url =
             format!("paxos://{}?ttl=5s&heartbeat=100ms&timeout=30s{parameters}", self.addresses().join(","));
@@ -84,7 +84,7 @@ impl Group {
         Ok(())
     }
 
-    /// Waits until every running member has its seat, and returns the proposer.
+    /// Waits until every running member is a voter and is ready, and returns the proposer's id.
     pub(crate) async fn ready(&self) -> Result<u64> {
         let mut proposer = 0;
         for member in self.members.values() {
@@ -137,7 +137,7 @@ async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_i
     .await?;
     group.start(1).await?;
     group.ready().await?;
-    // Only the latecomer's vote makes a majority now.
+    // Once member 3 stops, a majority needs the vote of member 1, which joined late.
     group.stop(3).await?;
     lead(&embedded, "other", Candidate::new("a")?).await?.resign().await?;
     leadership.check()?;
@@ -146,7 +146,8 @@ async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_i
     Ok(())
 }
 
-/// In the end every process is new, and the state has travelled from one to the next, in several chunks.
+/// By the end, every member has restarted, so the state has survived only through state transfers, each of
+/// several chunks.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rolling_restart_ends_no_leadership() -> Result<()> {
     let mut group = Group::founded(3).await?;
@@ -187,7 +188,8 @@ async fn a_restart_of_a_majority_ends_every_leadership_before_the_next_begins() 
     let mut group = Group::founded(3).await?;
     let (first, second) = (group.client().await?, group.client().await?);
     let old = lead(&first, "e", Candidate::new("a")?).await?;
-    // The proposer survives, and must not go on with two members that have forgotten their promises.
+    // The proposer keeps running. It must not continue with two restarted members, which have forgotten their
+    // promises.
     let proposer = group.ready().await?;
     let others = (1..=3).filter(|id| *id != proposer);
     for id in others.clone() {
@@ -242,7 +244,8 @@ async fn a_higher_epoch_raises_the_tokens() -> Result<()> {
     Ok(())
 }
 
-/// A client of this library checks its TTL itself, but a Raft client speaks the same protocol.
+/// The Paxos client validates its own TTL, but a Raft client speaks the same protocol, so the member must
+/// check the TTL too.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_refuses_a_session_beyond_the_longest_ttl() -> Result<()> {
     let group = Group::founded(1).await?;
@@ -325,7 +328,7 @@ async fn a_state_of_many_chunks_is_transferred_under_writes() -> Result<()> {
         written = write => written?,
         ready = group.ready() => ready.map(drop)?,
     }
-    // Only the restarted member's vote makes a majority now.
+    // Once the proposer stops, a majority needs the vote of the restarted member.
     group.stop(proposer).await?;
     let later = lead(&client, "other", Candidate::new("a")?).await?;
     for leadership in &leaderships {
@@ -363,7 +366,7 @@ async fn slow_link(from: &Port, to: &Port) -> Result<JoinSet<Result<()>>> {
     Ok(link)
 }
 
-/// The transfer takes longer than a proposer otherwise goes on without a majority.
+/// The state transfer takes longer than a proposer normally waits for a majority before it steps down.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proposer_finishes_a_slow_transfer_that_its_majority_needs() -> Result<()> {
     let (mut group, behind) = (Group::of(3)?, Port::lease()?);
@@ -384,7 +387,8 @@ async fn a_proposer_finishes_a_slow_transfer_that_its_majority_needs() -> Result
     Ok(())
 }
 
-/// `127.1` stands for a name that resolves to a loopback address, which the member finds out only when it can bind.
+/// `127.1` simulates a host name that resolves to a loopback address. The member detects this only once it
+/// can bind its port.
 #[tokio::test]
 async fn a_member_that_fails_after_connecting_reports_why() -> Result<()> {
     let port = Port::lease()?;
@@ -399,7 +403,8 @@ async fn a_member_that_fails_after_connecting_reports_why() -> Result<()> {
     Ok(())
 }
 
-/// Also on the host of the proposer, whose id is that of the member that cannot start.
+/// The second process cannot start its member, so it acts as a client. This must also work on the proposer's
+/// host, where the proposer has the same id as the member that cannot start.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_process_with_the_url_of_a_member_leads_on_every_host() -> Result<()> {
     let mut group = Group::founded(3).await?;
@@ -411,7 +416,7 @@ async fn a_second_process_with_the_url_of_a_member_leads_on_every_host() -> Resu
         lead(&second, &format!("e{id}"), Candidate::new("a")?).await?.check()?;
         seconds.insert(id, second);
     }
-    // It becomes the member when the first has ended.
+    // The second process starts its member once the original member has stopped.
     let proposer = group.ready().await?;
     group.stop(proposer).await?;
     let second = &seconds[&proposer];

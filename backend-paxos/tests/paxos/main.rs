@@ -1,4 +1,5 @@
-//! What is particular to Paxos, on groups inside this process. `testkit` runs the conformance laws and chaos.
+//! Tests of Paxos-specific behaviour, using groups that run inside the test process. `testkit` runs the
+//! conformance tests and the chaos tests.
 #![cfg(target_os = "linux")]
 
 mod clocks;

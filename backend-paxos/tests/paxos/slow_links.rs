@@ -1,4 +1,5 @@
-//! Links that are slow, drop large packets, or fail for longer than the silence before a founding.
+//! Tests with network links that are slow, drop large packets, or fail for longer than members wait before
+//! they bootstrap a new group.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ impl Proxied {
         Ok(Self { group, links })
     }
 
-    /// Members 1 and 2 are up.
+    /// Bootstraps a group with members 1 and 2. Member 3 is not started.
     async fn founded() -> Result<Self> {
         let mut proxied = Self::new(Group::of(3)?).await?;
         proxied.start(1).await?;
@@ -51,14 +52,15 @@ impl Proxied {
     }
 }
 
-/// Runs `elections` campaigns at once, each time with the largest value.
+/// Runs `elections` campaigns concurrently, each with a value of the maximum size.
 async fn lead_with_values(client: &Coordinator, elections: usize) -> Result<Vec<Leadership>> {
     let candidate = Candidate::new("a")?.with_value(vec![7; MAX_VALUE_BYTES])?;
     let names: Vec<_> = (0..elections).map(|number| format!("e{number}")).collect();
     try_join_all(names.iter().map(|name| lead(client, name, candidate.clone()))).await
 }
 
-/// Together the values take three times as long as the proposer waits for a majority, and so does the state.
+/// Sending all the values takes three times as long as the proposer waits for a majority. The state transfer
+/// to member 3 takes just as long.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_burst_of_large_values_and_then_the_state_pass_a_slow_link() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
@@ -72,7 +74,8 @@ async fn a_burst_of_large_values_and_then_the_state_pass_a_slow_link() -> Result
     Ok(())
 }
 
-/// No batch is smaller than one command, and this one takes twice as long as the proposer waits for a majority.
+/// A batch holds at least one whole command, and sending this command takes twice as long as the proposer
+/// waits for a majority.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_value_that_outlasts_the_timeouts_is_chosen_once() -> Result<()> {
     let proxied = Proxied::founded().await?;
@@ -87,7 +90,7 @@ async fn one_value_that_outlasts_the_timeouts_is_chosen_once() -> Result<()> {
     Ok(())
 }
 
-/// As with a wrong MTU, heartbeats pass and the batch never does.
+/// Simulates a wrong MTU: heartbeats arrive, but the large batch never does.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proposer_whose_large_messages_never_arrive_is_replaced() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
@@ -101,7 +104,7 @@ async fn a_proposer_whose_large_messages_never_arrive_is_replaced() -> Result<()
     let replaced =
         until("another proposer", PATIENCE, || async { Ok(member.leader().filter(|id| *id != proposer)) });
     let campaign = async {
-        // Whether it wins does not matter.
+        // The result of the campaign does not matter.
         lead_with_values(&client, 1).await.ok();
         std::future::pending().await
     };
@@ -111,7 +114,8 @@ async fn a_proposer_whose_large_messages_never_arrive_is_replaced() -> Result<()
     }
 }
 
-/// The value is never proposed, so the proposer has nothing that it fails to get chosen.
+/// The large value never reaches the proposer and is never proposed, so the proposer cannot detect the fault
+/// from a batch that fails to be chosen.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_proposer_that_receives_no_large_packets_is_replaced() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
@@ -140,7 +144,9 @@ async fn a_group_is_founded_and_fails_over_with_a_long_round_trip() -> Result<()
     lead(&client, "next", Candidate::new("a")?).await.map(drop)
 }
 
-/// When the network returns, all members are silent, and the one that lags is the first to hear of the others.
+/// When the network recovers, no member has voted for `MAX_TTL`, so a bootstrap is possible. The link to the
+/// proposer recovers first, so the member that missed the checkpoint reaches a majority before the proposer
+/// does.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_outlasts_a_long_failure_of_the_network_although_a_member_has_missed_it() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
@@ -154,7 +160,7 @@ async fn a_checkpoint_outlasts_a_long_failure_of_the_network_although_a_member_h
     for link in &proxied.links {
         link.cut().await?;
     }
-    // The proposer goes on voting until it steps down.
+    // Wait for longer than `MAX_TTL`, because the proposer keeps voting until it steps down.
     tokio::time::sleep(MAX_TTL + MAX_TTL / 2).await;
     proxied.links[proposer as usize - 1].heal().await?;
     tokio::time::sleep(MAX_TTL / 5).await;

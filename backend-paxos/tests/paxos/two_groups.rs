@@ -1,4 +1,4 @@
-//! Members whose lists differ, or whose names lead to another group's members.
+//! Members whose member lists differ, or whose host names resolve to another group's members.
 
 use std::net::SocketAddr;
 
@@ -18,7 +18,7 @@ use tokio::time::timeout;
 
 use crate::group::{Group, PATIENCE, lead, logged};
 
-/// The settings of `group` with only the first members in the list.
+/// Returns the configuration of `group`, with the member list truncated to the first `count` members.
 fn first(count: usize, group: &Group, parameters: &str) -> Result<Config> {
     let mut config = group.config(parameters)?;
     config.servers.truncate(count);
@@ -47,7 +47,8 @@ async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended()
     logged("refusing to bootstrap a Paxos group because another member").await?;
     old.check()?;
 
-    // The three are a majority of their list, and have long been silent. The lease is not over yet.
+    // Members 3, 4 and 5 are a majority of the longer list, and have not voted for longer than `MAX_TTL`.
+    // When the old group stops, its lease has not expired yet, so they must still wait before bootstrapping.
     for member in three {
         member.shutdown().await;
     }
@@ -56,7 +57,8 @@ async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended()
     Ok(())
 }
 
-/// Its own list does not name the others, so only their calls tell it of them.
+/// The restarted member's list does not include the other members, so it learns of them only from their
+/// incoming connections.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_shorter_list_founds_no_group_while_the_old_one_calls_it() -> Result<()> {
     let mut group = Group::founded(3).await?;
@@ -79,7 +81,7 @@ async fn a_client_whose_list_spans_two_lists_is_refused() -> Result<()> {
     let Err(error) = client.elector("e")?.campaign(candidate.clone()).await else { bail!("it is served") };
     assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("two groups"), "{error}");
 
-    // Member 2 has founded nothing, so the refusal ends with it.
+    // Member 2 has not bootstrapped a group, so the client is served again once member 2 stops.
     group.stop(2).await?;
     lead(&client, "e", candidate).await.map(drop)
 }
@@ -106,7 +108,8 @@ async fn a_group_stops_when_it_meets_one_that_was_founded_behind_a_partition() -
     within("a proposer", PATIENCE, third.ready()).await.map(drop)
 }
 
-/// Stands for a host name: new connections go where it points, and open ones stay where they are.
+/// Simulates a DNS name. New connections go to the current `target`, and existing connections are unaffected
+/// when `target` changes.
 struct Name {
     target: watch::Sender<SocketAddr>,
     _forwarding: JoinSet<Result<()>>,
@@ -131,7 +134,8 @@ impl Name {
     }
 }
 
-/// Member 1 keeps its connection to member 2, but for member 3 the name leads nowhere.
+/// Member 1 keeps its existing connection to member 2. By the time member 3 starts, member 2's host name
+/// resolves to an address where nothing listens.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_is_not_ready_while_another_cannot_find_it_at_its_address() -> Result<()> {
     let (mut group, host, nowhere) = (Group::of(3)?, Port::lease()?, Port::lease()?);
@@ -147,7 +151,8 @@ async fn a_member_is_not_ready_while_another_cannot_find_it_at_its_address() -> 
     within("readiness", PATIENCE, second.ready()).await.map(drop)
 }
 
-/// Two groups with one list. Each has members 1 and 2 on hosts of its own, and the names lead to the first group's.
+/// Two groups with the same member list. Each group runs members 1 and 2 on its own hosts. The host names
+/// initially resolve to the first group's hosts.
 struct Namesakes {
     list: Group,
     hosts: [Group; 2],
@@ -155,7 +160,7 @@ struct Namesakes {
 }
 
 impl Namesakes {
-    /// Founds the first group.
+    /// Bootstraps the first group.
     async fn new() -> Result<Self> {
         let mut both = Self { list: Group::of(3)?, hosts: [Group::of(2)?, Group::of(2)?], names: Vec::new() };
         for (name, host) in both.list.ports.iter().zip(&both.hosts[0].ports) {
@@ -177,7 +182,7 @@ impl Namesakes {
         Ok(())
     }
 
-    /// The index up to which member 3 has applied the commands, of whichever group.
+    /// Returns the applied index of member 3, regardless of which group it has joined.
     async fn applied_by_third(&self) -> Result<u64> {
         let third = [(3, self.list.addresses().remove(2))].into();
         let client = ClusterClient::new("election", &third, None, PATIENCE, &Security::Plaintext);
@@ -188,7 +193,7 @@ impl Namesakes {
     }
 }
 
-/// Member 3 of the second group starts at the address where the first group still looks for its own.
+/// Member 3 of the second group starts at the address where the first group still expects its own member 3.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_takes_no_seat_in_a_group_that_its_names_do_not_lead_to() -> Result<()> {
     let (mut both, started) = (Namesakes::new().await?, Instant::now());
@@ -199,7 +204,8 @@ async fn a_member_takes_no_seat_in_a_group_that_its_names_do_not_lead_to() -> Re
     both.list.ready().await.map(drop)
 }
 
-/// The names of member 3 are stale too at first, so that it cannot tell the first group from its own.
+/// At first, member 3 also resolves the host names to the first group, so it cannot distinguish that group
+/// from its own.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_leaves_a_group_that_its_names_no_longer_lead_to() -> Result<()> {
     let mut both = Namesakes::new().await?;

@@ -1,4 +1,4 @@
-//! Coordinators on the application's own client.
+//! Coordinators that use the application's own database client.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -25,7 +25,7 @@ use crate::support::{
     renewed, shows, start, start_with, ttl,
 };
 
-/// The conformance laws through a pool of sqlx.
+/// Runs the conformance tests through an sqlx pool.
 mod laws {
     use election_conformance::{Needs, conformance_tests};
     use election_core::Coordinator;
@@ -46,14 +46,14 @@ mod laws {
     conformance_tests!(through_sqlx);
 }
 
-/// `parameters` override the defaults.
+/// Connects a coordinator through `client`. The URL parameters in `parameters` override the defaults.
 async fn on(client: impl Adapter, parameters: &str) -> election_core::Result<Coordinator> {
     let ttl = ttl().as_millis();
     let url = format!("postgres://unused?create=yes&ttl={ttl}ms&max_ttl=10m&timeout={ttl}ms&{parameters}");
     Coordinator::connect(url.parse::<Config>()?.with_client(client)).await
 }
 
-/// A pool of two connections, and a coordinator on it. `parameters` override the defaults.
+/// Returns a pool of two connections, and a coordinator that uses it. `parameters` override the defaults.
 async fn pooled(server: &str, parameters: &str) -> Result<(PgPool, Coordinator)> {
     let pool = PgPoolOptions::new()
         .max_connections(2)
@@ -106,17 +106,18 @@ async fn leaders_follow_a_moved_address_with_a_url_and_with_a_pool() -> Result<(
         ensure!(lead(process, leader.election().as_str()).await?.load_checkpoint().await?.may_be_stale);
     }
     unchecked.check()?;
-    // With TLS, the server would log each probe that ends without a goodbye.
+    // The address checks must close their connections cleanly. With TLS, the server would log every
+    // unexpected disconnect.
     shows(&new, "SELECT sum(sessions_abandoned) FROM pg_stat_database", "0").await
 }
 
-/// The test has one thread, which is the application's runtime.
+/// The test runs on a single-threaded runtime, so `thread::sleep` blocks the application's whole runtime.
 #[tokio::test]
 async fn neither_a_busy_pool_nor_a_blocked_runtime_costs_the_leadership() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let (pool, coordinator) = pooled(&postgres.endpoints()[0], "").await?;
     let leader = lead(&coordinator, "e").await?;
-    // Its connections are replaced without the pool too.
+    // Exhaust the pool and terminate all connections. The coordinator must reconnect without the pool's help.
     let all = (pool.acquire().await?, pool.acquire().await?);
     postgres.sql(0, END_OTHER_CONNECTIONS).await?;
     std::thread::sleep(ttl() * 3 / 2);
@@ -151,7 +152,7 @@ async fn closing_the_pool_closes_our_connections_but_does_not_end_the_leadership
     postgres.sql(0, "DROP DATABASE app").await.map(drop)
 }
 
-/// No poll falls into the test, so each handover needs the notification.
+/// No periodic poll happens during the test, so each handover depends on a notification.
 #[tokio::test]
 async fn a_handover_needs_no_poll_also_on_a_later_connection() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -174,7 +175,7 @@ async fn a_handover_needs_no_poll_also_on_a_later_connection() -> Result<()> {
 async fn a_pools_hook_and_its_new_password_apply_to_our_connections() -> Result<()> {
     let options = PostgresOptions::default().rule("host all app all scram-sha-256");
     let Some(postgres) = start_with(options).await? else { return Ok(()) };
-    // Only the role that the hook sets has any rights.
+    // Only the role that the `after_connect` hook switches to has any permissions.
     let roles = "CREATE ROLE owner SUPERUSER; CREATE ROLE app LOGIN NOINHERIT PASSWORD 'old' IN ROLE owner";
     postgres.sql(0, roles).await?;
     let pool = PgPoolOptions::new()
@@ -184,7 +185,7 @@ async fn a_pools_hook_and_its_new_password_apply_to_our_connections() -> Result<
         .connect_lazy(&format!("postgres://app:old@{}/postgres", postgres.endpoints()[0]))?;
     let coordinator = on(pool.clone(), LONG).await?;
     let leader = lead(&coordinator, "e").await?;
-    // The other role is not mistaken for a pooler.
+    // Switching roles must not make the coordinator mistake the connection for a pooler's.
     renewed(&lead(&on(pool.clone(), "").await?, "short").await?).await?;
     ensure!(postgres.sql(0, "SELECT bool_and(listens) FROM election.sessions").await? == "t");
     postgres.sql(0, "ALTER ROLE app PASSWORD 'new'").await?;
@@ -226,7 +227,7 @@ async fn a_client_that_prepares_statements_and_hides_the_sqlstate_serves_too() -
     Ok(())
 }
 
-/// Gives connections on which a response would not mean a commit.
+/// An adapter whose connections are inside an open transaction, so a response would not imply a commit.
 struct InTransaction(String);
 
 impl Adapter for InTransaction {
@@ -255,8 +256,8 @@ async fn a_connection_that_is_in_a_transaction_elects_no_leader() -> Result<()> 
     Ok(())
 }
 
-/// Runs another statement in place of each renewal. A pooler that does not keep track of prepared statements does that,
-/// when two clients have given theirs the same name.
+/// An adapter that runs another statement in place of each renewal. This happens with a pooler that does not
+/// track prepared statements, when two clients use the same statement name.
 struct MixedUp(Plain, String);
 
 impl Adapter for MixedUp {
@@ -310,7 +311,8 @@ async fn a_session_whose_statements_are_mixed_up_ends_and_takes_a_repeated_join_
     };
     let first = on(Plain::inspecting(&url, inspect), "").await?;
     lead(&first, "e").await?.resign().await?;
-    // The statement has stayed on the pooler's connection, where another client executes it by its name.
+    // Simulate a pooler that kept the prepared join statement on its server connection, where another client
+    // executes the statement by name.
     postgres.sql(0, &joins.try_recv()?).await?;
     let second = on(Plain::new(&url), "").await?;
     let waiting = Campaign::queued(&second, "e").await?;
@@ -345,7 +347,7 @@ async fn a_refused_login_is_the_same_error_although_the_client_hides_the_sqlstat
     Ok(())
 }
 
-/// Takes its connections from the application's pool.
+/// An adapter that takes its connections from the application's pool.
 struct Borrowing(PgPool);
 
 impl Adapter for Borrowing {
@@ -380,7 +382,7 @@ async fn a_pool_whose_server_is_down_says_so() -> Result<()> {
     Ok(())
 }
 
-/// Waits before it opens its `n`th connection.
+/// An adapter that sleeps before it opens a connection. The function maps the attempt's index to the delay.
 struct Slow(Plain, AtomicUsize, fn(usize) -> Duration);
 
 impl Adapter for Slow {
@@ -403,14 +405,15 @@ async fn connections_open_although_each_takes_longer_than_a_request_may_or_the_f
         [|_| ttl() * 3 / 2, |n| if n == 0 { HANG * 2 } else { Duration::ZERO }];
     for delay in delays {
         let coordinator = on(Slow(Plain::new(&postgres.url()), 0.into(), delay), "ttl=60s").await?;
-        // Less than the time for which an attempt may hang.
+        // This timeout is shorter than the library's timeout for a connection attempt, so the test fails if
+        // the library just waits for the hung attempt.
         timeout(HANG / 2, lead(&coordinator, "e")).await??.resign().await?;
     }
     Ok(())
 }
 
-/// Like a busy pooler, it lets a client log in, and answers nothing from the statement with `word` on. When the client has
-/// left, it returns whether that statement was sent.
+/// Imitates a busy pooler: lets a client log in, but stops forwarding at the first statement that contains
+/// `word`. Once the client disconnects, returns whether it had sent that statement.
 async fn busy_pooler(mut near: TcpStream, server: &str, word: &str) -> Result<bool> {
     let mut far = TcpStream::connect(server).await?;
     let ((mut from_client, mut to_client), (mut from_server, mut to_server)) = (near.split(), far.split());
@@ -433,7 +436,7 @@ async fn a_connection_that_does_not_answer_is_closed() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let server = &postgres.endpoints()[0];
     postgres.sql(0, &Config::default().migration()?).await?;
-    // A request, and a statement that sets the connection up.
+    // Hang on a request (`CALL`), then on a statement that sets up the connection (`LISTEN`).
     for word in ["CALL", "LISTEN"] {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let pool = PgPool::connect_lazy(&format!("postgres://postgres@{}/postgres", listener.local_addr()?))?;

@@ -1,4 +1,5 @@
-//! What an election with `pg_try_advisory_lock` gets wrong. `docs/choosing.md` refers to these tests.
+//! Demonstrates the flaws of an election built on `pg_try_advisory_lock`. `docs/choosing.md` refers to these
+//! tests.
 
 use anyhow::{Result, ensure};
 use futures::FutureExt;
@@ -28,7 +29,8 @@ async fn behind_a_transaction_pooler_two_clients_get_the_lock() -> Result<()> {
 async fn a_dropped_future_leaks_the_lock() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let (pooled, other) = (client(&postgres.url()).await?, client(&postgres.url()).await?);
-    // As after a timeout or a `select!`: the caller never learns that it has the lock, and the connection lives on.
+    // Drop the future, as a timeout or `select!` would. The caller never learns that it holds the lock, and
+    // the connection stays open.
     ensure!(try_lock(&pooled).now_or_never().is_none());
     shows(&postgres, LOCKS, "1").await?;
     ensure!(!try_lock(&other).await?);
@@ -43,7 +45,7 @@ async fn a_partitioned_holder_keeps_the_lock_and_then_loses_it_unaware() -> Resu
     let (its_pool, successor) = (client(&postgres.url()).await?, client(&postgres.url()).await?);
     ensure!(try_lock(&holder).await?);
     link.sever();
-    // There is no TTL: the lock stays until the server gives up the connection.
+    // There is no TTL: the lock is held until the server closes the connection.
     sleep(ttl()).await;
     ensure!(!try_lock(&successor).await?);
 

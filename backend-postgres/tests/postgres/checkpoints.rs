@@ -14,7 +14,7 @@ use crate::support::{
     renewed, shows, start, ttl,
 };
 
-/// A coordinator whose client keeps a copy of each request about a checkpoint.
+/// Returns a coordinator, and the list in which its client records the SQL of each checkpoint request.
 async fn recording(url: &str) -> Result<(Coordinator, Arc<Mutex<Vec<String>>>)> {
     let sent = Arc::<Mutex<Vec<String>>>::default();
     let kept = sent.clone();
@@ -45,7 +45,7 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     postgres.sql(0, &saves[0]).await?;
     ensure!(leader.load_checkpoint().await?.value == "second", "SAFETY BROKEN: an earlier save took effect");
 
-    // So does that of one which a save in a transaction has overtaken.
+    // The retry also succeeds after a newer save in a transaction, and does not overwrite the newer value.
     postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"overtaking")?).await?;
     ensure!(postgres.sql(0, &saves[1]).await?.ends_with("(t)"));
     loads(&leader, "overtaking").await?;
@@ -65,7 +65,8 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
 async fn a_late_removal_spares_a_newer_save() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let (coordinator, sent) = recording(&postgres.url()).await?;
-    // The removals read no save, and then saves that differ from the last in the token, the number, or both.
+    // Record four removal requests. The first expects no checkpoint. The others expect a save that differs
+    // from the final save in its token, its sequence number, or both.
     for _ in 0..2 {
         coordinator.remove_checkpoint("e").await?;
         let leader = lead(&coordinator, "e").await?;
@@ -109,7 +110,7 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
     }
     ensure!(leader.load_checkpoint().await?.token.is_none());
 
-    // A superseded save aborts its transaction, and so does a second copy of one that has committed.
+    // A superseded save aborts its transaction. Repeating a save that has already committed does too.
     let (earlier, later) = (fence.save_checkpoint_sql(b"earlier")?, fence.save_checkpoint_sql(b"later")?);
     postgres.sql(0, &later).await?;
     for save in [earlier, later] {
@@ -161,7 +162,8 @@ async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()>
     Ok(())
 }
 
-/// A session is not renewed while its polls fail, and they share a connection with the saves.
+/// Polls share a connection with saves, and a session stops renewing while its polls fail. A save that
+/// blocked the connection would therefore end the leadership.
 #[tokio::test]
 async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -203,9 +205,9 @@ async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Resul
     postgres.restart(1).await?;
     postgres.promote(1).await?;
 
-    // As if the old epoch had followed a failover too.
+    // Pretend that the old epoch also began with a failover, a day ago.
     postgres.sql(1, "UPDATE election.cluster SET opened = now() - interval '1 day'").await?;
-    // The new one opens no sooner than `max_ttl` from now.
+    // The new epoch opens no sooner than `max_ttl` from now.
     let opens = Instant::now() + ttl() * 2;
     let second = first_process(&servers[1..]).await?;
     let early = second.checkpoint("e").await?;

@@ -1,4 +1,4 @@
-//! What elections cost the server, counted in its log and its statistics.
+//! The load that elections put on the server, measured from its log and its statistics.
 
 use std::fs;
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn number(postgres: &Postgres, query: &str) -> Result<u64> {
     Ok(postgres.sql(0, query).await?.parse()?)
 }
 
-/// Returns the function and the milliseconds of each request so far.
+/// Returns the name of the SQL function and the duration in milliseconds of each request logged so far.
 fn requests(postgres: &Postgres) -> Result<Vec<(String, f64)>> {
     let request = |line: &str| {
         let (function, _) = line.split_once("FROM \"election\".")?.1.split_once('(')?;
@@ -55,7 +55,7 @@ async fn a_campaign_and_a_resignation_take_one_request_each_and_wake_only_the_su
     let Some(postgres) = logging().await? else { return Ok(()) };
     let mut processes = Vec::new();
     for _ in 0..4 {
-        // No renewal and no periodic poll falls into the test, so the handover needs the notification.
+        // No renewal or periodic poll happens during the test, so the handover depends on a notification.
         processes.push(connect(&postgres.endpoints(), UNPOLLED).await?);
     }
     let before = calls(&postgres, 0).await?.len();
@@ -110,7 +110,7 @@ async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holdi
         "in 5 s: {} requests, {busy:.0} ms in the server, {written} bytes of WAL; {bytes} bytes of rows",
         made.len()
     );
-    // Three renewals and ten polls.
+    // One TTL should take three renewals and ten polls.
     ensure!(
         made.len() <= 16 && written < 20_000 && number(&postgres, SIZE).await? == bytes,
         "TIMING: {made:?}"
@@ -131,7 +131,7 @@ async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_wa
     let led = try_join_all(names.iter().map(|name| lead(&first, name))).await?;
     let waiting: Vec<_> = names.iter().map(|name| Campaign::start(&second, name)).collect();
     shows(&postgres, "SELECT count(*) FROM election.candidates", "2000").await?;
-    // By then every new candidate has had its first poll.
+    // After this wait, every new candidate has had its first poll.
     renewed(&led[0]).await?;
     let (bytes, joined) = (number(&postgres, SIZE).await?, number(&postgres, WAL).await?);
     println!("2,000 campaigns: {} bytes of WAL, {bytes} bytes of rows and indexes", joined - empty);
@@ -146,7 +146,8 @@ async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_wa
         made.len(),
         idled - joined
     );
-    // Each process: three renewals and ten polls per TTL, and one of each at the edges.
+    // Each process sends three renewals and ten polls per TTL. Allow one more of each at both ends of the
+    // measurement.
     ensure!(f64::from(u32::try_from(made.len())?) <= 2.0 * (13.0 * ttls + 4.0), "TIMING: {made:?}");
     ensure!(idled - joined < 20_000 && number(&postgres, SIZE).await? == bytes, "TIMING");
 

@@ -27,7 +27,7 @@ async fn with_a_synchronous_standby_the_old_leader_stops_before_the_new_one_star
     postgres.promote(1).await?;
     let successor = waiting.succeeds(&leader).await?;
 
-    // The old primary still answers reads, but observers have left it.
+    // The old primary still answers reads, but observers have stopped using it.
     let token = Some(successor.token());
     let mut seen = events.try_filter(|event| ready(event.leader().map(|leader| leader.token) == token));
     ensure!(timeout(HANG, seen.try_next()).await??.is_some());
@@ -47,7 +47,8 @@ async fn a_new_epoch_waits_for_a_leader_that_has_just_renewed() -> Result<()> {
     let first = connect(&servers[..1], &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 4)).await?;
     let leader = lead(&first, "e").await?;
     postgres.promote(1).await?;
-    // Its own TTL is much shorter than the leader's, and it ends the old session as soon as it connects.
+    // The second process has a much shorter TTL than the leader, and ends the leader's session as soon as it
+    // connects.
     let second = connect(&servers[1..], "").await?;
     let event = second.elector("e")?.observe().try_next().await?;
     let is_unknown = matches!(event, Some(LeaderEvent::Disconnected { .. }));
@@ -57,7 +58,8 @@ async fn a_new_epoch_waits_for_a_leader_that_has_just_renewed() -> Result<()> {
 
 #[tokio::test]
 async fn a_commit_whose_wait_for_the_standby_was_cancelled_proves_nothing() -> Result<()> {
-    // Neither default may hide the warning or skip the wait.
+    // The backend must override these server defaults. The first would hide the warning about a cancelled
+    // wait, and the second would skip the wait for the standby.
     let options = PostgresOptions::default()
         .setting("client_min_messages = error")
         .setting("synchronous_commit = local");
@@ -84,7 +86,8 @@ async fn a_commit_whose_wait_for_the_standby_was_cancelled_proves_nothing() -> R
     Ok(())
 }
 
-/// A cancelled wait is what `statement_timeout` would make of a commit inside the statement. sqlx hides that warning.
+/// If the commit ran inside the statement, `statement_timeout` would cancel the wait for the standby with
+/// only a warning, and sqlx hides that warning.
 #[tokio::test]
 async fn a_statement_timeout_does_not_cancel_the_wait_for_the_standby() -> Result<()> {
     let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
@@ -126,7 +129,7 @@ async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Res
     Campaign::start(&connect(&servers, "").await?, "e").succeeds(&last).await.map(drop)
 }
 
-/// The limit that the documentation names.
+/// Demonstrates a documented limitation of asynchronous replication.
 #[tokio::test]
 async fn an_asynchronous_primary_that_keeps_running_keeps_its_own_leader() -> Result<()> {
     let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
@@ -150,7 +153,7 @@ async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() 
     let raised = Campaign::start(&first, "e").succeeds(&leader).await?;
     ensure!((epoch(leader.token()), epoch(raised.token())) == (1, 101));
 
-    // As after pg_upgrade: another system identifier, and the timeline is 1 again.
+    // As after pg_upgrade, the new cluster has a different system identifier and its timeline is 1 again.
     new.sql(0, &old.dump("election").await?).await?;
     renewed(&raised).await?;
     old.kill(0)?;
@@ -166,7 +169,8 @@ async fn a_process_whose_two_connections_reach_different_primaries_recovers() ->
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
     let gate = client(&postgres.url()).await?;
     postgres.promote(1).await?;
-    // This lock makes a join time out. Its connection moves to the new primary, while renewals stay on the old one.
+    // This lock makes a join time out. The join's connection then moves to the new primary, while the
+    // connection for renewals stays on the old primary.
     gate.batch_execute("BEGIN; ALTER SEQUENCE election.numbers CACHE 1").await?;
     ensure!(coordinator.elector("e")?.campaign(election_core::Candidate::new("a")?).await.is_err());
     drop(gate);
@@ -183,7 +187,7 @@ async fn a_lagging_standby_that_is_started_as_a_primary_begins_an_epoch() -> Res
     postgres.kill(1)?;
     std::fs::remove_file(data + "/standby.signal")?;
     postgres.restart(1).await?;
-    // It misses these tokens, and the leader's row.
+    // The former standby misses these tokens and the leader's row.
     for _ in 0..40 {
         lead(&first, "e").await?.resign().await?;
     }
@@ -208,7 +212,8 @@ async fn a_promotion_overtakes_the_epochs_that_the_standby_has_missed() -> Resul
     Campaign::start(&first, "e").succeeds(&last).await.map(drop)
 }
 
-/// As reported of Amazon Aurora, in `jobinau/pg_gather#9` and `mackerelio/mackerel-agent-plugins#804`.
+/// `pg_current_wal_lsn()` reportedly fails on Amazon Aurora: see `jobinau/pg_gather#9` and
+/// `mackerelio/mackerel-agent-plugins#804`.
 #[tokio::test]
 async fn without_a_timeline_every_start_of_a_server_begins_an_epoch() -> Result<()> {
     let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! The row-lock fence: a leader's transaction and the takeover exclude each other.
+//! The row-lock fence, which makes a leader's transaction and a takeover mutually exclusive.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
         let fence = RecordFence::new(&leader)?;
         let transaction = open.build_transaction().isolation_level(level).start().await?;
         fence.lock(&transaction).await?;
-        // The lock does not get in the leader's own way.
+        // The fence's lock does not block the leader's own requests.
         leader.set_value("new").await?;
         // This snapshot still shows the leader's row after it has been deleted.
         let stale = late.build_transaction().isolation_level(level).start().await?;
@@ -79,7 +79,8 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
         ensure!(RecordFence::new(&handle).unwrap_err().kind() == ErrorKind::NotLeader);
         successor.resign().await?;
     }
-    // The waiter purged an ended row of this session, and must not have ended the session.
+    // The waiting candidate deleted an ended row of the first process. That must not have ended the process's
+    // session, which still leads the other election.
     postgres.sql(0, &format!("{}; {}", RecordFence::new(&elsewhere)?.sql(), write(&elsewhere))).await?;
     elsewhere.check()?;
     ensure!(writes_of(&postgres, &elsewhere).await? == 1);
@@ -114,7 +115,8 @@ async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothin
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
     let fence = RecordFence::new(&leader)?;
     let mut connection = client(&postgres.url()).await?;
-    // The timeout and the planner's settings do not outlast the transaction or the call.
+    // The fence's idle timeout must not outlast the transaction, and its planner settings must not outlast
+    // the call.
     let settings =
         "SELECT current_setting('idle_in_transaction_session_timeout') || current_setting('enable_seqscan')";
     connection.batch_execute(&format!("BEGIN; {}; COMMIT", fence.sql())).await?;
@@ -141,7 +143,7 @@ async fn the_log_names_the_fence_that_ends_an_idle_transaction() -> Result<()> {
     let (idle, busy) = (lead(&coordinator, "idle-fence").await?, lead(&coordinator, "busy-fence").await?);
     let _statement = slow_statement(&postgres, &postgres.url(), RecordFence::new(&busy)?.sql()).await?;
     let warning = ["idle-fence", "fenced transaction", &format!("{:?}", ttl()), "raise `ttl`"];
-    // Repeated, because a slow machine can miss one transaction.
+    // Retry with new transactions, because on a slow machine the check can miss an idle transaction.
     let warned = || async {
         let connection = client(&postgres.url()).await?;
         connection.batch_execute(&format!("BEGIN; {}", RecordFence::new(&idle)?.sql())).await?;
@@ -153,7 +155,8 @@ async fn the_log_names_the_fence_that_ends_an_idle_transaction() -> Result<()> {
     Ok(())
 }
 
-/// Begins a fenced transaction whose statement outlasts the test, and returns the server's error for it.
+/// Begins a fenced transaction with a statement that would outlast the test. The returned task yields the
+/// SQLSTATE with which the statement fails.
 pub(crate) async fn slow_statement(
     postgres: &Postgres,
     url: &str,
@@ -171,14 +174,15 @@ pub(crate) async fn slow_statement(
 async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let (link, first, second) = rivals(&postgres).await?;
-    // This one has the same name and the same token, in another schema.
+    // This leadership has the same election name and the same token, but in another schema.
     let elsewhere =
         lead(&connect(&postgres.endpoints(), &format!("{LONG}&schema=other")).await?, "e").await?;
     let mut bystander = client(&postgres.url()).await?;
     let bystander = bystander.transaction().await?;
     RecordFence::new(&elsewhere)?.lock(&bystander).await?;
 
-    // The session lives on, as when the watchdog fires. No candidate waits, so the leader's own process must end it.
+    // The leadership ends but its session stays alive, as when the watchdog fires. No candidate is waiting,
+    // so the leader's own process must terminate the statement.
     let leader = lead(&first, "e").await?;
     ensure!(leader.token() == elsewhere.token());
     let statement = slow_statement(&postgres, &postgres.url(), RecordFence::new(&leader)?.sql()).await?;
@@ -194,7 +198,8 @@ async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result
     Ok(bystander.commit().await?)
 }
 
-/// Waits until the first candidate of the election "e" is known to be blocked, and returns by what.
+/// Waits until the first candidate of the election "e" is reported as blocked, and returns the reported
+/// cause.
 async fn blocked_by(coordinator: &Coordinator) -> Result<String> {
     let blocked_by = || async { Ok(coordinator.candidates("e").await?.remove(0).blocked_by) };
     until("what blocks the election", HANG, blocked_by).await
@@ -213,7 +218,7 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
         let (leader, mut waiting) = lead_and_queue(&first, &second).await?;
         let fence = RecordFence::new(&leader)?;
         let fence = if why.contains("asked") { fence.uninterrupted() } else { fence };
-        // A save takes the ordinary fence too.
+        // Saving a checkpoint also takes the ordinary, interruptible fence.
         let sql = format!("{}; {}", fence.sql(), fence.save_checkpoint_sql(b"7")?);
         let statement = slow_statement(&postgres, &postgres.url(), &sql).await?;
         drop(leader);
@@ -225,7 +230,7 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
         waiting.wins().await?.resign().await?;
     }
 
-    // Another program locks the leader's row. The fence of another election is not blamed.
+    // Another program locks the leader's row. The report must not blame the fence of another election.
     let (_leader, elsewhere) = (lead(&first, "e").await?, lead(&second, "other").await?);
     let waiting = Campaign::queued(&second, "e").await?;
     let mut bystander = client(&postgres.url()).await?;
@@ -257,8 +262,8 @@ async fn a_prepared_transaction_is_named() -> Result<()> {
     waiting.wins().await.map(drop)
 }
 
-/// Writes with a leadership, ignoring `check`, until the fence refuses. Each transaction lasts for `busy`, and is not
-/// interrupted.
+/// Writes as `leader`, without calling `check`, until the fence rejects a transaction. Each transaction lasts
+/// for `busy` and uses the uninterrupted fence.
 async fn write_until_fenced(connection: &Client, leader: &LeadershipHandle, busy: Duration) -> Result<()> {
     let fence = format!("SELECT election.fence('{}', {}, false)", leader.election(), leader.token());
     let seconds = busy.as_secs_f64();
@@ -309,7 +314,8 @@ async fn under_constant_handovers_no_write_follows_one_of_a_later_leader() -> Re
             let mut turn = 0;
             while leaders.changed().await.is_ok() {
                 let leader = leaders.borrow_and_update().clone();
-                // Some transactions outlast a handover also on a slow machine.
+                // Lengthen every tenth turn, so that some transactions outlast a handover even on a slow
+                // machine.
                 turn += 1;
                 let busy = if turn % 10 == 0 { busy * 50 } else { busy };
                 write_until_fenced(&connection, &leader, busy).await?;

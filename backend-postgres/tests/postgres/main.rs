@@ -1,4 +1,5 @@
-//! The PostgreSQL backend on real servers. The conformance laws and the chaos runs are in `testkit`.
+//! Tests of the PostgreSQL backend against real servers. The conformance tests and the chaos tests are in
+//! `testkit`.
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 

@@ -37,7 +37,7 @@ async fn one_session_leads_five_thousand_elections_and_another_takes_them_all_ov
     renewed(&led[0]).await?;
     led.iter().try_for_each(|leader| leader.check().map(drop))?;
 
-    // A fifth are handed over by resignations, the others when the session expires.
+    // A fifth of the elections are handed over by resigning, and the rest when the session expires.
     let (kept, mut successors) = (led.split_off(ELECTIONS / 5), Vec::new());
     let tokens: Vec<_> = led.iter().map(|leader| leader.token()).collect();
     try_join_all(led.into_iter().map(Leadership::resign)).await?;

@@ -1,4 +1,4 @@
-//! Which changes send a notification, and a server that can send none.
+//! Which changes send a notification, and how elections behave when the server cannot send notifications.
 
 use std::future::poll_fn;
 
@@ -15,7 +15,7 @@ use crate::support::{
     start,
 };
 
-/// A stranger that listens on the schema's channel.
+/// An independent client that listens on the schema's notification channel.
 struct Listener {
     client: Client,
     payloads: UnboundedReceiver<String>,
@@ -36,7 +36,7 @@ impl Listener {
         Ok(Self { client, payloads })
     }
 
-    /// Returns the payloads since the last call.
+    /// Returns the payloads received since the last call.
     async fn heard(&mut self) -> Result<Vec<String>> {
         self.client.batch_execute("NOTIFY election, 'end'").await?;
         let mut heard = Vec::new();
@@ -94,7 +94,8 @@ async fn a_resignation_is_announced_to_a_join_that_has_not_committed_yet() -> Re
     Ok(())
 }
 
-/// As in mozilla/tls-observatory#109 and que-rb/que#229. The real queue holds 8 GB, so it is imitated.
+/// This failure was reported in mozilla/tls-observatory#109 and que-rb/que#229. The real notification queue
+/// holds 8 GB, so the test only simulates a full queue.
 #[tokio::test]
 async fn elections_go_on_while_the_queue_of_notifications_is_full() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };

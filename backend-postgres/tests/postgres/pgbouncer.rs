@@ -1,5 +1,5 @@
-//! The backend behind PgBouncer in transaction mode: laws of every topic that needs no server of its own, the fence,
-//! and a restart.
+//! The backend behind PgBouncer in transaction mode. Covers the fence, a server restart, and a conformance
+//! test from each topic that does not need a dedicated server.
 
 use anyhow::{Result, ensure};
 use election_conformance::{Needs, run};
@@ -56,7 +56,7 @@ async fn the_fence_holds_without_notifications() -> Result<()> {
     Ok(())
 }
 
-/// The pool has one server process, which serves the leader and then a bystander.
+/// The pool has a single server process, which serves the leader and then an unrelated client.
 #[tokio::test]
 async fn a_server_process_that_has_passed_to_another_client_is_not_ended() -> Result<()> {
     let Some((postgres, pooler)) = start_with_pooler(1).await? else { return Ok(()) };
@@ -67,7 +67,7 @@ async fn a_server_process_that_has_passed_to_another_client_is_not_ended() -> Re
     let fence = RecordFence::new(&leader)?;
     application.batch_execute(&format!("BEGIN; {}; COMMIT", fence.sql())).await?;
     bystander.batch_execute("BEGIN; SELECT 1").await?;
-    // Another transaction of that leadership has to be ended.
+    // Give the same leadership another transaction, which does have to be terminated.
     let statement = slow_statement(&postgres, &postgres.url(), fence.sql()).await?;
     drop(leader);
     let successor = lead(&coordinator, "e").await?;
@@ -81,7 +81,7 @@ async fn a_server_process_that_has_passed_to_another_client_is_not_ended() -> Re
     Ok(())
 }
 
-/// Our connections stay open, and the errors are the pooler's.
+/// The coordinators' connections to the pooler stay open, so the errors come from the pooler, not the server.
 #[tokio::test]
 async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()> {
     let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Watches of a whole queue, lists of leaders, and requests to yield.
+//! Watching a whole queue, listing leaders, and requests to yield.
 
 use anyhow::{Context, Result, ensure};
 use election_core::{Candidate, CandidateStatus, StepDown};
@@ -13,7 +13,7 @@ use crate::support::{
     start_with_pooler,
 };
 
-/// Waits for a list with these ids.
+/// Waits for a list whose candidates have exactly these ids, and returns it.
 async fn sees(
     lists: &mut BoxStream<'static, election_core::Result<Vec<CandidateStatus>>>,
     ids: &[&str],
@@ -29,14 +29,14 @@ async fn sees(
     within(format!("the queue {ids:?}"), HANG, wanted).await?
 }
 
-/// Joins with a session of a minute that is never renewed.
+/// Adds a candidate whose session has a TTL of one minute and is never renewed.
 async fn join_and_die(postgres: &Postgres, session: u8, election: &str) -> Result<()> {
     let open = format!("election.open_session(5, {session}, 0, 60000)");
     let join = format!("election.join_queue({session}, 1, 0, '{election}', 'dead', '', '')");
     postgres.sql(0, &format!("SELECT {open}; SELECT {join}")).await.map(drop)
 }
 
-/// Without notifications, and with no other process to end the sessions.
+/// The watcher receives no notifications, and no other process is running that could expire the sessions.
 #[tokio::test]
 async fn behind_a_pooler_a_watcher_sees_candidates_join_and_die() -> Result<()> {
     let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
@@ -54,7 +54,8 @@ async fn behind_a_pooler_a_watcher_sees_candidates_join_and_die() -> Result<()> 
     Ok(())
 }
 
-/// Otherwise a watcher would keep a state that it has listed between two equal polls.
+/// Suppose that a watcher lists a short-lived state between two polls that return the same result. If the
+/// listing did not count as a poll, the watcher would see no change and keep the stale state.
 #[tokio::test]
 async fn what_a_list_shows_counts_as_a_poll_of_the_queue() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -69,7 +70,8 @@ async fn what_a_list_shows_counts_as_a_poll_of_the_queue() -> Result<()> {
 #[tokio::test]
 async fn a_leader_receives_a_request_by_notification_or_by_its_poll() -> Result<()> {
     let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
-    // No periodic poll of the first falls into the test.
+    // In the first case, no periodic poll happens during the test, so the request must arrive by
+    // notification.
     for (server, parameters) in [(postgres.endpoints().remove(0), UNPOLLED), (pooler.endpoint(), LONG)] {
         let servers = [server];
         let (first, second) = connect_two(&servers, parameters).await?;
@@ -119,7 +121,8 @@ async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> R
     join_and_die(&postgres, 1, "shard_2").await?;
     postgres.sql(0, "UPDATE election.sessions SET renewed = '2000-01-01' WHERE id = 1").await?;
     ensure!(within("the listing", HANG, coordinator.leaders("shard_")).await??.len() == 2);
-    // The polls end it, although its election is not watched.
+    // The coordinator's polls expire the dead session, even though the coordinator does not watch its
+    // election.
     postgres.sql(0, overdue).await?;
     shows(&postgres, "SELECT count(*) FROM election.candidates WHERE session = 1", "0").await?;
     let leaders = coordinator.leaders("shard_").await?;
@@ -131,7 +134,8 @@ async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> R
     Ok(())
 }
 
-/// One statement polls all elections of a session, and one lists all leaders.
+/// A single statement polls all elections of a session, and a single statement lists all leaders. One
+/// malformed row could therefore break other elections.
 #[tokio::test]
 async fn an_odd_row_is_refused_or_harms_no_other_election() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -171,7 +175,7 @@ async fn an_odd_row_is_refused_or_harms_no_other_election() -> Result<()> {
     leader.resign().await?;
     let _successor = successor.wins().await?;
     sees(&mut lists, &["candidate"]).await?;
-    // Only a poll of all elections ends a session that is in none of them.
+    // This session is in no election, so only a poll of all elections can expire it.
     stranger.batch_execute("SELECT election.open_session(5, 2, 0, 1)").await?;
     shows(&postgres, "SELECT count(*) FROM election.sessions WHERE id = 2", "0").await
 }

@@ -19,7 +19,7 @@ async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     postgres.sql(0, "SELECT election.open_session(5, 7, 0, 60000)").await?;
-    // The rival's commit is held up by a lock of the test.
+    // The test holds an advisory lock that delays the rival's commit.
     let gate = client(&postgres.url()).await?;
     gate.batch_execute("SELECT pg_advisory_lock(1)").await?;
     let rival = postgres
@@ -37,7 +37,8 @@ async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
     Ok(())
 }
 
-/// A coordinator whose client fails the requests for one function, and keeps them so that the test can deliver them late.
+/// Returns a coordinator whose client fails every request for `function`, and the list in which the client
+/// stores those requests so that the test can deliver them late.
 async fn delaying(url: &str, function: &'static str) -> Result<(Coordinator, Arc<Mutex<Vec<String>>>)> {
     let held = Arc::<Mutex<Vec<String>>>::default();
     let kept = held.clone();
@@ -61,13 +62,13 @@ async fn a_join_that_arrives_after_its_withdrawal_leaves_no_orphan() -> Result<(
         Ok((postgres.sql(0, "SELECT count(*) FROM election.candidates WHERE ended").await? == "1")
             .then_some(()))
     });
-    // Without a tombstone, the check below fails.
+    // Ignore a timeout here: if no tombstone was written, the check below fails.
     let _ = withdrawn.await;
     let joins = held.lock().unwrap().clone();
     ensure!(joins.len() == 1, "a join must not be sent twice");
     postgres.sql(0, &joins[0]).await?;
     ensure!(other.candidates("e").await?.is_empty(), "LEFT BEHIND: a candidate that no process holds");
-    // The tombstone goes with its session.
+    // The tombstone is deleted together with its session.
     coordinator.close().await?;
     shows(&postgres, "SELECT count(*) FROM election.candidates", "0").await
 }
@@ -94,7 +95,7 @@ async fn a_delayed_poll_times_a_renewal_from_its_response() -> Result<()> {
     let (first, second) =
         (connect(&[leaders_link.endpoint()], "").await?, connect(&[waiters_link.endpoint()], LONG).await?);
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
-    // The poll that is held up here shows a renewal that was sent long after it.
+    // Delay a poll, so that its response shows a renewal that was sent long after the poll itself.
     waiters_link.sever_one_way(Direction::ToServer);
     sleep(ttl() / 3).await;
     renewed(&leader).await?;
@@ -145,7 +146,7 @@ async fn a_join_that_overlaps_the_start_of_an_epoch_does_not_win() -> Result<()>
     let new_epoch = async {
         shows(&postgres, "SELECT count(*) FROM pg_locks WHERE NOT granted", "1").await?;
         postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
-        // The leader's row goes at once, long before its deadline.
+        // The new epoch lets the leader's row be deleted immediately, long before the leader's deadline.
         postgres
             .sql(0, "SELECT election.open_session(5, 3, 0, 60000); SELECT election.expire(3, 101, 1, NULL)")
             .await?;

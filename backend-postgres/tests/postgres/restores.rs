@@ -11,7 +11,7 @@ use crate::support::{
     Campaign, HANG, client, connect, first_process, follow_advice, lead, renewed, start, start_with, ttl,
 };
 
-/// Leads with a token that is not the sequence's first.
+/// Wins the election with a token that is not the first of the sequence.
 async fn lead_later(coordinator: &Coordinator) -> Result<Leadership> {
     for _ in 0..3 {
         lead(coordinator, "e").await?.resign().await?;
@@ -19,7 +19,8 @@ async fn lead_later(coordinator: &Coordinator) -> Result<Leadership> {
     lead(coordinator, "e").await
 }
 
-/// Runs `reset` under a leader that is cut off, and so cannot stop early. A new process must wait, and get a higher token.
+/// Runs the SQL in `reset` while the leader is partitioned, so that the leader cannot notice the reset and
+/// stop early. Checks that a new process waits for that leader to stop, and gets a higher token.
 async fn a_new_process_succeeds(postgres: &Postgres, reset: &str) -> Result<()> {
     let link = Proxy::to(&postgres.endpoints()[0]).await?;
     let leader = lead_later(&first_process(&[link.endpoint()]).await?).await?;
@@ -33,7 +34,7 @@ async fn a_new_process_succeeds(postgres: &Postgres, reset: &str) -> Result<()> 
 #[tokio::test]
 async fn a_restarted_sequence_begins_an_epoch() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    // Without the row, nothing in the queue shows the higher token.
+    // Delete the leader's row too, so that nothing in the queue reveals the higher token.
     let reset = "ALTER SEQUENCE election.numbers RESTART; DELETE FROM election.candidates";
     a_new_process_succeeds(&postgres, reset).await
 }
@@ -41,11 +42,11 @@ async fn a_restarted_sequence_begins_an_epoch() -> Result<()> {
 #[tokio::test]
 async fn a_join_that_would_overtake_the_leader_begins_an_epoch() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
-    // The next token is the leader's own.
+    // Set the sequence back so that the next token equals the leader's token.
     a_new_process_succeeds(&postgres, "SELECT setval('election.numbers', 3)").await
 }
 
-/// As with `pg_restore --clean`.
+/// Simulates `pg_restore --clean`.
 #[tokio::test]
 async fn a_dump_that_is_restored_over_the_schema_begins_an_epoch() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -151,7 +152,7 @@ async fn after_a_move_to_an_empty_database_its_lower_epoch_does_not_make_it_the_
     let (Some(old), Some(new)) = (start().await?, start().await?) else { return Ok(()) };
     let address = Proxy::to(&old.endpoints()[0]).await?;
     let (at, short) = ([address.endpoint()], format!("max_ttl={}ms", ttl().as_millis()));
-    // The new schema is created in advance, and so is the older of the two.
+    // Create the schema on the new server first, which makes it the older of the two schemas.
     new.sql(0, &format!("{}?{short}&ttl=1s", new.url()).parse::<Config>()?.migration()?).await?;
     connect(&at, &short).await?.close().await?;
     old.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;

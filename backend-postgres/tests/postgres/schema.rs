@@ -1,4 +1,4 @@
-//! The schema's format and grants, and what the errors about it advise.
+//! The schema's format and grants, and the advice in schema-related errors.
 
 use anyhow::{Result, ensure};
 use election_core::{Candidate, ErrorKind};
@@ -10,7 +10,7 @@ use crate::support::{
     renewed, shows, start, ttl,
 };
 
-/// Lists the columns and the routines.
+/// A query that lists the schema's columns and routines.
 const OUTLINE: &str = r#"
     SELECT string_agg(line || chr(10), '' ORDER BY line COLLATE "C") FROM (
         SELECT format('%s.%s %s', table_name, column_name, udt_name)
@@ -45,7 +45,7 @@ async fn a_schema_of_another_format_is_refused_and_left_unchanged() -> Result<()
     let migration = Config::default().migration()?;
     postgres.sql(0, &migration).await?;
     let url = format!("{}?create=yes", postgres.url());
-    // A routine that is replaced gets a new xmin.
+    // Replacing a routine changes its `xmin`, so this query detects a replacement.
     let state = "SELECT concat(c, (SELECT count(*) FROM election.sessions), p.xmin) \
                  FROM election.cluster c, pg_proc p WHERE p.proname = 'open_session'";
     for format in [4, 6] {

@@ -18,7 +18,7 @@ use crate::support::{
 
 #[tokio::test]
 async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
-    // With this default, a crash would lose the commits of the last ten seconds.
+    // Unless the backend overrides these server defaults, a crash loses the last ten seconds of commits.
     let options =
         PostgresOptions::default().setting("synchronous_commit = off").setting("wal_writer_delay = 10s");
     let Some(postgres) = start_with(options).await? else { return Ok(()) };
@@ -65,7 +65,7 @@ async fn a_silent_server_in_the_list_is_skipped() -> Result<()> {
 async fn a_leadership_outlasts_a_reconnect_that_takes_longer_than_a_renewal_may() -> Result<()> {
     let options = PostgresOptions::default().setting("post_auth_delay = 1");
     let Some(postgres) = start_with(options).await? else { return Ok(()) };
-    // A renewal may take a quarter of the TTL.
+    // A renewal times out after a quarter of the TTL, which here is just under the one-second login delay.
     let coordinator = connect(&postgres.endpoints(), "ttl=3900ms&timeout=20s").await?;
     let leader = lead(&coordinator, "e").await?;
     postgres.sql(0, END_OTHER_CONNECTIONS).await?;
@@ -82,7 +82,7 @@ async fn without_its_synchronous_standby_no_process_leads_and_connections_do_not
     testkit::within("the loss", HANG, leader.ended()).await?;
     let mut waiting = Campaign::start(&coordinator, "e");
     waiting.keeps_waiting(ttl() * 4).await?;
-    // One renewal, and one attempt to open a session.
+    // At most two requests may wait for the standby: one renewal, and one attempt to open a session.
     let stuck = postgres.sql(0, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'").await?;
     ensure!(stuck.parse::<u32>()? <= 2, "{stuck} connections wait for the standby");
     postgres.restart(1).await?;
@@ -119,7 +119,7 @@ async fn steps_of_the_databases_clock_change_nothing() -> Result<()> {
         ensure!((clock().await? - begun - i64::from(seconds)).abs() < 600, "the clock was not stepped");
         renewed(&leader).await?;
     }
-    // A step forward does not hasten the takeover, and a step back does not prevent it.
+    // Stepping the clock forward must not speed up the takeover, and stepping it back must not prevent it.
     link.sever();
     step(86_400)?;
     let step_back = async {
@@ -127,7 +127,7 @@ async fn steps_of_the_databases_clock_change_nothing() -> Result<()> {
         Ok(step(-86_400)?)
     };
     let (_successor, ()) = tokio::try_join!(waiting.succeeds(&leader), step_back)?;
-    // libfaketime removes these only at a clean exit.
+    // libfaketime removes its shared memory files only on a clean exit.
     let pid = postgres.node(0).id().context("the server is running")?;
     for name in ["faketime_shm", "sem.faketime_sem"] {
         let _ = fs::remove_file(format!("/dev/shm/{name}_{pid}"));
@@ -148,7 +148,7 @@ async fn elections_go_on_while_vacuum_is_blocked() -> Result<()> {
     for _ in 0..1000 {
         lead(&second, "e").await?.resign().await?;
     }
-    // The renewals of an hour with the default TTL, each of which leaves a version of the row behind.
+    // Simulate an hour of renewals at the default TTL. Each renewal leaves a dead row version behind.
     let renewals =
         "FOR i IN 1..2160 LOOP UPDATE election.sessions SET renewals = renewals + 1; COMMIT; END LOOP";
     postgres.sql(0, &format!("DO $$ BEGIN {renewals}; END $$")).await?;

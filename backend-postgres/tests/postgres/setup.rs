@@ -21,7 +21,7 @@ use crate::support::{
 #[tokio::test]
 async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
     let options = PostgresOptions::default().rule("host all owner,guest all scram-sha-256");
-    // Defaults that the backend must override.
+    // The backend must override these server defaults.
     let options = options.setting("default_transaction_isolation = serializable").setting("search_path = ''");
     let Some(postgres) = start_with(options).await? else { return Ok(()) };
     let roles = "CREATE ROLE owner LOGIN PASSWORD 'secret'; CREATE ROLE guest LOGIN PASSWORD 'secret'";
@@ -34,7 +34,7 @@ async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
     refused(&url("owner:secret", ""), ErrorKind::InvalidConfig, "create=yes").await;
     refused(&url("owner:secret", "create=yes&schema=other"), ErrorKind::PermissionDenied, "").await;
 
-    // Several processes create it at once.
+    // Several processes create the schema concurrently.
     let creating = url("owner:secret", "create=yes");
     let owners = try_join_all((0..4).map(|_| connect_to(&creating))).await?;
     let leader = lead(&owners[0], "e").await?;
@@ -49,7 +49,7 @@ async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
     let waiting = Campaign::queued(&guest, "e").await?;
     leader.resign().await?;
     let mut connection = client(&format!("postgres://guest:secret@{server}/postgres")).await?;
-    // The fence knows the schema from the leadership.
+    // The fence takes the schema's name from the leadership.
     let leader = waiting.wins().await?;
     RecordFence::new(&leader)?.lock(&connection.transaction().await?).await?;
     Ok(guest.close().await?)
@@ -103,7 +103,7 @@ async fn a_new_connection_uses_the_new_password_and_certificates() -> Result<()>
         postgres.endpoints()[0],
         password.display()
     );
-    // One from each kind of source.
+    // Use each kind of credential source once: a fixed value, a file and a callback.
     let both = [fs::read(old.authority())?, fs::read(new.authority())?].concat();
     let key = old.client_key();
     let key = Credential::callback(move || std::future::ready(fs::read(&key)));
@@ -142,7 +142,7 @@ async fn tls_verifies_the_servers_name_unless_sslmode_is_weaker() -> Result<()> 
     let named = connect_to(&url(&server.replace("127.0.0.1", "localhost"), "")).await?;
     lead(&named, "e").await?.resign().await?;
 
-    // The same server, at an address that its certificate does not name.
+    // Forward to the same server from an address that its certificate does not cover.
     let listener = TcpListener::bind("127.0.0.2:0").await?;
     let unnamed = listener.local_addr()?.to_string();
     tokio::spawn(async move {
@@ -172,7 +172,8 @@ async fn a_handshake_that_was_cut_is_retried_although_the_server_refuses_plain_t
         while let Ok((mut near, _)) = listener.accept().await {
             let mut first = [0; 8];
             near.read_exact(&mut first).await?;
-            // Only the request for TLS has this length.
+            // Only an `SSLRequest` message has this length. Accept it, then close the connection
+            // mid-handshake.
             if first[..4] == [0, 0, 0, 8] {
                 near.write_all(b"S").await?;
                 continue;
@@ -193,7 +194,7 @@ async fn a_url_with_unrelated_servers_is_refused() -> Result<()> {
     let related = start_with(PostgresOptions::default().nodes(2)).await?;
     let (Some(related), Some(unrelated)) = (related, start().await?) else { return Ok(()) };
     let (servers, other) = (related.endpoints(), &unrelated.endpoints()[0]);
-    // A standby gives its cluster away as well as a primary.
+    // The mismatch must be detected with a standby as well as with a primary.
     for server in &servers {
         let url = format!("postgres://postgres@{server},{other}/postgres?{LONG}&create=yes");
         refused(&url, ErrorKind::InvalidConfig, &format!("{server} and {other} belong to different")).await;
@@ -219,7 +220,7 @@ async fn a_silent_server_does_not_hide_that_another_rejects_the_password() -> Re
     let rejection = format!("{server}: password authentication failed");
     refused(&url("wrong", millis * 8), ErrorKind::PermissionDenied, &rejection).await;
 
-    // A running process keeps trying, because the silent server may be a primary that accepts it.
+    // A running process keeps retrying, because the silent server may be a primary that accepts its password.
     let coordinator = connect_to(&url("secret", millis)).await?;
     lead(&coordinator, "e").await?.resign().await?;
     postgres.sql(0, "ALTER ROLE app PASSWORD 'changed'").await?;
@@ -243,7 +244,7 @@ async fn prismas_schema_does_not_become_another_election() -> Result<()> {
         for create in ["yes", "no"] {
             refused(&format!("{url}&create={create}"), ErrorKind::InvalidConfig, "Prisma").await;
         }
-        // Elections that are there already stay there.
+        // If the schema already contains the election tables, the coordinator continues to use them.
         postgres.sql(0, &url.parse::<Config>()?.migration()?).await?;
         let coordinator = connect_to(&url).await?;
         let _leader = lead(&coordinator, "e").await?;

@@ -1,4 +1,4 @@
-//! Processes that each live for less than the wait that an election needs.
+//! Short-lived processes, each of which exits before a dead leader has expired or a new epoch has opened.
 
 use anyhow::{Result, bail, ensure};
 use election_core::clock::Instant;
@@ -9,10 +9,11 @@ use tokio::time::timeout;
 
 use crate::support::{Campaign, HANG, connect, first_process, lead, renewed, shows, start, start_with, ttl};
 
-/// Starts one process after the other, each of which campaigns for a fifth of `former`'s TTL, until one succeeds it.
+/// Starts processes one after another until one of them succeeds `former`. Each process campaigns for a fifth
+/// of `former`'s TTL. It is then cut off if `is_killed` is true, and closed otherwise.
 async fn relay(server: &str, former: &Leadership, is_killed: bool) -> Result<()> {
     let life = former.timing().ttl / 5;
-    // A process that is closed never polls a second time.
+    // A process that will be closed gets a long poll interval, so that it never polls a second time.
     let parameters = if is_killed { "" } else { "poll=1s" };
     let gives_up_at = Instant::now() + HANG;
     while Instant::now() < gives_up_at {
@@ -30,7 +31,7 @@ async fn relay(server: &str, former: &Leadership, is_killed: bool) -> Result<()>
     bail!("no process has led")
 }
 
-/// A leader that has just renewed, and never does again.
+/// Returns a leader that was cut off just after a renewal, and so never renews again.
 async fn cut_off_leader(postgres: &Postgres) -> Result<Leadership> {
     let link = Proxy::to(&postgres.endpoints()[0]).await?;
     let leader = lead(&first_process(&[link.endpoint()]).await?, "e").await?;
@@ -45,7 +46,8 @@ async fn short_campaigns_together_outlast_a_dead_leader() -> Result<()> {
     relay(&postgres.endpoints()[0], &cut_off_leader(&postgres).await?, false).await
 }
 
-/// With the hint of the database's clock against the leader, only the stored timers protect it.
+/// The test makes the database's clock report every session as overdue, so only the stored expiry timers
+/// protect the leader.
 #[tokio::test]
 async fn short_campaigns_never_outlast_a_leader_that_renews() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
@@ -77,7 +79,8 @@ async fn processes_that_are_killed_leave_their_timers_behind() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let leader = cut_off_leader(&postgres).await?;
     let server = &postgres.endpoints()[0];
-    // Their own rows stay too, so only the leader's is certain to go.
+    // The killed processes leave their own rows in the queue, so possibly none of them wins. Only the removal
+    // of the leader's row is certain.
     let is_left = format!("SELECT count(*) FROM election.candidates WHERE token = {}", leader.token());
     tokio::select! {
         won = relay(server, &leader, true) => won,
@@ -91,7 +94,8 @@ async fn processes_that_are_killed_leave_their_timers_behind() -> Result<()> {
 async fn the_only_try_of_a_process_wins_behind_a_leader_that_is_long_dead() -> Result<()> {
     let Some(postgres) = start().await? else { return Ok(()) };
     let leader = cut_off_leader(&postgres).await?;
-    // Also what a step of the database's clock does: the leader is still valid.
+    // Make the leader look long dead. A step of the database's clock has the same effect, so the leader is in
+    // fact still valid.
     postgres.sql(0, "UPDATE election.sessions SET renewed = now() - interval '1 day'").await?;
     let elector = connect(&postgres.endpoints(), "").await?.elector("e")?;
     let won = timeout(HANG, elector.try_campaign(Candidate::new("b")?)).await??;
@@ -107,7 +111,7 @@ async fn single_tries_together_open_an_epoch() -> Result<()> {
     postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
     let begun = Instant::now();
     let wait = ttl() * 2;
-    // Each waits for its timeout, which is half of max_ttl.
+    // Each attempt waits for its timeout, which is half of `max_ttl`.
     for _ in 0..4 {
         let process = connect(&postgres.endpoints(), "").await?;
         if let Ok(Some(_)) = process.elector("e")?.try_campaign(Candidate::new("a")?).await {

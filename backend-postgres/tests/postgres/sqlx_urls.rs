@@ -1,4 +1,4 @@
-//! A URL that sqlx takes is taken, and means the same.
+//! The backend accepts the URLs that sqlx accepts, and interprets them in the same way.
 
 use anyhow::{Context, Result, ensure};
 use sqlx::postgres::PgConnectOptions;
@@ -8,7 +8,7 @@ use testkit::tls::Certificates;
 
 use crate::support::{LONG, connect, connect_to, lead, start, start_with};
 
-/// The settings of the server process that runs it.
+/// An SQL expression that returns the settings of the server process that evaluates it.
 const SETTINGS: &str = "concat_ws(' | ', current_user, current_database(), current_setting('search_path'), \
                         current_setting('work_mem'), current_setting('application_name'))";
 

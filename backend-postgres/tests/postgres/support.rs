@@ -17,25 +17,25 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, NoTls};
 
-/// Only a hang exceeds it.
+/// A timeout that is exceeded only if something hangs.
 pub(crate) const HANG: Duration = Duration::from_secs(40);
 
-/// The parameters of a session that does not expire during a test.
+/// URL parameters for a session that does not expire during a test.
 pub(crate) const LONG: &str = "ttl=60s&poll=100ms&timeout=20s";
 
-/// The parameters with which no renewal and no periodic poll falls into a test.
+/// URL parameters with which no renewal or periodic poll happens during a test.
 pub(crate) const UNPOLLED: &str = "ttl=10m&max_ttl=10m&poll=10m&timeout=20s";
 
-/// Ends every client's connection but that of the statement itself.
+/// Terminates all client connections except the one that runs this statement.
 pub(crate) const END_OTHER_CONNECTIONS: &str = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity \
     WHERE backend_type = 'client backend' AND pid <> pg_backend_pid()";
 
-/// The TTL of sessions, unless a test sets another.
+/// Returns the session TTL that tests use by default.
 pub(crate) fn ttl() -> Duration {
     slowed(Duration::from_millis(1500))
 }
 
-/// Starts servers; `None` if Postgres is not installed.
+/// Starts the servers. Returns `None` if PostgreSQL is not installed.
 pub(crate) async fn start_with(options: PostgresOptions) -> Result<Option<Postgres>> {
     Ok(if need::has(Tool::Postgres) { Some(Postgres::start_with(options).await?) } else { None })
 }
@@ -44,7 +44,8 @@ pub(crate) async fn start() -> Result<Option<Postgres>> {
     start_with(PostgresOptions::default()).await
 }
 
-/// Starts a server behind a pool of `size` connections; `None` if Postgres or PgBouncer is not installed.
+/// Starts a server behind PgBouncer, with a pool of `size` connections. Returns `None` if PostgreSQL or
+/// PgBouncer is not installed.
 pub(crate) async fn start_with_pooler(size: usize) -> Result<Option<(Postgres, PgBouncer)>> {
     let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(None) };
     let pooler = PgBouncer::start(&postgres, size).await?;
@@ -72,7 +73,8 @@ pub(crate) async fn connect_two(servers: &[String], parameters: &str) -> Result<
     Ok((connect(servers, parameters).await?, connect(servers, parameters).await?))
 }
 
-/// Returns a link, a process that connects through it, and a direct one whose session does not expire.
+/// Returns a proxy and two coordinators. The first connects through the proxy. The second connects directly,
+/// and its session does not expire during a test.
 pub(crate) async fn rivals(postgres: &Postgres) -> Result<(Proxy, Coordinator, Coordinator)> {
     let link = Proxy::to(&postgres.endpoints()[0]).await?;
     let first = connect(&[link.endpoint()], "").await?;
@@ -99,8 +101,8 @@ pub(crate) fn adapter(url: &str) -> Result<(tokio_postgres::Config, NoTls)> {
 
 type Inspect = Arc<dyn Fn(&str) -> Result<(), BoxError> + Send + Sync>;
 
-/// An adapter that can do as little as diesel-async: it prepares each statement, gets no notifications, and has only the
-/// message of an error.
+/// An adapter with the same limitations as diesel-async: it prepares every statement, receives no
+/// notifications, and reports only the message of an error, without the SQLSTATE.
 pub(crate) struct Plain {
     url: String,
     inspect: Inspect,
@@ -111,7 +113,8 @@ impl Plain {
         Self::inspecting(url, |_| Ok(()))
     }
 
-    /// `inspect` sees each statement first, and may fail it.
+    /// Creates an adapter that calls `inspect` before each statement. If `inspect` returns an error, the
+    /// statement fails without being sent.
     pub(crate) fn inspecting(
         url: &str,
         inspect: impl Fn(&str) -> Result<(), BoxError> + Send + Sync + 'static,
@@ -137,7 +140,7 @@ impl Adapter for Plain {
     }
 }
 
-/// A campaign on its own task, which retries what is retryable.
+/// A campaign that runs in its own task and retries after retryable errors.
 pub(crate) struct Campaign(JoinHandle<election_core::Result<Leadership>>);
 
 impl Campaign {
@@ -166,7 +169,7 @@ impl Campaign {
         Ok(timeout(HANG, &mut self.0).await.context("the campaign was not won")???)
     }
 
-    /// Wins, and checks that `former` had stopped by then and has a lower token.
+    /// Waits for the campaign to win, and checks that `former` has already stopped and has a lower token.
     pub(crate) async fn succeeds(self, former: &Leadership) -> Result<Leadership> {
         let successor = self.wins().await?;
         ensure!(former.check().is_err(), "SAFETY BROKEN: {former:?} and {successor:?} both lead");
@@ -174,7 +177,8 @@ impl Campaign {
         Ok(successor)
     }
 
-    /// For a campaign that is held up by something that outlasts a stall, such as a lock.
+    /// Checks that the campaign keeps waiting for `time`. Use this if the campaign is blocked by something
+    /// that cannot expire while the machine stalls, such as a lock. Otherwise use `waits_behind`.
     pub(crate) async fn keeps_waiting(&mut self, time: Duration) -> Result<()> {
         let Ok(result) = timeout(time, &mut self.0).await else { return Ok(()) };
         let won = result??;
@@ -185,7 +189,7 @@ impl Campaign {
         self.keeps_waiting(time).await.inspect_err(|_| assert_not_expired(leader))
     }
 
-    /// Checks that it waits while `leader` leads, and wins when that resigns.
+    /// Checks that the campaign waits while `leader` leads, and wins after `leader` resigns.
     pub(crate) async fn keeps_its_turn(mut self, leader: Leadership) -> Result<()> {
         self.waits_behind(&leader, ttl() / 3).await?;
         let token = leader.check()?;
@@ -236,16 +240,19 @@ pub(crate) async fn shows(postgres: &Postgres, query: &str, expected: &str) -> R
     until(format!("{query} to return {expected}"), HANG, is_shown).await
 }
 
-/// The first process sets the schema's `max_ttl` to twice the usual TTL, and uses all of it.
+/// Connects with `ttl` and `max_ttl` both set to twice the usual TTL. If this process is the first to
+/// connect, it creates the schema with that `max_ttl`.
 pub(crate) async fn first_process(servers: &[String]) -> Result<Coordinator> {
     connect(servers, &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await
 }
 
-/// Makes a function of the server raise an error. `signature` is such as `pg_notify(text, text) RETURNS void`.
+/// Makes a built-in server function raise an error. An example of a `signature` is
+/// `pg_notify(text, text) RETURNS void`.
 pub(crate) async fn make_fail(postgres: &Postgres, signature: &str, code: &str, message: &str) -> Result<()> {
     let body = format!("BEGIN RAISE '{message}' USING ERRCODE = '{code}'; END");
     let name = &signature[..signature.find('(').context("a signature")?];
-    // A built-in function is called by its number, whatever its definition says.
+    // Rename the function instead of redefining it. PostgreSQL calls a built-in function by its OID, and
+    // would ignore a new definition.
     let sql = format!(
         "ALTER FUNCTION pg_catalog.{name} RENAME TO real_{name}; \
          CREATE FUNCTION pg_catalog.{signature} LANGUAGE plpgsql AS $$ {body} $$"
@@ -253,7 +260,7 @@ pub(crate) async fn make_fail(postgres: &Postgres, signature: &str, code: &str, 
     postgres.sql(0, &sql).await.map(drop)
 }
 
-/// Runs the statement that an error's message advises.
+/// Runs the SQL statement that the error message recommends.
 pub(crate) async fn follow_advice(postgres: &Postgres, error: &election_core::Error) -> Result<()> {
     let text = error.to_string();
     let statement = text.split('`').nth(1).with_context(|| format!("no statement in: {text}"))?;

@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 
 use super::{Cluster, eventually, secured, soon};
 
-/// An administrator of the group.
+/// Returns an `Admin` for the group, with an administrator's certificate if the group uses TLS.
 pub(crate) async fn admin(cluster: &Cluster) -> Admin {
     let config = cluster.client_config();
     let config = match &config.tls {
@@ -18,7 +18,8 @@ pub(crate) async fn admin(cluster: &Cluster) -> Admin {
     config.admin().await.unwrap()
 }
 
-/// Waits until the group is healthy and `node` has `role`, or with `None` is no member.
+/// Waits until the group is healthy and `node` has `role`. If `role` is `None`, waits until the group is
+/// healthy and `node` is not a member.
 pub(crate) async fn wait_for_role(admin: &Admin, node: u64, role: Option<Role>) {
     eventually("the role", async || {
         let status = admin.status().await;
@@ -28,8 +29,8 @@ pub(crate) async fn wait_for_role(admin: &Admin, node: u64, role: Option<Role>) 
     .await;
 }
 
-/// Waits until the commit index stops moving, and returns it. (A new group first records its members' data
-/// directories.)
+/// Waits until the commit index stops advancing, and returns it. Even without clients, a new group commits
+/// entries that record its members' data directories.
 pub(crate) async fn wait_until_idle(admin: &Admin) -> u64 {
     soon("a quiet group", async {
         let mut before = 0;
@@ -46,8 +47,8 @@ pub(crate) async fn wait_until_idle(admin: &Admin) -> u64 {
     .await
 }
 
-/// Removes a member, retrying while another change is in progress. That can happen even after a join is complete: the
-/// new node repeats its join request if the Raft leader died before responding.
+/// Removes a member, retrying while another change is in progress. That can happen even after a join is
+/// complete: the new node repeats its join request if the Raft leader died before responding.
 pub(crate) async fn remove_member(admin: &Admin, node: u64) -> Vec<(u64, String)> {
     eventually("the removal", async || match admin.remove_member(node, false).await {
         Err(error) if error.to_string().contains("retry when it is done") => None,
@@ -66,10 +67,11 @@ pub(crate) fn fails(cluster: &Cluster, url: &str, says: &str) {
     assert!(log.contains("raft-node: raft: connect:") && log.contains(says), "no {says:?} in:\n{log}");
 }
 
-/// Waits until a node serves connections. It listens earlier, before it has opened its data directory.
+/// Waits until a node serves connections. A successful connect is not enough, because the node listens before
+/// it has opened its data directory.
 pub(crate) async fn wait_until_serving(address: &str) {
     let mut stream = eventually("the node to listen", async || TcpStream::connect(address).await.ok()).await;
-    // Once it serves, it closes the connection on this garbage.
+    // Once the node is serving, it reads these invalid bytes and closes the connection.
     stream.write_all(&[0xff; 16]).await.ok();
     soon("the node to serve", stream.read_u8()).await.ok();
 }

@@ -1,4 +1,5 @@
-//! [`Cluster`]: a group of `raft-node` processes that ends with its test, and small helpers.
+//! Shared test helpers, mainly [`Cluster`]: a group of `raft-node` processes that are killed when the test
+//! ends.
 
 #![allow(dead_code, reason = "each test file uses its part of this")]
 
@@ -93,7 +94,7 @@ pub(crate) fn candidate(name: &str) -> Candidate {
     Candidate::new(name).unwrap()
 }
 
-/// Campaigns until elected, as `lead` does.
+/// Campaigns until elected, and retries after retryable errors, as `lead` does.
 pub(crate) async fn elect(elector: &dyn Elector, candidate: Candidate) -> Leadership {
     soon("to be elected", async {
         loop {
@@ -111,31 +112,31 @@ pub(crate) async fn win(client: &Coordinator, election: &str) -> Leadership {
     elect(&*client.elector(election).unwrap(), candidate("c")).await
 }
 
-/// Wins `election` as the candidate `name`. Unlike [`win`], it allows no error.
+/// Wins `election` as the candidate `name`. Unlike [`win`], this panics on any error instead of retrying.
 pub(crate) async fn win_at_once(client: &Coordinator, election: &str, name: &str) -> Leadership {
     soon("won", client.elector(election).unwrap().campaign(candidate(name))).await.unwrap()
 }
 
-/// Asserts that `error` is of this kind, and contains `says`.
+/// Asserts that `error` has the given `kind`, and that its message contains `says`.
 #[track_caller]
 pub(crate) fn assert_error(error: &Error, kind: ErrorKind, says: &str) {
     assert!(error.kind() == kind && error.to_string().contains(says), "{:?}: {error}", error.kind());
 }
 
-/// The number after `name` in `/proc/<pid>/<file>`.
+/// Returns the number that follows `name` in `/proc/<pid>/<file>`.
 pub(crate) fn proc_field(pid: u32, file: &str, name: &str) -> u64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name)).unwrap();
     line.split_whitespace().next().unwrap().parse().unwrap()
 }
 
-/// `config` with TLS and these certificates.
+/// Returns `config` with TLS enabled, using the certificates in `files`.
 pub(crate) fn secured(mut config: Config, files: &Files) -> Config {
     config.tls = Some(files.options());
     config
 }
 
-/// The settings for a client of `servers`, with the profile `fast`.
+/// Returns the configuration for a client of `servers`, with the `fast` profile.
 pub(crate) fn config_of(servers: impl IntoIterator<Item = impl Into<String>>) -> Config {
     let mut config = Config::default().with_profile(Profile::Fast);
     config.servers = servers.into_iter().map(Into::into).collect();
@@ -153,7 +154,7 @@ impl WithTtl for Config {
     }
 }
 
-/// Copies a data directory that no process uses.
+/// Copies a data directory, which must not be in use.
 pub(crate) fn copy_data(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for file in std::fs::read_dir(from).unwrap() {
@@ -168,7 +169,7 @@ pub(crate) fn copy_data(from: &Path, to: &Path) {
 /// Separates the runs of a node in its log.
 const STARTED: &str = "--- started ---";
 
-/// Whether, according to its log, the latest run of a node is the Raft leader.
+/// Returns whether a node's log shows that its latest run is the Raft leader.
 pub(crate) fn is_raft_leader(log: &Path) -> bool {
     let log = std::fs::read_to_string(log).unwrap_or_default();
     let last_run = log.rsplit(STARTED).next().unwrap_or_default();
@@ -242,7 +243,7 @@ impl Process {
         status.unwrap_or_else(|| panic!("timed out waiting for a node to exit:\n{}", self.log()))
     }
 
-    /// Waits until it has logged `text`.
+    /// Waits until the process has logged `text`.
     pub(crate) async fn logs(&self, text: &str) {
         let what = format!("{text:?} in {}", self.log.display());
         eventually(&what, async || self.log().contains(text).then_some(())).await;
@@ -252,7 +253,7 @@ impl Process {
         self.child.id()
     }
 
-    /// What it wrote to standard error.
+    /// Returns what the process has written to standard error.
     pub(crate) fn log(&self) -> String {
         String::from_utf8_lossy(&std::fs::read(&self.log).unwrap_or_default()).into_owned()
     }
@@ -267,20 +268,20 @@ impl Drop for Process {
     }
 }
 
-/// Three nodes, and those that join later, each in its own process.
+/// A Raft group of three initial nodes and any nodes that join later. Each node runs in its own process.
 pub(crate) struct Cluster {
     // Dropped before `dir`: a failing test prints the nodes' logs from there.
     nodes: Vec<Option<Process>>,
     pub(crate) dir: TempDir,
     pub(crate) members: Vec<String>,
-    /// Reserved for the life of the cluster, so that stopped nodes can come back.
+    /// Reserved for the lifetime of the cluster, so that a stopped node can restart on the same port.
     ports: Vec<Port>,
     parameters: String,
-    /// URLs that replace the default one, by node id.
+    /// URLs that override a node's default URL, by node id.
     joined: BTreeMap<u64, String>,
     /// The nodes that joined later, as `id@host:port`.
     newcomers: Vec<String>,
-    /// Whether nodes that join list those that joined before them.
+    /// Whether a joining node's member list includes the nodes that joined before it.
     pub(crate) lists_newcomers: bool,
     /// The certificate authority, if the cluster uses TLS.
     authority: Option<Authority>,
@@ -294,7 +295,7 @@ impl Cluster {
         cluster
     }
 
-    /// [`start`](Self::start) with TLS.
+    /// Like [`start`](Self::start), but with TLS.
     pub(crate) fn start_secure(parameters: &str) -> Self {
         let mut cluster = Self::prepare_secure(parameters);
         (1..=3).for_each(|id| drop(cluster.authority().node(id, "election")));
@@ -302,20 +303,20 @@ impl Cluster {
         cluster
     }
 
-    /// Routes the nodes' connections to each other through throttled proxies. Returns the direct addresses, for
-    /// clients, and the proxies.
+    /// Routes the nodes' connections to each other through throttled proxies. Returns the direct addresses,
+    /// for clients, and the proxies.
     pub(crate) async fn throttle(&mut self, bytes_per_second: usize) -> (Vec<String>, Vec<Proxy>) {
         let (direct, proxies) = self.behind_proxies().await;
         proxies.iter().for_each(|proxy| proxy.throttle(Direction::ToServer, bytes_per_second));
         (direct, proxies)
     }
 
-    /// A proxy in front of each address.
+    /// Starts a proxy in front of each member's address.
     pub(crate) async fn proxies(&self) -> Vec<Proxy> {
         try_join_all(self.members.iter().map(|address| Proxy::to(address))).await.unwrap()
     }
 
-    /// Like [`throttle`](Self::throttle), at full speed.
+    /// Like [`throttle`](Self::throttle), but without a bandwidth limit.
     pub(crate) async fn behind_proxies(&mut self) -> (Vec<String>, Vec<Proxy>) {
         let proxies = self.proxies().await;
         let own = std::mem::replace(&mut self.members, proxies.iter().map(Proxy::endpoint).collect());
@@ -333,7 +334,8 @@ impl Cluster {
         }
     }
 
-    /// [`prepare`](Self::prepare) with a certificate authority. Issue each node's certificate before starting it.
+    /// Like [`prepare`](Self::prepare), but also creates a certificate authority. The caller must issue each
+    /// node's certificate before starting the node.
     pub(crate) fn prepare_secure(parameters: &str) -> Self {
         let mut cluster = Self::prepare(parameters);
         cluster.authority = Some(Authority::new(cluster.dir.path(), "ca"));
@@ -344,7 +346,7 @@ impl Cluster {
         self.authority.as_ref().unwrap()
     }
 
-    /// Reserves three addresses, and starts no node.
+    /// Reserves three addresses without starting any node.
     pub(crate) fn prepare(parameters: &str) -> Self {
         let mut cluster = Self {
             dir: tempfile::tempdir().unwrap(),
@@ -414,7 +416,9 @@ impl Cluster {
         self.node(id).ready();
     }
 
-    /// Starts a new node with the URL parameters `how`, and returns its address. Its list has the founders and itself.
+    /// Starts a new node with the URL parameters `how`, and returns its address. The node's member list
+    /// contains the initial members, the node itself and, if `lists_newcomers` is set, the nodes that joined
+    /// earlier.
     pub(crate) fn join(&mut self, id: u64, how: &str) -> String {
         let address = self.free_address();
         if let Some(authority) = &self.authority {
@@ -448,7 +452,7 @@ impl Cluster {
         log
     }
 
-    /// How often any node has logged `text`.
+    /// Returns how many times `text` appears in the logs of all nodes.
     pub(crate) fn count(&self, text: &str) -> usize {
         let logs = std::fs::read_dir(self.dir.path()).unwrap().map(|entry| entry.unwrap().path());
         let logs = logs.filter(|path| path.extension().is_some_and(|end| end == "log"));
@@ -458,7 +462,7 @@ impl Cluster {
         .sum()
     }
 
-    /// Waits until nodes have logged `text` more often than `seen` times.
+    /// Waits until `text` appears more than `seen` times in the logs of all nodes.
     pub(crate) async fn logs_more(&self, text: &str, seen: usize) {
         // Polls fast, because callers want to interrupt the step that the log line announces.
         let logged = async {
@@ -533,7 +537,7 @@ impl Cluster {
         leader.expect("timed out waiting for a Raft leader")
     }
 
-    /// One of the first two members that is not the Raft leader.
+    /// Returns node 1, or node 2 if node 1 is the Raft leader.
     pub(crate) fn follower(&self) -> u64 {
         if self.raft_leader() == 1 { 2 } else { 1 }
     }

@@ -1,5 +1,5 @@
-//! A hand-written client that can violate the protocol. Its own copy of the message types also pins their encoding,
-//! which may change only with the protocol's version.
+//! A hand-written client that can violate the protocol. Its own copy of the message types also pins their
+//! encoding, which may change only with the protocol's version.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -70,7 +70,7 @@ pub(crate) struct Welcome {
 
 pub(crate) type Greeting = Result<Welcome, Refused>;
 
-/// The requests that tests send. Variants without fields only keep the numbering.
+/// The requests that tests send. Variants without fields are placeholders that preserve the variant indices.
 #[derive(Debug, Serialize)]
 pub(crate) enum Request {
     Peer,
@@ -100,7 +100,7 @@ pub(crate) enum Down {
     Bye { why: String },
 }
 
-/// A message with its length in front.
+/// Encodes `message` as a length-prefixed frame.
 pub(crate) fn frame(message: &impl Serialize) -> Vec<u8> {
     let message = postcard::to_stdvec(message).unwrap();
     let mut frame = u32::try_from(message.len()).unwrap().to_be_bytes().to_vec();
@@ -131,7 +131,7 @@ pub(crate) async fn greet(
     read(io).await
 }
 
-/// Reads until the peer closes the connection, which it must do `within` that time.
+/// Reads until the peer closes the connection. Panics if that takes longer than `within`.
 pub(crate) async fn read_until_closed(io: &mut (impl AsyncRead + Unpin), within: Duration) -> Vec<u8> {
     let mut rest = Vec::new();
     let read = async { io.read_to_end(&mut rest).await };

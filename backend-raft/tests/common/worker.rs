@@ -1,4 +1,5 @@
-//! A candidate in a process of its own, so that a test can kill it: the test binary, started again.
+//! A candidate that runs in its own process, so that a test can kill it. The process is another instance of
+//! the test binary.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,7 +11,7 @@ use election_raft::Config;
 
 use super::{PATIENCE, Process, candidate};
 
-/// The environment variable that makes the test binary a worker: `URL ELECTION`.
+/// The environment variable that makes the test binary run as a worker. Its value is `URL ELECTION`.
 const JOB: &str = "ELECTION_WORKER";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -18,7 +19,7 @@ pub(crate) enum WorkerEvent {
     Won {
         token: u64,
     },
-    /// `at` is on the boot clock, which all processes share.
+    /// `at` is read from the boot clock, which all processes share.
     Lost {
         at: Instant,
         why: String,
@@ -28,8 +29,8 @@ pub(crate) enum WorkerEvent {
 pub(crate) struct Worker(Process);
 
 impl Worker {
-    /// Starts a process that campaigns for `election` again and again. The test binary needs a test `a_worker` that
-    /// calls [`work`].
+    /// Starts a process that campaigns for `election` in a loop. The test binary must have a test named
+    /// `a_worker` that calls [`work`].
     pub(crate) fn start(url: &str, election: &str, log: PathBuf) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["--exact", "a_worker", "--nocapture"]).env(JOB, format!("{url} {election}"));
@@ -57,7 +58,7 @@ impl Worker {
         }
     }
 
-    /// Waits until it wins, and returns the token.
+    /// Waits until the worker wins the election, and returns the token.
     pub(crate) fn wins(&self) -> u64 {
         loop {
             if let WorkerEvent::Won { token } = self.event(PATIENCE).expect("timed out waiting to win") {
@@ -71,7 +72,7 @@ impl Worker {
     }
 }
 
-/// In a worker's process, campaigns until it is killed. Otherwise returns at once.
+/// In a worker process, campaigns until the process is killed. In any other process, returns immediately.
 pub(crate) async fn work() {
     let Ok(job) = std::env::var(JOB) else { return };
     let (url, election) = job.split_once(' ').unwrap();

@@ -1,4 +1,4 @@
-//! Workloads that run in the background of a test and check its effect on elections.
+//! Background workloads that check how a test's actions affect elections.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,12 +23,13 @@ pub(crate) struct MonitoredLeadership {
     terms: usize,
 }
 
-/// The number of terms that had a Raft leader. A leader that briefly lost its quorum logs the same term again.
+/// The number of terms that had a Raft leader. A leader that briefly lost its quorum logs the same term
+/// again.
 pub(crate) fn raft_leader_terms(cluster: &Cluster) -> usize {
     let logs: Vec<String> =
         (1..=9).map(|id| std::fs::read_to_string(cluster.log_path(id)).unwrap_or_default()).collect();
     let lines = logs.iter().flat_map(|log| log.lines());
-    // The rest of the line names node and term.
+    // The rest of the line contains the node id and the term.
     let terms = lines.filter_map(|line| Some(line.split_once("this node is the Raft leader")?.1));
     terms.collect::<BTreeSet<_>>().len()
 }
@@ -117,7 +118,7 @@ impl Contenders {
             .await;
     }
 
-    /// Checks for progress once more, and stops.
+    /// Checks for progress once more, and then stops the clients.
     pub(crate) async fn end(self) {
         self.wait_for_progress().await;
         self.stop.store(true, Ordering::SeqCst);

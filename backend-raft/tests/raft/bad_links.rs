@@ -1,4 +1,5 @@
-//! Links that are slow, drop large packets, or lead to some of the members only. Members have their default timings.
+//! Tests with network links that are slow, drop large packets, or reach only some of the members. Members use
+//! their default timings.
 
 use std::time::Duration;
 
@@ -22,7 +23,8 @@ async fn a_group_forms_and_fails_over_with_a_long_round_trip_and_says_so() {
             link.delay(Direction::ToClient, one_way);
         }
         cluster.form();
-        // The default, which two renewals do not fit into on the slower links.
+        // On the slower links, use the default profile's TTL, even though two renewals do not fit into it
+        // there.
         let ttl = if one_way < Duration::from_millis(200) { TTL } else { Profile::Default.ttl() };
         let client = cluster.client(ttl).await;
         let leadership = win(&client, "e").await;
@@ -37,7 +39,8 @@ async fn a_group_forms_and_fails_over_with_a_long_round_trip_and_says_so() {
     }
 }
 
-/// As with a wrong MTU, heartbeats pass and the entry never does. Here the next leaders do no better.
+/// Simulates a wrong MTU: heartbeats arrive, but the large entry never does. All links are affected, so later
+/// Raft leaders have the same problem.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_whose_large_entries_never_arrive_steps_down() {
     let mut cluster = Cluster::prepare("");
@@ -65,7 +68,7 @@ async fn a_raft_leader_whose_large_entries_never_arrive_steps_down() {
     }
 }
 
-/// No other member could be elected, so it stays and keeps renewing.
+/// No other member could be elected, so the Raft leader does not step down, and keeps renewing sessions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_that_cannot_commit_and_has_no_successor_is_not_ready() {
     let mut cluster = Cluster::prepare("");
@@ -89,7 +92,8 @@ async fn a_raft_leader_that_cannot_commit_and_has_no_successor_is_not_ready() {
     leadership.check().unwrap();
 }
 
-/// The entry is never proposed, so the leader has nothing that it fails to commit.
+/// The large request never reaches the Raft leader and is never proposed, so the leader cannot detect the
+/// fault from an entry that fails to commit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_leader_that_receives_no_large_packets_steps_down() {
     let mut cluster = Cluster::prepare("");
@@ -108,14 +112,15 @@ async fn a_client_that_reaches_only_a_follower_is_served_with_its_own_rights() {
     let links = cluster.proxies().await;
     let mut config = cluster.client_config().with_ttl(TTL);
     config.servers = links.iter().map(Proxy::endpoint).collect();
-    // One link drops the packets, and the other refuses them.
+    // The link to the Raft leader drops all packets, and the link to the other follower refuses connections.
     for (id, link) in (1..).zip(&links).filter(|(id, _)| *id != follower) {
         if id == leader { link.sever() } else { link.cut().await.unwrap() }
     }
     let client = soon("a client", Coordinator::connect(config.clone())).await.unwrap();
     let leadership = win(&client, "e").await;
     leadership.save_checkpoint("invoice 7").await.unwrap();
-    // The follower's own certificate would be allowed to.
+    // The follower's own certificate has permission to end sessions, so this refusal shows that the relayed
+    // request has only the client's permissions.
     let refused = config.admin().await.unwrap().end_session(1).await.unwrap_err();
     assert_eq!(refused.kind(), ErrorKind::PermissionDenied, "{refused}");
     leadership.resign().await.unwrap();

@@ -1,4 +1,5 @@
-//! Peers that must be refused: each gets the reason, the node logs it, and elections are not disturbed.
+//! Peers that a node must refuse. The peer is told the reason, the node logs the refusal, and elections are
+//! not disrupted.
 
 use std::time::Duration;
 
@@ -13,7 +14,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 
-/// Long enough for a busy machine, short enough to be lost if renewals failed while a test runs.
+/// Long enough for a busy machine, but short enough that the session would expire during a test if renewals
+/// failed.
 const TTL: Duration = Duration::from_secs(6);
 /// A generous bound on how long a node keeps a silent connection open.
 const SOON: Duration = Duration::from_secs(15);
@@ -22,8 +24,8 @@ async fn monitored(cluster: &Cluster) -> MonitoredLeadership {
     MonitoredLeadership::lead(cluster, cluster.client(TTL).await).await
 }
 
-/// A TLS connection to node 1 with the certificate in `files`. Retries, because the node closes the connection if a
-/// busy machine delays the handshake by two seconds.
+/// A TLS connection to node 1 with the certificate in `files`. Retries, because the node closes the
+/// connection if a busy machine delays the handshake by two seconds.
 async fn to_node_1(cluster: &Cluster, files: &Files) -> TlsStream<TcpStream> {
     eventually("a TLS handshake", async || {
         let stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
@@ -56,7 +58,8 @@ async fn next_message(stream: &mut TlsStream<TcpStream>) -> raw_client::Down {
     .await
 }
 
-/// The TLS alert for a rejected certificate. In TLS 1.3 it arrives after the client's handshake has completed.
+/// The TLS alert for a rejected certificate. In TLS 1.3 it arrives after the client's handshake has
+/// completed.
 async fn alert(cluster: &Cluster, files: Option<&Files>) -> String {
     let stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
     let opened = raw_client::tls(stream, &cluster.authority().ca, files, "node-1.election").await;
@@ -80,7 +83,8 @@ async fn invalid_certificates_are_refused() {
     let said = alert(&cluster, None).await;
     assert!(said.contains("CertificateRequired"), "{said}");
 
-    // Through the library: a client that trusts both authorities, with a certificate from the wrong one.
+    // Now use the library's client. It trusts both authorities, but its certificate is from the wrong
+    // authority.
     let both = cluster.dir.path().join("both.pem");
     let pem = |files: &Files| std::fs::read_to_string(&files.ca).unwrap();
     let foreign = stranger.client("y", "election");
@@ -89,7 +93,7 @@ async fn invalid_certificates_are_refused() {
     let error = Coordinator::connect(config).await.unwrap_err();
     let says = "does not accept this process's certificate (UnknownCA)";
     assert_error(&error, ErrorKind::PermissionDenied, says);
-    // And the other way round: a client that does not accept the node's.
+    // The reverse case: a client that does not trust the node's certificate.
     let error = Coordinator::connect(secured(cluster.client_config(), &foreign)).await.unwrap_err();
     assert_error(&error, ErrorKind::PermissionDenied, "the node's certificate is not accepted");
     assert!(error.to_string().contains("UnknownIssuer"), "{error}");
@@ -112,7 +116,7 @@ async fn certificates_for_another_identity_are_refused() {
     let identity =
         |shown: &str, claimed: &str| Err(Refused::Identity { shown: shown.into(), claimed: claimed.into() });
 
-    // A client, an administrator, another member and another group's member, each speaking as member 2.
+    // A client, an administrator, another member and another group's member each claim to be member 2.
     for (files, shown) in [
         (client.clone(), "x.client.election"),
         (authority.client("node-2", "election"), "node-2.client.election"),
@@ -127,15 +131,17 @@ async fn certificates_for_another_identity_are_refused() {
     ] {
         assert_eq!(greeting(&cluster, &files, &member(2)).await, identity(shown, "node-2.election"));
     }
-    // Node 1 has recorded none of these impostors: it still knows the real node 2's data directory, and refuses others.
+    // Node 1 has recorded none of these impostors. It still knows the real node 2's data directory, and
+    // refuses any other directory.
     assert_eq!(greeting(&cluster, &two, &member(2)).await, Err(Refused::Incarnation { id: 2 }));
-    // An unknown id with a valid certificate is accepted: the others may have added it meanwhile.
+    // An unknown id with a valid certificate is accepted, because the other members may have added that node
+    // in the meantime.
     assert!(greeting(&cluster, &authority.node(4, "election"), &member(4)).await.is_ok());
     assert_eq!(
         greeting(&cluster, &authority.client("x", "other"), &Hello::new(Sender::Client, 1)).await,
         identity("x.client.other", "NAME.client.election")
     );
-    // Wrong group, wrong node, another version.
+    // A `Hello` with the wrong cluster name, target node or protocol version is refused.
     let mut hello = Hello::new(Sender::Client, 1);
     hello.cluster = "other".into();
     let refused = greeting(&cluster, &client, &hello).await;
@@ -169,20 +175,20 @@ async fn garbage_closes_the_connection() {
     let monitored = monitored(&cluster).await;
     let client = cluster.authority().client("x", "election");
 
-    // Instead of the TLS handshake.
+    // Send garbage instead of the TLS handshake.
     for garbage in [&b"GET / HTTP/1.1\r\nHost: x\r\n\r\n"[..], &[0; 4096], &[0xff; 64], &[0x16; 4096]] {
         let mut stream = TcpStream::connect(&cluster.members[0]).await.unwrap();
         stream.write_all(garbage).await.unwrap();
         raw_client::read_until_closed(&mut stream, SOON).await;
     }
-    // Instead of `Hello`.
+    // Send garbage instead of `Hello`.
     for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], &[0, 0, 0, 3, 1, 2, 3], &[0, 0, 0, 0], &[0xff; 64]] {
         let mut stream = to_node_1(&cluster, &client).await;
         stream.write_all(garbage).await.unwrap();
         let said = raw_client::read_until_closed(&mut stream, SOON).await;
         assert!(said.is_empty(), "{said:?}");
     }
-    // Instead of a request: the final message gives the reason.
+    // Send garbage instead of a request. The node's final message states why it closes the connection.
     for (garbage, why) in [
         (&[0, 0, 0, 2, 0xff, 0xff][..], "malformed message"),
         (&[0, 0x7f, 0xff, 0xff], "is larger than 131072 bytes"),
@@ -231,7 +237,7 @@ async fn silent_and_slow_connections_are_closed() {
     trickle(&mut hand, &[0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]).await;
     let mut greeting = to_node_1(&cluster, &client).await;
     trickle(&mut greeting, &raw_client::frame(&Hello::new(Sender::Client, 1))[..11]).await;
-    // Nor does trickling a request.
+    // Trickling a request does not keep the connection open either.
     let mut stream = accepted(&cluster, &client).await;
     trickle(&mut stream, &[0, 0, 0, 200, 0, 1, 9, 200, 1, b'x', b'x']).await;
     monitored.assert_held(&cluster).await;

@@ -15,7 +15,8 @@ const TTL: Duration = Duration::from_secs(8);
 /// How long the first certificates last.
 const FIRST: Duration = Duration::from_secs(45);
 
-/// The client whose certificate rotates. No other test uses this name, because they all share this process's log.
+/// The client whose certificate rotates. No other test may use this name, because all tests share this
+/// process's log.
 const CLIENT: &str = "rotating.client.election";
 const RELOADED: &str = "new certificate files are in use";
 

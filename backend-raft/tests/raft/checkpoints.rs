@@ -1,4 +1,4 @@
-//! Checkpoints through snapshots, restarts and epochs, and who may remove one.
+//! Checkpoints across snapshots, restarts and epoch changes, and the permission to remove a checkpoint.
 
 use std::time::Duration;
 

@@ -70,7 +70,7 @@ async fn an_administrator_sees_and_changes_a_group() {
     let member = format!("4@{address}");
     let added = eventually("added", async || {
         let output = run(&["add", url, &member]);
-        // Exit code 3: the node may not listen yet.
+        // Retry on exit code 3, because the node may not be listening yet.
         (output.status.code() != Some(3)).then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     })
     .await;
@@ -113,7 +113,8 @@ async fn an_administrator_sees_and_changes_a_group() {
     assert!(says(3, &["status", "--json", &format!("{url}?timeout=1s")]).contains(r#""sessions": null"#));
 }
 
-/// A partitioned member still responds and has applied all that it knows of, so its own report proves nothing.
+/// A partitioned member still responds, and has applied every entry that it knows to be committed. Its own
+/// status therefore does not prove that it is healthy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy() {
     if !need::has(Tool::Namespaces) {
@@ -132,13 +133,13 @@ async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy()
     };
     wait_until_ready("1").await;
 
-    // The test can still reach all three.
+    // Partition member 1 from the other members. The test can still reach all three.
     let cut = NetworkFault::begin(Rule::around(&hosts[0], &hosts, Packets::Dropped)).unwrap();
     let said = says(3, &["status", url, "--member", "1"]);
     assert!(said.contains("could not confirm within 2s that the group has a leader"), "{said}");
     wait_until_ready("2").await;
 
-    // Two of three still respond, but cannot reach each other.
+    // Two of the three members still respond, but they cannot reach each other.
     group.pause(2).unwrap();
     let said = says(3, &["status", url]);
     assert!(said.contains("the group is unhealthy: no quorum confirms a Raft leader"), "{said}");
@@ -159,7 +160,7 @@ async fn a_stranger_cannot_write_into_the_log() {
     })
     .unwrap();
     wait_until_serving(&cluster.members[0]).await;
-    // No host has such a name.
+    // Put an invalid host name in the `ClientHello`.
     let mut hello = raw_client::client_hello();
     let name = hello.windows(8).position(|bytes| bytes == b"stranger").unwrap();
     hello[name..name + 8].copy_from_slice(b"graffit!");
@@ -223,7 +224,8 @@ async fn a_forced_removal_blocks_the_group_until_it_has_a_quorum() {
     let before = cluster.raft_leader();
     let down = if before == 1 { 2 } else { 1 };
     cluster.kill(down);
-    // A new Raft leader has never heard from the dead member, so it counts it as down at once.
+    // Force a new Raft election. The new Raft leader has never heard from the dead member, so it immediately
+    // counts that member as down.
     cluster.kill(before);
     cluster.restart(before);
     let leader = cluster.raft_leader();

@@ -1,4 +1,4 @@
-//! Client behaviour that is specific to this backend, beyond the conformance laws.
+//! Client behaviour that is specific to the Raft backend, and is not covered by the conformance tests.
 
 use crate::common::admin::{admin, wait_until_idle};
 use crate::common::worker::Worker;
@@ -22,8 +22,8 @@ async fn wait_for_queue(admin: &Admin, election: &ElectionName, length: usize) {
         .await;
 }
 
-/// If such a list were accepted, each group could elect its own leader for the same election. The two clients list the
-/// groups in opposite orders.
+/// If such a list were accepted, each group could elect its own leader for the same election. The two clients
+/// list the groups in opposite orders.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_of_two_groups_in_one_list_are_refused() {
     let (a, b) = (Cluster::start("profile=wan"), Cluster::start("profile=wan"));
@@ -39,7 +39,7 @@ async fn members_of_two_groups_in_one_list_are_refused() {
     tokio::join!(refused([&a.members[0], &b.members[1]]), refused([&b.members[0], &a.members[1]]));
 }
 
-/// No id has two addresses here: the groups have no id in common.
+/// The two groups have no member id in common, so no id appears with two different addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_list_that_spans_two_groups_with_different_ids_is_refused() {
     let mut cluster = Cluster::start("profile=wan");
@@ -49,7 +49,7 @@ async fn a_list_that_spans_two_groups_with_different_ids_is_refused() {
     alone.ready();
     let mut config = cluster.client_config().with_ttl(TTL);
     config.servers.push(fourth);
-    // On a busy machine the client may find out only after it has connected.
+    // On a busy machine, the client may detect the second group only after it has connected.
     let refused = async {
         let client = Coordinator::connect(config).await?;
         client.elector("e")?.campaign(candidate("c")).await?.ended().await;
@@ -59,7 +59,8 @@ async fn a_list_that_spans_two_groups_with_different_ids_is_refused() {
     assert!(error.to_string().contains("two groups"), "{error}");
 }
 
-/// The client's list mixes two groups. The second is unreachable at first, so the client notices only once it leads.
+/// The client's list mixes two groups. The second group is unreachable at first, so the client detects it
+/// only after becoming the leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_ends_when_the_list_turns_out_to_be_two_groups() {
     let (a, mut b) = (Cluster::start("profile=wan"), Cluster::start("profile=wan"));
@@ -79,7 +80,8 @@ async fn a_leader_ends_when_the_list_turns_out_to_be_two_groups() {
     soon("the end of the observation", async { while let Some(Ok(_)) = events.next().await {} }).await;
 }
 
-/// A token is the index of the entry that granted it, so the difference of two tokens counts the entries between them.
+/// A token is the index of the entry that granted it, so the difference of two tokens counts the entries
+/// between them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_is_one_entry_a_resign_is_one_and_a_handover_is_the_resign() {
     let cluster = Cluster::start("profile=wan");
@@ -118,7 +120,8 @@ async fn a_campaign_is_one_entry_a_resign_is_one_and_a_handover_is_the_resign() 
     assert!((40..=40 + slack(10)).contains(&written), "{written} entries for 20 handovers");
 }
 
-/// The conformance laws cover the rest of removals and expiries. They allow other backends vaguer answers.
+/// The conformance tests cover the other aspects of removals and expiries, but they accept less precise
+/// results, which other backends need.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_record_and_an_ended_session_are_reported_precisely() {
     let cluster = Cluster::start("profile=wan");
@@ -236,7 +239,7 @@ fn close_works_after_the_first_runtime_has_ended() {
     });
 }
 
-/// The waiter has its own process, because the rate limit of these log lines is shared by a whole process.
+/// The waiting candidate runs in its own process, because these log lines are rate limited per process.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_candidate_logs_each_leader() {
     let cluster = Cluster::start("profile=wan");
@@ -287,7 +290,8 @@ fn a_member_whose_application_is_blocked_stays_raft_leader() {
     application.block_on(member.shutdown());
 }
 
-/// Also on the host of the Raft leader, whose id is that of the member that cannot start.
+/// The second process cannot start its member, so it acts as a client. This must also work on the Raft
+/// leader's host, where the Raft leader has the same id as the member that cannot start.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_process_with_the_url_of_a_member_leads_on_every_host() {
     let cluster = Cluster::start_secure("profile=wan");

@@ -1,4 +1,4 @@
-//! The files in `deploy/` parse, and the members that they start form one group.
+//! Checks that the files in `deploy/` parse, and that the members they configure belong to one group.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -21,8 +21,8 @@ fn arguments(map: &[(&str, &str)], pod: &str, words: &[&str]) -> Vec<String> {
     let dir = tempfile::tempdir().unwrap();
     map.iter().for_each(|(name, content)| std::fs::write(dir.path().join(name), content).unwrap());
     let program = dir.path().join("raft-node");
-    // A symlink, not a script: a process forked by another test could inherit the script's open file, and executing it
-    // would fail with ETXTBSY.
+    // Use a symlink instead of writing a script. A process forked by another test could inherit the script's
+    // open file descriptor, and executing the script would then fail with ETXTBSY.
     std::os::unix::fs::symlink("/bin/echo", &program).unwrap();
     let path = format!("{}:/usr/bin:/bin", dir.path().display());
     let mut shell = Command::new("/bin/sh");
@@ -52,7 +52,7 @@ fn the_pods_of_the_stateful_set_are_the_members_of_one_group() {
     assert_eq!(container["ports"][0]["containerPort"].as_integer(), Some(port));
     let pod = |ordinal| format!("{}-{ordinal}", text(&set["metadata"]["name"]));
     let address = |ordinal| format!("{}.{}:{port}", pod(ordinal), text(&service["metadata"]["name"]));
-    // As first applied, and after the second pod's volume was lost.
+    // Check the manifest as it is first applied, and as it is edited after the second pod's volume is lost.
     let ids = text(&map["data"]["ids"]);
     let [profile, cluster] = ["profile", "cluster"].map(|key| text(&map["data"][key]));
     for (ids, expected) in
@@ -113,7 +113,7 @@ fn systemd_finds_nothing_wrong_with_the_unit() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/raft-node.service");
     let ran = Command::new("systemd-analyze").arg("verify").arg(&path).output().unwrap();
     let said = String::from_utf8_lossy(&ran.stderr);
-    // The program is not installed where the tests run.
+    // Ignore "is not executable", because the binary is not installed where the tests run.
     let about_us =
         said.lines().filter(|line| line.contains("raft-node.service") && !line.contains("is not executable"));
     assert_eq!(about_us.collect::<Vec<_>>(), Vec::<&str>::new());

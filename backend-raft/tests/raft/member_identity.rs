@@ -59,7 +59,7 @@ async fn a_lost_disk_comes_back_under_a_new_id_only_and_no_id_is_used_twice() {
         fails(&cluster, &url, &format!("the id {lost} belonged to a member that was removed"));
         let survivors: Vec<u64> = cluster.running();
         survivors.iter().for_each(|id| cluster.kill(*id));
-        // Otherwise it would become the Raft leader, and answer from its memory.
+        // Restart node 5 too. Otherwise it would become the Raft leader and answer from its in-memory state.
         five.kill();
         five = cluster.start_url(&url_of_five, &format!("node-5-{round}.log"));
         survivors.iter().for_each(|id| cluster.start_node(*id));
@@ -91,18 +91,18 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     let error = soon("refused", admin.add_member(5, &alone, None)).await.unwrap_err();
     assert_error(&error, ErrorKind::InvalidConfig, "an empty data directory");
     own.kill();
-    // Either its own data or the group reveals the conflict.
+    // Either the node's own data or the group reveals the conflict.
     let url = format!("raft://{list},5@{alone}?{rest}&join=yes");
     fails(&cluster, &url, "an empty data directory");
 
-    // An address with no node, and one with another member.
+    // Try to add a node at an address where nothing listens, and then at another member's address.
     let error = soon("refused", admin.add_member(6, &alone, None)).await.unwrap_err();
     assert_error(&error, ErrorKind::Unavailable, "node 6 is not responding at");
     let taken = cluster.members[0].clone();
     let error = soon("refused", admin.add_member(6, &taken, None)).await.unwrap_err();
     assert!(error.to_string().contains("the address of node 1:"), "{error}");
 
-    // One change at a time. This one lasts, because the learner is paused.
+    // Only one membership change may run at a time. Pause the learner to keep this change in progress.
     let address = cluster.join(7, "join=wait");
     wait_until_serving(&address).await;
     let adding = tokio::spawn({
@@ -126,9 +126,9 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     soon("removed", admin.remove_member(7, false)).await.unwrap();
     cluster.ended(7);
 
-    // A removal that would leave no majority up.
+    // A removal is refused if the running members would no longer be a majority.
     let dead = (1..=3).find(|id| *id != leader && *id != follower).unwrap();
-    // A member counts as up until the Raft leader reports it.
+    // A member counts as up until the Raft leader logs that it is not responding.
     let report = format!("a member is not responding to the Raft leader node={dead}");
     let reports = cluster.count(&report);
     cluster.kill(dead);
@@ -156,8 +156,9 @@ fn two_lists_that_share_a_member_form_no_group_and_say_so() {
     fails(&cluster, &url, "same list on all members");
 }
 
-/// Both processes would hold one member's vote and log, so each could be elected in the same term with the third
-/// member's vote. In each round both are paused at a different moment while the Raft leader dies.
+/// If the second process were accepted, both processes would hold the same member's vote and log, so each
+/// could be elected in the same term with the third member's vote. Each round pauses both processes at a
+/// different moment, and kills the Raft leader during the pause.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_process_on_a_copy_of_a_data_directory_is_refused() {
     let mut cluster = Cluster::start("profile=fast");
@@ -172,7 +173,8 @@ async fn a_second_process_on_a_copy_of_a_data_directory_is_refused() {
 
         let url = format!("{}&listen={}", cluster.url(copied, &copy), cluster.free_address());
         let mut second = cluster.start_url(&url, &format!("copy-{round}.log"));
-        // The delays range from before its first message until after it was refused.
+        // Across the rounds, the pause ranges from before the second process sends its first message to after
+        // it has been refused.
         tokio::time::sleep(Duration::from_millis(25) * round).await;
         let paused = second.pause();
         cluster.pause(copied);
@@ -188,7 +190,7 @@ async fn a_second_process_on_a_copy_of_a_data_directory_is_refused() {
     }
 }
 
-/// An older copy has forgotten entries and votes that it acknowledged.
+/// A member that is restored from an older copy has lost entries and votes that it had acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_older_copy_of_a_data_directory_is_refused_permanently() {
     let mut cluster = Cluster::start("profile=wan");
@@ -217,8 +219,9 @@ async fn an_older_copy_of_a_data_directory_is_refused_permanently() {
     cluster.exits_with(restored, "acknowledged commits are missing in the data directory");
 }
 
-/// No member has run throughout, so none refuses the restored one. It elects a leader with the member that lagged. The
-/// new history is first shorter than the old one, then longer.
+/// Every member has been restarted, so none of them refuses the member that was restored from an older copy.
+/// The restored member and the lagging member elect a Raft leader, whose log diverges from the third member's
+/// log. The new history is shorter than the old history in the first round, and longer in the second.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_stops_under_a_leader_with_another_history() {
     for new_campaigns in [0, 20] {
@@ -253,7 +256,7 @@ async fn a_member_stops_under_a_leader_with_another_history() {
         let status = says(3, &["status", &url]);
         assert!(status.contains(&format!("node {ahead} has stopped because it has committed")), "{status}");
 
-        // It remembers that, also when no leader is there to contradict it.
+        // The member remembers the divergence, so it fails to start even when no Raft leader is running.
         cluster.running().into_iter().for_each(|id| cluster.kill(id));
         fails(&cluster, &cluster.url(ahead, &cluster.data(ahead)), "a higher `epoch`");
     }
@@ -296,11 +299,12 @@ fn a_data_directory_of_another_node_or_cluster_ends_the_process_with_its_own_err
 #[test]
 fn a_wiped_node_and_a_second_node_of_one_id_are_refused() {
     let mut cluster = Cluster::start("profile=wan");
-    // Wiped: the same id, an empty directory.
+    // A wiped node has the same id, but an empty data directory.
     cluster.terminate(3);
     let empty = cluster.dir.path().join("empty");
     fails(&cluster, &cluster.url(3, &empty), "seen before with another data directory");
-    // Twice at once: the real node 3 is up, and another one listens elsewhere under its id.
+    // A duplicate id: the real node 3 is running, and a second process with its id listens on another
+    // address.
     cluster.restart(3);
     let elsewhere = cluster.free_address();
     let url = format!("{}&listen={elsewhere}", cluster.url(3, &cluster.dir.path().join("twin")));

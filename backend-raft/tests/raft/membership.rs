@@ -19,7 +19,8 @@ fn ids(members: &[(u64, String)]) -> Vec<u64> {
     members.iter().map(|(id, _)| *id).collect()
 }
 
-/// The leader's view of the learner is a round trip old, so under load the learner never appears fully caught up.
+/// The leader's view of the learner is a round trip old, so under load the learner never appears fully caught
+/// up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_distant_learner_is_promoted_under_write_load() {
     let mut cluster = Cluster::start("profile=wan");
@@ -139,7 +140,8 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
             win_at_once(&late, "late", "l").await.check().unwrap();
         }
     }
-    // Past the TTL, the session was renewed by members that are not in the client's list.
+    // Wait for longer than the TTL. The session survives only if it is renewed through members that are not
+    // in the client's list.
     tokio::time::sleep(TTL + TTL / 4).await;
     leadership.check().unwrap();
 
@@ -150,7 +152,8 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     let again = win(&client, "again");
     assert!(again.await.token() > leadership.token(), "SAFETY BROKEN: tokens out of order");
 
-    // The three removed founders still have their disks, and would be a quorum of the membership that they remember.
+    // The three removed initial members still have their data, and would form a quorum of the membership that
+    // they remember.
     (1..=3).for_each(|id| cluster.start_node(id));
     for id in [1, 2, 3] {
         cluster.exits_with(id, "removed from the group, according to node");
@@ -160,15 +163,16 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
     let mut cluster = Cluster::start("profile=wan");
-    // New nodes must list each other, because eventually no founder is left.
+    // New nodes must list each other, because eventually none of the initial members is left.
     cluster.lists_newcomers = true;
     let admin = admin(&cluster).await;
-    // Wait until the group has recorded every member's data directory. Until then it refuses a replacement while a
-    // member is down.
+    // Wait until the group has recorded every member's data directory. Until then it refuses a replacement
+    // while a member is down.
     wait_until_idle(&admin).await;
     let contenders = Contenders::begin(&cluster).await;
     contenders.wait_for_progress().await;
-    // Kill the leader at each step of a change. The last steps may be over before it dies.
+    // Kill the Raft leader at each step of a membership change. The last steps may complete before the leader
+    // dies.
     for (round, when) in [
         "membership change requested",
         "enrolled a new node",
@@ -203,10 +207,11 @@ async fn a_leader_that_dies_in_the_middle_of_a_change_leaves_it_to_the_next() {
 async fn five_members_survive_the_loss_of_two() {
     let mut cluster = Cluster::start("profile=wan");
     let admin = admin(&cluster).await;
-    // A long TTL: with three of five members up, a Raft election needs all three votes and can take several rounds.
+    // A long TTL: with three of five members up, a Raft election needs all three votes and can take several
+    // rounds.
     let client = cluster.client(TTL * 4).await;
     let leadership = win_at_once(&client, "e", "c").await;
-    // Both ask at once, and are added one after the other.
+    // Both nodes ask to join at the same time, and are added one after the other.
     cluster.join(4, "join=yes");
     cluster.join(5, "join=yes");
     wait_for_role(&admin, 4, Some(Role::Voter)).await;
@@ -247,7 +252,7 @@ async fn a_process_whose_member_was_removed_continues_as_a_client() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
     let mut cluster = Cluster::start("profile=fast");
-    // The first client's session is older than most of the log. The second one's is not.
+    // The first client opens its session before most of the log is written, and the second client afterwards.
     let first = cluster.client(TTL).await;
     let elector = first.elector("billing").unwrap();
     for _ in 0..100 {
@@ -277,7 +282,8 @@ async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
         let error = error.await.to_string();
         assert!(error.contains("went backwards") && error.contains("epoch=1"), "{error}");
     }
-    // The observer must end with an error, and not report the new group's leaders as if the group were the same.
+    // The observer must end with an error, and not report the new group's leaders as if the group were the
+    // same.
     let error = soon("the end", async {
         loop {
             match events.next().await.unwrap() {
@@ -300,8 +306,8 @@ async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
     assert!(again.await.token() > led.token(), "SAFETY BROKEN: tokens out of order");
 }
 
-/// Two of three members lose their disks and are restarted repeatedly. Only the third knows the past tokens, and it is
-/// paused for a while.
+/// Two of the three members lose their disks and are restarted repeatedly. Only the third member knows which
+/// tokens have been issued, and it is paused for part of the test.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_that_lost_their_disks_form_no_second_group() {
     let mut cluster = Cluster::start("profile=fast");

@@ -58,7 +58,7 @@ async fn a_member_is_scraped_and_a_takeover_is_read_from_its_log() {
     let (cluster, addresses, nodes) = start("profile=wan&snapshot_every=50&keep_entries=10");
     until(&addresses, "election_raft_is_leader", |serves| serves == 1.0).await;
     until(&addresses, "election_raft_voters", |voters| voters == 3.0).await;
-    // All members name the serving Raft leader, and none lags.
+    // Wait until all members report the same serving Raft leader, and no member lags.
     eventually("every member to know the Raft leader", async || {
         let serves = values(&addresses, "election_raft_is_leader").await;
         let named = values(&addresses, "election_raft_leader_id").await;
@@ -178,7 +178,7 @@ async fn concurrent_reads_share_a_quorum_round() {
 /// Group commit: concurrent campaigns and resignations share an fsync on each member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writes_share_an_fsync() {
-    /// Each with a session of its own.
+    /// Each client has its own session.
     const CLIENTS: usize = 4;
     const CANDIDATES: usize = 64;
     const TERMS: usize = 10;
@@ -240,7 +240,8 @@ async fn idle_connections_to_the_metrics_take_few_files_and_keep_no_scrape_out()
     for _ in 0..300 {
         idle.push(TcpStream::connect(&addresses[0]).await.unwrap());
     }
-    // Connections are accepted in order, so all of those have been when this one is answered.
+    // Connections are accepted in order, so once this scrape is answered, all the idle connections have been
+    // accepted.
     until(&addresses[..1], "election_raft_voters", |voters| voters == 3.0).await;
     let during = files();
     assert!(during < before + 100, "{before} open files have become {during}");

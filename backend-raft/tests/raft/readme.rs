@@ -22,7 +22,7 @@ async fn the_certificates_of_the_readme_form_a_group() {
     let made = Command::new("bash").args(["-euo", "pipefail", "-c", script]).current_dir(&dir).output();
     let made = made.expect("bash runs");
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-    // Rename them to what `Cluster` expects.
+    // Rename the generated files to the names that `Cluster` expects.
     for (id, kind) in (1..=3).flat_map(|id| [(id, "pem"), (id, "key")]) {
         let (made, used) = (format!("node-{id}.{kind}"), format!("node-{id}.election.{kind}"));
         std::fs::rename(dir.join(made), dir.join(used)).unwrap();

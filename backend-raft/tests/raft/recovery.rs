@@ -26,7 +26,7 @@ async fn large_values_pass_slow_links_between_the_members() {
     won.iter().try_for_each(|leadership| leadership.check().map(drop)).unwrap();
 }
 
-/// A full batch takes longer than a connection may be silent.
+/// Sending a full batch takes longer than the read timeout of a connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_catches_up_over_a_link_of_less_than_a_megabit() {
     let mut cluster = Cluster::prepare("profile=wan");
@@ -56,7 +56,8 @@ async fn after_a_crash_of_everything_the_state_is_recovered_from_disk() {
     (1..=3).for_each(|id| cluster.kill(id));
     (1..=3).for_each(|id| cluster.start_node(id));
     (1..=3).for_each(|id| assert!(cluster.node(id).ready() > 0));
-    // The record was recovered. A new candidate waits behind it, and gets a higher token.
+    // The leader's record was recovered from disk. A new candidate waits behind that record, and then gets a
+    // higher token.
     let other = cluster.client(TTL).await;
     let mut events = other.elector("e").unwrap().observe();
     assert_eq!(next_leader(&mut events).await.token, token);
@@ -113,7 +114,8 @@ async fn snapshots_keep_the_disk_bounded_and_bring_a_late_node_up() {
     assert!(kept < 2 * 1024 * 1024, "{kept} bytes");
     let held = win(&client, "held").await;
     cluster.restart(late);
-    // With another member down the quorum needs the late one, which can only have caught up from a snapshot.
+    // With another member down, the quorum needs the late member, which can only have caught up from a
+    // snapshot.
     let other = (1..=3).find(|id| *id != cluster.raft_leader() && *id != late).unwrap();
     cluster.kill(other);
     let next = win(&client, "next").await;
@@ -169,7 +171,7 @@ async fn missing_and_unresponsive_members_are_logged() {
     cluster.start_node(follower);
     cluster.logs_somewhere("a member is responding to the Raft leader again").await;
     cluster.logs_somewhere(&format!("a member is reachable again node={follower}")).await;
-    // The members' filter allows openraft's warnings, so the library must have dropped them.
+    // The members' log filter allows openraft's warnings, so if none appear, the library has suppressed them.
     assert!((1..=3).all(|id| !cluster.node(id).log().contains("WARN openraft")));
 }
 

@@ -54,7 +54,7 @@ async fn sessions_and_elections_take_little() {
         (led.2 - opened.2) / elections as u64
     );
 
-    // Keep writing until a snapshot contains all of them.
+    // Keep writing until a snapshot contains all the elections.
     let snapshot = cluster.data(leader).join("snapshot");
     let size = loop {
         for _ in 0..100 {

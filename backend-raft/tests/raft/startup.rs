@@ -1,4 +1,5 @@
-//! Starting before the group, the port, the network or the clock is ready, and at a changed address.
+//! Starting a process before the group, the port, the network or the clock is ready, and starting a member
+//! whose address has changed.
 
 use std::time::Duration;
 
@@ -46,7 +47,7 @@ async fn a_member_waits_for_its_port() {
     win(&member, "e").await.check().unwrap();
 }
 
-/// As on a booting machine, where DNS does not know the name yet or the network is not up.
+/// Simulates a machine that is booting: DNS cannot resolve the member's name yet, or the network is not up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_waits_for_its_name_and_its_address() {
     for own in ["not-yet-known.invalid:7001", "192.0.2.1:7001"] {
@@ -59,13 +60,14 @@ async fn a_member_waits_for_its_name_and_its_address() {
     }
 }
 
-/// Before a machine's clock is set, every certificate is not yet valid. The test gets the same effect with certificates
-/// that become valid later.
+/// Before a machine's clock is set, every certificate is not yet valid. The test gets the same effect with
+/// certificates that become valid later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_and_clients_wait_until_their_clocks_are_set() {
     const LATER: Validity = Validity(10, 1800);
     let mut cluster = Cluster::prepare_secure("profile=wan");
-    // First, so that it does not become valid a second after the members' certificates.
+    // Issue the client's certificate first, so that it does not become valid a second later than the members'
+    // certificates.
     let files = cluster.authority().issue("c", &["c.client.election"], LATER);
     for name in ["node-1.election", "node-2.election", "node-3.election"] {
         cluster.authority().issue(name, &[name], LATER);

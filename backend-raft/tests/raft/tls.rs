@@ -1,4 +1,4 @@
-//! Mutual TLS: failover, authorization, and errors of configuration.
+//! Mutual TLS: failover, authorization, and configuration errors.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use election_core::{Coordinator, ElectionName, ErrorKind, LeaderEvent};
 use futures::StreamExt;
 use testkit::ports::Port;
 
-/// Enough for a busy machine to elect a Raft leader among two that are left.
+/// Long enough for the two remaining members to elect a Raft leader on a busy machine.
 const TTL: Duration = Duration::from_secs(2 * common::TTL.as_secs());
 
 async fn client(cluster: &Cluster, who: &str) -> Coordinator {
@@ -28,7 +28,7 @@ async fn clients_lead_one_after_the_other_over_tls_and_over_changes_of_the_raft_
     let first = win_at_once(&one, "e", "one").await;
     let elector = other.elector("e").unwrap();
     let waiting = tokio::spawn(async move { elector.campaign(candidate("other")).await });
-    // A clean stop, and a crash: neither costs the leadership.
+    // The leadership survives both a clean shutdown and a crash of the Raft leader.
     let leader = cluster.raft_leader();
     assert!(cluster.terminate(leader).success());
     cluster.restart(leader);
@@ -50,7 +50,8 @@ async fn a_client_can_look_and_an_administrator_and_a_member_can_remove() {
     let authority = cluster.authority();
     let admin = async |files: &Files| secured(cluster.client_config(), files).admin().await.unwrap();
 
-    // A client may not even remove its own record this way, only through its session.
+    // A client may not remove any record through `Admin`, not even its own. It can remove its own record only
+    // through its session.
     for who in ["one", "other"] {
         let not_admin = admin(&authority.client(who, "election")).await;
         let record = soon("the queue", not_admin.queue(&election)).await.unwrap().remove(0);
@@ -120,7 +121,7 @@ fn a_node_with_an_unusable_certificate_does_not_start() {
         let status = process.wait();
         let log = process.log();
         assert!(!status.success() && log.contains(says), "no {says:?} in:\n{log}");
-        // It fails with an error, not a panic, and before it writes anything.
+        // The node exits with an error rather than a panic, and does so before creating its data directory.
         assert!(log.contains("raft-node: raft: configure: ") && !data.exists(), "{log}");
     }
 }

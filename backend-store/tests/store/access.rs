@@ -67,7 +67,8 @@ async fn a_forged_hint_changes_nothing(options: RedisOptions) -> Result<()> {
     {
         let (version, _) = server.get(ROOT, &key).await?.context("no cell")?;
         server.publish(ROOT, &secret, &format!("{key} {version} {version} {forged}")).await?;
-        // The answer comes after the hint. The next write stores the leader's copy.
+        // The response to this read arrives after the hint, so the hint has been received by then. The next
+        // write stores the leader's cached copy of the cell, which reveals whether the hint was accepted.
         process.checkpoint("other").await?;
         leader.set_value("v").await?;
         assert_eq!(leader.load_checkpoint().await?.value, left, "signed with {secret}");
@@ -81,7 +82,7 @@ async fn the_documented_acl_is_enough_and_each_part_is_needed(options: RedisOpti
     let acl =
         docs.find_map(|line| line.strip_prefix("//! ACL SETUSER app on >PASSWORD ")).context("no ACL")?;
     assert!(std::fs::read_to_string("../docs/operations.md")?.contains(acl), "the docs have two ACLs");
-    // Only Redis 6.2 needs it.
+    // Do not test `resetchannels` as a required part, because only Redis 6.2 needs it.
     let acl = &acl.replace("resetchannels ", "");
     for missing in acl.split(' ').chain(["nothing"]) {
         println!("without {missing}");
@@ -94,7 +95,7 @@ async fn the_documented_acl_is_enough_and_each_part_is_needed(options: RedisOpti
                 assert!(hands_over(&url, PATIENCE).await?);
                 refused(&format!("{url}&db=1"), ErrorKind::PermissionDenied, "+select").await?;
             }
-            // Without hints, a handover waits for a poll.
+            // Without Pub/Sub hints, a handover has to wait for the next poll.
             "&election:*" | "+publish" | "+subscribe" => {
                 assert!(!hands_over(&url, Duration::from_secs(1)).await?)
             }

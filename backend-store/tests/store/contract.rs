@@ -1,4 +1,4 @@
-//! The adapters keep the contract of `Store`, and carry a scheduled job.
+//! Checks that the adapters fulfil the contract of `Store`, and can run a scheduled job.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ async fn the_check_passes_on_an_object_store_of_the_application() -> Result<()> 
     Ok(check(Config::new(move || std::future::ready(Ok(Objects::new(client.clone(), "app"))))).await?)
 }
 
-/// Two processes run a job, and the one that leads is shut down.
+/// Runs a job in two processes, shuts down the leader's worker, and checks that no tick runs twice.
 async fn run_job(url: &str) -> Result<()> {
     let (report, mut runs) = mpsc::unbounded_channel::<(usize, i64)>();
     let processes = [connect(url).await?, connect(url).await?];

@@ -1,4 +1,4 @@
-//! How many requests are sent.
+//! The number of requests that elections send to the store.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -54,7 +54,7 @@ async fn a_hint_saves_the_read(options: RedisOptions) -> Result<()> {
     Ok(())
 }
 
-/// Returns the address of a proxy, and its count of HTTP requests.
+/// Starts a proxy to `server`, and returns its address and its counter of HTTP requests.
 async fn count_requests(server: String) -> Result<(String, Arc<AtomicUsize>)> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let count = Arc::new(AtomicUsize::new(0));
@@ -75,7 +75,7 @@ async fn relay(mut client: TcpStream, server: String, count: Arc<AtomicUsize>) -
         (client.split(), server.split());
     let requests = async {
         let mut chunk = vec![0; 1 << 16];
-        // A request line is at the start of a write, so it is not split.
+        // A request line is at the start of a write, so it is not split across two reads.
         while let length @ 1.. = from_client.read(&mut chunk).await? {
             let lines = String::from_utf8_lossy(&chunk[..length]).matches(" HTTP/1.1\r\n").count();
             count.fetch_add(lines, Ordering::SeqCst);
@@ -106,7 +106,7 @@ async fn three_idle_processes(elections: usize) -> Result<()> {
         }
         processes.push((process, count));
     }
-    // By then each has read the last joins, and has seen the others renew.
+    // After one TTL, each process has read the last joins and has seen the other processes renew.
     sleep(ttl).await;
     processes.iter().for_each(|(_, count)| count.store(0, Ordering::SeqCst));
     sleep(ttl * 2).await;

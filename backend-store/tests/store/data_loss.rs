@@ -1,4 +1,5 @@
-//! Redis forgets a leader that is still valid, and cannot notice.
+//! Redis loses the record of a leader that is still valid. The leader is partitioned from Redis, so it cannot
+//! notice the loss.
 
 use anyhow::Result;
 use election_conformance::assert_not_expired;
@@ -12,7 +13,7 @@ use crate::support::{
     start_redis, start_replica, url_of,
 };
 
-/// Leaves an election with the checkpoint "early", and without candidates.
+/// Saves the checkpoint "early" and resigns, which leaves the election without candidates.
 async fn save_early(url: &str) -> Result<()> {
     let process = connect(url).await?;
     let leader = lead(&process).await?;
@@ -21,8 +22,8 @@ async fn save_early(url: &str) -> Result<()> {
     Ok(process.close().await?)
 }
 
-/// Cuts off a leader on `before` just after a renewal, and runs `fault`. A new process, which has seen no token, then
-/// campaigns on `after`, and must find the checkpoint `left`.
+/// Partitions a leader from the server `before` just after a renewal, and runs `fault`. A new process, which
+/// has never seen a token, then campaigns on the server `after`, and must load the checkpoint `left`.
 async fn survives(
     before: &Redis,
     fault: impl Future<Output = Result<()>>,
@@ -104,7 +105,7 @@ async fn one_leads_through_a_failover_that_loses_writes(options: RedisOptions) -
     let primary = Redis::start(options.clone()).await?;
     let replication = Proxy::to(&primary.authority()).await?;
     let replica = start_replica(options, &primary, &replication.endpoint()).await?;
-    // Only now: its first replica gives a primary another `master_replid`.
+    // Open the root only now, because a primary gets a new `master_replid` when its first replica connects.
     primary.open(ROOT, short_ttl()).await?;
     save_early(&(url_of(&primary, short_ttl()) + "&fenced_failover=yes")).await?;
     let key = format!("election.{ELECTION}");

@@ -1,4 +1,5 @@
-//! Redis, Valkey and MinIO as real servers. The conformance laws and the chaos runs are in `testkit`.
+//! Tests against real Redis, Valkey and MinIO servers. The conformance tests and the chaos tests are in
+//! `testkit`.
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
 

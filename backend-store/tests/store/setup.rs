@@ -62,7 +62,7 @@ async fn a_root_of_another_type_or_max_ttl_is_refused(options: RedisOptions) -> 
     refused(&format!("{url}&root=taken"), InvalidConfig, "not a hash").await?;
     let error = lead_once(&url_of(&server, short_ttl())).await.unwrap_err();
     assert!(format!("{error:#}").contains("in use with 600s"), "{error:#}");
-    // The remedy that the error names.
+    // Apply the fix that the error message recommends.
     server.run("HDEL election meta").await?;
     lead_once(&url_of(&server, short_ttl())).await
 }
@@ -93,7 +93,7 @@ async fn a_bucket_that_disappears_after_connect_is_retried() -> Result<()> {
 on_redis_and_valkey!(a_backup_is_not_taken_for_a_replica);
 async fn a_backup_is_not_taken_for_a_replica(options: RedisOptions) -> Result<()> {
     let server = Redis::start(options).await?;
-    // As `redis-cli --rdb` does.
+    // Request a snapshot, as `redis-cli --rdb` does.
     let mut backup = TcpStream::connect(server.authority()).await?;
     backup.write_all(b"SYNC\r\n").await?;
     backup.read_u8().await?;
@@ -101,7 +101,8 @@ async fn a_backup_is_not_taken_for_a_replica(options: RedisOptions) -> Result<()
     lead_once(&url_of(&server, short_ttl())).await
 }
 
-/// Starts a proxy that replaces `from` with `to` in both directions, and returns the URL of the server behind it.
+/// Starts a proxy that replaces `from` with `to` in both directions, and returns a URL that reaches `server`
+/// through the proxy.
 async fn rewriting(server: &impl Cells, from: &'static str, to: &'static str) -> Result<String> {
     let (proxy, upstream) = (TcpListener::bind("127.0.0.1:0").await?, server.authority());
     let url = server.url(&proxy.local_addr()?.to_string(), ROOT, LONG_TTL);

@@ -1,4 +1,4 @@
-//! What the tests share.
+//! Helpers for all tests.
 
 use std::time::Duration;
 
@@ -17,10 +17,10 @@ pub(crate) const ELECTION: &str = "e";
 /// The timeout for anything that must happen.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A TTL whose first poll and renewal come after [`PATIENCE`].
+/// A TTL so long that the first poll and the first renewal come after [`PATIENCE`] has elapsed.
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(600);
 
-/// Makes the tests `NAME::redis` and `NAME::valkey` of `async fn NAME(RedisOptions) -> Result<()>`.
+/// Generates the tests `NAME::redis` and `NAME::valkey` from `async fn NAME(RedisOptions) -> Result<()>`.
 macro_rules! on_redis_and_valkey {
     ($test:ident) => {
         mod $test {
@@ -44,12 +44,13 @@ macro_rules! on_redis_and_valkey {
 }
 pub(crate) use on_redis_and_valkey;
 
-/// For a test that awaits a renewal or an expiry.
+/// Returns the TTL for tests that wait for a renewal or an expiry.
 pub(crate) fn short_ttl() -> Duration {
     slowed(Duration::from_secs(3))
 }
 
-/// Starts a server whose root is open, and returns it with its URL.
+/// Starts a server, and returns it with its URL. The root is opened in advance, so that the first leader does
+/// not have to wait for `max_ttl`.
 pub(crate) async fn start_redis(options: RedisOptions, ttl: Duration) -> Result<(Redis, String)> {
     let server = Redis::start(options).await?;
     server.open(ROOT, ttl).await?;
@@ -61,7 +62,7 @@ pub(crate) async fn start_minio() -> Result<Option<Minio>> {
     if need::has(Tool::Minio) { Minio::start().await.map(Some) } else { Ok(None) }
 }
 
-/// Starts a server that replicates `primary` through `address`, and waits for its first copy.
+/// Starts a server that replicates `primary` through `address`, and waits for the initial synchronisation.
 pub(crate) async fn start_replica(options: RedisOptions, primary: &Redis, address: &str) -> Result<Redis> {
     primary.run("CONFIG SET repl-diskless-sync-delay 0").await?;
     let replica = Redis::start(options).await?;
@@ -83,7 +84,8 @@ pub(crate) async fn connect(url: &str) -> election_core::Result<Coordinator> {
     }
 }
 
-/// Checks that `connect` fails in that way, and returns all that the error shows.
+/// Checks that `connect` fails with an error of this `kind` that contains `says`. Returns the error's
+/// `Display` and `Debug` output.
 pub(crate) async fn refused(url: &str, kind: ErrorKind, says: &str) -> Result<String> {
     let error = connect(url).await.err().with_context(|| format!("{url} is accepted"))?;
     assert!(error.kind() == kind && error.to_string().contains(says), "{url}: {error}");
@@ -95,7 +97,7 @@ pub(crate) async fn lead(process: &Coordinator) -> Result<Leadership> {
     Ok(within("a leadership", PATIENCE, elector.campaign(Candidate::default())).await??)
 }
 
-/// Connects, leads once, and leaves.
+/// Connects, wins the election, resigns, and closes the coordinator.
 pub(crate) async fn lead_once(url: &str) -> Result<()> {
     let process = connect(url).await?;
     lead(&process).await?.resign().await?;
@@ -112,7 +114,8 @@ pub(crate) async fn queued(process: &Coordinator, election: &str, count: usize) 
     until(format!("{count} candidates"), PATIENCE, has_all).await
 }
 
-/// Lets one new process resign while another waits, and returns whether that leads within `bound`.
+/// Connects two processes, and makes the first resign while the second waits. Returns whether the second
+/// becomes the leader within `bound`.
 pub(crate) async fn hands_over(url: &str, bound: Duration) -> Result<bool> {
     let (first, second) = (connect(url).await?, connect(url).await?);
     let leader = lead(&first).await?;

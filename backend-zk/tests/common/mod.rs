@@ -33,7 +33,7 @@ pub async fn try_open(url: &str) -> Result<Coordinator> {
     Coordinator::connect(url.parse::<Config>()?).await
 }
 
-/// Connects, retrying because a busy machine may time out.
+/// Connects to `url`. Retries, because connecting may time out on a busy machine.
 pub async fn open(url: &str) -> Coordinator {
     within("connecting", async {
         loop {
@@ -50,7 +50,7 @@ pub fn candidate(id: &str) -> Candidate {
     Candidate::new(id).unwrap().with_value(format!("value of {id}").into_bytes()).unwrap()
 }
 
-/// Campaigns until elected, retrying because a busy machine may lose the session.
+/// Campaigns until elected. Retries, because the session may expire on a busy machine.
 pub async fn campaign(elector: &Arc<dyn Elector>, id: &str) -> Leadership {
     within("campaigning", async {
         loop {
@@ -83,7 +83,7 @@ pub async fn next(events: &mut LeaderEvents) -> LeaderEvent {
     within("an event", events.next()).await.expect("the stream goes on").unwrap()
 }
 
-/// The next event that names a leader.
+/// Waits for the next event that names a leader.
 pub async fn next_leader(events: &mut LeaderEvents) -> election_core::Leader {
     loop {
         if let LeaderEvent::Elected(leader) = next(events).await {
@@ -114,7 +114,7 @@ pub async fn start_with(options: ZkOptions) -> Option<Zk> {
     if need::has(Tool::ZooKeeper) { Some(Zk::start(options).await.unwrap()) } else { None }
 }
 
-/// Like [`start_with`], for one server with the usual settings.
+/// Like [`start_with`], for one server with default settings.
 pub async fn single() -> Option<Zk> {
     start_with(ZkOptions::new()).await
 }
@@ -142,8 +142,8 @@ pub fn assert_error(error: &Error, kind: ErrorKind, says: &str) {
     assert!(error.to_string().contains(says), "{error}");
 }
 
-/// Forces a session to expire. The admin does so by taking it over, and its owner may win the race to reconnect, so
-/// retry until the servers report that the session is gone.
+/// Forces a session to expire. The admin client connects with the session's id and closes the session. The
+/// session's owner may reconnect first, so this retries until the servers report that the session is gone.
 pub async fn expire(admin: &ZkAdmin, session: i64) {
     within("expiring a session", async {
         loop {

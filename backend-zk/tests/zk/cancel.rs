@@ -9,7 +9,7 @@ use crate::common::{
 use election_core::{Elector, ErrorKind};
 use testkit::proxy::{Direction, Proxy};
 
-/// Repeat, so that renewals and pings fall at different points.
+/// How many times a test repeats its scenario, so that renewals and pings fall at different points in it.
 const TRIALS: usize = 5;
 
 /// Campaigns, and drops the future after `time`. Returns whether it had won by then.
@@ -28,7 +28,7 @@ async fn a_campaign_dropped_at_any_time_leaves_nothing() {
     let leader = campaign(&queued, "leader").await;
     proxy.delay(Direction::ToServer, Duration::from_millis(20));
     for time in (0..120).step_by(5).map(Duration::from_millis) {
-        // A new election, so that its znode must be created too.
+        // Use a new election, so that the campaign must also create the election's znode.
         let name = format!("alone-{}", time.as_millis());
         let alone = elector(&coordinator, &name);
         dropped_after(time, &alone).await;
@@ -84,7 +84,7 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
         );
         records(&admin, "lost", 1).await;
 
-        // The same, but the campaign is dropped before the connection is back.
+        // Lose the response again, but this time drop the campaign before the client reconnects.
         leader.resign().await.unwrap();
         proxy.sever_one_way(Direction::ToClient);
         let campaigning = spawn_campaign(&elector, "c");
@@ -116,8 +116,9 @@ async fn a_create_that_arrives_after_its_campaign_has_timed_out_is_removed() {
     assert_eq!(coordinator.session_id(), session);
 }
 
-/// Regression test, found by the chaos fault `cut-leaders-server`. The queue was read before the second create, so
-/// the candidate considered itself deleted, and its record stayed at the head of the queue until the session ended.
+/// Regression test for a bug that the chaos fault `cut-leaders-server` found. The queue was read before the
+/// create was retried, so the candidate concluded that its record had been deleted. The record then stayed at
+/// the head of the queue until the session ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_that_never_arrived_is_retried_and_wins() {
     let Some(zk) = single().await else { return };

@@ -1,4 +1,5 @@
-//! Checkpoints: their znodes and ACLs, lost responses, and what only the servers can refuse.
+//! Checkpoints: their znodes and ACLs, lost responses, and saves by a leader that does not know that it is
+//! deposed.
 
 use crate::common::{
     ROOT, assert_error, campaign, connect, elector, eventually, open, proxied, records, single, successor,
@@ -25,7 +26,8 @@ async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() 
     leader.save_checkpoint("kept").await.unwrap();
     let record = records(&admin, "e", 1).await.remove(0);
 
-    // The leader hears neither of the deletion nor of the outcome, so wait for the transaction at the server.
+    // Block all responses, so that the leader learns neither of the deletion nor of the save's outcome. To
+    // tell when the server has processed the save, wait for the server's zxid to change.
     proxy.sever_one_way(Direction::ToClient);
     admin.delete(&record.key).await.unwrap();
     let transactions = async || {
@@ -66,7 +68,7 @@ async fn saves_go_on_after_a_lost_response_and_after_a_deletion() {
         Checkpoint::new("third", leader.token()),
         "SAFETY BROKEN: an acknowledged save was lost"
     );
-    // ZooKeeper cannot know that it has forgotten a save.
+    // A deleted znode leaves no trace in ZooKeeper, so the checkpoint loads as if it had never been saved.
     admin.delete(&path).await.unwrap();
     assert_eq!(leader.load_checkpoint().await.unwrap(), Checkpoint::default());
 }
@@ -87,7 +89,7 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
     admin.client().set_acl(CHECKPOINTS, &[Acl::new(remedy, AuthId::anyone())], None).await.unwrap();
     leader.save_checkpoint("first").await.unwrap();
 
-    // An unreadable checkpoint is not an empty one.
+    // An unreadable checkpoint must cause an error, instead of being treated as empty.
     let path = format!("{CHECKPOINTS}/e");
     admin.protect(&path).await.unwrap();
     assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
@@ -124,7 +126,7 @@ async fn checkpoints_are_as_open_as_their_root() {
     let bob = save("bob", ROOT).await;
     assert_eq!(bob.checkpoint("alice").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 
-    // With and without the permission to read the digests in the root's ACL.
+    // Test with and without the `admin` permission, which is needed to read the digests in the root's ACL.
     let bob = zk.admin_as("bob", "secret").await.unwrap();
     let ordinary = Permission::CREATE | Permission::READ | Permission::WRITE | Permission::DELETE;
     for (root, permission) in [("/owned", Permission::ALL), ("/granted", ordinary)] {
@@ -146,7 +148,8 @@ async fn a_checkpoint_is_saved_listed_and_removed_under_a_chroot() {
         Client::connector().with_session_timeout(ttl).connect(&format!("{servers}/chroot")).await
     });
     let coordinator = Coordinator::connect(config).await.unwrap();
-    // Servers delete an empty election that Curator has created.
+    // Also test with the election's znode deleted. Servers delete that znode when it is empty, if Curator
+    // created it.
     for is_deleted in [false, true] {
         let leader = campaign(&elector(&coordinator, "e"), "a").await;
         leader.save_checkpoint("value").await.unwrap();

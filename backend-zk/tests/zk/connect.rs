@@ -16,7 +16,7 @@ use zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn znodes_created_with_credentials_are_denied_to_other_users() {
     let Some(zk) = single().await else { return };
-    // A root that is open to all.
+    // Create a root znode that is open to all users.
     zk.admin().await.unwrap().create(ROOT, b"").await.unwrap();
     let url = |userinfo: &str| format!("zk://{userinfo}{}?ttl=20s&timeout=10s", zk.authority());
     let owner = open(&url("bob:s%40cret@")).await;
@@ -42,7 +42,8 @@ async fn znodes_created_with_credentials_are_denied_to_other_users() {
     within("the next leader", waiting).await.unwrap().check().unwrap();
 }
 
-/// Any client can see that a record exists, but only one with read permission is notified of its deletion.
+/// Any client can see that a record exists, but only a client with read permission is notified of its
+/// deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     let Some(zk) = single().await else { return };
@@ -57,7 +58,7 @@ async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     leader.check().unwrap();
 }
 
-/// If the session went on, the record would block the election for as long as the session is renewed.
+/// If the session continued, the record would block the election for as long as the session is renewed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_undeletable_record_ends_its_session() {
     let Some(zk) = single().await else { return };
@@ -75,12 +76,14 @@ async fn an_undeletable_record_ends_its_session() {
     let leader = campaign(&elector, "a").await;
     let error = within("the refusal", leader.resign()).await.unwrap_err();
     assert!(error.to_string().contains("create, read, write and delete"), "{error}");
-    // The coordinator can lead again on a new session. Dropping that leadership unblocks other candidates too.
+    // The coordinator can lead again on a new session. Dropping that leadership unblocks other candidates
+    // too.
     drop(campaign(&elector, "a").await);
     campaign(&crate::common::elector(&other, "kept"), "b").await.check().unwrap();
 }
 
-/// The record was deleted with its parent, so the denied delete is no reason to end the session.
+/// The backend's attempt to delete its record is denied. That must not end the session, because the record
+/// was already deleted together with its parent znode.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn losing_access_to_one_election_does_not_affect_the_others() {
     let Some(zk) = single().await else { return };
@@ -101,7 +104,7 @@ async fn losing_access_to_one_election_does_not_affect_the_others() {
 async fn connect_fails_without_permission_to_renew() {
     let Some(zk) = single().await else { return };
     let url = |userinfo: &str| format!("zk://{userinfo}{}?ttl=20s&timeout=10s", zk.authority());
-    // Creates the root.
+    // Connecting creates the root znode, which only this user may access.
     let _owner = open(&url("bob:secret@")).await;
     for userinfo in ["", "bob:wrong@"] {
         let error = within("the refusal", try_open(&url(userinfo))).await.unwrap_err();
@@ -155,8 +158,8 @@ async fn connect_succeeds_when_one_server_is_silent() {
     let port = testkit::ports::Port::lease().unwrap();
     let _silent = tokio::net::TcpListener::bind(port.address()).await.unwrap();
     let url = format!("zk://{},{}?ttl=10s&timeout=4s", port.address(), zk.authority());
-    // Each client picks its first server at random. One that picks the silent server waits 2.5 s, and then needs 3 s
-    // to prove its session.
+    // Each client picks its first server at random. A client that picks the silent server waits 2.5 s, and
+    // then needs 3 s of renewals to prove that its session is alive.
     let connects = (0..8).map(|_| try_open(&url));
     for connected in futures::future::join_all(connects).await {
         connected.unwrap();
@@ -211,7 +214,8 @@ async fn the_deadline_follows_the_granted_timeout() {
         assert_eq!(leader.timing().ttl, Duration::from_millis(granted));
         let left = leader.valid_until().unwrap().saturating_duration_since(leader.now());
         assert!(left <= Duration::from_millis(granted * 98 / 100), "{left:?}");
-        // A deadline derived from the requested second would be shorter than this.
+        // If the deadline were based on the requested timeout of 1 s, it would be too early to pass this
+        // check.
         let given = left + began.elapsed();
         assert!(given > Duration::from_millis(granted / 2), "{given:?}");
         coordinator.close().await.unwrap();
@@ -279,7 +283,8 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
     assert!(second.token() > first.token(), "SAFETY BROKEN: tokens out of order");
 }
 
-/// Servers grant at most 20 ticks. After the margin, that must still cover two renewals.
+/// Servers grant a session timeout of at most 20 ticks. The granted timeout, minus the margin, must still
+/// cover two renewals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
     let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };

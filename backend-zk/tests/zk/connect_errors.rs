@@ -34,7 +34,7 @@ async fn expect_error(server: &str, says: &str) {
 
 const HTTP_404: &[u8] = b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n";
 
-/// Starts a server that gives this answer to any request, and closes the connection.
+/// Starts a server that responds to any request with `answer`, and then closes the connection.
 async fn answering(answer: &'static [u8]) -> Port {
     let port = Port::lease().unwrap();
     let listener = TcpListener::bind(port.address()).await.unwrap();
@@ -58,7 +58,8 @@ async fn connect_errors_diagnose_the_server() {
     expect_error("no-such-host.invalid", "cannot be resolved").await;
 
     let zk = Zk::start(ZkOptions::new().line("maxClientCnxns=1")).await.unwrap();
-    // A client, because it retries: the server may still count the connection that checked whether it is up.
+    // Occupy the only connection with a ZooKeeper client, because a client retries: the server may still be
+    // counting the connection of the readiness check.
     let _only = within("the only connection", Client::connect(&zk.authority())).await.unwrap();
     expect_error(&zk.authority(), "maxClientCnxns").await;
 
@@ -68,7 +69,8 @@ async fn connect_errors_diagnose_the_server() {
     expect_error(&zk.endpoints()[2], "has no quorum").await;
 }
 
-/// A proxy whose server is down behaves like this. Mistaking it for a TLS port that rejects us would end observations.
+/// A proxy whose upstream server is down closes connections without an answer. If the backend mistook that
+/// for a TLS rejection, it would end all observations.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn observers_outlast_a_port_that_closes_without_an_answer() {
     let port = answering(b"").await;

@@ -1,4 +1,5 @@
-//! Coordinators that start before ZooKeeper, close after it, outlive their handles, or run on a blocked runtime.
+//! Coordinators that start before ZooKeeper is up, close after it is down, outlive their handles, or run on a
+//! blocked runtime.
 
 use std::time::Duration;
 
@@ -37,14 +38,15 @@ async fn close_fails_unless_a_server_confirms_it() {
     let leader = campaign(&elector(&lost, "closed"), "a").await;
     zk.kill(0).unwrap();
     within("the loss", leader.ended()).await;
-    // `close` waits until the client gives up on the session, which is no confirmation.
+    // `close` waits until the client gives up on the session. That does not confirm that the servers have
+    // ended the session, so `close` must fail.
     for _ in 0..2 {
         let error = within("closing", lost.close()).await.unwrap_err();
         assert!(error.is_retryable() && error.to_string().contains("confirmed"), "{error}");
     }
 }
 
-/// Uses a single-threaded runtime.
+/// Uses a single-threaded runtime, so that the sleep blocks the application's whole runtime.
 #[tokio::test]
 async fn work_that_blocks_its_thread_for_longer_than_the_timeout_costs_no_leadership() {
     let Some(zk) = single().await else { return };

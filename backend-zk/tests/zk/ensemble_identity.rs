@@ -49,7 +49,8 @@ async fn two_ensembles_in_one_url_are_refused_in_either_order() {
     assert_rejected(&one.authority(), &other.authority()).await;
 }
 
-/// The copy has the same elections, and knows the sessions that existed when it was made.
+/// The second server starts from a copy of the first server's data. It has the same elections, and knows the
+/// sessions that existed when the copy was made.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_on_a_restored_volume_is_another_ensemble() {
     let Some(one) = single().await else { return };
@@ -94,7 +95,7 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
         assert!(error.is_retryable(), "the servers may be fixed: {error}");
         assert_names_both(&error, names);
     }
-    // They do not lead again, even when only one server is reachable.
+    // Neither coordinator is elected again, even when only one server is reachable.
     zks[1].pause(0).unwrap();
     let began = Instant::now();
     let campaigns = leaders.iter().map(async |(elector, ..)| {
@@ -111,15 +112,16 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
     }
 }
 
-/// The server still knows the older sessions, so their owners could keep leading on it.
+/// A server that has left its ensemble still knows the sessions from before it left, so their owners could
+/// keep leading on that server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
     let Some(zk) = start_with(ZkOptions::new().nodes(3)).await else { return };
     let coordinator = open(&format!("zk://{}?ttl=40s&timeout=4s", zk.authority())).await;
     let elector = elector(&coordinator, "left");
     let leader = campaign(&elector, "a").await;
-    // Pick neither the client's server nor the ensemble's leader: the client would reconnect and check all servers
-    // again.
+    // Pick neither the client's server nor the ensemble's leader: the client would reconnect and check all
+    // servers again.
     let session = records(&zk.admin().await.unwrap(), "left", 1).await[0].session;
     let session = format!("sid=0x{session:x},");
     let first = zk.leader().await.unwrap();
@@ -127,14 +129,14 @@ async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
     if zk.four_letter_word(leaves, "cons").await.unwrap().contains(&session) {
         leaves = (first + 2) % 3;
     }
-    // Restart it standalone, as if its configuration had been lost.
+    // Restart that server in standalone mode, as if its configuration had been lost.
     zk.kill(leaves).unwrap();
     let file = zk.folder().join(format!("n{leaves}/zoo.cfg"));
     let configuration = fs::read_to_string(&file).unwrap();
     let alone: Vec<&str> = configuration.lines().filter(|line| !line.starts_with("server.")).collect();
     fs::write(&file, alone.join("\n")).unwrap();
     zk.restart(leaves).await.unwrap();
-    // Advance its zxid: a server rejects clients that have seen a higher one.
+    // Advance the standalone server's zxid, because a server rejects clients that have seen a higher zxid.
     let writer = Client::connect(&zk.endpoints()[leaves]).await.unwrap();
     for i in 0..50 {
         let mode = CreateMode::Persistent.with_acls(Acls::anyone_all());

@@ -1,4 +1,5 @@
-//! Foreign children of an election's znode (other recipes' records, data), and what is logged about the queue.
+//! Foreign children of an election's znode, such as application data and the records of other ZooKeeper
+//! recipes, and the log messages about the queue.
 
 use crate::common::{ROOT, campaign, connect, elector, next_leader, records, single, successor};
 use testkit::log;
@@ -38,7 +39,8 @@ async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
     assert_eq!(next_leader(&mut elector.observe()).await.token, leader.token());
 }
 
-/// The other recipe does not wait for us, so there are two leaders, and no campaign is running that could notice.
+/// The other recipe does not wait for our leader, so there are two leaders. No campaign is running that could
+/// notice the foreign record, so the session's periodic check must find it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_recipe_that_joins_while_we_lead_is_logged() {
     log::record();

@@ -61,7 +61,7 @@ async fn leaders_are_listed_beyond_one_buffer_and_among_foreign_znodes() {
     let bob = open(&format!("zk://bob:secret@{}?ttl=20s", zk.authority())).await;
     let _unreadable = campaign(&elector(&bob, "of-bob"), "bob").await;
     let coordinator = open(&format!("zk://{}?ttl=20s&timeout=20s", zk.authority())).await;
-    // Together they have 2.5 times the default of `jute.maxbuffer`.
+    // The 40 values total 2.5 times the default `jute.maxbuffer`.
     let candidate = Candidate::new("a").unwrap().with_value(vec![7; 64 * 1024]).unwrap();
     let mut held = Vec::new();
     for i in 0..40 {
@@ -75,7 +75,8 @@ async fn leaders_are_listed_beyond_one_buffer_and_among_foreign_znodes() {
     }
 }
 
-/// The servers keep one watch for both, which the client does not restore.
+/// The queue's watch and the observer share one server-side watch, which the client does not restore after a
+/// reconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_of_the_queue_and_an_observer_outlive_a_reconnect_and_each_other() {
     let Some(zk) = single().await else { return };
@@ -97,7 +98,7 @@ async fn a_watch_of_the_queue_and_an_observer_outlive_a_reconnect_and_each_other
     while next_leader(&mut events).await.id != "second" {}
 
     drop(events);
-    // Nothing shows when the dropped watch has been released.
+    // Sleep, because the test cannot detect when the dropped observer has released its watch.
     tokio::time::sleep(Duration::from_millis(100)).await;
     drop(second.await.unwrap());
     until_length(&mut lists, 0).await;

@@ -14,7 +14,8 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 30_000).await;
-    // One leader wins at once and one after waiting, because they set their watches at different times.
+    // Test a leader that wins at once and a leader that had to wait, because they set their watches at
+    // different times.
     let elector = elector(&coordinator, "deposed");
     let first = campaign(&elector, "a").await;
     let waiting = successor(&elector, "b");
@@ -27,7 +28,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     assert!(second.token() > first.token(), "SAFETY BROKEN: tokens out of order");
     assert!(admin.delete(&queue[1].key).await.unwrap());
     assert_eq!(within("the loss", second.ended()).await, Loss::Deposed);
-    // The watch must have detected it: renewals are 10 s apart.
+    // Only the watches can detect the deletions this quickly, because renewals are 10 s apart.
     assert!(began.elapsed() < Duration::from_secs(5), "TIMING: {:?}", began.elapsed());
     // Resigning a deposed leadership does not affect the successor.
     let third = campaign(&elector, "c").await;
@@ -81,7 +82,8 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
             }
         });
         let admin = zk.admin().await.unwrap();
-        // A busy machine may lose the session earlier. The successor wins either way.
+        // On a busy machine, the session may expire before the proxy is severed. The successor wins either
+        // way.
         tokio::select! {
             _ = records(&admin, "severed", 2) => {}
             _ = leader.ended() => {}

@@ -25,7 +25,7 @@ async fn an_observer_ignores_the_elections_of_a_nested_root() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
     let Some(zk) = single().await else { return };
-    // The session outlasts `TIMEOUT`.
+    // The session timeout is longer than the test's `TIMEOUT`, so the session cannot expire during a wait.
     let coordinator = connect(&zk.authority(), 40_000).await;
     let mut seen = elector(&coordinator, "seen").observe();
     assert_eq!(next(&mut seen).await, LeaderEvent::Vacant);
@@ -40,7 +40,7 @@ async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
     );
 }
 
-/// Each observation sets a watch, which must be removed before the next one is set.
+/// Each observation sets a watch, which must be removed before the next observation sets its watch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_observations_in_quick_succession_stay_connected() {
     let Some(zk) = single().await else { return };

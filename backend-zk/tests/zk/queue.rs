@@ -17,8 +17,9 @@ async fn delete_together(admin: &ZkAdmin, paths: &[&str]) {
     write.commit().await.unwrap();
 }
 
-/// The sequence restarts when the election's znode is recreated, and servers delete that znode automatically if it is
-/// a container, as Curator makes it. So nothing known about the old znode applies to the new one.
+/// Sequence numbers restart when the election's znode is recreated. That can happen without an administrator:
+/// Curator creates the znode as a container, which servers delete when it is empty. So nothing known about
+/// the old znode applies to the new znode.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rival_in_a_recreated_election_is_not_overlooked() {
     let Some(zk) = single().await else { return };
@@ -81,7 +82,7 @@ async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
     within("its turn", patient).await.unwrap().check().unwrap();
 }
 
-/// A coordinator for the leader, and one for the waiter behind a proxy.
+/// Two coordinators: one for the leader, and one for the waiting candidate, which connects through a proxy.
 struct TwoSessions {
     zk: Zk,
     admin: ZkAdmin,
@@ -104,8 +105,9 @@ impl TwoSessions {
     }
 }
 
-/// After a reconnect, the events for the two records arrive in any order. Here they are also spread out in time, so
-/// for a moment the waiter knows of its predecessor's deletion but not of its own.
+/// After a reconnect, the deletion events for the two records arrive in any order. This test also throttles
+/// the connection, so for a moment the waiter knows that its predecessor is deleted, but not that its own
+/// record is deleted too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     const ELECTIONS: usize = 16;
@@ -120,8 +122,8 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
         waiters.push(spawn_campaign(&elector(&waiting, &name), "waiter"));
         paths.extend(records(&admin, &name, 2).await.into_iter().map(|record| record.key));
     }
-    // Each leader watches its own record. Each waiter watches its own and the leader's. Each of the two sessions
-    // watches its mailbox.
+    // Each leader watches its own record. Each waiter watches its own record and the leader's record. Each of
+    // the two sessions watches its mailbox.
     let all = format!("Total watches:{}", 3 * ELECTIONS + 2);
     eventually("the watches", async || zk.four_letter_word(0, "wchs").await.unwrap().contains(&all)).await;
     proxy.cut().await.unwrap();
@@ -137,7 +139,7 @@ async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     }
 }
 
-/// Whether the record of this leadership exists.
+/// Returns whether the record of `leadership` exists.
 async fn holds(admin: &ZkAdmin, election: &str, leadership: &Leadership) -> bool {
     let records = admin.records(&format!("{ROOT}/{election}")).await.unwrap();
     records.iter().any(|record| record.order.unsigned_abs() == leadership.token().get())
@@ -156,7 +158,8 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
         let queue = records(&admin, "both", 2).await;
         let first = queue[0].key.as_str();
         let second = queue[1].key.as_str();
-        // Test both while connected and while disconnected, when the events arrive in any order.
+        // Delete the records while the waiter is connected, and also while it is disconnected. After a
+        // reconnect, the events arrive in any order.
         let away = round % 4 == 3;
         if away {
             proxy.cut().await.unwrap();
@@ -168,7 +171,8 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
         }
         match within("the waiter", waiter).await.unwrap() {
             Err(error) => assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}"),
-            // As for any leader whose record is deleted, the event is still in flight.
+            // The waiter may lead briefly while the event for its own deletion is in flight, like any leader
+            // whose record is deleted.
             Ok(brief) if !own_first && !away => {
                 assert_eq!(within("the loss", brief.ended()).await, Loss::Deposed)
             }

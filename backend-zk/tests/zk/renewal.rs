@@ -1,8 +1,8 @@
-//! What proves a session.
+//! How a renewal proves that the session is alive.
 
 use crate::common::{ROOT, campaign, connect, elector, eventually, records, single};
 
-/// A server without a quorum still answers pings and reads.
+/// A renewal must be a write, because a server without a quorum still answers pings and reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_is_a_committed_write() {
     let Some(zk) = single().await else { return };
@@ -12,7 +12,7 @@ async fn a_renewal_is_a_committed_write() {
     let session = records(&admin, "renewed", 1).await[0].session;
     let heartbeat = format!("{ROOT}/.sessions/{session:016x}");
     let before = admin.client().check_stat(&heartbeat).await.unwrap().map(|stat| stat.mzxid);
-    // Twice, because one renewal may be in flight.
+    // Wait for two renewals, because the first may already have been in flight.
     for _ in 0..2 {
         let deadline = leader.valid_until().unwrap();
         eventually("a renewal", async || leader.valid_until().unwrap() != deadline).await;

@@ -1,8 +1,8 @@
 //! Records that reappear because the servers lost a confirmed deletion (ZOOKEEPER-4712 and related bugs).
 //!
-//! An observer then finds an older leader's record at the head of the queue after it has seen a newer leader. The
-//! test reproduces that without the bug, by choosing the sequence numbers so that the older record is behind the
-//! newer one.
+//! An observer then finds an older leader's record at the head of the queue after it has seen a newer leader.
+//! The test reproduces that without the bug, by choosing the sequence numbers so that the older record is
+//! behind the newer one.
 
 use crate::common::{ROOT, connect, elector, next, next_leader, proxied, single, within};
 use election_core::LeaderEvent;
@@ -37,7 +37,8 @@ async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
     proxy.heal().await.unwrap();
     assert_eq!(next(&mut events).await, LeaderEvent::Vacant);
 
-    // It does not hide the next leader. A new coordinator, which never saw the newer leader, does report it.
+    // The skipped record does not hide the next leader. A new coordinator, which never saw the newer leader,
+    // does report the older record as the leader.
     admin.create(&newest, b"").await.unwrap();
     let leader = next_leader(&mut events).await;
     assert_eq!(leader.id, "newest");

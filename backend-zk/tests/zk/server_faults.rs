@@ -1,4 +1,5 @@
-//! Faults in an ensemble: a leader that crashes or pauses, and followers that are partitioned from it or fall behind.
+//! Faults in an ensemble: its leader crashes or pauses, or followers are partitioned from the leader or fall
+//! behind.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_tim
     let dead = zk.leader().await.unwrap();
     zk.kill(dead).unwrap();
     let other = connect(&zk.authority(), 2000).await;
-    // Either the session survived (a new ensemble leader grants a full timeout), or it was lost before the successor
-    // won.
+    // Either the session survived (a new ensemble leader grants a full timeout), or it was lost before the
+    // successor won.
     let waiting = successor(&elector(&other, "death"), "b");
     let handle = leader.handle();
     tokio::time::sleep(Duration::from_secs(3)).await;
@@ -36,7 +37,8 @@ async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_tim
     zk.restart(dead).await.unwrap();
 }
 
-/// The ensemble's leader pauses for longer than the session timeout, so its clients' sessions expire when it resumes.
+/// The ensemble's leader pauses for longer than the session timeout, so its clients' sessions expire when it
+/// resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_ensemble_leader_never_makes_two_leaders() {
     let Some(zk) = start_with(ZkOptions::new().fast().nodes(3)).await else { return };
@@ -60,7 +62,8 @@ async fn a_paused_ensemble_leader_never_makes_two_leaders() {
     assert!(won.load(Relaxed) > 0, "no candidate has won");
 }
 
-/// Both electors campaign repeatedly. Asserts continuously that their leaderships are never valid at the same time.
+/// Campaigns repeatedly on both electors, and continuously asserts that their leaderships are never valid at
+/// the same time.
 async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
     let (sender, mut handles) = tokio::sync::mpsc::unbounded_channel::<(usize, LeadershipHandle)>();
     let mut tasks = tokio::task::JoinSet::new();
@@ -92,7 +95,8 @@ async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
     }
 }
 
-/// Three servers. The first reaches the others' quorum ports only through proxies.
+/// An ensemble of three servers, in which the first server reaches the quorum ports of the other two only
+/// through proxies.
 struct ProxiedEnsemble {
     nodes: Vec<Node>,
     clients: Vec<Port>,
@@ -185,7 +189,7 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
             let leader = campaign(&elector(&cut_off, "hard"), "a").await;
             // Vary the phase of the renewal cycle.
             tokio::time::sleep(Duration::from_millis(1200 + 180 * round)).await;
-            // Retry if a busy machine has lost the session meanwhile.
+            // Retry if the session has expired meanwhile, as it may on a busy machine.
             if leader.check().is_ok() {
                 break leader;
             }
@@ -231,7 +235,8 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
     }
 }
 
-/// Fails on ZooKeeper 3.9.3 (ZOOKEEPER-4925): a server does not pass on the transactions that it got while it caught up.
+/// This test fails on ZooKeeper 3.9.3 (ZOOKEEPER-4925), where a server that becomes the ensemble's leader
+/// does not send its followers the transactions that it received while catching up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_save_reaches_a_server_through_another_that_had_missed_it_too() {
     let Some(zk) = start_with(ZkOptions::new().nodes(5)).await else { return };
@@ -245,7 +250,7 @@ async fn a_save_reaches_a_server_through_another_that_had_missed_it_too() {
         leader.resign().await.unwrap();
     };
     let leading = zk.leader().await.unwrap();
-    // Of the servers that are up to date, the one with the highest number leads next.
+    // Among the up-to-date servers, the server with the highest id becomes the ensemble's next leader.
     let mut followers = (0..5).rev().filter(|server| *server != leading);
     let (next, last) = (followers.next().unwrap(), followers.next().unwrap());
     save(last, "e", "old").await;

@@ -42,7 +42,7 @@ async fn an_observation_ends_when_the_certificate_of_the_applications_client_is_
     let certificates = Certificates::new("worker").unwrap();
     let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
     let untrusted = Certificates::new("stranger").unwrap();
-    // This installs the provider, which the callback needs too.
+    // `connect` installs the rustls crypto provider, which the `with_clients` callback needs too.
     connect(&zk, &certificates, &certificates).await.unwrap();
     let [authority, certificate, key] =
         [certificates.authority(), untrusted.client_certificate(), untrusted.client_key()]
@@ -91,7 +91,8 @@ async fn a_reconnect_within_a_session_uses_the_new_certificates() {
     let new = Certificates::new("worker").unwrap();
     let Some(zk) = start_with(ZkOptions::new().tls(&old)).await else { return };
     let mut config: Config = url(&zk.secure_endpoints()[0], &old, &old).parse().unwrap();
-    // One from each kind of source.
+    // Cover each kind of `Credential`: the CA is a fixed value, the certificate a file, and the key a
+    // callback.
     let key = old.client_key();
     let key = Credential::callback(move || std::future::ready(fs::read(&key)));
     let tls = TlsOptions::new(Credential::new(fs::read(old.authority()).unwrap()));
@@ -125,13 +126,13 @@ async fn a_revoker_uses_tls_and_the_password() {
     records(&admin, "ended", 0).await;
 }
 
-/// A server with TLS sometimes answers the password before the request for a session, even on its plain port. The client
-/// library then reports that there is no server.
+/// A server with TLS enabled sometimes responds to the authentication request before the session request,
+/// even on its plaintext port. The client library then reports that no server is available.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_connect_with_a_password_opens_a_session() {
     let certificates = Certificates::new("worker").unwrap();
     let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
-    // The plain port, which spares a hundred TLS handshakes.
+    // Use the plaintext port, to avoid a hundred TLS handshakes.
     let url = format!("zk://bob:secret@{}?ttl=40s&timeout=20s", zk.authority());
     for _ in 0..100 {
         let coordinator = try_open(&url).await.unwrap();

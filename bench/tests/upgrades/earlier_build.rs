@@ -1,5 +1,6 @@
-//! Builds the `driver` of the revision that `UPGRADE_FROM` names, as `cargo xtask test upgrades --from REVISION` sets it.
-//! Before a release, that is the last one. The default is `HEAD`, which keeps the test itself working.
+//! Builds the `driver` binary of the revision in `UPGRADE_FROM`, which `cargo xtask test upgrades` sets from
+//! its `--from` option. Before a release, pass the previous release. The default is `HEAD`, which checks that
+//! the test itself still works.
 
 use std::env;
 use std::io::{Write, stderr};
@@ -9,7 +10,7 @@ use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
 
-/// The program; `None` outside a git repository.
+/// Returns the path of the earlier revision's driver, or `None` outside a git repository.
 pub(crate) fn driver() -> Option<&'static Path> {
     static DRIVER: OnceLock<Option<PathBuf>> = OnceLock::new();
     let driver = DRIVER
@@ -21,8 +22,8 @@ pub(crate) fn driver() -> Option<&'static Path> {
     driver.as_deref()
 }
 
-/// Resolves the revision here, because the earlier build's worktree has another `HEAD`. Panics if a revision was given,
-/// and is unknown.
+/// Resolves the revision to a commit in this checkout, because the earlier build's worktree has a different
+/// `HEAD`. Panics if `UPGRADE_FROM` names an unknown revision.
 fn commit() -> Option<String> {
     let given = env::var("UPGRADE_FROM").ok();
     let revision = given.as_deref().unwrap_or("HEAD");
@@ -33,7 +34,7 @@ fn commit() -> Option<String> {
     Some(String::from_utf8_lossy(&found?.stdout).trim().to_owned())
 }
 
-/// Builds it, reusing the compiled dependencies of a whole-workspace build.
+/// Builds the driver at `commit`, reusing the compiled dependencies of a whole-workspace build.
 fn build(commit: &str) -> Result<PathBuf> {
     let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().context("no target directory")?;
     let folder = target.join("earlier");
@@ -57,7 +58,8 @@ fn build(commit: &str) -> Result<PathBuf> {
     // Including a test gives the dependencies the same features as in the test build.
     cargo.args(["--test", "upgrades"]);
     cargo.env("CARGO_TARGET_DIR", folder.join("target")).env("CARGO_BUILD_BUILD_DIR", target);
-    // The wrapper changes the crates' hashes, so that the two workspaces' identically named crates do not collide.
+    // The wrapper changes the crates' hashes, so that the two workspaces' identically named
+    // crates do not collide.
     cargo.env("RUSTC_WORKSPACE_WRAPPER", "env");
     cargo.env("CARGO_INCREMENTAL", "0").env("CARGO_PROFILE_DEV_DEBUG", "0");
     run(cargo)?;

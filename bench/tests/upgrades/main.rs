@@ -1,4 +1,4 @@
-//! Two builds of this library in one election: the present one, and that of an earlier revision.
+//! Runs two builds of this library in the same election: the current build, and one of an earlier revision.
 
 mod earlier_build;
 
@@ -23,11 +23,12 @@ const TTL: Duration = Duration::from_secs(5);
 
 const PRESENT: &str = env!("CARGO_BIN_EXE_driver");
 
-/// The election that has a checkpoint, and its value.
+/// The name of the election that has a checkpoint, and the checkpoint's value.
 const SAVING: &str = "saving";
 const SAVED: &str = "saved";
 
-/// Servers, and the drivers of both builds; `None` where something is missing: see [`testkit::need`].
+/// Starts the servers, and returns them with the earlier and the current driver. Returns `None` if a
+/// prerequisite is missing (see [`testkit::need`]).
 async fn start(backend: Backend, servers: usize) -> Result<Option<(Environment, [&'static Path; 2])>> {
     if !is_available(backend) {
         return Ok(None);
@@ -38,7 +39,8 @@ async fn start(backend: Backend, servers: usize) -> Result<Option<(Environment, 
     Ok(Some((environment, [earlier, PRESENT.as_ref()])))
 }
 
-/// The arguments of a candidate. An embedded group gets the default timings, because the benches' fail on a busy machine.
+/// Returns the driver arguments for a candidate. An embedded group gets the default timings, because the
+/// benchmarks' timings fail on a busy machine.
 fn arguments(environment: &Environment, url: &str, election: &str) -> Vec<String> {
     let is_timing = |part: &&str| part.starts_with("profile=") || part.starts_with("heartbeat=");
     let url = url.split('&').filter(|part| !is_timing(part)).collect::<Vec<_>>().join("&");
@@ -51,7 +53,7 @@ fn number(event: &Value, field: &str) -> u64 {
     event[field].as_u64().unwrap_or_else(|| panic!("no {field} in {event}"))
 }
 
-/// A candidate of one build, and an observer of the same.
+/// A candidate process and an observer process of the same build.
 struct Build {
     value: &'static str,
     candidate: Driver,
@@ -80,8 +82,8 @@ impl Build {
         Ok(())
     }
 
-    /// Waits until this build leads and both observers see it. Checks that it started after the other's leadership
-    /// `ended`, with a token above `last`.
+    /// Waits until this build leads and both observers see it. Checks that the leadership started after the
+    /// time `ended`, when the other build stopped leading, and that its token is above `last`.
     async fn leads(&mut self, other: &mut Self, ended: u64, last: &mut u64) -> Result<()> {
         let leader = self.candidate.event("leader").await?;
         ensure!(number(&leader, "t") > ended, "SAFETY BROKEN: two leaders");
@@ -94,7 +96,8 @@ impl Build {
         Ok(())
     }
 
-    /// A stall can end a leadership early. If the builds were incompatible, the test's repetitions would fail too.
+    /// Checks that this build still leads. A loss is reported as a timing failure, because a stall can end a
+    /// leadership early. If the builds were incompatible, the retries of the test would fail too.
     async fn still_leads(&mut self) -> Result<()> {
         self.candidate.send("check")?;
         let leads = self.candidate.event("check").await?["ok"] == true;
@@ -128,7 +131,7 @@ async fn take_turns(environment: &Environment, election: &str, a: &Path, b: &Pat
     a.candidate.end().await
 }
 
-/// The builds take turns in both orders, each order in an election of its own.
+/// The builds take turns in both orders, with a separate election for each order.
 async fn contend(environment: &Environment, [earlier, present]: [&Path; 2]) -> Result<()> {
     tokio::try_join!(
         take_turns(environment, "earlier-first", earlier, present),
@@ -137,7 +140,7 @@ async fn contend(environment: &Environment, [earlier, present]: [&Path; 2]) -> R
     .map(drop)
 }
 
-/// Saves a checkpoint with the present build.
+/// Saves a checkpoint with the current build.
 async fn save(client: &Coordinator) -> Result<()> {
     let attempt = async || {
         let leadership = client.elector(SAVING)?.campaign(Candidate::new("c")?.with_priority(1)).await?;
@@ -153,8 +156,8 @@ async fn save(client: &Coordinator) -> Result<()> {
     .await
 }
 
-/// The present build saves a checkpoint, and finds it again after a leader of the earlier build has resigned, and after one
-/// was killed.
+/// Checks that a checkpoint saved by the current build survives leaders of the earlier build: first one that
+/// resigns, and then one that is killed.
 async fn keep_a_checkpoint(environment: &Environment, earlier: &Path) -> Result<()> {
     let client = environment.remote().await?;
     save(&client).await?;
@@ -177,13 +180,14 @@ async fn keep_a_checkpoint(environment: &Environment, earlier: &Path) -> Result<
     Ok(())
 }
 
-/// Both builds share elections and a checkpoint.
+/// Checks that the two builds can share elections and a checkpoint.
 async fn work_together(environment: &Environment, [earlier, present]: [&Path; 2]) -> Result<()> {
     tokio::try_join!(contend(environment, [earlier, present]), keep_a_checkpoint(environment, earlier))
         .map(drop)
 }
 
-/// The earlier build leads before the present one has touched the service, and goes on until it resigns in its favour.
+/// The earlier build is elected before the current build first uses the service. It must keep leading until
+/// it resigns in favour of the current build.
 async fn upgrade_the_clients_of(backend: Backend) -> Result<()> {
     let Some((environment, [earlier, present])) = start(backend, 1).await? else { return Ok(()) };
     let mut leader = Build::start(&environment, earlier, "e", "earlier").await?;
@@ -191,13 +195,14 @@ async fn upgrade_the_clients_of(backend: Backend) -> Result<()> {
     let mut last = number(&leader.candidate.event("leader").await?, "token");
     let mut next = Build::start(&environment, present, "e", "present").await?;
     next.campaign().await?;
-    // After a TTL, the leader has a deadline only if it has renewed its session beside the present build.
+    // After a full TTL, the leader is still valid only if it has kept renewing its session while the current
+    // build was using the service.
     tokio::try_join!(work_together(&environment, [earlier, present]), sleep(TTL).map(Ok))?;
     leader.resign_to(&mut next, &mut last).await
 }
 
-/// Upgrades member by member, while clients of both builds pass the leadership back and forth. A checkpoint
-/// outlasts that.
+/// Upgrades the group one member at a time, while clients of both builds pass the leadership back and forth.
+/// A checkpoint must survive the upgrade.
 async fn upgrade_a_group_of(backend: Backend) -> Result<()> {
     let Some((environment, [earlier, present])) = start(backend, 3).await? else { return Ok(()) };
     let member = |driver: &Path, i| {

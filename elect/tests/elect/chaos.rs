@@ -1,4 +1,5 @@
-//! Never two leaders, while the supervisors of three candidates are killed, paused, cut off and restarted.
+//! Checks that there are never two leaders while the supervisors of three candidates are killed, paused,
+//! partitioned and restarted.
 
 use std::{io::Write, os::unix::fs::OpenOptionsExt};
 
@@ -15,7 +16,7 @@ use crate::{
     support::{ELECT, Running, Site, finish, on_backends},
 };
 
-/// One machine: its link to the service, and its supervisor.
+/// A simulated machine: a supervisor process and its link to the service.
 struct Machine {
     id: &'static str,
     link: Proxy,
@@ -63,7 +64,8 @@ impl Machine {
     }
 }
 
-// The commands never check, so only their death keeps them apart.
+// The commands never check their leadership, so they overlap unless the old leader's command is
+// killed in time.
 on_backends!(commands_never_overlap);
 async fn commands_never_overlap(site: Site) -> Result<()> {
     let start = |url: &str, id: &str| ticker(&site, url, id);
@@ -108,7 +110,7 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
         &[CutOff, KillCommand],
     ] {
         let machine = machines.iter_mut().find(|machine| machine.id == leader.id).context("a machine")?;
-        // With a URL that is not cut off.
+        // Copy the session file, and point its URL directly at the service, because the link may be severed.
         let copy = std::fs::read_to_string(site.path(&file(machine.id)))?;
         let direct = copy.replace(&machine.link.endpoint(), &site.service.endpoints()[0]);
         let mut options = std::fs::File::options();
@@ -130,7 +132,8 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
     }
     drop(machines);
     let mut history = History::read_dir(site.folder.path())?;
-    // The checker lets a claim last until its deadline. Death ends it sooner, as `close` would; nothing else may.
+    // The checker assumes that a leadership claim lasts until its deadline. The death of the process ends the
+    // claim sooner, so record a `Close` event for each killed process. No other fault may shorten a claim.
     for pid in killed {
         let last = history.events.iter().rposition(|event| event.pid == pid).context("no event")?;
         let before = history.events[last].clone();

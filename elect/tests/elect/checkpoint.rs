@@ -1,4 +1,4 @@
-//! `elect checkpoint`. `yielding.rs` and `cron.rs` save while COMMAND is being stopped.
+//! Tests of `elect checkpoint`. `yielding.rs` and `cron.rs` cover saving while COMMAND is being stopped.
 
 use std::{
     fs,
@@ -19,7 +19,7 @@ use crate::{
 
 #[tokio::test]
 async fn a_command_saves_any_bytes_for_its_successor_and_a_retired_election_is_removed() -> Result<()> {
-    // On Raft, only an administrator may remove a checkpoint.
+    // Use PostgreSQL, because on Raft only an administrator may remove a checkpoint.
     let Some(site) = Site::on(Backend::Postgres).await? else { return Ok(()) };
     a_checkpoint_is_saved_read_and_removed(site).await
 }
@@ -66,7 +66,7 @@ async fn only_a_running_command_can_save() -> Result<()> {
         command.args(arguments).env("ELECT_CHECKPOINT_SOCKET", address);
         command
     };
-    // Any user can list the socket's name. This request gets no reply.
+    // Any user can list the socket's name, so a request without the right secret must be ignored.
     let (name, secrets) = address.split_once(':').context("no secret")?;
     let (secret, _) = secrets.split_once(':').context("no second secret")?;
     let stranger = UnixDatagram::unbound()?;
@@ -87,7 +87,8 @@ async fn only_a_running_command_can_save() -> Result<()> {
         finish(&command).await?.assert_logs(125, says);
     }
 
-    // Any user can now take the name, and so learns the request's secret.
+    // Now that `elect run` has exited, any user can bind the socket's name and read the secret in a request.
+    // The client must still reject that user's reply.
     let impostor = UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(name)?)?;
     impostor.set_read_timeout(Some(PATIENCE))?;
     for prefix in ["", secret] {

@@ -1,4 +1,4 @@
-//! What all commands share: the URL, errors and exit codes.
+//! Tests of the behaviour that all commands share: the URL, errors and exit codes.
 
 use std::{fs, process::Command};
 

@@ -1,4 +1,4 @@
-//! `elect cron`. The scheduler's own rules are tested in the library.
+//! Tests of `elect cron`. The scheduling rules themselves are tested in the library.
 
 use std::{
     convert::Infallible,
@@ -22,7 +22,8 @@ use crate::{
     support::{ELECT, Ended, Running, Site, finish, finish_until, on_backends},
 };
 
-/// Its latest tick is due, and no other comes during a test.
+/// A schedule (29 February) whose latest tick is already due, and whose next tick does not come
+/// during a test.
 pub(crate) const RARELY: &str = "0 0 29 2 *";
 
 pub(crate) fn cron(site: &Site, options: &[&str], schedule: &str, script: &str) -> Command {
@@ -45,7 +46,7 @@ async fn ticks(site: &Site) -> Result<Value> {
 on_backends!(with_once_a_short_job_runs_on_one_of_five_and_silently);
 async fn with_once_a_short_job_runs_on_one_of_five_and_silently(site: Site) -> Result<()> {
     let start = |id| Running::start(&once(&site, &["--id", id], "echo $ELECT_TICK >> ran"));
-    // Two have the same id, and the last starts when the others have gone.
+    // Two hosts have the same id, and the last host starts after the others have exited.
     for hosts in [&["a", "a", "b", "c"][..], &["late"]] {
         for host in hosts.iter().copied().map(start).collect::<Result<Vec<_>>>()? {
             let ended = host.ended().await?;
@@ -224,7 +225,7 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
 #[tokio::test]
 async fn a_forgotten_time_zone_is_warned_of() -> Result<()> {
     let site = Site::any().await?;
-    // Its next tick is one to two hours away.
+    // Choose a daily schedule whose next tick is one to two hours away.
     let hour = WallClock::system().now().duration_since(UNIX_EPOCH)?.as_secs() / 3600;
     let daily = format!("0 {} * * *", (hour + 2) % 24);
     finish(&once(&site, &["--time-zone", "Asia/Tokyo"], "true")).await?;
@@ -232,7 +233,7 @@ async fn a_forgotten_time_zone_is_warned_of() -> Result<()> {
     for says in ["all hosts must", "CRON_TZ=Asia/Tokyo", &daily, "is long past"] {
         assert!(ended.stderr.contains(says), "{says}: {ended:?}");
     }
-    // Cron would mail any output.
+    // This run must be silent, because cron would mail any output.
     let early = finish(&cron(&site, &["--once"], &daily, "true")).await?;
     assert!(early.code == Some(0) && early.stderr.is_empty(), "{early:?}");
     Ok(())
@@ -321,7 +322,7 @@ async fn a_success_during_an_outage_is_recorded_afterwards(site: Site) -> Result
 
 #[tokio::test]
 async fn every_attempt_gets_the_whole_input_or_does_not_start() -> Result<()> {
-    // The first attempt reads a part, and the others all.
+    // The first attempt reads part of the input, and the later attempts read all of it.
     let script = "[ $ELECT_ATTEMPT = 1 ] && head -c 5 || wc -c; [ $ELECT_ATTEMPT = 3 ]";
     for (shell, script, code, expected) in [
         (r#"yes abcd | head -c 900000 | "$@""#, script, 0, "abcd\n900000\n900000\n"),
@@ -471,7 +472,7 @@ async fn hosts_with_different_rules_for_a_time_zone_run_a_local_time_once() -> R
         let site = Site::any().await?;
         let mut said = String::new();
         for hours in hours {
-            // RFC 8536: a zone with one offset.
+            // Write a TZif file (RFC 8536) for a time zone with a single, fixed offset.
             let counts = [0, 0, 0, 0, 1, 4, hours * 3600].map(i32::to_be_bytes).concat();
             fs::write(site.path("Poland"), [&b"TZif"[..], &[0; 16], &counts, b"\0\0CET\0"].concat())?;
             let mut host = once(&site, &["--time-zone", "Poland"], "echo >> ran");
@@ -482,7 +483,8 @@ async fn hosts_with_different_rules_for_a_time_zone_run_a_local_time_once() -> R
     Ok(())
 }
 
-// A Paxos group that was just founded may have lost saves.
+// A newly bootstrapped Paxos group reports its checkpoints as possibly stale, because it may have lost
+// earlier saves.
 on_backends!(a_command_learns_that_its_cursor_may_be_stale: paxos = Paxos);
 async fn a_command_learns_that_its_cursor_may_be_stale(site: Site) -> Result<()> {
     let script = r#"for _ in 1 2; do "$ELECT" checkpoint --json; "$ELECT" checkpoint --save 1; done"#;

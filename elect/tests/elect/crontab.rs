@@ -1,4 +1,4 @@
-//! `elect crontab`. The reading of the file has unit tests too.
+//! Tests of `elect crontab`. The file parser also has unit tests.
 
 use std::{
     fs,
@@ -34,7 +34,7 @@ use crate::{
     support::{ELECT, Ended, PATIENCE, Running, Site, finish, finish_until, on_backends},
 };
 
-/// A crontab's name that no other test uses.
+/// Returns a crontab name that no other test uses.
 pub(crate) fn name(site: &Site) -> String {
     site.election("tab").replace('.', "-")
 }
@@ -47,7 +47,7 @@ fn write(site: &Site, file: &str, text: &str) -> Result<()> {
     Ok(fs::write(site.path(file), text)?)
 }
 
-/// The file has the host's name.
+/// Builds the `elect crontab` command for `host`. The crontab file is named after the host.
 fn crontab(site: &Site, host: &str, options: &[&str]) -> Command {
     let mut command = site.elect(&["crontab", "--id", host, &name(site), host]);
     command.args(options).env("ELECT", ELECT).env("ELECT_URL", site.lasting_url());
@@ -65,7 +65,7 @@ pub(crate) fn reload(site: &Site, process: &Running, host: &str, text: &str) -> 
     process.signal(Signal::HUP)
 }
 
-/// A line that runs every second. `name` may be followed by options.
+/// Returns a crontab entry that runs every second. `name` may be followed by options.
 pub(crate) fn job(name: &str, command: &str) -> String {
     format!("# elect: --name {name}\n@every 1s {command}\n")
 }
@@ -82,17 +82,17 @@ async fn status_until(site: &Site, is_it: impl Fn(&Ended) -> bool) -> Result<End
     Err(error.context(format!("{:?}", finish(&status).await?)))
 }
 
-/// Waits until the crontab's status has the exit code 1 and contains `text`.
+/// Waits until `elect status` for the crontab exits with 1 and prints `text`.
 async fn is_red(site: &Site, text: &str) -> Result<()> {
     status_until(site, |status| status.code == Some(1) && status.stdout.contains(text)).await.map(drop)
 }
 
-/// `count` lines that have no tick during a test.
+/// Returns `count` crontab lines whose next tick does not come during a test.
 pub(crate) fn idle_lines(count: usize) -> String {
     (0..count).map(|n| format!("{RARELY} true {n}\n")).collect()
 }
 
-/// Each line begins with its tick.
+/// Asserts that no tick ran twice or out of order. Each line of `ran` must begin with its tick.
 fn assert_once_each(ran: &[String]) {
     let ticks = ran.iter().map(|line| line.split(' ').next());
     assert!(ticks.is_sorted_by(|earlier, later| earlier < later), "a tick ran twice: {ran:?}");
@@ -100,7 +100,8 @@ fn assert_once_each(ran: &[String]) {
 
 on_backends!(each_line_runs_once_for_each_tick_on_one_of_the_hosts);
 async fn each_line_runs_once_for_each_tick_on_one_of_the_hosts(site: Site) -> Result<()> {
-    // So many that Kubernetes stores the list apart from the queue.
+    // Add enough lines that the Kubernetes backend stores the job list in a separate Lease,
+    // outside the queue.
     let idle = idle_lines(12);
     let text = job("pipe", "echo $ELECT_TICK $ELECT_ID | cat >> piped && echo out && printf err >&2")
         + "@every 1s (sleep 0.1; echo $ELECT_TICK $ELECT_ID >> late) > /dev/null 2>&1 &\n"
@@ -156,7 +157,8 @@ async fn a_bad_job_harms_no_other() -> Result<()> {
     Ok(())
 }
 
-/// A job that ignores SIGTERM, and has an orphan. It writes the pids of its watchdog, itself and that.
+/// Returns a job that ignores SIGTERM and starts an orphan. The job writes three PIDs to a file: its
+/// watchdog's, its own and the orphan's.
 fn stubborn(name: &str) -> String {
     job(
         name,
@@ -210,7 +212,7 @@ async fn the_session_of_a_dead_host_is_ended_only_when_every_job_is_dead() -> Re
     let url = format!("{}&ttl=10m", site.url());
     let host = start(&site, "a", &["--url", &url, "--grace", "100ms"], &(stubborn("x") + &stubborn("y")))?;
     let (x, y) = (pids(&site, "x.a").await?, pids(&site, "y.a").await?);
-    // Or it would resume the watchdog.
+    // Stop the host first. Otherwise it would resume the stopped watchdog.
     host.signal(Signal::STOP)?;
     send(y[0], Signal::STOP)?;
     host.signal(Signal::KILL)?;
@@ -297,7 +299,8 @@ async fn a_line_that_is_taken_out_of_force_has_not_missed_the_ticks_that_it_ran(
     Ok(())
 }
 
-/// Version `n` of a crontab. The job `kept` is in every version, and the other line's command differs in each.
+/// Returns version `n` of a crontab. The job `kept` is in every version. The other line has no name, and its
+/// command differs in each version.
 fn version(n: usize) -> String {
     job("kept --catch-up 1000", &format!("echo $ELECT_TICK $ELECT_ATTEMPT >> kept # {n}"))
         + &format!("# elect: --catch-up 1000 --at-most-once\n@every 1s echo $ELECT_TICK v{n}. >> edited\n")
@@ -308,11 +311,12 @@ async fn runs(site: &Site, n: usize) -> Result<()> {
     gains(site, "edited", &format!("v{n}.")).await.map(drop)
 }
 
-/// Checks that `kept` has had every tick, and that the versions of the other line ran in this order and shared no tick.
+/// Checks that `kept` has run every tick, that the versions of the other line ran in the order of `versions`,
+/// and that no two versions ran the same tick.
 async fn assert_rollouts(site: &Site, versions: &[usize]) -> Result<()> {
     let mut kept = gains(site, "kept", "").await?;
     site.assert_no_stall();
-    // A crash may interrupt an attempt, and then its tick gets another.
+    // A crash may interrupt an attempt, in which case the tick appears again with a higher attempt number.
     assert!(kept.is_sorted_by(|earlier, later| earlier < later), "{kept:?}");
     kept.dedup_by(|later, earlier| later[..20] == earlier[..20]);
     let ticks =
@@ -335,7 +339,8 @@ async fn reloads_and_restarts_in_any_order_lose_and_repeat_no_tick() -> Result<(
         site.candidates(&queue(&site), hosts.len()).await?;
     }
     runs(&site, 0).await?;
-    // The bits of `n` choose whether the leader goes first, and which hosts restart. `hosts` is in the order of the queue.
+    // The bits of `n` choose whether the leader is updated first, and which hosts restart instead of
+    // reloading. `hosts` is in queue order.
     for n in 1..=8 {
         if n & 1 == 0 {
             hosts.reverse();
@@ -367,14 +372,14 @@ async fn a_crash_a_rollback_and_a_stale_host_lose_and_repeat_no_tick(site: Site)
     crashes.signal(Signal::KILL)?;
     runs(&site, 2).await?;
 
-    // When it comes back, this host still believes that its own file is in force.
+    // When the host `stale` reconnects, it still believes that its own file is in force.
     link.sever();
     runs(&site, 3).await?;
     link.heal().await?;
     is_red(&site, "on host stale is not in force, and has missed").await?;
     runs(&site, 3).await.with_context(|| stale.stderr())?;
 
-    // The rollback does not make up the ticks of version 3.
+    // After the rollback, version 2 must not catch up on the ticks that version 3 has run.
     reload(&site, &current, "current", &version(2))?;
     runs(&site, 2).await?;
     status_until(&site, |status| status.code == Some(0)).await?;
@@ -466,7 +471,8 @@ async fn what_one_host_cannot_start_runs_on_another() -> Result<()> {
     Ok(())
 }
 
-/// `pgrep -f` in a script that guards itself: MahoCommerce/maho#993.
+/// A script may use `pgrep -f` to check whether it is already running, so the watchdog's command line must
+/// not contain the job's command. See MahoCommerce/maho#993.
 #[tokio::test]
 async fn only_the_shell_has_the_command_among_its_arguments() -> Result<()> {
     let site = Site::any().await?;
@@ -643,7 +649,7 @@ async fn twenty_idle_lines_cost_at_most_twice_what_one_does(site: Site) -> Resul
     for count in [1, 20] {
         let (link, url) = site.proxied().await?;
         let host = idle_host(&site, &url, count).await?;
-        // With a delay, the link counts what the host sends.
+        // The proxy only counts traffic that a fault affects, so add a delay to count what the host sends.
         link.delay(Direction::ToServer, Duration::from_millis(1));
         let before = link.disturbed();
         sleep(site.service.ttl() * 2).await;
@@ -659,7 +665,8 @@ async fn twenty_idle_lines_cost_at_most_twice_what_one_does(site: Site) -> Resul
     Ok(())
 }
 
-/// With the schema's default `max_ttl` the outage ends all sessions. With the guide's, the run continues.
+/// With the schema's default `max_ttl`, the outage ends all sessions. With the `max_ttl` that the guide
+/// recommends, the running job continues.
 #[tokio::test]
 async fn a_postgres_outage_repeats_neither_a_finished_nor_a_running_job() -> Result<()> {
     for (limit, ttl, pause) in [("", "ttl=10s", "0"), ("&max_ttl=60s", "ttl=60s", "0.6")] {

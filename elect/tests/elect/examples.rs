@@ -1,4 +1,4 @@
-//! The files in `examples`, run as they are. Only the URL is replaced.
+//! Runs the files in `examples`. Only the URL is replaced.
 
 use std::{fs, path::Path, process::Command};
 
@@ -56,7 +56,7 @@ async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
     );
     assert!(tokens(&before)[0] < tokens(&second.stdout())[0], "SAFETY BROKEN: tokens out of order");
 
-    // Without `elect run`'s signals, its own check stops it.
+    // Without `elect run` to send it signals, the worker's own deadline check stops it.
     let expired = site.path("deadline");
     fs::write(&expired, "1")?;
     let alone =
@@ -65,7 +65,8 @@ async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
     Ok(())
 }
 
-/// Boots a machine and starts `unit` on it as billing.service. What that prints is added to the file `output`.
+/// Boots a machine and starts `unit` on it as `billing.service`. The unit's standard output is appended to
+/// the file `output`.
 async fn start_unit(name: &str, unit: &str, program: &str, url: &str, output: &Path) -> Result<Systemd> {
     let machine = Machine::new(name)?;
     machine.install(&format!("{UNITS}/billing.service"), unit)?;
@@ -90,7 +91,8 @@ async fn the_systemd_unit_runs_its_program_on_one_of_two_machines() -> Result<()
     site.candidates(&election, 2).await?;
     assert_eq!(second.systemctl(&["is-active", "billing"]).await?, "active");
 
-    // Stopped while it waits, and while it leads: neither is a failure.
+    // Stop the unit while it waits, and then while it leads. systemd must not record a failure
+    // in either case.
     for machine in [&second, &first] {
         site.candidates(&election, 2).await?;
         machine.systemctl(&["stop", "billing"]).await?;
@@ -109,10 +111,10 @@ async fn the_systemd_unit_runs_its_program_on_one_of_two_machines() -> Result<()
 async fn the_systemd_unit_of_a_library_service_ends_its_session_after_a_crash() -> Result<()> {
     let Some(site) = Site::needing(&[Tool::Systemd]).await? else { return Ok(()) };
     let (election, output) = (site.election("billing"), site.path("output"));
-    // The session would outlast the test's patience.
+    // Use a TTL longer than the test's timeout, so that the test cannot pass through session expiry.
     let ttl = format!("ttl={}ms", site.service.ttl().as_millis());
     let url = site.url().replace(&ttl, "ttl=10m");
-    // `elect serve` stands for any program that uses the library.
+    // `elect serve` stands in for any program that uses the library.
     let program = format!("#!/bin/sh\nexec elect serve --campaign --listen 127.0.0.1:0 {election}\n");
     let unit = include_str!("../../examples/billing-library.service");
     let machine = start_unit("first", unit, &program, &url, &output).await?;
@@ -136,7 +138,7 @@ async fn the_crontabs_unit_reloads_and_lets_a_job_finish_and_the_default_kill_mo
         let machine = Machine::new("first")?;
         let unit = include_str!("../../examples/elect-crontab@.service").replace("KillMode=mixed", kill_mode);
         machine.install(&format!("{UNITS}/elect-crontab@.service"), &unit)?;
-        // Without D-Bus, only root can ask systemd.
+        // Without D-Bus, only root can query systemd.
         let own = format!("[Service]\nUser=root\nStandardOutput=append:{}\n", output.display());
         machine.install(&format!("{UNITS}/elect-crontab@.service.d/own.conf"), &own)?;
         machine.install(&format!("/etc/elect/{name}.env"), &format!("ELECT_URL={}\n", site.lasting_url()))?;
@@ -174,10 +176,11 @@ async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
     for i in 0..5 {
         let machine = Machine::new(&format!("host-{i}"))?;
         machine.install("/etc/cron.d/nightly-report", &table)?;
-        // It lasts until all five have started.
+        // The job keeps running until all five machines have joined the election.
         let job = format!("#!/bin/sh\ncd {}; uname -n >> output; {UNTIL_GO}\n", site.folder.path().display());
         machine.install("/usr/local/bin/nightly-report", &job)?;
-        // Shortly before three, on clocks that are a second apart. The job does not inherit the faked clock.
+        // Start each machine shortly before 03:00, with clocks that are one second apart. The job does not
+        // inherit the fake clock.
         let clock = format!("FAKETIME=@2030-01-01 02:59:{}", 57 - i);
         let cron = Running::start(&machine.command(&["env", &preload, &clock, "cron", "-f"]))?;
         machines.push((cron, machine));
@@ -215,8 +218,8 @@ async fn the_debian_package_can_be_installed_run_and_removed() -> Result<()> {
     Ok(())
 }
 
-/// Does the work of the controllers and the kubelet, which do not run here: makes a pod of the Deployment's template, and
-/// runs its container's command as process 1, with the pod's token.
+/// Stands in for the controllers and the kubelet, which do not run in this test. Creates a pod from the
+/// Deployment's template, and runs the container's command as PID 1 with the pod's token.
 async fn start_pod(administrator: &Access, name: &str) -> Result<(Running, Machine)> {
     let template = ["get", "deployment", "billing", "--output=jsonpath={.spec.template.spec}"];
     let spec: Value = serde_json::from_str(&administrator.kubectl(&template).await?)?;
@@ -253,7 +256,7 @@ async fn the_deployment_runs_its_worker_in_one_of_its_pods() -> Result<()> {
     .await?;
     assert_eq!(second.stdout(), "");
 
-    // As when the pod is deleted.
+    // Send SIGTERM, as the kubelet does when the pod is deleted.
     send(child_of(first.id()).context("the first pod has ended")?, Signal::TERM)?;
     second.prints("billing-b charges").await?;
     assert!(first.stdout().ends_with("stopped between two invoices\n"), "{}", first.stdout());

@@ -1,4 +1,4 @@
-//! What `elect run` spends while nothing happens.
+//! Tests of the idle cost of `elect run`.
 
 use std::time::Duration;
 
@@ -11,10 +11,12 @@ use crate::{
     support::{PATIENCE, Running, Site, on_backends},
 };
 
-/// Longer than the interval of any poll that matters, and well below the 2 s between the heartbeats of etcd's watch.
+/// How long a process must go without a wake-up. This is longer than any polling interval that the test
+/// should detect, and well below the 2 s between the heartbeats of etcd's watch.
 const QUIET: Duration = Duration::from_millis(1100);
 
-/// A busy machine delays wake-ups, but adds none. So it cannot keep the quiet time from coming, and a poll does.
+/// A busy machine delays wake-ups but does not add any. Load therefore cannot prevent a quiet period, whereas
+/// polling does.
 async fn between_renewals_no_thread_of_a_leader_or_a_standby_wakes(site: Site) -> Result<()> {
     let url = format!("{}&ttl=5m", site.url());
     let start = || Running::start(&shell(&site, &["--url", &url], "echo started; exec sleep 600"));

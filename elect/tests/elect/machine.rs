@@ -1,4 +1,4 @@
-//! [`Machine`]: a stand-in for a server, made of namespaces, on which a test can install things and boot systemd.
+//! [`Machine`] simulates a server with Linux namespaces. A test can install files on it and boot systemd.
 
 use std::{
     fs,
@@ -14,7 +14,7 @@ use testkit::{WorkDir, need, process::children, until};
 
 use crate::support::{ELECT, PATIENCE, Running, finish};
 
-/// Runs in new mount and UTS namespaces. What is written to /etc, /usr, /var and /run stays in memory.
+/// A script that runs in new mount and UTS namespaces. Writes to /etc, /usr, /var and /run stay in memory.
 const ENTER: &str = r#"set -eu
 echo "$NAME" > /proc/sys/kernel/hostname
 mount -t tmpfs -o mode=755 none /run
@@ -32,8 +32,8 @@ echo "$NAME" > /etc/hostname
 if [ -n "$ELECT" ]; then touch /usr/bin/elect && mount --bind "$ELECT" /usr/bin/elect; fi
 exec "$@""#;
 
-/// Runs as process 1 of new PID and cgroup namespaces, and becomes systemd. That knows only the units in [`UNITS`], and
-/// cannot change the real machine's kernel settings, cgroups or console.
+/// A script that runs as PID 1 of new PID and cgroup namespaces, and then executes systemd. This systemd sees
+/// only the units in [`UNITS`], and cannot change the real machine's kernel settings, cgroups or console.
 const BOOT: &str = r#"set -eu
 mount --bind -o ro /proc/sys /proc/sys
 mount -o remount,bind,ro /sys
@@ -47,7 +47,7 @@ exec setpriv --bounding-set -sys_module,-sys_time,-net_admin \
 /// Where a test installs its units.
 pub(crate) const UNITS: &str = "/etc/test-units";
 
-/// A host name, and the files that the machine has besides those of the real one.
+/// A simulated machine: a host name, and files that are added to those of the real machine.
 pub(crate) struct Machine {
     name: String,
     files: WorkDir,
@@ -55,7 +55,7 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// A machine with `/usr/bin/elect`.
+    /// Creates a machine with `/usr/bin/elect` installed.
     pub(crate) fn new(name: &str) -> Result<Self> {
         Ok(Self { name: name.to_owned(), files: WorkDir::new("machine-")?, has_elect: true })
     }
@@ -64,7 +64,7 @@ impl Machine {
         Self { has_elect: false, ..self }
     }
 
-    /// Adds a file below /etc or /usr. One that starts with `#!` is executable.
+    /// Adds a file below /etc or /usr. The file is executable if `text` starts with `#!`.
     pub(crate) fn install(&self, path: &str, text: &str) -> Result<()> {
         let path = self.files.path().join(path.trim_start_matches('/'));
         fs::create_dir_all(path.parent().context("a file in no folder")?)?;
@@ -73,7 +73,8 @@ impl Machine {
         Ok(fs::set_permissions(path, fs::Permissions::from_mode(mode))?)
     }
 
-    /// A command that starts the machine afresh and runs `arguments` as its process 1. All its processes end with it.
+    /// Returns a command that starts a fresh instance of the machine and runs `arguments` as its PID 1. When
+    /// the command ends, so do all processes of the machine.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("unshare");
         command.args(["--mount", "--uts", "--cgroup", "--pid", "--kill-child", "--mount-proc"]);
@@ -92,7 +93,8 @@ impl Machine {
         let systemd = Systemd { process: Running::start(&command)?, _cgroup: cgroup, _machine: self };
         until("systemd to boot", PATIENCE, || async {
             ensure!(systemd.process.exit_status()?.is_none(), "no systemd: {}", systemd.process.stderr());
-            // Until process 1 is systemd, its /run may still be the real machine's, with the socket of the real systemd.
+            // Until PID 1 is systemd, its /run may still be the real machine's, which contains the socket of
+            // the real systemd.
             let name = systemd.pid().and_then(|pid| fs::read_to_string(format!("/proc/{pid}/comm")).ok());
             if name.as_deref() != Some("systemd\n") {
                 return Ok(None);
@@ -104,7 +106,7 @@ impl Machine {
     }
 }
 
-/// Makes `inner` the last arguments of `outer`, and hands on its environment.
+/// Appends `inner` to the arguments of `outer`, and copies its environment variables to `outer`.
 pub(crate) fn around(mut outer: Command, inner: &Command) -> Command {
     outer.arg(inner.get_program()).args(inner.get_args());
     for (name, value) in inner.get_envs() {
@@ -116,7 +118,7 @@ pub(crate) fn around(mut outer: Command, inner: &Command) -> Command {
     outer
 }
 
-/// A machine that runs systemd, until this is dropped.
+/// A machine that runs systemd. Dropping this value stops the machine.
 pub(crate) struct Systemd {
     process: Running,
     _cgroup: Cgroup,
@@ -128,7 +130,7 @@ impl Systemd {
         children(self.process.id()).first().copied()
     }
 
-    /// Returns what it prints.
+    /// Runs `systemctl` on the machine, and returns its standard output.
     pub(crate) async fn systemctl(&self, arguments: &[&str]) -> Result<String> {
         let pid = self.pid().context("systemd has ended")?.to_string();
         let mut command = Command::new("nsenter");
@@ -139,7 +141,7 @@ impl Systemd {
     }
 }
 
-/// A cgroup below that of this process. It is removed when dropped, with those in it.
+/// A child of this process's cgroup. Dropping this value removes the cgroup and its descendants.
 pub(crate) struct Cgroup(pub(crate) PathBuf);
 
 impl Cgroup {
@@ -150,7 +152,7 @@ impl Cgroup {
         Ok(Self(folder))
     }
 
-    /// Kills its processes, and removes it.
+    /// Kills the cgroup's processes, and removes the cgroup.
     pub(crate) fn remove(&self) {
         fn remove(folder: &Path) -> bool {
             let mut inner = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());

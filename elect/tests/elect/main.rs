@@ -1,4 +1,4 @@
-//! The program `elect`, on real servers.
+//! Tests of the `elect` binary against real servers.
 #![cfg(target_os = "linux")]
 
 mod chaos;

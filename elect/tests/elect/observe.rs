@@ -1,4 +1,4 @@
-//! `elect observe` and `elect status`.
+//! Tests of `elect observe` and `elect status`.
 
 use std::process::Command;
 
@@ -58,7 +58,8 @@ async fn observe_escapes_values_and_ends_with_its_reader() -> Result<()> {
         format!("Z {election}: first leads with token {}: a\\n\\u{{1b}}[2J\u{fffd}", leadership.token());
     let line = pipeline.prints("first").await?;
     assert!(line.ends_with(&expected), "{line}");
-    // It notices at the first line after `head` has ended.
+    // `elect observe` only notices that `head` has exited when it next writes a line, so keep
+    // changing the value.
     until("observe to end", PATIENCE, || async {
         leadership.set_value(format!("{:?}", tokio::time::Instant::now())).await?;
         pipeline.exit_status()

@@ -1,4 +1,4 @@
-//! The live page of `elect serve`, in a browser.
+//! Tests the live page of `elect serve` in a browser.
 
 use std::process::Command;
 
@@ -16,7 +16,8 @@ use crate::{
     support::{PATIENCE, Site, finish},
 };
 
-/// Chromium's DevTools protocol, with a line for each message. Chromium ends with its input.
+/// A script that runs Chromium and exposes its `DevTools` protocol on standard input and output, one message
+/// per line. Chromium exits when its input is closed.
 const CHROMIUM: &str = r#"stdbuf -o0 tr '\n' '\0' |
     chromium --headless --no-sandbox --no-proxy-server --remote-debugging-pipe --user-data-dir="$0" 3<&0 4>&1 >&2 |
     stdbuf -o0 tr '\0' '\n'"#;

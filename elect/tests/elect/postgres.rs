@@ -1,4 +1,5 @@
-//! `elect` on a PostgreSQL schema that has a history, or a transaction that holds its fence.
+//! Tests of `elect` on PostgreSQL, with a schema that has been used before, or a transaction
+//! that holds a fence.
 
 use std::{env, time::Duration};
 
@@ -23,7 +24,7 @@ use crate::{
     support::{Ended, PATIENCE, Running, elect, finish, finish_until},
 };
 
-/// A server, and its URL for `elect`.
+/// Starts a server, and returns it with a URL for `elect`. Returns `None` if PostgreSQL is not installed.
 async fn start() -> Result<Option<(Postgres, String)>> {
     if !need::has(Tool::Postgres) {
         return Ok(None);
@@ -83,11 +84,11 @@ async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_wa
         let status = elect(&["status", "--url", &url, "e"]);
         let status = finish_until("a blocked election", &status, |it| it.stdout.contains("blocked")).await?;
         assert_eq!(status.code, Some(1));
-        // The waiting candidate's next poll sees the same.
+        // Give the waiting candidate time to poll, so that it also sees the blocking transaction.
         tokio::time::sleep(slowed(Duration::from_secs(1))).await;
         postgres.sql(0, status.stdout.split('`').nth(1).with_context(|| format!("{status:?}"))?).await
     };
-    // On every backend, the library logs whom it waits for at the level INFO.
+    // On every backend, the library logs at the INFO level which candidate it is waiting for.
     let mut waiting = elect(&["run", "--url", &url, "e", "--", "true"]);
     let (ended, _) = tokio::try_join!(finish(waiting.env("RUST_LOG", "info")), remedy)?;
     let says = |text| ended.stderr.contains(text);
@@ -95,7 +96,8 @@ async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_wa
     Ok(())
 }
 
-/// Not a test: a service with a client of its own and two coordinators, which is in a long fenced statement.
+/// Not a test, but the body of a child process: a service that has its own PostgreSQL client and two
+/// coordinators, and runs a long fenced statement.
 #[tokio::test]
 async fn own_client_process() -> Result<()> {
     let Ok(url) = env::var("OWN_CLIENT_URL") else { return Ok(()) };
@@ -118,7 +120,7 @@ fn revoke_around_own_client(postgres: &Postgres, elect_url: &str) -> Result<Runn
     Running::start(revoke.env("OWN_CLIENT_URL", postgres.url()).env("ELECT_URL", elect_url))
 }
 
-/// Neither the TTL nor the next poll comes within the test's patience.
+/// With a TTL of one hour, neither session expiry nor the next poll happens before the test times out.
 #[tokio::test]
 async fn revoke_ends_all_sessions_and_fences_of_a_service_with_its_own_client_without_a_new_login()
 -> Result<()> {

@@ -1,8 +1,10 @@
-//! A URL of PostgreSQL means to `elect` what it means to `psql`, with the same variables and files.
+//! Checks that `elect` interprets a PostgreSQL URL as `psql` does, given the same environment and files.
 //!
-//! A line of a table has the outcome, the variables and the URL. The outcome is `tls`, `plain` or `fails`, and is
-//! checked for both programs, as are the user, the database, the client's certificate and the version of TLS. With
-//! `retries`, `psql` fails and `elect` waits for the server to change. With `refused`, only `psql` connects.
+//! Each row of a table has three columns: the expected outcome, the environment variables and the URL.
+//!
+//! The outcomes `tls`, `plain` and `fails` apply to both programs. If they connect, they must also agree on
+//! the user, the database, the client certificate and the TLS version. `retries` means that `psql` fails
+//! while `elect` waits for the server to change. `refused` means that only `psql` connects.
 
 use std::{
     env,
@@ -29,14 +31,15 @@ const WARNING: &str = "the server is not verified";
 
 struct Site {
     postgres: Postgres,
-    /// Its folder is the working directory, and has the files of `psql.sh`.
+    /// The certificates' directory is also the working directory, and contains the files that
+    /// `psql.sh` creates.
     files: Certificates,
     socket: TempDir,
     psql: PathBuf,
 }
 
 impl Site {
-    /// `certificate` is one of those in `psql.sh`. Without one the server has no TLS.
+    /// `certificate` names one of the server certificates in `psql.sh`. With `None`, the server has no TLS.
     async fn start(certificate: Option<&str>) -> Result<Option<Self>> {
         if !need::has(Tool::Postgres) {
             return Ok(None);
@@ -46,7 +49,7 @@ impl Site {
         script.args(["-c", include_str!("psql.sh"), "sh", certificate.unwrap_or("named")]);
         let made = script.current_dir(files.folder()).output().await?;
         ensure!(made.status.success(), "SET-UP: {}", String::from_utf8_lossy(&made.stderr));
-        // The path of a socket must be short. Cloud SQL's has colons.
+        // A socket path must be short. This one contains colons, as Cloud SQL's socket paths do.
         let socket = tempfile::Builder::new().prefix("project:region:").tempdir_in("/tmp")?;
         fs::set_permissions(socket.path(), Permissions::from_mode(0o777))?;
         let options = PostgresOptions::default()
@@ -85,7 +88,7 @@ impl Site {
             .await??)
     }
 
-    /// Its standard output describes its connections.
+    /// Runs `elect run` with a COMMAND that prints a description of `elect`'s database connections.
     async fn elect(&self, variables: &str, url: &str, name: &str, wait: &str) -> Result<Output> {
         let separator = if url.contains('?') { '&' } else { '?' };
         let mut command = Command::new(ELECT);
@@ -263,7 +266,7 @@ async fn one_warning_tells_what_may_move_the_election() -> Result<()> {
     Ok(())
 }
 
-/// Without `psql`, which knows `sslrootcert=system` only from version 16 on.
+/// This test does not compare with `psql`, which supports `sslrootcert=system` only since version 16.
 #[tokio::test]
 async fn the_systems_roots_verify_a_server_and_one_warning_tells_if_nothing_does() -> Result<()> {
     let Some(site) = Site::start(Some("named")).await? else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! `elect` while Redis changes its generation.
+//! Tests of `elect` when the Redis generation changes.
 
 use std::time::Duration;
 
@@ -7,7 +7,8 @@ use testkit::redis::{Redis, RedisOptions};
 
 use crate::support::{Running, elect};
 
-/// The command outlives SIGTERM, so it must still be killed. The `sleep` that its trap starts must get no SIGTERM.
+/// The command survives SIGTERM, so it must still be killed. The `sleep` that its trap starts must not
+/// receive SIGTERM.
 #[tokio::test]
 async fn a_new_generation_gives_the_command_its_grace_time_but_a_deleted_record_does_not() -> Result<()> {
     if !RedisOptions::new().is_installed() {

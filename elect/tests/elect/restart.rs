@@ -1,4 +1,4 @@
-//! Restarts after a crash, with real processes and the default lock directory.
+//! Tests of restarts after a crash, with real processes and the default lock directory.
 
 use std::{fs, time::Duration};
 
@@ -32,7 +32,7 @@ async fn next_leader(site: &Site, previous: Option<i64>) -> Result<Option<i64>> 
     .await
 }
 
-/// Starts a service, and checks that it does not end the session of `leader` while it looks for dead processes.
+/// Starts a service, and checks that its search for dead processes does not end the session of `leader`.
 async fn harmless_successor(site: &Site, leader: Option<i64>) -> Result<Running> {
     let successor = service(site, &url(site), "b", &CONTAINER)?;
     site.candidates(&site.election("e"), 2).await?;
@@ -88,7 +88,8 @@ async fn a_restarted_elect_container_waits_for_the_work_of_its_predecessor() -> 
                 .flat_map(|it| fs::read_link(it.path()))
                 .any(|it| it.starts_with("/dev/shm/election-0"))
         };
-        // The kernel releases the lock of PID 1 before it kills the watchdog.
+        // The kernel releases the lock of PID 1 before it kills the watchdog, so the watchdog must hold the
+        // lock too.
         assert!(children(child_of(first.id())?).into_iter().all(has_lock), "SAFETY BROKEN");
         first.kill()?;
         let _restarted = Running::start(&command)?;

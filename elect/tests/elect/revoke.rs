@@ -1,4 +1,4 @@
-//! `elect revoke`, with services that use the library.
+//! Tests of `elect revoke` with services that use the library.
 
 use std::{
     collections::HashMap,
@@ -25,25 +25,27 @@ use crate::{
     support::{ELECT, Ended, PATIENCE, Running, Site, elect, finish, on_backends},
 };
 
-/// Starts the rest of its arguments, after an orphan in another session whose pid it writes to `orphan`.
+/// A wrapper that starts an orphan in another process session, writes its PID to the file `orphan`, and then
+/// executes the remaining arguments.
 const WITH_ORPHAN: [&str; 4] = ["sh", "-c", r#"(setsid sleep 120 & echo $! > orphan); exec "$@""#, "sh"];
 
 fn orphan(site: &Site) -> Result<u32> {
     Ok(lines(site, "orphan").first().context("no orphan")?.parse()?)
 }
 
-/// A cgroup like that of a systemd unit with `Delegate=`: the service is in `main`, `ExecStopPost=` in `.control`.
+/// A cgroup laid out like that of a systemd unit with `Delegate=`: the service runs in `main`, and
+/// `ExecStopPost=` runs in `.control`.
 struct Unit(Cgroup);
 
 impl Unit {
     const SUBGROUPS: [&str; 3] = ["main", "workers", ".control"];
 
-    /// `None` without the rights of root.
+    /// Returns `None` without root permissions.
     fn create(site: &Site) -> Result<Option<Self>> {
         if !need::has(Tool::Cgroup) {
             return Ok(None);
         }
-        // `elect revoke` knows a unit by this suffix.
+        // `elect revoke` recognizes a systemd unit by the `.service` suffix.
         let cgroup = Cgroup::new(&site.folder.path().with_extension("service"))?;
         Self::SUBGROUPS.iter().try_for_each(|name| fs::create_dir(cgroup.0.join(name)))?;
         Ok(Some(Self(cgroup)))
@@ -53,7 +55,7 @@ impl Unit {
         self.0.0.join(subgroup).join("cgroup.procs").display().to_string()
     }
 
-    /// Starts the service `a` in the unit, after `wrapper`.
+    /// Starts the service `a` in the unit, with `wrapper` prepended to its command line.
     fn start(&self, site: &Site, url: &str, wrapper: &[&str]) -> Result<Running> {
         let enter = ["sh", "-c", r#"echo $$ > "$0" && exec "$@""#, &self.procs("main")];
         service(site, url, "a", &[&enter, wrapper].concat())
@@ -127,7 +129,7 @@ async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> 
     first.pause()?;
     assert_says(&unit.stop_post(&site, ".control").await?, 1, "still exists");
     first.kill()?;
-    // The orphan is beside `elect revoke`, then in another part of the unit.
+    // The orphan is first in the same subgroup as `elect revoke`, and then in another subgroup of the unit.
     assert_says(
         &unit.stop_post(&site, "main").await?,
         1,
@@ -146,7 +148,7 @@ async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> 
     Ok(())
 }
 
-/// Each forged file names the session of a living leader.
+/// Each forged file names the session of a live leader, so `elect revoke` must not end that session.
 #[tokio::test]
 async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> Result<()> {
     let site = Site::any().await?;
@@ -167,10 +169,10 @@ async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> R
         })?;
         assert_says(&finish(&site.elect(&["revoke", "forged"])).await?, 1, says);
     }
-    // Its pid now seems to be another process's.
+    // With a different start time, the service's PID appears to have been reused by another process.
     forge(&site, "forged", |Contents { owner, .. }| owner.process.started = 1)?;
     assert_says(&finish(&site.elect(&["revoke", "forged"])).await?, 1, "refused");
-    // A supervisor with no child left, which has the pid of the service's parent.
+    // Simulate a supervisor that has no children left, and has reused the PID of the service's parent.
     let reuse = r#"sed "s/^ancestors .*/ancestors $PPID@1/" a.session > forged; exit 5"#;
     let reused = finish(&site.elect(&["revoke", "forged", "--", "sh", "-c", reuse])).await?;
     assert_says(&reused, 5, "was not started by");
@@ -205,7 +207,7 @@ async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_servic
     assert_eq!(site.queue_length().await?, 1);
     link.heal().await?;
 
-    // The layout without version 1.
+    // Mount cgroup v2 directly at /sys/fs/cgroup, as on a system without cgroup v1.
     let (before, linger) = (Instant::now(), slowed(Duration::from_secs(1)));
     let options = format!("--linger {}ms", linger.as_millis());
     assert_says(&with_mount("cgroup2", &options).await?, 0, "the session has ended");
@@ -214,7 +216,7 @@ async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_servic
     Ok(())
 }
 
-/// With a TTL that the test would not outlast.
+/// The TTL is longer than the test's timeout, so the session cannot end by expiring.
 #[tokio::test]
 async fn the_session_of_a_dead_raft_member_is_ended_through_the_others() -> Result<()> {
     revoke_a_member(|members, node| format!("rafts://{members}?profile=fast&ttl=5m&data=data-{node}")).await
@@ -266,7 +268,8 @@ async fn as_process_1_it_passes_on_sigterm_and_ends_the_session_after_a_crash() 
     Ok(())
 }
 
-/// The shell leaves the service to `elect revoke` as a child that is not COMMAND's.
+/// The shell starts the service and then executes `elect revoke`. The service is therefore a descendant of
+/// `elect revoke`, but not of COMMAND.
 #[tokio::test]
 async fn a_service_that_was_started_before_it_is_neither_killed_nor_taken_for_dead() -> Result<()> {
     let site = Site::any().await?;
@@ -309,7 +312,7 @@ async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
     Ok(())
 }
 
-/// As in a unit that also has `ExecStopPost=`.
+/// `ELECT_SESSION_FILE` is already set in a systemd unit that also uses `ExecStopPost=`, for example.
 #[tokio::test]
 async fn it_keeps_an_inherited_session_file() -> Result<()> {
     let mut revoke = elect(&["revoke", "--", "printenv", "ELECT_SESSION_FILE"]);
@@ -329,7 +332,7 @@ async fn it_warns_if_the_session_gets_out_of_reach_and_a_signal_ends_its_wait() 
     link.cut().await?;
     revoke.logs("a crash would wait for the TTL").await?;
     send(pid, Signal::KILL)?;
-    // A signal that comes before it has noticed the crash is passed on to the service.
+    // Repeat the signal, because `elect revoke` forwards signals to the service until it notices the crash.
     until("a signal to end the wait", PATIENCE, || async {
         let _ = revoke.signal(Signal::TERM);
         Ok(revoke.stderr().find("interrupted by a signal"))
@@ -353,7 +356,7 @@ async fn it_warns_if_no_session_appears_and_refuses_a_file_that_cannot_be_writte
     revoke.ended_after(Signal::TERM).await.map(drop)
 }
 
-// The inner `elect` stands for any program that uses the library.
+// The inner `elect` stands in for any program that uses the library.
 on_backends!(a_campaign_behind_its_own_supervisor_fails_and_names_revoke);
 async fn a_campaign_behind_its_own_supervisor_fails_and_names_revoke(site: Site) -> Result<()> {
     let (election, url) = (site.election("e"), site.lasting_url());
@@ -361,7 +364,8 @@ async fn a_campaign_behind_its_own_supervisor_fails_and_names_revoke(site: Site)
         finish(site.elect(&["run", &election, "--"]).args(inner).env("ELECT_URL", &url)).await
     };
     assert_says(&nested(&[ELECT, "run", &election, "--", "true"]).await?, 125, "`elect revoke -- PROGRAM`");
-    // With another token, the variables are those of an earlier leadership, or of another service.
+    // With a different token, the `ELECT_*` variables belong to an earlier leadership or to another service,
+    // so the inner campaign waits as usual.
     let waits =
         nested(&["env", "ELECT_TOKEN=0", ELECT, "run", "--wait", "300ms", &election, "--", "true"]).await?;
     waits.assert_code(76);

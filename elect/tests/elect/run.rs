@@ -1,4 +1,4 @@
-//! `elect run` and `elect check`. `chaos.rs` has more faults.
+//! Tests of `elect run` and `elect check`. `chaos.rs` injects more faults.
 
 use std::{fs, process::Command, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
 /// A COMMAND that waits until the file `go` exists.
 pub(crate) const UNTIL_GO: &str = r#"echo started; until [ -e go ] || [ ! -d "$PWD" ]; do sleep 0.02; done"#;
 
-/// A ticker that leads through `url`, and one that waits.
+/// Starts a ticker that leads through `url`, and a second ticker that waits.
 async fn two_tickers(site: &Site, url: &str) -> Result<(Running, Leader, Running)> {
     let first = ticker(site, url, "a")?;
     let leader = ticking(site, 0).await?;
@@ -40,7 +40,7 @@ pub(crate) fn shell(site: &Site, options: &[&str], script: &str) -> Command {
     command
 }
 
-/// The same command, started by `wrapper`.
+/// Returns `command` with `wrapper` prepended to its command line.
 pub(crate) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
     let mut wrapped = Command::new("env");
     wrapped.args(wrapper).arg(command.get_program()).args(command.get_args());
@@ -60,7 +60,8 @@ async fn a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead(
     Ok(())
 }
 
-/// Lets a leader's COMMAND run `crash` while another waits. The TTL is longer than the test waits for the successor.
+/// Makes the leader's COMMAND run `crash`, and checks that a waiting candidate takes over. The TTL is longer
+/// than the test's timeout, so the failover cannot rely on session expiry.
 async fn is_replaced_after(site: &Site, crash: &str, code: i32) -> Result<()> {
     let url = format!("{}&ttl=5m", site.url());
     let script = format!("{UNTIL_GO}; {crash}");
@@ -291,7 +292,8 @@ async fn signals_end_the_wait_and_reach_the_command_which_leads_until_it_ends() 
     Ok(())
 }
 
-/// `script` provides the terminal. SIGUSR1 takes the same way as a second SIGINT would, and comes after it.
+/// `script` provides the terminal. SIGUSR1 is forwarded along the same path as a duplicate SIGINT would be,
+/// so the duplicate would arrive before SIGUSR1 ends the command.
 #[tokio::test]
 async fn the_command_can_read_the_terminal_and_gets_ctrl_c_once() -> Result<()> {
     let site = Site::any().await?;
@@ -316,7 +318,7 @@ async fn with_wait_the_others_give_up_silently() -> Result<()> {
     let start = |id, wait| Running::start(&shell(&site, &["--id", id, "--wait", wait], &script));
     let first = start("a", "1h")?;
     first.prints("started").await?;
-    // One of them has the leader's id.
+    // The first of these candidates has the same id as the leader.
     for other in [start("a", "500ms")?, start("b", "500ms")?, start("c", "500ms")?, start("d", "0s")?] {
         let ended = other.ended().await?;
         ended.assert_code(76);
@@ -329,7 +331,7 @@ async fn with_wait_the_others_give_up_silently() -> Result<()> {
     Ok(())
 }
 
-// The other services expire a session by themselves.
+// The other backends expire sessions on the server, so they do not keep listing a dead leader.
 on_backends!(a_run_with_a_short_wait_replaces_a_dead_leader: kubernetes = Kubernetes, postgres = Postgres, redis = Redis, s3 = S3);
 async fn a_run_with_a_short_wait_replaces_a_dead_leader(site: Site) -> Result<()> {
     let (link, url) = site.proxied().await?;
@@ -347,7 +349,7 @@ async fn a_run_with_a_short_wait_replaces_a_dead_leader(site: Site) -> Result<()
 #[tokio::test]
 async fn a_run_that_has_outstayed_its_wait_does_not_repeat_a_finished_job() -> Result<()> {
     let Some(site) = Site::on(Backend::Kubernetes).await? else { return Ok(()) };
-    // No renewal is due during the test.
+    // Lengthen the TTL, so that no renewal is due during the test.
     let url = site.url().replace("&ttl=", "&ttl=100");
     let _first = Running::started(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO)).await?;
     let second = site.standby(&shell(&site, &["--url", &url, "--id", "b", "--wait", "0s"], "true")).await?;
@@ -366,7 +368,7 @@ async fn a_log_that_nobody_reads_does_not_keep_the_leadership() -> Result<()> {
     Ok(())
 }
 
-/// `--linger` keeps `elect run` and its folder alive.
+/// `--linger` keeps `elect run` alive after the loss, so its temporary directory still exists.
 #[tokio::test]
 async fn check_fails_as_soon_as_the_loss_is_known() -> Result<()> {
     let (site, script) = (Site::any().await?, r#"echo "$ELECT_DEADLINE_FILE"; sleep 60"#);

@@ -1,4 +1,4 @@
-//! `s3://` with its settings in the `AWS_*` variables.
+//! Tests of `s3://` URLs that take their settings from the `AWS_*` environment variables.
 
 use anyhow::Result;
 use testkit::{
@@ -14,7 +14,7 @@ type Variables<'a> = &'a [(&'a str, &'a str)];
 const KEYS: Variables = &[("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET)];
 const NOWHERE: &str = "http://127.0.0.1:1";
 
-/// Leads once. Of two equal variables the later one counts.
+/// Runs `elect run` once with these environment variables. If a variable is set twice, the later value wins.
 async fn lead(url: &str, variables: &[Variables<'_>]) -> Result<Ended> {
     let mut command = elect(&["run", "e", "--", "echo", "led"]);
     for (name, _) in std::env::vars() {

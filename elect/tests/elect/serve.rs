@@ -1,4 +1,4 @@
-//! `elect serve`.
+//! Tests of `elect serve`.
 
 use std::{net::TcpListener, time::Duration};
 
@@ -68,7 +68,7 @@ impl Events {
         Ok(Self { response, unread: String::new() })
     }
 
-    /// Skips events until the data of one is `wanted`.
+    /// Skips events until one has data that satisfies `wanted`, and returns that data.
     pub(crate) async fn next(&mut self, wanted: impl Fn(&Value) -> bool) -> Result<Value> {
         let search = async {
             loop {
@@ -129,7 +129,7 @@ async fn no_old_leader_is_reported_during_an_outage(site: Site) -> Result<()> {
     link.sever();
     second.leader(200, "second").await?;
     let unknown = json!({ "election": election, "state": "unknown", "leading": false });
-    // The old leader must know by now. An observer needs up to its timeout.
+    // The old leader must already know that it has lost. An observer may take up to its timeout to notice.
     let old = first.get("/leader").await?;
     assert_eq!((old.status().as_u16(), old.json::<Value>().await?), (503, unknown.clone()));
     assert_eq!(observer.leader(503, "unknown").await?, unknown);
@@ -143,12 +143,12 @@ async fn no_old_leader_is_reported_during_an_outage(site: Site) -> Result<()> {
         server.leader(503, "second").await?;
         server.answers("/readyz", 200, "ready").await?;
     }
-    // The first has joined the queue again, and the observer never has.
+    // The first server has rejoined the queue, and the observer has never joined it.
     site.candidates(&election, 2).await?;
     Ok(())
 }
 
-// The other services expire a session by themselves.
+// The other backends expire sessions on the server, so they do not keep listing a dead leader.
 on_backends!(a_dead_leader_is_not_reported_as_leading: kubernetes = Kubernetes, postgres = Postgres, redis = Redis, s3 = S3);
 async fn a_dead_leader_is_not_reported_as_leading(site: Site) -> Result<()> {
     let election = site.election("billing");
@@ -172,7 +172,8 @@ async fn a_dead_leader_is_not_reported_as_leading(site: Site) -> Result<()> {
     Ok(())
 }
 
-/// Gets an answer from the leading sidecar, lets `end` it, and checks that the next leader waits for that answer.
+/// Gets a `/leader` response from the leading sidecar, and then awaits `end`, which ends the leadership.
+/// Checks that the next leader is not elected until the response's `valid_for_ms` has elapsed.
 async fn outlasts_its_answer(
     sidecar: &Server,
     url: &str,
@@ -225,7 +226,7 @@ async fn the_queue_is_watched_and_the_ticks_are_read() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
     let _first = Running::started(&once(&site, &[], UNTIL_GO)).await?;
-    // Nothing is read by the clock during this test.
+    // With `--refresh 1h`, no periodic poll happens during this test.
     let server = Server::start(&site, &["--refresh", "1h", &election]).await?;
     let mut events = Events::of(&server).await?;
     events
@@ -246,9 +247,10 @@ async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
     let url = format!("postgres://postgres@{}/postgres?create=yes", postgres.endpoints()[0]);
     let arguments = ["--url", &url, "--campaign", "--valid-for", "1h", "billing"];
     let sidecar = Server::start(&site, &arguments).await?;
-    // Only reads of the queue need this function, and a newcomer causes one.
+    // Break the SQL function `list_queues`. Only reads of the queue call it, and a new candidate triggers
+    // such a read.
     let fail = async {
-        // A syntax error is final, whereas a missing function could be a restore in progress.
+        // A syntax error is a permanent error, whereas a missing function could mean a restore in progress.
         postgres.sql(0, "UPDATE pg_proc SET prosrc = 'broken' WHERE proname = 'list_queues'").await?;
         let elector = election::connect(&url).await?.elector("billing")?;
         tokio::spawn(async move { elector.campaign(Candidate::new("newcomer")?).await.map(drop) });
@@ -301,7 +303,7 @@ async fn what_was_read_before_a_pause_is_not_reported_after_it() -> Result<()> {
     server.leader(503, "first").await?;
     server.process.pause()?;
     link.sever();
-    // The length of the pause: more than the 3 s after which the watch is not trusted.
+    // Stay paused for more than 3 s, after which the server no longer trusts its watch.
     sleep(Duration::from_millis(3200)).await;
     server.process.resume()?;
     assert_eq!(server.leader(503, "").await?["state"], "unknown");

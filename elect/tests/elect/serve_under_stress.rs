@@ -1,4 +1,4 @@
-//! `elect serve` with clients that attack it, and after a pause.
+//! Tests of `elect serve` with hostile clients, and after a pause.
 
 use std::{process::Command, time::Duration};
 
@@ -13,7 +13,7 @@ use crate::{
     support::{PATIENCE, Site, finish},
 };
 
-/// Waits until a new connection is told that the server leads.
+/// Waits until `/leader`, requested on a new connection, reports that the server leads.
 async fn leads(server: &Server) -> Result<()> {
     let client = Client::builder().no_proxy().timeout(Duration::from_secs(5)).build()?;
     until("the answer that it leads", PATIENCE, || async {
@@ -40,7 +40,7 @@ async fn idle_and_slow_clients_keep_out_neither_the_session_nor_other_clients() 
         attacker.write_all(request.as_bytes()).await?;
         attackers.push(attacker);
     }
-    // The session needs a new connection.
+    // Force the session to open a new connection.
     link.cut().await?;
     link.heal().await?;
     leads(&server).await?;
@@ -58,7 +58,7 @@ async fn a_pause_brings_no_advice_for_programmers() -> Result<()> {
     leads(&server).await?;
     server.process.pause()?;
     assert_eq!(finish(&site.elect(&["run", &election, "--", "true"])).await?.code, Some(0));
-    // The library says nothing about a short delay.
+    // Extend the pause, because the library does not warn about a short delay.
     sleep(Duration::from_secs(1)).await;
     server.process.resume()?;
     server.process.logs("leadership was lost").await?;

@@ -1,4 +1,4 @@
-//! Shard groups in `elect status`, `elect observe` and `elect serve`.
+//! Tests of shard groups in `elect status`, `elect observe` and `elect serve`.
 
 use std::{future::pending, time::Duration};
 
@@ -12,15 +12,15 @@ use crate::{
     support::{Ended, Running, Site, finish_until, on_backends},
 };
 
-/// A member's task, which ends when this is dropped.
+/// The task of a shard group member. Dropping this value aborts the task.
 type Member = JoinSet<election::Result<()>>;
 
-/// A member of a group of 16 shards, until the result is dropped.
+/// Starts a member of a group with 16 shards. The member runs until the returned value is dropped.
 pub(crate) async fn join(url: &str, group: &str, id: &str, limit: u32) -> Result<Member> {
     join_on(election::connect(url).await?, group, id, &[], limit)
 }
 
-/// The same without a limit, and with work that always fails on the shards 3 and 4.
+/// Like [`join`], but the member has no shard limit, and its work always fails on shards 3 and 4.
 pub(crate) async fn join_failing(url: &str, group: &str) -> Result<Member> {
     join_on(election::connect(url).await?, group, "broken", &[3, 4], 16)
 }
@@ -65,7 +65,8 @@ async fn status_shows_a_group_as_one_entry(site: Site) -> Result<()> {
     for name in &lookalikes {
         leaderships.push(coordinator.elector(name)?.campaign(Candidate::new("plain")?).await?);
     }
-    // The first member shares their session. If a stall has cost it, the error says so, and the test is repeated.
+    // The first member shares the session of these leaderships. If a stall ends that session, the `check`
+    // calls below report it, and the test is retried.
     let _first = join_on(coordinator, &group, "first", &[], 10)?;
     let named = status(&site, &[&group], "10/16  10").await?;
     leaderships[0].check()?;

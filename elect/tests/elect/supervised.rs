@@ -1,4 +1,4 @@
-//! What runs under `elect run` and `elect revoke` in the tests, and how it is watched.
+//! The programs that the tests run under `elect run` and `elect revoke`, and helpers that monitor them.
 
 use std::{env, fs, process::Command};
 
@@ -10,8 +10,9 @@ use testkit::{process::children, until, worker};
 
 use crate::support::{PATIENCE, Running, Site};
 
-/// The worst COMMAND: it never checks, outlives SIGTERM, and has an orphan in another session that does the same. Both
-/// keep appending their token to `ticks`, so the order of its lines is the order in real time.
+/// A worst-case COMMAND: it never checks its leadership, survives SIGTERM, and starts an orphan in another
+/// process session that behaves the same way. Both processes keep appending their token to the file `ticks`,
+/// so its lines are in real-time order.
 const TICKER: &str = r#"
     tick='trap "echo $ELECT_TOKEN >> terminated" TERM; echo $$ >> pids.$ELECT_TOKEN
           while [ -d "$PWD" ]; do echo $ELECT_TOKEN $ELECT_ID >> ticks; sleep 0.02; done'
@@ -24,12 +25,12 @@ pub(crate) fn ticker(site: &Site, url: &str, id: &str) -> Result<Running> {
     ticker_with(site, &["--url", url, "--id", id])
 }
 
-/// The same with any options.
+/// Like [`ticker`], but with arbitrary options.
 pub(crate) fn ticker_with(site: &Site, options: &[&str]) -> Result<Running> {
     Running::start(site.elect(&["run"]).args(options).args([&site.election("e"), "--", "sh", "-c", TICKER]))
 }
 
-/// The lines of a file in the test's folder.
+/// Returns the complete lines of a file in the test's directory.
 pub(crate) fn lines(site: &Site, name: &str) -> Vec<String> {
     let text = fs::read_to_string(site.path(name)).unwrap_or_default();
     text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')).map(str::to_owned).collect()
@@ -50,12 +51,12 @@ pub(crate) async fn gains(site: &Site, file: &str, text: &str) -> Result<Vec<Str
     has(site, file, before + 1, text).await
 }
 
-/// One leadership.
+/// A leadership that a test has observed.
 #[derive(Debug)]
 pub(crate) struct Leader {
     pub(crate) token: u64,
     pub(crate) id: String,
-    /// The processes that act for it.
+    /// The processes that act as this leader.
     pub(crate) pids: Vec<u32>,
 }
 
@@ -79,14 +80,16 @@ pub(crate) async fn ticking(site: &Site, after: u64) -> Result<Leader> {
     .await
 }
 
-/// Not a test: the service that [`service`] starts. It uses the library, and records a history.
+/// Not a test, but the body of the process that [`service`] starts. It uses the library and
+/// records a history.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn service_process() -> Result<()> {
     let Ok(arguments) = env::var("SERVICE_ARGUMENTS") else { return Ok(()) };
     worker::run(worker::Args::parse_from(arguments.split(' '))).await
 }
 
-/// A service that leads `e` for as long as it can, with the session file `ID.session`. `wrapper` is put before it.
+/// Starts a service that leads the election `e` for as long as it can, with the session file `ID.session`.
+/// `wrapper` is prepended to its command line.
 pub(crate) fn service(site: &Site, url: &str, id: &str, wrapper: &[&str]) -> Result<Running> {
     let mut command = Command::new("env");
     if !wrapper.contains(&"revoke") {
@@ -116,7 +119,7 @@ pub(crate) async fn claiming(site: &Site, after: u64) -> Result<Leader> {
     .await
 }
 
-/// The watchdog of `elect run`, or the COMMAND of a watchdog.
+/// Returns the oldest child of `parent`: the watchdog of `elect run`, or the COMMAND of a watchdog.
 pub(crate) fn child_of(parent: u32) -> Result<u32> {
     let mut children = children(parent);
     // COMMAND is older than the orphans that the watchdog has adopted.
@@ -139,13 +142,14 @@ pub(crate) fn ensure_dead(pids: &[u32]) -> Result<()> {
     Ok(())
 }
 
-/// For processes that had to be killed by their deadline, once their successor has started.
+/// Checks that processes that had to be killed by their deadline are dead. Call this after their successor
+/// has started. If the machine has stalled, a survivor counts as a timing failure.
 pub(crate) fn ensure_dead_in_time(site: &Site, pids: &[u32]) -> Result<()> {
     ensure_dead(pids).inspect_err(|_| site.assert_no_stall()).context("SAFETY BROKEN")
 }
 
 pub(crate) async fn death_of(pids: &[u32]) -> Result<()> {
-    // No stall explains a survivor.
+    // A stall cannot explain a process that survives this long, so do not report the failure as a timeout.
     let died = until("their death", PATIENCE, || async { Ok(ensure_dead(pids).ok()) }).await;
     died.or_else(|_| ensure_dead(pids)).context("LEFT BEHIND")
 }

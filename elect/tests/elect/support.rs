@@ -1,4 +1,4 @@
-//! Servers of every backend, and `elect` processes that use them.
+//! Helpers that start servers for every backend, and `elect` processes that use those servers.
 
 use std::{
     collections::HashMap,
@@ -36,10 +36,11 @@ use tokio::sync::Mutex;
 
 pub(crate) const ELECT: &str = env!("CARGO_BIN_EXE_elect");
 
-/// The timeout for anything that must happen.
+/// How long a test waits for something that must happen.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Makes a test of `async fn NAME(Site) -> Result<()>` for every backend, or for those listed: `NAME::etcd` and so on.
+/// Generates tests from `async fn NAME(Site) -> Result<()>`, one for every backend or for each listed
+/// backend. The tests are named `NAME::etcd` and so on.
 macro_rules! on_backends {
     ($test:ident) => {
         $crate::support::on_backends!($test: etcd = Etcd, kubernetes = Kubernetes, paxos = Paxos, postgres = Postgres, raft = Raft, redis = Redis, s3 = S3, zk = Zk);
@@ -56,18 +57,19 @@ macro_rules! on_backends {
 }
 pub(crate) use on_backends;
 
-/// One test's part of a server that it shares with other tests. To cut a process off, use [`Site::proxied`].
+/// One test's namespace on a server that it shares with other tests. To partition a process from the server,
+/// use [`Site::proxied`].
 pub(crate) struct Site {
     pub(crate) service: Arc<dyn Service>,
     backend: Backend,
     root: String,
-    /// A folder for the test's files.
+    /// A directory for the test's files.
     pub(crate) folder: WorkDir,
     stalls: Stalls,
 }
 
 impl Site {
-    /// `None` if the backend's server is not installed.
+    /// Creates a site on `backend`. Returns `None` if the backend's server is not installed.
     pub(crate) async fn on(backend: Backend) -> Result<Option<Self>> {
         static RUNNING: LazyLock<Mutex<HashMap<Backend, Weak<dyn Service>>>> = LazyLock::new(Mutex::default);
         static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -87,8 +89,8 @@ impl Site {
 
     /// Returns the same root on a new server that no other test uses.
     ///
-    /// A test that lists all elections needs this: Raft and Paxos have no roots, so a listing on the shared server
-    /// includes the elections of other tests.
+    /// A test that lists all elections needs this: Raft and Paxos have no roots, so a listing on the shared
+    /// server includes the elections of other tests.
     pub(crate) async fn on_own_server(&self) -> Result<Self> {
         let service = start(self.backend).await?;
         service.prepare(&self.root).await?;
@@ -96,7 +98,7 @@ impl Site {
         Ok(Self { backend: self.backend, service, root, folder, stalls: Stalls::watch() })
     }
 
-    /// For a test that does not depend on the backend.
+    /// Creates a site for a test that does not depend on the backend.
     pub(crate) async fn any() -> Result<Self> {
         Self::on(Backend::Raft).await?.context("Raft needs no server")
     }
@@ -106,7 +108,7 @@ impl Site {
         if tools.iter().copied().all(need::has) { Self::any().await.map(Some) } else { Ok(None) }
     }
 
-    /// The path of a file in the test's folder.
+    /// The path of a file in the test's directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
@@ -120,30 +122,33 @@ impl Site {
         self.service.url(&self.service.endpoints().join(","), &self.root)
     }
 
-    /// For a process whose expiry is not awaited. On Raft its session outlasts a stall; some other services limit the TTL.
+    /// Returns a URL for a process whose session does not need to expire during the test. On
+    /// Raft, the TTL is raised so that the session survives a stall. Other backends keep their
+    /// TTL, because some of them limit it.
     pub(crate) fn lasting_url(&self) -> String {
         let url = self.url();
         if url.starts_with("raft") { url + "&ttl=15s&timeout=10s" } else { url }
     }
 
-    /// Fails as a matter of time if the machine has stalled: a watchdog that stands still cannot keep a deadline.
+    /// Panics with a `TIMING` failure if the machine has stalled, because a stalled watchdog
+    /// cannot meet a deadline.
     pub(crate) fn assert_no_stall(&self) {
         self.stalls.assert_below(Duration::from_millis(500));
     }
 
-    /// A link that can be severed, and the URL that uses it.
+    /// Returns a proxy whose link can be severed, and a URL that connects through it.
     pub(crate) async fn proxied(&self) -> Result<(Proxy, String)> {
         let proxy = Proxy::to(&self.service.endpoints()[0]).await?;
         let url = self.service.url(&proxy.endpoint(), &self.root);
         Ok((proxy, url))
     }
 
-    /// An election's name that no other test uses.
+    /// Returns an election name that no other test uses.
     pub(crate) fn election(&self, name: &str) -> String {
         format!("{}.{name}", self.root)
     }
 
-    /// `elect` with these arguments and the URL in its environment, in the test's folder.
+    /// Builds an `elect` command that runs in the test's directory, with `ELECT_URL` set.
     pub(crate) fn elect(&self, arguments: &[&str]) -> Command {
         let mut command = elect(arguments);
         command
@@ -153,10 +158,10 @@ impl Site {
         command
     }
 
-    /// The records of an election at this moment, the leader's first.
+    /// Returns the current records of an election, starting with the leader's.
     pub(crate) async fn records(&self, election: &str) -> Result<Vec<Record>> {
         let election = election.parse()?;
-        // The administrator's connection may have ended with the runtime of another test.
+        // Retry, because the admin connection may have been closed when another test's runtime shut down.
         until("the records", PATIENCE, || async {
             Ok(self.service.records(&self.root, &election).await.ok())
         })
@@ -186,7 +191,7 @@ impl Site {
     }
 }
 
-/// One server, with sessions that survive a busy machine.
+/// Starts a single server, with a TTL that is long enough for a busy machine.
 async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
     let ttl = slowed(Duration::from_secs(4));
     let service: Arc<dyn Service> = match backend {
@@ -201,7 +206,7 @@ async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
             Arc::new(ZkService::over(Zk::start(ZkOptions::new().fast().tick(ttl / 10)).await?, ttl))
         }
         Backend::Raft | Backend::Paxos => {
-            // With a member's URL, a candidate is that member.
+            // Given a member's URL, `elect serve --campaign` runs that member of the group.
             let serve =
                 ["serve", "--campaign", "--listen", "127.0.0.1:0", "nothing", "--url"].map(str::to_owned);
             let arguments = move |_, url| serve.iter().cloned().chain([url]).collect();
@@ -218,7 +223,7 @@ async fn start(backend: Backend) -> Result<Arc<dyn Service>> {
     Ok(service)
 }
 
-/// `elect` with these arguments and no URL.
+/// Builds an `elect` command without `ELECT_URL`.
 pub(crate) fn elect(arguments: &[&str]) -> Command {
     let mut command = Command::new(ELECT);
     command.args(arguments);
@@ -235,16 +240,16 @@ pub(crate) fn elect(arguments: &[&str]) -> Command {
     command
 }
 
-/// A process whose output is kept. It is killed when dropped.
+/// A process whose output is captured. It is killed when dropped.
 pub(crate) struct Running {
     process: Process,
     folder: WorkDir,
 }
 
-/// What a process has left.
+/// The exit status and output of a process that has ended.
 #[derive(Debug)]
 pub(crate) struct Ended {
-    /// `None` if a signal ended it.
+    /// `None` if a signal terminated the process.
     pub(crate) code: Option<i32>,
     pub(crate) signal: Option<i32>,
     pub(crate) stdout: String,
@@ -283,12 +288,12 @@ impl Running {
         Ok(running)
     }
 
-    /// Its standard output so far.
+    /// Returns the standard output so far.
     pub(crate) fn stdout(&self) -> String {
         fs::read_to_string(self.folder.path().join("stdout")).unwrap_or_default()
     }
 
-    /// Its standard error so far.
+    /// Returns the standard error so far.
     pub(crate) fn stderr(&self) -> String {
         fs::read_to_string(self.folder.path().join("stderr")).unwrap_or_default()
     }
@@ -298,7 +303,7 @@ impl Running {
         self.line_with(text, Self::stdout).await
     }
 
-    /// The same for standard error.
+    /// Like [`Running::prints`], but for standard error.
     pub(crate) async fn logs(&self, text: &str) -> Result<String> {
         self.line_with(text, Self::stderr).await
     }
@@ -342,12 +347,12 @@ impl Deref for Running {
     }
 }
 
-/// Runs a command to its end.
+/// Runs a command to completion.
 pub(crate) async fn finish(command: &Command) -> Result<Ended> {
     Running::start(command)?.ended().await
 }
 
-/// Repeats a command until `accept` is true of its result, and returns that result.
+/// Repeats a command until its result satisfies `accept`, and returns that result.
 pub(crate) async fn finish_until(
     what: &str,
     command: &Command,

@@ -1,4 +1,5 @@
-//! `elect run` on a crowded or restricted machine, and beside processes that are not COMMAND's.
+//! Tests of `elect run` on a machine with scarce resources or restricted permissions, and alongside processes
+//! that do not belong to COMMAND.
 
 use std::{
     env,
@@ -20,11 +21,12 @@ use crate::{
     support::{PATIENCE, Running, Site, finish},
 };
 
-/// Runs its arguments, `elect` first, as the user `$0`, who need not be able to reach that program's folder.
+/// A script that runs its arguments (`elect` and its options) as the user `$0`. That user does not need
+/// access to the directory that contains `elect`.
 const AS_USER: &str = r#"exec 9< "$1"; shift
     exec setpriv --reuid "$0" --regid "$0" --clear-groups --pdeathsig keep /proc/self/fd/9 "$@""#;
 
-/// A user without processes. Tests that run at the same time take different `n`.
+/// Returns a user id that has no processes. Concurrent tests must pass different values of `n`.
 fn unused_user(n: u32) -> String {
     (1_000_000 + process::id() * 2 + n).to_string()
 }
@@ -39,7 +41,8 @@ async fn a_credential_plugin_keeps_its_exit_status_and_its_agent() -> Result<()>
     let version = "client.authentication.k8s.io/v1beta1";
     let answer =
         json!({ "apiVersion": version, "kind": "ExecCredential", "status": config["users"][0]["user"] });
-    // Its output stays open after its exit, so that a reaper of all children would come first.
+    // The plugin's output stays open after it exits. If `elect` reaped all of its children, it would
+    // therefore take the plugin's exit status before the Kubernetes client could.
     let plugin = format!("sleep 60 > /dev/null 2>&1 & echo $! >> agents; echo '{answer}'; sleep 0.3 &");
     config["users"][0]["user"] =
         json!({ "exec": { "apiVersion": version, "command": "sh", "args": ["-c", plugin] } });
@@ -63,7 +66,7 @@ async fn processes_that_proc_hides_are_stopped_before_the_successor_starts() -> 
     let (link, url) = site.proxied().await?;
     let hide = r#"set -e; cd /; mount -t proc -o hidepid=2 proc /proc; mount -t tmpfs none /mnt
         cp /bin/sh /mnt/sh; PATH=$PATH:/usr/sbin:/sbin setcap cap_net_bind_service+ep /mnt/sh; exec "$@""#;
-    // A hidden grandchild with a hidden child. Both outlive SIGTERM.
+    // COMMAND starts a child and a grandchild that /proc hides. Both survive SIGTERM.
     let work = r#"trap "echo terminated" TERM; echo pid $$; i=0; while [ $((i += 1)) -lt 3000 ]; do sleep 0.02; done"#;
     let script = r#"/mnt/sh -c '/mnt/sh -c "$WORK" & eval "$WORK"' &
         while [ -e /proc/$!/stat ]; do sleep 0.02; done; echo hidden; wait"#;
@@ -123,7 +126,7 @@ async fn a_standby_leads_whatever_has_become_of_its_temporary_folder() -> Result
     let changes: [Change; 3] = [
         |own| fs::remove_dir_all(own),
         |own| fs::rename(own.with_file_name(""), own.with_file_name("../gone")),
-        // Another user takes the name.
+        // Simulate another user who replaces the directory with a symbolic link.
         |own| fs::remove_dir_all(own).and_then(|()| symlink("..", own)),
     ];
     for change in changes {
@@ -188,7 +191,7 @@ async fn any_limit_of_descriptors_or_threads_is_enough_or_is_named() -> Result<(
     Ok(())
 }
 
-/// Not a test: a user of the library that has run out of descriptors.
+/// Not a test, but the body of a child process that uses the library after running out of file descriptors.
 #[tokio::test]
 async fn exhausted_process() -> Result<()> {
     let Ok(url) = env::var("EXHAUSTED_URL") else { return Ok(()) };

@@ -1,4 +1,5 @@
-//! A command behaves under `elect run` as it does under `flock` and `tini`, and what it leaves behind can shut down.
+//! Checks that a command behaves under `elect run` as it does under `flock` and `tini`, and that its leftover
+//! processes can shut down gracefully.
 
 use std::{fs, process::Command};
 
@@ -48,7 +49,7 @@ const SCRIPTS: &[(&str, &[&[&str]])] = &[
     ),
 ];
 
-/// Runs a script of bash in the test's folder, and returns its standard output.
+/// Runs a bash script in the test's directory, and returns its standard output.
 async fn output_of(site: &Site, script: &str, arguments: &[&str]) -> Result<String> {
     let mut bash = Command::new("env");
     bash.args(["--default-signal", "bash", "-c", script, "bash"]).args(arguments);
@@ -93,7 +94,7 @@ async fn it_dies_of_the_signal_that_ends_the_command() -> Result<()> {
     Ok(())
 }
 
-/// The shell dies of SIGTERM, and does not pass it on.
+/// The shell dies of SIGTERM without forwarding the signal to the worker.
 #[tokio::test]
 async fn a_worker_under_a_shell_gets_sigterm_and_leads_until_it_has_shut_down() -> Result<()> {
     let site = Site::any().await?;
@@ -104,7 +105,7 @@ async fn a_worker_under_a_shell_gets_sigterm_and_leads_until_it_has_shut_down() 
     fs::write(site.path("worker"), worker)?;
     let url = format!("{}&ttl=5m", site.url());
     let run = Running::start(&shell(&site, &["--url", &url], "sh worker; true"))?;
-    // It is stopped, as after Ctrl-Z.
+    // Stop the worker, as Ctrl-Z would.
     send(run.prints("working").await?.trim_start_matches("working ").parse()?, Signal::STOP)?;
     run.signal(Signal::TERM)?;
     run.prints("stopping").await?;
@@ -130,7 +131,7 @@ async fn a_short_ttl_does_not_shorten_the_grace_time_of_what_is_left_behind() ->
 async fn what_is_left_behind_is_killed_before_the_deadline_even_if_elect_is_paused() -> Result<()> {
     let site = Site::any().await?;
     let ttl = site.service.ttl();
-    // It ends itself shortly before its deadline, and leaves a process that outlives SIGTERM.
+    // COMMAND exits shortly before its deadline, and leaves behind a process that ignores SIGTERM.
     let script = format!(
         r#"sh -c 'trap "" TERM; echo $$; while [ -d "$PWD" ]; do sleep 0.02; done' &
         {UNTIL_GO}; while "$ELECT" check --at-least {}ms; do sleep 0.02; done"#,
@@ -158,7 +159,8 @@ async fn a_process_substitution_keeps_its_log_inside_and_outside_of_the_command(
     let inside = r#""$@" bash -c 'echo inside > >(cat > part; sleep 0.1; tee log < part)'; cat log"#;
     assert_eq!(output_of(&site, inside, &run).await?, "inside\ninside\n", "TIMING: the log was cut short");
 
-    // The shell makes `tee` a child of `elect`. COMMAND kills its watchdog, which leaves all children to `elect run`.
+    // The shell's `exec` makes the process substitution a child of `elect`. Under `elect run`, COMMAND kills
+    // its watchdog, so `elect run` itself has to clean up the children.
     for (elect, end) in
         [(&run[..], "kill -KILL $PPID; sleep 60"), (&[ELECT, "revoke", "session", "--"], "true")]
     {

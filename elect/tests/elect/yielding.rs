@@ -1,4 +1,4 @@
-//! `elect transfer`, priorities and health. The rules of the queue are tested in the library.
+//! Tests of `elect transfer`, priorities and health checks. The queueing rules are tested in the library.
 
 use std::fs;
 
@@ -12,7 +12,8 @@ use crate::{
     support::{Running, Site, finish, on_backends},
 };
 
-/// Says where it goes on from, and saves its id when it is asked to end.
+/// A COMMAND that appends its id and the loaded checkpoint to the file `led`. On SIGTERM, it saves its id as
+/// the checkpoint.
 const WORKER: &str = r#"trap '"$ELECT" check && "$ELECT" checkpoint --save $ELECT_ID; exit' TERM
     echo $ELECT_ID after "$("$ELECT" checkpoint)" >> led; while [ -d "$PWD" ]; do sleep 0.02; done"#;
 
@@ -23,7 +24,7 @@ async fn worker(site: &Site, options: &[&str], count: usize) -> Result<Running> 
     Ok(worker)
 }
 
-/// Waits until `count` workers have started, and returns what they have said.
+/// Waits until `count` workers have started leading, and returns the lines that they have written.
 async fn led(site: &Site, count: usize) -> Result<Vec<String>> {
     has(site, "led", count, "").await
 }

@@ -1,7 +1,9 @@
-//! What adding the library does to applications that have a client, a version or a provider of their own.
+//! Tests the effect of adding the library to applications that already have their own client, dependency
+//! versions or TLS provider.
 //!
-//! Each is a project outside the workspace, with the newest releases that it allows. `cargo xtask test applications` runs
-//! these tests, which need the registry and compile for minutes.
+//! Each application is a project outside the workspace, and uses the newest releases that its
+//! manifest allows. These tests need the registry and take minutes to compile. Run them with
+//! `cargo xtask test applications`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -22,10 +24,11 @@ use crate::Program;
 use crate::controller::reconciled;
 use crate::guide::{ROOT, blocks, read};
 
-/// The most crates that an application with a client of its own may gain, besides ours.
+/// The maximum number of crates, besides ours, that the library may add to an application with
+/// its own client.
 const LIMIT: usize = 20;
 
-/// No application gains one of these.
+/// Adding the library must not add any of these crates, or a second version of one.
 const CLIENTS: &[&str] =
     &["sqlx-core", "tokio-postgres", "kube-client", "k8s-openapi", "rusqlite", "rustls", "ring", "aws-lc-rs"];
 
@@ -52,7 +55,7 @@ struct Application {
 }
 
 impl Application {
-    /// It starts without a lock file.
+    /// Creates an empty project without a lock file.
     fn new(name: &str) -> Result<Self> {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("applications").join(name);
         let _ = fs::remove_dir_all(&folder);
@@ -61,7 +64,7 @@ impl Application {
         Ok(Self { name: name.into(), folder })
     }
 
-    /// Writes the manifest from the form that the guide shows.
+    /// Writes the manifest. `dependencies` has the format that the guide shows.
     fn depend_on(&self, dependencies: &str) -> Result<()> {
         let package = format!("[workspace]\n[package]\nname = \"{}\"\nedition = \"2024\"\n", self.name);
         let dependencies = dependencies.replace("[dependencies]", "").replace("../election", ROOT);
@@ -77,12 +80,13 @@ impl Application {
         Ok(String::from_utf8(output.stdout)?)
     }
 
-    /// All applications share it.
+    /// Returns the target directory, which all applications share.
     fn target(&self) -> PathBuf {
         self.folder.with_file_name("target")
     }
 
-    /// Returns the crates that are built, as `name version`, but for ours. rustls also has its features.
+    /// Returns the crates that are built, except ours, as `name version`. The entry for rustls
+    /// also lists its features.
     async fn crates(&self) -> Result<BTreeSet<String>> {
         let tree = self.cargo(&["tree", "--edges=normal,build", "--prefix=none", "--format={p} {f}"]).await?;
         let describe = |line: &str| {
@@ -92,7 +96,8 @@ impl Application {
         Ok(tree.lines().filter(|line| !line.starts_with("election")).map(describe).collect())
     }
 
-    /// Returns the program. `adapter` is the text of that module.
+    /// Builds the application from the file `main`, and returns the binary's path. `adapter` is the source
+    /// code of its `adapter` module.
     async fn build(&self, main: &str, adapter: &str) -> Result<PathBuf> {
         fs::write(self.folder.join("src/main.rs"), read(main)?)?;
         fs::write(self.folder.join("src/adapter.rs"), adapter)?;
@@ -137,7 +142,7 @@ async fn an_application_gains_few_crates_and_no_second_client() -> Result<()> {
     let mut failures = Vec::new();
     for (name, dependencies, feature) in table {
         let application = Application::new(name)?;
-        // What every service has besides its client.
+        // Add the dependencies that every service has besides its client.
         let own = format!(
             "{dependencies}\ntokio = {{ version = \"1\", features = [\"full\"] }}\ntracing = \"0.1\""
         );
@@ -153,7 +158,8 @@ async fn an_application_gains_few_crates_and_no_second_client() -> Result<()> {
             gained.iter().any(|it| it.split(' ').next() == Some(client))
                 || count(&locked_after, client) > count(&locked_before, client)
         };
-        // rusqlite is no client of a backend. It only has to resolve, and stay the only one.
+        // `LIMIT` does not apply to the `sqlite` feature, because rusqlite is not a backend's client. The
+        // dependencies only have to resolve, with a single version of rusqlite.
         if gained.len() > LIMIT && feature != "sqlite" || CLIENTS.iter().any(is_new) {
             failures.push(format!("{name} gains {}: {gained:?}", gained.len()));
         }
@@ -195,7 +201,7 @@ async fn without_a_feature_for_tls_a_url_names_it_and_with_one_it_connects() -> 
     let postgres = Postgres::start_with(options).await?;
     postgres.sql(0, "CREATE ROLE encrypted LOGIN SUPERUSER").await?;
     let (local, ca) = (format!("{}?create=yes", postgres.url()), files.authority().display().to_string());
-    // An address that leads to this machine, and is not one of loopback.
+    // 0.0.0.0 reaches this machine, but is not a loopback address.
     let remote = local.replace("127.0.0.1", "0.0.0.0");
     let (encrypted, verified) =
         (local.replace("postgres@", "encrypted@"), format!("{local}&sslrootcert={ca}"));
@@ -236,7 +242,7 @@ async fn without_a_feature_for_tls_a_url_names_it_and_with_one_it_connects() -> 
     says(&["postgres", "paxos", "tls-aws-lc-rs"], &[(&encrypted, true, ""), (&verified, true, "")]).await
 }
 
-/// Runs two processes, and stops the one that leads.
+/// Runs two processes of `program`, stops the leader, and checks that the standby takes over.
 async fn hands_over(program: &Path) -> Result<()> {
     if !need::has(Tool::Postgres) {
         return Ok(());
@@ -265,7 +271,8 @@ async fn the_guides_service_runs_on_sqlx_0_8() -> Result<()> {
     hands_over(&application.build(&source("sqlx_service"), &read(source("sqlx_adapter"))?).await?).await
 }
 
-/// `from_url` is an expression that makes the adapter of a `url`.
+/// Builds an application with this adapter, and checks a handover. `from_url` is a Rust expression that
+/// creates the adapter from the variable `url`.
 async fn adapter_runs(name: &str, dependencies: &str, adapter: &str, from_url: &str) -> Result<()> {
     let application = Application::new(name)?;
     let own = "anyhow = \"1\"\ntokio = { version = \"1\", features = [\"full\"] }";
@@ -331,7 +338,7 @@ async fn the_guides_controller_runs_on_kube_3() -> Result<()> {
     Ok(())
 }
 
-/// Runs the programs on the guide's SQL store. `url` is that of an empty database.
+/// Runs the test programs on the guide's SQL store. `url` must point to an empty database.
 async fn sql_store_runs(name: &str, url: &str) -> Result<()> {
     let (application, page) = (Application::new(name)?, read("docs/guide/own-store.md")?);
     let (manifest, adapter) = (blocks(&page, "toml")[0].1, read(source("sql_store"))?);
@@ -378,7 +385,7 @@ async fn the_guides_store_runs_on_mariadb() -> Result<()> {
     let install = ["--no-defaults", &data, "--auth-root-authentication-method=normal", "--skip-test-db"];
     succeeds(Command::new("mariadb-install-db").args(install)).await?;
     let mut server = std::process::Command::new(need::on_path("mariadbd").context("no mariadbd")?);
-    // Root needs `--user`, and for other users it is ignored.
+    // mariadbd needs `--user` when it runs as root, and ignores the option otherwise.
     server.args(["--no-defaults", &data, &socket, &log, "--user=root", "--skip-name-resolve"]);
     server.args(["--bind-address=127.0.0.1", &format!("--port={}", port.number())]);
     let _server = Process::start(&server, |_| ())?;

@@ -1,7 +1,9 @@
-//! The guide's pages for coming from another library: the program of each, beside an old release that uses that library.
+//! Tests the guide's pages on migrating from another library. Each page's program (the new release) runs
+//! alongside an old release that uses the other library.
 //!
-//! The programs are modules of this test program, so they are not linked one by one, and they share the workspace's build.
-//! The old releases are in `verification/peers`. `cargo xtask test coming-from` runs all of these tests.
+//! The programs are modules of this test binary, so they share the workspace's build and need
+//! no separate linking. The old releases are in `verification/peers`.
+//! `cargo xtask test coming-from` runs all of these tests.
 
 mod advisory_lock;
 mod kube_leader_election;
@@ -33,7 +35,7 @@ const OLD_TTL: Duration = Duration::from_secs(6);
 /// The longest TTL of the pages' programs.
 const NEW_TTL: Duration = Duration::from_secs(15);
 
-/// The process that [`Releases::start_new`] starts.
+/// Not a test, but the body of the process that [`Releases::start_new`] starts.
 #[test]
 fn new_release() -> Result<()> {
     match env::var("COMING_FROM").as_deref() {
@@ -46,7 +48,7 @@ fn new_release() -> Result<()> {
     }
 }
 
-/// Starts processes of both releases. All print to one file, so their lines are in the order of the events.
+/// Starts processes of both releases. They all print to one file, so the lines are in chronological order.
 struct Releases {
     peer: RustPeer,
     /// The path of a kubeconfig, or the URL of a server.
@@ -91,7 +93,8 @@ impl Releases {
         .await
     }
 
-    /// Waits for the last of these turns, and fails if there were others.
+    /// Waits until the releases have taken as many turns as `expected` lists, and checks that
+    /// the turns match.
     async fn have_acted(&self, expected: &[&str]) -> Result<()> {
         let what = format!("the turns {expected:?}");
         let output = self.printed(&what, |output| turns(output).len() >= expected.len()).await?;
@@ -99,7 +102,8 @@ impl Releases {
         Ok(())
     }
 
-    /// Hands over to the new release and back, first at a stop and then at a kill. `url` is that of the new election.
+    /// Hands over to the new release and back, first by stopping the leader gracefully and then by killing
+    /// it. `url` is the URL of the new release's election.
     async fn take_turns(&self, url: &str) -> Result<()> {
         let mut old = self.start_old()?;
         let mut expected = vec!["old"];
@@ -130,7 +134,7 @@ impl Releases {
         Ok(())
     }
 
-    /// The new release must end its leadership after `loss`, and go on with another token.
+    /// Checks that the new release ends its leadership after `loss`, and then resumes with a new token.
     async fn notices(&self, loss: impl Future<Output = Result<()>>) -> Result<()> {
         let _new = self.start_new()?;
         self.have_acted(&["new"]).await?;
@@ -140,12 +144,12 @@ impl Releases {
     }
 }
 
-/// The token in an action of the new release.
+/// Returns the token from a line that the new release printed.
 fn token(line: &str) -> Option<&str> {
     line.strip_prefix("reporting with token ")
 }
 
-/// The releases in the order in which they have acted. An action of the old one is a line with the time.
+/// Returns the releases in the order in which they acted. The old release prints a timestamp for each action.
 fn turns(output: &str) -> Vec<&'static str> {
     let release =
         |line: &str| if line.parse::<u64>().is_ok() { Some("old") } else { token(line).map(|_| "new") };
@@ -170,7 +174,7 @@ async fn in_one_lease(peer: RustPeer) -> Result<()> {
     Releases::new(peer, &admin.kubeconfig()?.to_string_lossy())?.take_turns(&admin.url()?).await
 }
 
-/// Returns a server on which the first leader need not wait, and its URL.
+/// Starts a Redis server on which the first leader does not have to wait, and returns it with its URL.
 async fn start_redis() -> Result<(Redis, String)> {
     let server = Redis::start(RedisOptions::new()).await?;
     let config = election::redis::Config::default();

@@ -1,5 +1,5 @@
-//! The Kubernetes controller, with the manifests in `examples/kubernetes`. The test stands in for the kubelet and for the
-//! controllers of Deployments and Services, which a bare API server lacks.
+//! Tests the Kubernetes controller example with the manifests in `examples/kubernetes`. The tests stand in
+//! for the kubelet and for the Deployment and Service controllers, which a bare API server lacks.
 
 mod fence;
 
@@ -26,7 +26,8 @@ struct Replica {
 }
 
 impl Replica {
-    /// Starts the program with the Pod's arguments and its service account, and waits until its readiness probe passes.
+    /// Starts the controller with the Pod's arguments and service account, and waits until its readiness
+    /// probe passes.
     async fn start(admin: &Access, name: &str, is_labelled: bool) -> Result<Self> {
         let deployment = Api::<Deployment>::default_namespaced(admin.client()?).get("controller").await?;
         let template = deployment.spec.template;
@@ -73,7 +74,7 @@ async fn routed_to(admin: &Access, pod: &str) -> Result<()> {
     .await
 }
 
-/// Creates a ConfigMap with two keys, and waits until they are counted.
+/// Creates a `ConfigMap` with two keys, and waits until the controller has annotated it with the key count.
 pub(crate) async fn reconciled(admin: &Access, name: &str) -> Result<ConfigMap> {
     let maps = Api::<ConfigMap>::default_namespaced(admin.client()?);
     let data = ["a", "b"].map(|key| (key.to_owned(), String::new()));
@@ -106,7 +107,8 @@ async fn the_controller_runs_as_its_manifests_say() -> Result<()> {
     routed_to(&admin, "old").await?;
     reconciled(&admin, "first").await?;
 
-    // A rolling update: the new Pod becomes ready while the old one leads, and only then is the old one ended.
+    // Simulate a rolling update: the new Pod becomes ready while the old Pod leads, and only then is the old
+    // Pod terminated.
     let new = Replica::start(&admin, "new", true).await?;
     assert_eq!((old.status("/leader").await, new.status("/leader").await), (Some(200), Some(503)));
     reconciled(&admin, "second").await?;
@@ -129,7 +131,7 @@ async fn the_controller_stops_before_its_first_list_has_arrived() -> Result<()> 
     }
     let kubernetes = Kubernetes::shared().await?;
     let admin = kubernetes.namespace().await?;
-    // It may not list its objects.
+    // Change the Role so that the controller is not allowed to list its ConfigMaps.
     admin.apply(&include_str!("../../kubernetes/controller.yaml").replace("configmaps", "services")).await?;
     let replica = Replica::start(&admin, "blind", false).await?;
     let leads = || async { Ok((replica.status("/leader").await == Some(200)).then_some(())) };
@@ -138,7 +140,8 @@ async fn the_controller_stops_before_its_first_list_has_arrived() -> Result<()> 
     Ok(())
 }
 
-/// Neither with what it has read before its successor's write, nor with what it reads afterwards.
+/// Checks that a former leader cannot write an object, whether it read the object before or after its
+/// successor's write.
 async fn a_former_leader_cannot_write(admin: &Access, mut stale: ConfigMap) -> Result<()> {
     let maps = Api::<ConfigMap>::default_namespaced(admin.client()?);
     let replace = async |map: &ConfigMap| maps.replace(&map.name_any(), &Default::default(), map).await;

@@ -1,4 +1,5 @@
-//! The pages of `docs/guide`: they show the files of this package, their commands work, and they show what is printed.
+//! Checks that the pages in `docs/guide` match this package's files, that their commands work, and that they
+//! show the real output.
 
 mod backends;
 #[cfg(all(feature = "postgres", feature = "etcd"))]
@@ -27,7 +28,7 @@ pub(crate) fn read(path: impl AsRef<Path>) -> Result<String> {
     Ok(text.replace("\r\n", "\n"))
 }
 
-/// The name and the text of each page but the index.
+/// Returns the name and the text of each page except the index.
 fn pages() -> Result<Vec<(String, String)>> {
     let mut pages = Vec::new();
     for entry in fs::read_dir(Path::new(ROOT).join("docs/guide"))? {
@@ -39,14 +40,14 @@ fn pages() -> Result<Vec<(String, String)>> {
     Ok(pages)
 }
 
-/// The blocks of code in a language, each with the line before it.
+/// Returns the page's code blocks in `language`, each with the line that precedes it.
 pub(crate) fn blocks<'a>(page: &'a str, language: &str) -> Vec<(&'a str, &'a str)> {
     let parts: Vec<&str> = page.split("```").collect();
     let blocks = parts.as_chunks().0.iter().filter(|[_, code]| code.starts_with(language));
     blocks.filter_map(|[text, code]| Some((text.lines().last()?, code.split_once('\n')?.1))).collect()
 }
 
-/// Splits a command into words, as a shell does that knows only double quotes.
+/// Splits a command into words like a shell, but supports only double quotes.
 fn words(command: &str) -> Vec<&str> {
     let parts = command.split('"').zip([false, true].into_iter().cycle());
     parts
@@ -54,12 +55,13 @@ fn words(command: &str) -> Vec<&str> {
         .collect()
 }
 
-/// The line without its numbers, which differ from run to run.
+/// Removes the digits from a line, because numbers differ from run to run.
 fn shape(line: &str) -> String {
     line.replace(|c: char| c.is_ascii_digit(), "")
 }
 
-/// Follows a page as its reader does. All processes print to one file, so their lines are in the order of the events.
+/// Runs the commands on a page, as a reader of the guide would. All processes print to one file, so the lines
+/// are in chronological order.
 pub(crate) struct Reader {
     page: String,
     program: &'static str,
@@ -78,7 +80,7 @@ impl Reader {
         self.page = self.page.replace(theirs, ours);
     }
 
-    /// Replaces an address of the page with a free one, and returns that.
+    /// Replaces an address on the page with a free address, and returns the free address.
     pub(crate) fn lease(&mut self, address: &str) -> Result<String> {
         let port = Port::lease()?;
         let free = port.address().to_string();
@@ -87,7 +89,7 @@ impl Reader {
         Ok(free)
     }
 
-    /// The words after `start` in the `n`th line that begins with it.
+    /// Finds the `n`th line that begins with `start`, and returns the remaining words of that line.
     pub(crate) fn arguments(&self, start: &str, n: usize) -> Result<Vec<&str>> {
         let command = self.page.lines().filter_map(|line| line.strip_prefix(start)).nth(n);
         Ok(words(command.with_context(|| format!("the page has too few commands {start:?}"))?))
@@ -100,7 +102,7 @@ impl Reader {
         Ok(command)
     }
 
-    /// The page's `n`th `cargo run`.
+    /// Returns the page's `n`th `cargo run` command.
     pub(crate) fn cargo_run(&self, n: usize) -> Result<Command> {
         self.command(&self.arguments("$ cargo run -- ", n)?)
     }
@@ -118,14 +120,14 @@ impl Reader {
         Ok(())
     }
 
-    /// The complete lines that were printed so far.
+    /// Returns the complete lines printed so far. Fails if the page does not show one of them.
     fn output(&self) -> Result<Vec<String>> {
         let output = fs::read_to_string(self.folder.path().join("output"))?;
         let lines = output.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n'));
         lines.map(|line| self.expect(line).map(|()| line.to_owned())).collect()
     }
 
-    /// Waits until `count` lines were printed, and returns all.
+    /// Waits until `count` lines have been printed, and returns all lines.
     async fn lines(&self, count: usize) -> Result<Vec<String>> {
         let printed = || async { Ok(Some(self.output()?).filter(|lines| lines.len() >= count)) };
         until(format!("{count} lines of output"), READY_WITHIN, printed).await
@@ -157,13 +159,14 @@ fn the_readme_has_a_command_for_every_example() -> Result<()> {
     Ok(())
 }
 
-/// Building each page as a project of its own would take minutes, so this compares names and versions.
+/// Building each page as a separate project would take minutes, so this test compares names and versions.
 #[test]
 fn the_pages_list_the_dependencies_of_their_programs() -> Result<()> {
     let (ours, facade, locked) = (read("examples/Cargo.toml")?, read("Cargo.toml")?, read("Cargo.lock")?);
     let (_, dependencies) = ours.split_once("[dependencies]").context("no dependencies")?;
     let crates: Vec<&str> = dependencies.lines().filter_map(|line| line.split([' ', '.']).next()).collect();
-    // The first two have no program. That of the third is on an older client, and is built as a project of its own.
+    // The first two pages have no program. The third page's program uses an older client, and is built as a
+    // separate project.
     let others = ["crashes.md", "crontab.md", "postgres-client.md"];
     for (name, page) in pages()?.into_iter().filter(|(name, _)| !others.contains(&&**name)) {
         let (manifest, code) = (blocks(&page, "toml")[0].1, blocks(&page, "rust")[0].1);

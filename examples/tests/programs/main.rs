@@ -80,7 +80,7 @@ async fn end(process: &mut Child, signal: Signal) {
 /// Returns the client URL and the member URL of a single-node Raft group.
 fn single_node(data: &std::path::Path) -> (String, String) {
     let port = testkit::ports::Port::lease().unwrap();
-    // Long enough for a busy disk.
+    // The TTL and the timeout are long enough for a busy disk.
     let members = format!("raft://{}?profile=fast&ttl=3s&timeout=30s", port.address());
     let node = format!("{members}&node=1&data={}", data.display());
     (members, node)
@@ -107,7 +107,8 @@ async fn hands_over(signal: Signal) {
     observer.end(Signal::INT).await;
 }
 
-/// Starts a single-node group and an observer that proxies to the leader. The last item is the observer's address.
+/// Starts a single-node group and an observer that proxies to the leader. The last element of the result is
+/// the observer's address.
 async fn routed(data: &std::path::Path) -> (Coordinator, Arc<dyn Elector>, Program, String) {
     let (members, node) = single_node(data);
     let coordinator = election::connect(&node).await.unwrap();
@@ -161,7 +162,7 @@ async fn a_connection_that_a_dying_leader_refuses_goes_to_the_next() {
 
     let mut client = TcpStream::connect(front).await.unwrap();
     let mut answer = [0; 4];
-    // The leader refuses the connection, but the proxy must keep the client's open.
+    // The leader refuses the connection, but the proxy must keep the client's connection open.
     let early = tokio::time::timeout(Duration::from_millis(300), client.read(&mut answer)).await;
     assert!(early.is_err(), "{early:?}");
     dying.resign().await.unwrap();
@@ -194,12 +195,13 @@ async fn the_scheduler_runs_no_period_twice_when_its_leader_changes() {
     for signal in [Signal::TERM, Signal::TERM, Signal::KILL, Signal::TERM] {
         let output = leader.wait_for_line(&["the report of"]).await;
         let tick: Tick = output.rsplit(' ').next().unwrap().parse().unwrap();
-        // The kill may come before the outcome is saved.
+        // A tick may be repeated after a kill, because the kill may come before the outcome is saved.
         let is_repeat = was_killed && Some(tick) == before && output.starts_with("attempt 2 ");
         assert!(Some(tick) > before || is_repeat, "{output} after {before:?}");
         before = Some(tick);
         was_killed = signal == Signal::KILL;
-        // After a clean exit the next one leads within the same period.
+        // After a clean exit, the next process can be elected before the next tick. It must not repeat the
+        // tick that has just run.
         let next = start();
         if signal == Signal::KILL {
             leader.process.kill().await.unwrap();

@@ -1,4 +1,4 @@
-//! The `worker` and `elector` examples, without arguments and on each backend of their page.
+//! Runs the `worker` and `elector` examples without arguments, and on each backend that their page shows.
 
 use anyhow::{Context, Result, ensure};
 use rustix::process::Signal;
@@ -6,7 +6,8 @@ use testkit::{Backend, READY_WITHIN, etcd::Etcd, until, within, zk::Zk};
 
 use super::Reader;
 
-/// Starts a worker for each of the page's numbered `commands`, runs `elector`, and stops the leading worker.
+/// Starts a worker for each index in `commands`, using that command of the page. Then runs `elector`, and
+/// stops the leading worker.
 async fn run_examples(commands: &[usize], server: Option<(&str, &str)>) -> Result<()> {
     let mut reader = Reader::of("backends.md", env!("CARGO_BIN_EXE_worker"))?;
     if let Some((shown, actual)) = server {

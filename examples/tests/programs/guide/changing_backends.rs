@@ -1,4 +1,4 @@
-//! The move from PostgreSQL to etcd, with the processes of two releases side by side at each step.
+//! Tests the migration from PostgreSQL to etcd. At each step, processes of two releases run side by side.
 
 use anyhow::{Context, Result};
 use rustix::process::Signal;
@@ -12,7 +12,7 @@ use super::Reader;
 use super::on_postgres::{candidates, holds, on_postgres};
 use crate::{end, send};
 
-// The page's commands.
+// Indices of the page's `cargo run` commands.
 const OLD: usize = 0;
 const BOTH: usize = 1;
 const NEW: usize = 2;
@@ -58,7 +58,8 @@ async fn a_move_to_another_backend_and_back_never_has_two_leaders() -> Result<()
     let mut new = reader.start(NEW)?;
     waits_on_etcd().await?;
     leaders.push(works(&postgres, &both).await?);
-    // It wakes up after its successor has begun, and campaigns again. That is also the first step of a rollback.
+    // Pause `both` until its successor has started working. When it resumes, it campaigns again, which is
+    // also the first step of a rollback.
     send(&both, Signal::STOP);
     works(&postgres, &new).await?;
     send(&both, Signal::CONT);

@@ -1,4 +1,4 @@
-//! The pages that need only PostgreSQL.
+//! Tests of the guide's pages that need only PostgreSQL.
 
 use anyhow::{Context, Result};
 use rustix::process::Signal;
@@ -23,7 +23,7 @@ pub(super) async fn on_postgres(page: &str, program: &'static str) -> Result<Opt
 
 /// Waits until a query returns true.
 pub(super) async fn holds(postgres: &Postgres, query: &str) -> Result<()> {
-    // An error is that of a table that is yet to be created.
+    // Ignore errors, because the queried table may not have been created yet.
     let is_true = || async { Ok(postgres.sql(0, query).await.ok().filter(|answer| answer.trim() == "t")) };
     until(query, READY_WITHIN, is_true).await.map(drop)
 }
@@ -32,7 +32,8 @@ pub(super) async fn candidates(postgres: &Postgres, count: usize) -> Result<()> 
     holds(postgres, &format!("SELECT count(*) = {count} FROM election.candidates")).await
 }
 
-/// Starts a leader and a standby, stops the leader once it has printed, and returns the output up to the standby's first line.
+/// Starts a leader and a standby, and stops the leader once it has printed. Returns the output up to the
+/// standby's first line, and the standby's process.
 async fn hand_over(reader: &Reader, postgres: &Postgres) -> Result<(Vec<String>, Child)> {
     let mut leader = reader.start(0)?;
     reader.lines(1).await?;
@@ -79,7 +80,8 @@ async fn the_leader_on_postgres_writes_under_its_fence_and_hands_over() -> Resul
         assert_eq!(line, format!("wrote invoice {number}"));
     }
 
-    // While its next write is held up, the leader's record is locked, so it cannot be replaced.
+    // Block the leader's next write. During the write, the leader's record must be locked, so that the leader
+    // cannot be replaced.
     let (client, connection) = tokio_postgres::connect(&postgres.url(), tokio_postgres::NoTls).await?;
     tokio::spawn(connection);
     client.batch_execute("BEGIN; LOCK invoices").await?;
@@ -117,7 +119,7 @@ async fn the_synchronous_worker_finishes_its_file_before_the_next_one_starts() -
     let first = reader.lines(1).await?.remove(0);
     let _standby = reader.start(0)?;
     candidates(&postgres, 2).await?;
-    // The next line with an odd number begins a file.
+    // The worker prints two lines per file, so wait for the next odd-numbered line, which starts a file.
     reader.lines((reader.output()?.len() + 1) | 1).await?;
     end(&mut leader, Signal::INT).await;
     let lines = reader.lines(reader.output()?.len() + 2).await?;
