@@ -72,7 +72,7 @@ pub(crate) enum Task {
     Compare(CompareArguments),
     /// Run the published part of the large benchmark matrix, and update docs/measurements.md and docs/report
     ///
-    /// Compares all backends with baselines and other libraries. This takes about two hours after the build,
+    /// Compares all backends with baselines and other libraries. This takes about 2.5 hours after the build,
     /// and needs an idle machine and no uncommitted changes. It first installs what is missing, and removes
     /// earlier results. Each result is saved as soon as it is measured, and a failed measurement is retried
     /// once.
