@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use testkit::{
     need::{self, Tool},
     ports::Port,
-    service::slowed,
+    service::{embedded_admin, ready_group_leader, slowed},
     until,
 };
 
@@ -33,7 +33,7 @@ fn orphan(site: &Site) -> Result<u32> {
     Ok(lines(site, "orphan").first().context("no orphan")?.parse()?)
 }
 
-/// A cgroup laid out like that of a systemd unit with `Delegate=`: the service runs in `main`, and
+/// A cgroup with the layout that systemd creates for a unit with `Delegate=`: the service runs in `main`, and
 /// `ExecStopPost=` runs in `.control`.
 struct Unit(Cgroup);
 
@@ -232,14 +232,21 @@ async fn revoke_a_member(url: impl Fn(&str, usize) -> String) -> Result<()> {
     let ports = [Port::lease()?, Port::lease()?, Port::lease()?];
     let members = ports.iter().map(|port| port.address().to_string()).collect::<Vec<_>>().join(",");
     let certificates = testkit::tls::RaftCertificates::new(3)?;
+    let url = |node: usize| {
+        let tls = certificates.query(&format!("node-{node}"));
+        format!("{}&timeout=30s&node={node}&{tls}", url(&members, node))
+    };
+    let admin = embedded_admin(&url(1)).await?;
     let member = |node: usize| {
-        let (id, tls) = (format!("m{node}"), certificates.query(&format!("node-{node}")));
-        let url = format!("{}&timeout=30s&node={node}&{tls}", url(&members, node));
-        let service = service(&site, &url, &id, &[ELECT, "revoke", &format!("{id}.session"), "--"])?;
+        let id = format!("m{node}");
+        let service = service(&site, &url(node), &id, &[ELECT, "revoke", &format!("{id}.session"), "--"])?;
         anyhow::Ok((id, service))
     };
     let mut members = (1..=3).map(member).collect::<Result<HashMap<_, _>>>()?;
     let leader = claiming(&site, 0).await?;
+    // Two members can elect a leader before the third is a voter. If one of the two died then, a Paxos group
+    // would lose its majority and with it all sessions, so `elect revoke` would have no session to end.
+    ready_group_leader(&admin).await?;
     send(leader.pids[0], Signal::KILL)?;
     let crashed = members.remove(&leader.id).context("no such member")?;
     assert_says(&crashed.ended().await?, 137, "ended the session");

@@ -521,7 +521,7 @@ pub mod raft {
         Backend, READY_WITHIN, WorkDir,
         ports::Port,
         raft::{RaftCluster, RaftOptions},
-        service::{RaftService, Shared, embedded_admin, raft_takeover, slowed},
+        service::{RaftService, Shared, embedded_admin, raft_takeover, ready_group_leader, slowed},
         tls::RaftCertificates,
         until,
     };
@@ -607,8 +607,7 @@ pub mod raft {
             };
             let mut others = try_join_all((1..=count).map(member)).await?;
             let admin = embedded_admin(&url("admin")).await?;
-            let leader = until("a group leader", READY_WITHIN, || async { Ok(admin.status().await.leader) });
-            let leader = others.remove(usize::try_from(leader.await?)? - 1);
+            let leader = others.remove(usize::try_from(ready_group_leader(&admin).await?)? - 1);
             Ok(Self {
                 admin,
                 leader: Mutex::new(Some(leader)),

@@ -406,6 +406,20 @@ pub async fn embedded_admin(url: &str) -> Result<Admin> {
     })
 }
 
+/// Waits until every member of a Raft or Paxos group is ready, so that the group can survive the loss of a
+/// member. Returns the id of the group leader.
+///
+/// # Errors
+/// If a member does not become ready in time.
+#[cfg(feature = "raft")]
+pub async fn ready_group_leader(admin: &Admin) -> Result<u64> {
+    until("every member to be ready", READY_WITHIN, || async {
+        let status = admin.status().await;
+        Ok(status.leader.filter(|_| status.members.iter().all(|member| status.is_ready(member.id))))
+    })
+    .await
+}
+
 /// An embedded group, on Raft or on Paxos, and sessions on it.
 #[cfg(feature = "raft")]
 pub struct RaftService {
