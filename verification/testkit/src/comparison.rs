@@ -19,12 +19,13 @@ use std::{
     fs::{self, OpenOptions},
     io::Write,
     path::{self, Path, PathBuf},
+    thread,
     time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
-use futures::future::join_all;
+use futures::{StreamExt, stream};
 use history::Stamp;
 use rand::{SeedableRng, rngs::StdRng};
 use serde::{Deserialize, Serialize};
@@ -42,7 +43,7 @@ use table::Table;
 
 const EXAMPLES: &str = "\
 Examples:
-  cargo xtask faults                                          run everything (half an hour)
+  cargo xtask faults                                          run everything (an hour on two cores)
   cargo xtask faults --fault cut-leader --trials 3            run one fault
   cargo xtask faults --library curator --library ours-zk      run two libraries
   cargo xtask faults --results FILE --trials 2                run two trials; rerun to resume or add trials
@@ -54,6 +55,10 @@ Exit codes:
 const DOCUMENT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/faults.md");
 
 const CANDIDATES: usize = 3;
+
+/// How many libraries are tested at the same time for each CPU core. On an overloaded machine, servers time out
+/// without a fault, which distorts the results.
+const LIBRARIES_PER_CORE: usize = 3;
 
 /// The timeout for the candidates to start and queue: enough for three JVMs on a busy machine.
 const STARTS_WITHIN: Duration = Duration::from_secs(60);
@@ -78,8 +83,8 @@ const POLL_EVERY: Duration = Duration::from_millis(100);
 /// Injects the same faults into several election libraries, and prints a table of how often two leaders
 /// overlapped.
 ///
-/// Each server and candidate runs in its own network namespace, which requires root. The libraries are tested in
-/// parallel, each on its own servers.
+/// Each server and candidate runs in its own network namespace, which requires root. Up to three libraries per CPU
+/// core are tested in parallel, each on its own servers.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo xtask faults", after_help = EXAMPLES, max_term_width = 100)]
 pub struct Args {
@@ -195,7 +200,9 @@ pub async fn run(args: &Args) -> Result<()> {
 
     let progress = Progress::default();
     let runs = libraries.iter().map(|library| try_library(args, *library, &logs, &results, &progress));
-    let failed: Vec<anyhow::Error> = join_all(runs).await.into_iter().filter_map(Result::err).collect();
+    let at_once = LIBRARIES_PER_CORE * thread::available_parallelism()?.get();
+    let outcomes: Vec<Result<()>> = stream::iter(runs).buffer_unordered(at_once).collect().await;
+    let failed: Vec<anyhow::Error> = outcomes.into_iter().filter_map(Result::err).collect();
     progress.finish();
     let table = Table::read(&results)?;
     println!("\n{table}");
@@ -329,8 +336,9 @@ async fn try_fault(
             "TIMING: no leader with two waiting candidates within {STARTS_WITHIN:?}"
         );
         cluster.workers().try_for_each(|worker| worker.with_node(|node| node.expect_running()))?;
-        acts.update()?;
         let queued = cluster.records().await.is_ok_and(|records| records.len() == library.records());
+        // Read the actions after the records, because listing the records can take longer than `ACTS_EVERY`.
+        acts.update()?;
         match acts.leaders_since(ago(ACTS_EVERY))[..] {
             [leader] if queued => break leader,
             _ => sleep(POLL_EVERY).await,
