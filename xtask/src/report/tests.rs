@@ -145,7 +145,7 @@ fn a_bar_that_would_squeeze_all_others_is_cut_off() {
     for (median, cut) in [(2e7, 0), (2e9, 1)] {
         write(&folder, "handover", "zk-3", "queued 30 ms ago", json!({ "median": median }));
         let [page, ..] = render(read(folder.path()).unwrap()).unwrap();
-        assert_eq!(page.matches("off the scale").count(), cut);
+        assert_eq!(page.matches("off the scale →").count(), cut);
     }
 }
 
