@@ -1,4 +1,4 @@
-//! Middleware for [axum] 0.8 that restricts routes to the leader. Other processes reject the request, redirect it or,
+//! Middleware for axum 0.8 that restricts routes to the leader. Other processes reject the request, redirect it or,
 //! with the feature `axum-forward`, forward it.
 //!
 //! ```no_run

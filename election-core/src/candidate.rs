@@ -122,7 +122,7 @@ macro_rules! name_type {
 }
 
 name_type! {
-    /// The name of an election: 1–128 bytes of `[A-Za-z0-9._-]`, not starting with `.`.
+    /// The name of an election: 1–128 bytes of `[A-Za-z0-9._-]`, not starting with a dot.
     ///
     /// On etcd and ZooKeeper, the root path of all elections (`/election` by default) is a setting of the backend.
     ///
@@ -139,7 +139,7 @@ name_type! {
 }
 
 name_type! {
-    /// The name of a candidate: 1–128 bytes of `[A-Za-z0-9._-]`, not starting with `.`.
+    /// The name of a candidate: 1–128 bytes of `[A-Za-z0-9._-]`, not starting with a dot.
     ///
     /// The id is informational and need not be unique. Each candidacy has its own record in the coordination service,
     /// so two processes that share an id by mistake still elect a single leader.
