@@ -204,7 +204,12 @@ impl CandidateRecord for Record {
 
     fn elected(&self, leadership: LeadershipHandle) {
         let own = self.own().expect("a record that has won was created");
-        tokio::spawn(watch_leader(leadership.claim(), self.session.clone(), own, self.watch.lock().take()));
+        tokio::spawn(watch_leader(
+            leadership.ignoring_stop(),
+            self.session.clone(),
+            own,
+            self.watch.lock().take(),
+        ));
     }
 
     async fn load_checkpoint(&self) -> Result<Checkpoint> {

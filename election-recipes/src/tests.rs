@@ -162,7 +162,10 @@ async fn close_releases_nothing_while_any_kind_of_worker_can_still_act() -> Resu
             let mut closed = Box::pin(coordinator.close());
             assert!((&mut closed).now_or_never().is_none() && spawn(&coordinator).is_err(), "{queue}");
             let early = timeout(action, second.status().changed()).await;
-            assert!(early.is_err() && guard.claim().check().is_ok(), "SAFETY BROKEN: two act in {queue}");
+            assert!(
+                early.is_err() && guard.ignoring_stop().check().is_ok(),
+                "SAFETY BROKEN: two act in {queue}"
+            );
             drop(guard);
             let closed = closed.await.map_err(|error| error.kind());
             assert_eq!(closed, if action > TTL * 30 { Err(ErrorKind::Refused) } else { Ok(()) }, "{queue}");
@@ -376,7 +379,7 @@ async fn a_guard_that_is_never_dropped_fails_the_worker_after_its_other_shards_h
     let guard = group.elector(0)?.status().leadership().unwrap();
     timeout(TTL * 40, worker.stopping()).await.expect("no process works on the shard");
     assert_eq!(worker.shutdown().await.unwrap_err().kind(), ErrorKind::Unexpected);
-    assert!(guard.claim().check().is_ok() && group.elector(1)?.leader().await?.is_none());
+    assert!(guard.ignoring_stop().check().is_ok() && group.elector(1)?.leader().await?.is_none());
     Ok(())
 }
 
@@ -401,7 +404,7 @@ fn a_leadership_that_has_timed_out_outlasts_the_runtime() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     let claim = runtime.block_on(async move {
         let worker = leading(coordinator.spawn("e", |_| pending::<Result<()>>())).await;
-        let claim = worker.status().leadership().unwrap().claim();
+        let claim = worker.status().leadership().unwrap().ignoring_stop();
         tokio::time::pause();
         worker.shutdown().await.unwrap_err();
         claim

@@ -62,7 +62,7 @@ impl HttpBody for Abortable {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let mut streaming = self.streaming.lock();
         // Check the leadership here too: after a process pause, this poll can run before the abort task does.
-        streaming.take_if(|it| it.guard.as_ref().is_some_and(|guard| guard.claim().check().is_err()));
+        streaming.take_if(|it| it.guard.as_ref().is_some_and(|guard| guard.ignoring_stop().check().is_err()));
         let Some(Streaming { body, waker, .. }) = &mut *streaming else {
             return Poll::Ready(Some(Err(axum::Error::new(
                 "response aborted because the leadership has ended",

@@ -462,7 +462,8 @@ impl Known {
             let left = deadline.saturating_duration_since(own.now());
             return (State::Elected(Leader { candidate, token: own.token() }), Some(left));
         }
-        let ended = self.own.as_ref().filter(|own| own.claim().check().is_err()).map(LeadershipHandle::token);
+        let ended =
+            self.own.as_ref().filter(|own| own.ignoring_stop().check().is_err()).map(LeadershipHandle::token);
         match &self.fresh_read().state {
             State::Elected(leader) if !self.is_confirmed || Some(leader.token) == ended => {
                 (State::Unknown, None)

@@ -172,7 +172,7 @@ impl<'a> Supervisor<'a> {
                 stderr::flush(ttl / READS_PER_TTL);
             }
         }
-        let claim = leadership.claim();
+        let claim = leadership.ignoring_stop();
         let mut running = Running::new(&claim, &orders, grace, drain);
         if let Err(error) = dir.begin(running.deadline) {
             *next = Some(Channels { orders, checkpoint, output });

@@ -275,7 +275,7 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// Called with the leadership that the record has won. Call [`depose`](super::depose) on the leadership
     /// as soon as the record is gone, which may already be the case. Keep watching the record until the
     /// leadership has ended, even after its work has been told to stop: that is, for as long as `check`
-    /// succeeds on the handle that [`claim`](LeadershipHandle::claim) returns.
+    /// succeeds on the handle that [`ignoring_stop`](LeadershipHandle::ignoring_stop) returns.
     fn elected(&self, leadership: LeadershipHandle);
 
     /// Makes one attempt to replace the value of the record, which may be leading or waiting. Calls never

@@ -33,12 +33,12 @@ use crate::stop_reason::{StepDown, StopReason};
 /// - **The work was [told to stop](Loss::Stopped)**, for example at a shutdown. This process still leads
 ///   until the work has returned.
 ///
-/// Most work treats both events alike. [`claim`](Self::claim) returns a handle that reports only the end of
+/// Most work treats both events alike. [`ignoring_stop`](Self::ignoring_stop) returns a handle that reports only the end of
 /// the leadership.
 pub struct LeadershipHandle {
     pub(super) claim: Arc<Claim>,
     pub(super) stop: Arc<Stop>,
-    /// Whether this handle ignores stop requests. Set by [`claim`](Self::claim), and inherited by clones.
+    /// Whether this handle ignores stop requests. Set by [`ignoring_stop`](Self::ignoring_stop), and inherited by clones.
     ignores_stop: bool,
     /// Whether this handle is counted in [`Watchdog::busy`]. Changed only under the watchdog's lock.
     is_busy: AtomicBool,
@@ -115,15 +115,15 @@ impl LeadershipHandle {
     /// # async fn flush(_: election_core::FencingToken) {}
     /// async fn work(leadership: LeadershipHandle) -> Result<()> {
     ///     leadership.cancelled().await;
-    ///     flush(leadership.claim().check()?).await; // at a shutdown, this process still leads
+    ///     flush(leadership.ignoring_stop().check()?).await; // at a shutdown, this process still leads
     ///     Ok(())
     /// }
     /// ```
     #[must_use]
-    pub fn claim(&self) -> Self {
-        let mut claim = self.clone();
-        claim.ignores_stop = true;
-        claim
+    pub fn ignoring_stop(&self) -> Self {
+        let mut handle = self.clone();
+        handle.ignores_stop = true;
+        handle
     }
 
     /// Records that a caller has been given `loss` as a reason to stop, and returns `loss`.

@@ -107,7 +107,7 @@ impl CandidateRecord for Record {
 
     fn elected(&self, leadership: LeadershipHandle) {
         let record = self.clone();
-        let leadership = leadership.claim();
+        let leadership = leadership.ignoring_stop();
         tokio::spawn(async move {
             let gone = async { while record.is_first_after_change(leadership.token()).await.is_ok() {} };
             tokio::select! {

@@ -78,7 +78,7 @@ where
     handle.under_watchdog(
         || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
     );
-    let claim = handle.claim();
+    let claim = handle.ignoring_stop();
     let mut published = PublishedLeadership::new(leadership, &elector.status(), worker);
     let mut stop_timeout = StopTimeout::new(worker.map(|(_, registration)| &registration.progress));
     let done = {

@@ -317,7 +317,7 @@ impl Run {
         });
         // If the save failed because the leadership has ended, the work learns of the loss from this error.
         // Call `check` only for its side effect: it records that the work has seen the loss.
-        saved.await.inspect_err(|_| _ = self.leadership().claim().check())
+        saved.await.inspect_err(|_| _ = self.leadership().ignoring_stop().check())
     }
 
     fn error(&self, kind: ErrorKind) -> Error {

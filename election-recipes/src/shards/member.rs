@@ -636,7 +636,7 @@ impl Member {
     /// Waits for the next event of an owned shard.
     fn watch(&self, shard: u32) {
         let Some(owned) = self.shards.owned.get(&shard) else { return };
-        let (claim, is_running) = (owned.leadership.claim(), owned.is_running());
+        let (claim, is_running) = (owned.leadership.ignoring_stop(), owned.is_running());
         self.events.push(Box::pin(async move {
             Some(tokio::select! {
                 biased;

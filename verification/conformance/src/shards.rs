@@ -30,8 +30,10 @@ async fn work(
     shard: u32,
     leadership: LeadershipHandle,
 ) -> Result<()> {
-    let overlaps =
-        starts.lock().iter().any(|start| start.shard == shard && start.leadership.claim().check().is_ok());
+    let overlaps = starts
+        .lock()
+        .iter()
+        .any(|start| start.shard == shard && start.leadership.ignoring_stop().check().is_ok());
     let follows_a_stop = leadership.load_checkpoint().await?.value == "stopped";
     leadership.save_checkpoint("started").await?;
     starts.lock().push(Start { process, shard, leadership: leadership.clone(), overlaps, follows_a_stop });

@@ -54,7 +54,8 @@ impl World {
         let leaders = self.leaders.clone();
         let overlaps = self.overlaps.clone();
         let work = move |leadership: LeadershipHandle| {
-            *overlaps.lock() += leaders.lock().iter().filter(|(_, old)| old.claim().check().is_ok()).count();
+            *overlaps.lock() +=
+                leaders.lock().iter().filter(|(_, old)| old.ignoring_stop().check().is_ok()).count();
             leaders.lock().push((Instant::now(), leadership.clone()));
             async move { Err::<(), _>(leadership.cancelled().await) }
         };

@@ -69,7 +69,7 @@ async fn a_look_at_the_leadership_by_another_task_repeats_no_tick() {
         world.until(75).await;
         assert!(!status.is_leader() && status.leadership().is_none());
         assert_eq!(guard.cancelled().await, Loss::Stopped(StopReason::Shutdown));
-        assert!(guard.check().is_err() && guard.claim().check().is_ok());
+        assert!(guard.check().is_err() && guard.ignoring_stop().check().is_ok());
         drop(guard);
     };
     tokio::join!(first.stop(), probe);

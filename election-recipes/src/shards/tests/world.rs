@@ -70,7 +70,7 @@ impl Shard {
     fn worker(&self) -> Option<usize> {
         self.latest
             .as_ref()
-            .filter(|(_, leadership)| leadership.claim().check().is_ok())
+            .filter(|(_, leadership)| leadership.ignoring_stop().check().is_ok())
             .map(|(process, _)| *process)
     }
 }
@@ -306,7 +306,7 @@ impl Worker {
     async fn work(self, shard: u32, leadership: LeadershipHandle) -> Result<(), BoxError> {
         let failure = self.failure(shard);
         let shard = shard as usize;
-        leadership.claim().check()?;
+        leadership.ignoring_stop().check()?;
         self.begin(shard, &leadership);
         let loaded = leadership.load_checkpoint().await?.value;
         let count = str::from_utf8(&loaded).unwrap().parse().unwrap_or(0);
@@ -342,7 +342,7 @@ impl Worker {
         let shard = &mut ledger.shards[number];
         ledger.moves += u32::from(shard.latest.as_ref().is_some_and(|(process, _)| *process != self.process));
         if let Some((_, before)) = shard.latest.replace((self.process, leadership.clone()))
-            && (before.claim().check().is_ok() || before.token() >= leadership.token())
+            && (before.ignoring_stop().check().is_ok() || before.token() >= leadership.token())
         {
             ledger.violations.push(format!("{leadership:?} began beside {before:?}"));
         }
@@ -359,7 +359,7 @@ impl Worker {
     /// Saves the counter value `done + 1`. Records a violation if that repeats a confirmed value or skips a
     /// value.
     async fn count(&self, number: usize, done: u64, leadership: &LeadershipHandle) -> Result<()> {
-        leadership.claim().check()?;
+        leadership.ignoring_stop().check()?;
         {
             let ledger = &mut *self.ledger.lock();
             let shard = &mut ledger.shards[number];
