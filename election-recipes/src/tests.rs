@@ -1,6 +1,8 @@
 //! Tests of the behaviour that all kinds of worker share: plain workers, leader flags, shard groups and jobs.
 
 use std::future::pending;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use election_core::clock::TokioClock;
@@ -117,6 +119,58 @@ async fn every_kind_of_worker_reports_an_outage_and_ends_with_its_coordinator() 
         worker.shutdown().await.unwrap();
         assert_eq!(spawn(&coordinator).unwrap_err().kind(), ErrorKind::Closed);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn every_kind_of_work_stops_at_a_crash() -> Result<()> {
+    let steps = Arc::new(AtomicU64::new(0));
+    // The work never checks its leadership, like work that is between a charge and its record.
+    let work = {
+        let steps = steps.clone();
+        move || {
+            let steps = steps.clone();
+            async move {
+                while steps.fetch_add(1, SeqCst) < u64::MAX {
+                    sleep(SECOND / 10).await;
+                }
+                Result::<()>::Ok(())
+            }
+        }
+    };
+    for kind in [
+        "spawn",
+        "run",
+        "lead",
+        "shard",
+        #[cfg(feature = "schedule")]
+        "job",
+    ] {
+        let service = service();
+        let coordinator = service.connect();
+        let work = work.clone();
+        let _process = match kind {
+            "spawn" => tokio::spawn(coordinator.spawn("e", move |_| work())?.join()),
+            "run" => tokio::spawn(coordinator.worker("e").run(move |_| work())),
+            "lead" => {
+                let lead = coordinator.elector("e")?.lead(Candidate::default(), move |_| work());
+                tokio::spawn(lead.map(Result::flatten))
+            }
+            #[cfg(feature = "schedule")]
+            "job" => tokio::spawn(job(&coordinator)?.spawn(move |_| work())?.join()),
+            _ => tokio::spawn(ShardGroup::new(&coordinator, "e", 1)?.spawn(move |_, _| work())?.join()),
+        };
+        sleep(SECOND * 90).await;
+        assert!(steps.load(SeqCst) > 0, "{kind}: the work has not started");
+
+        memory::crash(&coordinator);
+        steps.store(0, SeqCst);
+        sleep(TTL / 2).await;
+        assert_eq!(service.sessions(), 1, "{kind}: a dead process has closed its session");
+        sleep(TTL * 60).await;
+        assert_eq!(steps.load(SeqCst), 0, "{kind}: the work has continued");
+        assert_eq!(service.sessions(), 0, "{kind}");
+    }
+    Ok(())
 }
 
 #[tokio::test(start_paused = true)]

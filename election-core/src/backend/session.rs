@@ -268,9 +268,13 @@ impl<S: SessionService> Sessions<S> {
         if self.process.is_current() { Ok(()) } else { Err(Loss::Forked.during(Operation::Connect)) }
     }
 
-    /// Aborts the task without any cleanup, to simulate a process crash.
+    /// Simulates a process crash: aborts the task without any cleanup, and ends the session's leaderships,
+    /// so that their work is not polled again.
     pub(crate) fn crash(&self) {
         self.task.abort();
+        if let Phase::Open(session) = &*self.phase.borrow() {
+            state::<S>(session).end(Loss::Closed);
+        }
     }
 }
 

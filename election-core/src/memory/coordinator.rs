@@ -91,7 +91,17 @@ pub fn delay_requests(
     *process(coordinator).backend.connection.delay.lock() = Some(Arc::new(delay));
 }
 
-/// Simulates a crash: the coordinator sends nothing more, and its session is left to expire.
+/// Simulates a crash of the coordinator's process: its work stops, it sends nothing more, and its session is
+/// left to expire.
+///
+/// The work of its workers, jobs and shard groups, and of [`lead`](crate::ElectorExt::lead), is dropped at the
+/// `await` where it is waiting, and is never started again. Work that is running during this call, or that
+/// calls this function itself, continues until it next waits. The workers end with
+/// [`Closed`](ErrorKind::Closed).
+///
+/// The library cannot stop code that it does not run: tasks and threads that the application has spawned, and code
+/// that calls [`campaign`](crate::Elector::campaign) itself. Their [`check`](crate::LeadershipHandle::check) fails
+/// from now on, but the test must abort them.
 pub fn crash(coordinator: &Coordinator) {
     process(coordinator).backend.connection.crash();
     process(coordinator).sessions.crash();

@@ -100,7 +100,9 @@ impl Process for MemoryProcess {
     }
 
     fn crash(&self) {
-        memory::crash(&self.coordinator);
+        // `memory::crash` would also end the process's leaderships at once, so the conformance tests could
+        // not check their deadlines.
+        memory::sever(&self.coordinator);
     }
 
     async fn expire(&self) {
