@@ -144,7 +144,8 @@ type Source = Arc<dyn StdError + Send + Sync>;
 /// The error type of all backends.
 ///
 /// `Display` prints one line with the backend, the operation, the election, the cause and a suggested remedy.
-/// The line never contains secrets.
+/// The line never contains secrets. `Debug` prints the same line followed by any further causes, so an error
+/// that `main` returns is readable. `{:#?}` prints the fields.
 ///
 /// Because the line includes the direct cause, [`source`](StdError::source) skips that cause, as
 /// [`std::io::Error`] does. A report of the whole error chain therefore names each cause once. To get the
@@ -314,6 +315,16 @@ impl fmt::Display for Error {
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !f.alternate() {
+            let mut line = self.to_string();
+            for cause in self.causes().map(one_line) {
+                // Many errors quote their cause themselves.
+                if !line.contains(&cause) {
+                    line = format!("{line}: {cause}");
+                }
+            }
+            return f.write_str(&line);
+        }
         f.debug_struct("Error")
             .field("kind", &self.0.kind)
             .field("operation", &self.0.operation)

@@ -140,3 +140,17 @@ fn out_of_range_timings_are_rejected() {
         let _ = bad.validity();
     }
 }
+
+/// `main` and `unwrap` print an error with `Debug`.
+#[test]
+fn the_debug_form_of_an_error_is_readable_and_names_each_cause() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("transport error")]
+    struct Transport(#[source] std::io::Error);
+
+    let error = Error::invalid_config("`ttl` is too short").with_backend("etcd");
+    assert_eq!(format!("{error:?}"), "etcd: configure: invalid configuration: `ttl` is too short");
+    let error = error.with_source(Transport(std::io::Error::other("connection refused")));
+    assert_eq!(format!("{error:?}"), format!("{error}: connection refused"));
+    assert!(format!("{error:#?}").contains("kind: InvalidConfig"));
+}

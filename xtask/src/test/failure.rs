@@ -20,15 +20,12 @@ const KNOWN: &[&str] = &[
     "TIMING",
     "SET-UP",
     "not exercised",
-    // The helpers that wait with a bound, and `ErrorKind::Timeout`.
+    // The helpers that wait with a bound, and the error kinds `Timeout` and `Unavailable`.
     "timed out",
+    "unavailable",
     // tokio's `Elapsed`. Here and below, `unwrap` prints the first form and `?` the second.
     "Elapsed(())",
     "deadline has elapsed",
-    // A request that was not answered in time.
-    "Error { kind: Timeout",
-    "Error { kind: Unavailable",
-    "unavailable",
     // The tests' own clients of ZooKeeper and etcd.
     "ConnectionLoss",
     "connection to server has lost",
@@ -217,13 +214,13 @@ mod tests {
             "assertion `left == right` failed: timed out\n  left: 3\n right: 4",
             "Condition failed: `leader.check() == Err(Loss::Unproven)` (Ok(FencingToken(3)) vs Err(Unproven))",
             "Leadership(LeadershipHandle { token: FencingToken(3), valid: Err(Unproven) })",
-            "[Disconnected { error: Error { kind: Unavailable } }, Elected(3), Elected(2)]",
+            "[Err(etcd: observe: unavailable: no server answers), Elected(3), Elected(2)]",
             "2026-01-01T00:00:00Z  WARN election: renew: timed out: retry",
             &format!("{UNWRAP}: Deposed"),
-            "confirmed: Error { kind: NotLeader, operation: Resign, source: Some(Deposed) }",
+            "confirmed: resign: not the leader: the leadership has ended (this leader's record was deleted)",
             "it leads: Unproven",
-            "confirmed: Error { kind: NotLeader, operation: Resign, source: Some(Unproven) }",
-            "elected: Error { kind: SessionLost, operation: Campaign }",
+            "confirmed: resign: not the leader: the leadership has ended (the service did not confirm)",
+            "elected: etcd: campaign in election \"e\": session lost: campaign again",
             "assertion `left == right` failed\n  left: Unproven\n right: Deposed",
             "",
         ] {
@@ -241,6 +238,7 @@ mod tests {
             "no panic: JoinError::Panic(Id(9), \"timed out after 2s waiting for a renewal\", ...)",
             "assertion `left == right` failed\n  left: Timeout\n right: NotLeader",
             &format!("{UNWRAP}: Elapsed(())"),
+            &format!("{UNWRAP}: zk: resign in election \"e\": timed out: retry"),
         ] {
             assert!(panic_is_repeated(message), "{message}");
         }
@@ -282,7 +280,7 @@ mod tests {
             (include_str!("../../../verification/history/src/checker/report.rs"), &[SAFETY_BROKEN][..]),
             (laws, &[SAFETY_BROKEN, LEFT_BEHIND, "\"TIMING", "\"timed out"]),
             (testkit, &["\"timed out"]),
-            (errors, &["\"unavailable", "\"timed out", "(\"Error\")"]),
+            (errors, &["\"unavailable", "\"timed out"]),
         ] {
             assert_eq!(words.iter().find(|word| !source.contains(**word)), None);
         }
