@@ -1,6 +1,6 @@
 //! Rate-limited logging, so that a persistent failure or a long wait does not flood the log.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -38,29 +38,43 @@ fn is_due(logged: &mut BTreeMap<String, Instant>, reason: &str, now: Instant) ->
     due
 }
 
+/// The waits that [`log_waiting`] has logged in the current [`PERIOD`].
+struct WaitsLogged {
+    since: Option<Instant>,
+    waits: BTreeSet<String>,
+}
+
+impl WaitsLogged {
+    const LIMIT: usize = 100;
+
+    const fn new() -> Self {
+        Self { since: None, waits: BTreeSet::new() }
+    }
+
+    fn is_due(&mut self, wait: impl Display, now: Instant) -> bool {
+        if self.since.is_none_or(|since| now.saturating_duration_since(since) >= PERIOD) {
+            self.since = Some(now);
+            self.waits.clear();
+        }
+        self.waits.len() < Self::LIMIT && self.waits.insert(wait.to_string())
+    }
+}
+
 /// Awaits `wait`, and logs the candidate being waited for: at the start, then once a minute.
+///
+/// A call for the same candidate and token does not repeat the line within that minute. Backends begin a new
+/// wait whenever the record ahead changes, and a leader may change its value after every unit of work.
 ///
 /// A process may wait in thousands of elections, so these lines are limited to 100 a minute per process.
 ///
 /// # Cancel safety
 /// Cancel safe if `wait` is.
 pub async fn log_waiting<F: Future>(election: &str, ahead: &str, token: impl Display, wait: F) -> F::Output {
-    const LINES: usize = 100;
-    /// The start of the current period, and the number of lines in it.
-    static LOGGED: Mutex<(Option<Instant>, usize)> = Mutex::new((None, 0));
+    static LOGGED: Mutex<WaitsLogged> = Mutex::new(WaitsLogged::new());
     let begun = tokio::time::Instant::now();
     tokio::pin!(wait);
     loop {
-        let line = {
-            let mut logged = LOGGED.lock();
-            let now = Instant::now();
-            if logged.0.is_none_or(|begun| now.saturating_duration_since(begun) >= PERIOD) {
-                *logged = (Some(now), 0);
-            }
-            logged.1 += 1;
-            logged.1
-        };
-        if line <= LINES {
+        if LOGGED.lock().is_due(format_args!("{election} {ahead} {token}"), Instant::now()) {
             let waited = rounded(begun.elapsed());
             tracing::info!(election, ahead, %token, ?waited, "waiting for the candidate ahead");
         }
