@@ -159,3 +159,33 @@ async fn paxos_members_that_stop_together_keep_the_quorum() -> Result<()> {
     };
     groups_stop_together(start).await
 }
+
+/// Closes two of three members, and checks what the third reports.
+async fn the_last_member_reports_the_missing_quorum(members: Vec<Coordinator>) -> Result<()> {
+    while members[2].candidates("billing").await.is_err() {
+        sleep(Duration::from_millis(50)).await;
+    }
+    members[0].close().await.ok();
+    members[1].close().await.ok();
+    // The member may need a moment to notice that its connections have closed.
+    let expected = "only 1 of 3 members is reachable, and 2 are needed";
+    while !members[2].candidates("billing").await.is_err_and(|error| error.to_string().contains(expected)) {
+        sleep(Duration::from_millis(50)).await;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_member_without_a_quorum_says_how_many_members_it_reaches() -> Result<()> {
+    let data = tempfile::tempdir()?;
+    let free = addresses(6)?;
+    let raft_member = async |node: usize| -> Result<_> {
+        let url = format!("raft://{}?node={node}&data={}/{node}", free[..3].join(","), data.path().display());
+        Ok(Coordinator::connect(url.parse::<election_raft::Config>()?).await?)
+    };
+    let list = free[3..].join(",");
+    let raft = try_join_all((1..=3).map(&raft_member)).await?;
+    let paxos = try_join_all((1..=3).map(|node| paxos_member(&list, node))).await?;
+    let groups = [raft, paxos].map(the_last_member_reports_the_missing_quorum);
+    timeout(PATIENCE, try_join_all(groups)).await?.map(drop)
+}

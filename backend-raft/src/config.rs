@@ -284,7 +284,8 @@ impl Config {
     }
 
     /// Returns whether the session TTL is long enough for sessions to outlast a
-    /// [failover](RaftTiming::failover) of the Raft leader.
+    /// [failover](RaftTiming::failover) of the Raft leader. A failover also needs at least three members, which
+    /// this method does not check.
     ///
     /// If it is not, a crash of the Raft leader ends every leadership in the group, and the candidates
     /// campaign again. Such a configuration is still safe, and shorter sessions replace a crashed leader
@@ -305,6 +306,13 @@ impl Config {
     /// Describes the result of [`survives_failover`](Self::survives_failover) for the startup log.
     pub(crate) fn failover_summary(&self) -> String {
         let Timing { ttl, renew_every, .. } = self.group().timing();
+        // Without the Raft leader, the rest of such a group is not a majority.
+        if self.servers.len() < 3 {
+            return format!(
+                "sessions have a TTL of {ttl:?}. The URL lists fewer than three members: a group of that size \
+                 elects no leader while any member is down"
+            );
+        }
         let left = self.validity_at_crash();
         let failover = self.raft.failover();
         let (verb, advice) = if self.survives_failover() {

@@ -223,7 +223,7 @@ fn every_profile_is_valid() {
 
 #[test]
 fn sessions_survive_a_failover_with_every_profile_but_lan() {
-    let config = |profile| Config::new(["[::1]:1"]).with_profile(profile);
+    let config = |profile| Config::new(["[::1]:1", "[::1]:2", "[::1]:3"]).with_profile(profile);
     for profile in [Profile::Fast, Profile::Default, Profile::Wan] {
         assert!(config(profile).survives_failover(), "{}", config(profile).failover_summary());
     }
@@ -235,6 +235,14 @@ fn sessions_survive_a_failover_with_every_profile_but_lan() {
          for at least 78ms, and a failover takes up to 90ms (raise `ttl` if they should survive)"
     );
     assert!(lan.with_ttl(Duration::from_millis(200)).survives_failover());
+}
+
+#[test]
+fn a_group_of_one_or_two_members_does_not_claim_to_survive_a_crash() {
+    for servers in [&["[::1]:1"][..], &["[::1]:1", "[::1]:2"]] {
+        let summary = Config::new(servers.iter().copied()).failover_summary();
+        assert!(!summary.contains("survive") && summary.contains("while any member is down"), "{summary}");
+    }
 }
 
 /// With the profile `fast` a crashed leader is replaced within a second, even if the Raft leader crashed with it.

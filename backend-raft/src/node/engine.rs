@@ -15,6 +15,7 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::raft_adapter::Raft;
 use crate::types::{NodeId, TypeConfig};
@@ -31,19 +32,32 @@ pub(super) struct RaftEngine {
     proposals: mpsc::Sender<Proposal>,
     /// How long a write or a quorum round may take.
     timeout: Duration,
+    /// Cancelled before Raft is shut down.
+    stopping: CancellationToken,
 }
 
 impl RaftEngine {
     pub(super) fn start(raft: Raft, timeout: Duration) -> Self {
         let (proposals, queue) = mpsc::channel(limits::MAX_PENDING_WRITES);
         spawn(propose_in_batches(raft.clone(), queue));
-        Self { raft, proposals, timeout }
+        Self { raft, proposals, timeout, stopping: CancellationToken::new() }
     }
 
     /// Stops Raft and waits for it. May be called more than once.
     pub(super) async fn shutdown(&self) {
+        self.stopping.cancel();
         if let Err(error) = self.raft.try_shutdown().await {
             tracing::warn!(%error, "Raft did not stop cleanly");
+        }
+    }
+
+    /// Awaits `call`, but abandons it when the shutdown begins. openraft logs errors for every call that is still
+    /// waiting when Raft stops, even in an orderly shutdown.
+    pub(super) async fn unless_stopping<T>(&self, call: impl Future<Output = T>) -> Result<T, Failure> {
+        tokio::select! {
+            biased;
+            () = self.stopping.cancelled() => Err(fatal("the node is shutting down")),
+            output = call => Ok(output),
         }
     }
 
@@ -84,7 +98,7 @@ impl RaftEngine {
 
     async fn ask_quorum(&self) -> Result<u64, Failure> {
         loop {
-            match self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await {
+            match self.unless_stopping(self.raft.get_read_linearizer(ReadPolicy::ReadIndex)).await? {
                 Ok(read) => return Ok(read.read_log_id().index()),
                 // Retry. This is not a busy loop, because openraft returns this error only after waiting for
                 // its maximum election timeout.

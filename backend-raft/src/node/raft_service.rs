@@ -96,7 +96,8 @@ impl RaftService {
             Request::Status => Ok(Response::Status(status::local(&self.ctx))),
             Request::Confirm => status::confirm_leader(&self.ctx).await.map(Response::Confirmed),
             Request::Peer(message) => {
-                let response = self.serve_raft(id, raft_messages::decode(&message)?).await?;
+                let served = self.serve_raft(id, raft_messages::decode(&message)?);
+                let response = self.ctx.engine.unless_stopping(served).await??;
                 raft_messages::encode(&response).map(Response::Peer)
             }
             _ => Err(Failure::Forbidden {

@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::client::NodeClient;
 use super::client_connection::{Reply, Subscription};
-use super::error::{CallError, ClusterError};
+use super::error::{CallError, ClusterError, MissingQuorum};
 use super::limits;
 use super::member_list::{Clients, MemberList};
 use super::protocol::{Answer, Failure, HandshakeError, Item, Lifecycle, Request, Response};
@@ -174,6 +174,7 @@ impl ClusterClient {
         let mut redirects = 0;
         let mut visited = BTreeSet::new();
         let mut rejected_by = BTreeSet::new();
+        let mut unanswered = BTreeSet::new();
         // `reported` is the error to return if time runs out. A handshake rejection is never stored in it,
         // because callers would treat the rejection as permanent. One member's rejection need not be
         // permanent: the other members may accept the request once they have elected a leader.
@@ -198,6 +199,9 @@ impl ClusterClient {
                 }
             };
             visited.insert(target);
+            if matches!(error, CallError::Connection(_) | CallError::Timeout(_)) {
+                unanswered.insert(target);
+            }
             let new_leaders = new_leaders.get_or_insert_with(|| match &self.local {
                 Some((_, node)) => node.leaders(),
                 None => stream::pending().boxed(),
@@ -237,8 +241,10 @@ impl ClusterClient {
             // An attempt with no time left would only replace a useful error with a timeout.
             let time_left = time_left();
             if fatal || time_left < Duration::from_millis(1) {
+                let missing_quorum = self.missing_quorum(&unanswered).filter(|_| !fatal);
                 self.members.restore_seeds();
-                return Err(self.error(within, if fatal { error } else { reported }));
+                let error = self.error(within, if fatal { error } else { reported });
+                return Err(ClusterError { missing_quorum, ..error });
             }
             // Start to back off only after one attempt per member. An early failure is usually a redirect or
             // a crashed leader, and the next member may answer at once.
@@ -400,7 +406,31 @@ impl ClusterClient {
 
     fn error(&self, within: Duration, last: CallError) -> ClusterError {
         let has_answered = self.has_answered.load(Ordering::Relaxed);
-        ClusterError { members: self.addresses(), within, last, has_answered }
+        ClusterError { members: self.addresses(), within, last, has_answered, missing_quorum: None }
+    }
+
+    /// Returns the unreachable voters if the others are too few for a quorum. A voter is unreachable if it is in
+    /// `unanswered` and has no open connection.
+    ///
+    /// Returns `None` if no voter is reachable. The fault is then more likely in this process's URL or network.
+    fn missing_quorum(&self, unanswered: &BTreeSet<NodeId>) -> Option<Box<MissingQuorum>> {
+        let voters = self.members.voters();
+        let own = self.running_member().map(|(own, _)| *own);
+        let unreachable: Vec<&str> = voters
+            .iter()
+            .filter(|(id, client)| unanswered.contains(id) && Some(**id) != own && !client.is_connected())
+            .map(|(_, client)| client.address())
+            .collect();
+        let reachable = voters.len() - unreachable.len();
+        let needed = voters.len() / 2 + 1;
+        (1..needed).contains(&reachable).then(|| {
+            Box::new(MissingQuorum {
+                reachable,
+                needed,
+                voters: voters.len(),
+                unreachable: unreachable.join(", "),
+            })
+        })
     }
 
     /// Makes later requests start with another member. Call it when the presumed leader is slow.

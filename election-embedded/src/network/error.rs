@@ -126,6 +126,23 @@ pub struct ClusterError {
     pub last: CallError,
     /// Whether the cluster has ever answered this process.
     pub(super) has_answered: bool,
+    /// Set if this process reaches too few members for a quorum.
+    pub(super) missing_quorum: Option<Box<MissingQuorum>>,
+}
+
+/// How many voting members a process reaches, if they are too few for a quorum.
+#[derive(Debug, Clone, thiserror::Error)]
+#[error(
+    "only {reachable} of {voters} members {} reachable, and {needed} are needed for a quorum: start the missing \
+     members, or check the network path to them ({unreachable})",
+    if *reachable == 1 { "is" } else { "are" }
+)]
+pub(super) struct MissingQuorum {
+    pub(super) reachable: usize,
+    pub(super) needed: usize,
+    pub(super) voters: usize,
+    /// The addresses of the other members.
+    pub(super) unreachable: String,
 }
 
 impl ClusterError {
@@ -164,6 +181,10 @@ impl fmt::Display for ClusterError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let members = &self.members;
         let within = rounded(self.within);
+        // The last error is then only a symptom, such as a member's response that it is not the leader.
+        if let Some(missing_quorum) = &self.missing_quorum {
+            return missing_quorum.fmt(f);
+        }
         match &self.last {
             // Show these errors without the prefix "no member answered as the group's leader". That would be
             // wrong, because the group leader did answer, or was never asked.
@@ -199,6 +220,7 @@ mod tests {
             within: Duration::ZERO,
             last,
             has_answered,
+            missing_quorum: None,
         };
         let swapped = || CallError::Refused(HandshakeError::Node { theirs: 2, ours: 1 });
         assert!(error(true, swapped()).is_transient());

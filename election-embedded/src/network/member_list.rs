@@ -29,6 +29,8 @@ struct State {
     current: Arc<Clients>,
     /// The members that the cluster reported last.
     reported: BTreeSet<NodeId>,
+    /// The reported members that vote.
+    voters: BTreeSet<NodeId>,
     /// Members that the cluster no longer reports. They are never contacted again: their keys may be compromised.
     removed: BTreeSet<NodeId>,
 }
@@ -71,6 +73,14 @@ impl MemberList {
         self.state.lock().current.clone()
     }
 
+    /// Returns the voting members. Until the cluster has reported its members, assumes that all seeds vote.
+    pub(super) fn voters(&self) -> Clients {
+        let State { current, voters, .. } = &*self.state.lock();
+        let mut clients = Clients::clone(current);
+        clients.retain(|id, _| voters.is_empty() || voters.contains(id));
+        clients
+    }
+
     /// Returns the member after `id`, wrapping around.
     pub(super) fn after(&self, id: NodeId) -> NodeId {
         self.first_from(Bound::Excluded(id)).0
@@ -93,7 +103,8 @@ impl MemberList {
         if members.is_empty() {
             return;
         }
-        let State { current, reported, removed } = &mut *self.state.lock();
+        let State { current, reported, voters, removed } = &mut *self.state.lock();
+        *voters = members.iter().filter(|member| member.votes).map(|member| member.id).collect();
         let client = |Member { id, address, .. }: &Member| {
             let known = current.get(id).or_else(|| self.seeds.get(id));
             (*id, known.cloned().unwrap_or_else(|| self.new_client(*id, address)))
