@@ -22,7 +22,8 @@ use crate::{
 ///
 /// Without ELECTION, call it from the COMMAND of `elect run` or `elect cron`. It then loads or saves under
 /// that leadership, even while COMMAND is being stopped. Under `elect cron`, the value is the job's cursor:
-/// the part of the checkpoint, up to 2 KiB, that is reserved for COMMAND.
+/// the part of the checkpoint, up to 2 KiB, that is reserved for COMMAND. It is empty at the start of each
+/// tick, unless `elect cron` has --keep-checkpoint.
 ///
 /// The value is printed as it was saved, without a trailing newline. It is empty if nothing was ever saved.
 #[derive(Debug, Args)]

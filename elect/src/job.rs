@@ -41,6 +41,11 @@ pub(crate) struct JobOptions {
     /// Never starts a tick twice: an interrupted tick is not repeated, and a failed tick is not retried
     #[arg(long)]
     pub(crate) at_most_once: bool,
+    /// Lets each tick load the value that earlier ticks saved with `elect checkpoint --save`
+    ///
+    /// Without this option, only another attempt at the same tick loads that value.
+    #[arg(long)]
+    keep_checkpoint: bool,
     /// Maximum number of attempts per tick. After a failed attempt, a waiting machine takes over [default: 3]
     ///
     /// Without this option or --retry-delay, `elect crontab` repeats only interrupted runs, not failed runs.
@@ -83,6 +88,7 @@ impl JobOptions {
     pub(crate) fn or(self, defaults: Self) -> Self {
         Self {
             at_most_once: self.at_most_once || (defaults.at_most_once && !self.asks_for_retries()),
+            keep_checkpoint: self.keep_checkpoint || defaults.keep_checkpoint,
             attempts: self.attempts.or(defaults.attempts),
             retry_delay: self.retry_delay.or(defaults.retry_delay),
             drain: self.drain.or(defaults.drain),
@@ -220,6 +226,9 @@ impl Job {
         job = options.retry_delay.map(Backoff::constant).into_iter().fold(job, Job::with_backoff);
         if options.at_most_once {
             job = job.at_most_once();
+        }
+        if options.keep_checkpoint {
+            job = job.keep_cursor();
         }
         job = options.attempts.into_iter().fold(job, Job::with_attempts);
         job = options.catch_up.into_iter().fold(job, Job::with_catch_up);

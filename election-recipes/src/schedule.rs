@@ -1,15 +1,16 @@
 //! Scheduled jobs that run once per tick, on one of several processes.
 //!
 //! ```no_run
-//! # use election_recipes::schedule::{Job, Schedule, Tick};
+//! # use election_recipes::schedule::{Job, Run, Schedule};
 //! # use election_core::{Coordinator, Result};
-//! # async fn send_report(idempotency_key: Tick) -> std::io::Result<()> { Ok(()) }
+//! # async fn send_report(idempotency_key: &str) -> std::io::Result<()> { Ok(()) }
 //! # async fn run(coordinator: Coordinator) -> Result<()> {
 //! let job = Job::new(&coordinator, "report", Schedule::cron("0 3 * * *", "Europe/Berlin")?)?;
-//! let worker = job.spawn(|run| send_report(run.tick()))?;
+//! let worker = job.spawn(async |run: Run| send_report(run.key()).await)?;
 //! worker.stopping_on_signal().await;
 //! worker.shutdown().await?;
-//! coordinator.close().await
+//! coordinator.close().await.ok(); // if this fails, the session expires by itself
+//! Ok(())
 //! # }
 //! ```
 //!
@@ -24,7 +25,7 @@
 //! - **Every tick is accounted for.** A tick that does not finish appears in the log, the metrics and the
 //!   [`State`], with its [`Reason`]. [`Job::run_manually`] runs such a tick again.
 //! - **An effect in another service happens exactly once only if that service supports idempotency keys.**
-//!   Pass the tick as the key. A paused leader's work can also overlap its successor's work: see
+//!   Derive the key from [`Run::key`]. A paused leader's work can also overlap its successor's work: see
 //!   [`fencing`](election_core::fencing).
 //! - **Each job needs a dedicated election**, and every candidate of that election must run the job. To run
 //!   several jobs in one process, spawn each job separately.

@@ -9,12 +9,14 @@
 //!     let worker = ShardGroup::new(&coordinator, "billing", 64)?.spawn(work)?;
 //!     worker.stopping_on_signal().await;
 //!     worker.shutdown().await?;
-//!     coordinator.close().await
+//!     coordinator.close().await.ok(); // if this fails, the session expires by itself
+//!     Ok(())
 //! }
 //!
 //! async fn work(shard: u32, leadership: LeadershipHandle) -> Result<()> {
 //!     while let Ok(token) = leadership.check() {
-//!         println!("charging the customers of shard {shard} with token {token}");
+//!         // Do one unit of work here, with an idempotency key or in one fenced transaction.
+//!         println!("working on shard {shard} with token {token}");
 //!         leadership.sleep(Duration::from_secs(1)).await?;
 //!     }
 //!     Ok(())

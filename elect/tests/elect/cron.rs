@@ -121,6 +121,21 @@ async fn an_interrupted_tick_goes_on_from_its_cursor_unless_it_runs_at_most_once
 }
 
 #[tokio::test]
+async fn a_run_loads_the_checkpoint_of_an_earlier_tick_only_if_asked_to() -> Result<()> {
+    let script = r#"echo "from $("$ELECT" checkpoint)"; "$ELECT" checkpoint --save 15"#;
+    let site = Site::any().await?;
+    for (options, expected) in [
+        (&["--once"][..], "from \n"),
+        (&["--now"], "from \n"),
+        (&["--now", "--keep-checkpoint"], "from 15\n"),
+    ] {
+        let ended = finish(&cron(&site, options, RARELY, script)).await?;
+        assert_eq!(ended.stdout, expected, "{options:?}: {ended:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn sighup_and_sigquit_interrupt_only_a_job_that_dies_of_them() -> Result<()> {
     let site = Site::any().await?;
     let start = |script: &str| Running::start(&wrapped(&["--default-signal"], &once(&site, &[], script)));

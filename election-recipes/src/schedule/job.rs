@@ -25,6 +25,7 @@ pub struct Job {
     pub(super) worker: WorkerBuilder,
     pub(super) schedule: Schedule,
     pub(super) is_at_most_once: bool,
+    pub(super) keeps_cursor: bool,
     pub(super) attempts: u32,
     pub(super) backoff: Backoff,
     pub(super) timeout: Duration,
@@ -63,6 +64,7 @@ impl Job {
             election: ElectionName::new(name)?,
             schedule,
             is_at_most_once: false,
+            keeps_cursor: false,
             attempts: 3,
             backoff: Backoff::new(Duration::from_secs(1), Duration::from_secs(60)),
             timeout: Duration::MAX,
@@ -95,6 +97,15 @@ impl Job {
     /// [service recovered](election_core::Checkpoint::epoch_age), plus the [tolerance](Self::with_tolerance).
     pub fn at_most_once(self) -> Self {
         Self { is_at_most_once: true, ..self }
+    }
+
+    /// Makes every run start from the [cursor](super::Run::cursor) that was saved last, even if an earlier tick
+    /// saved it. By default each tick starts with an empty cursor.
+    ///
+    /// Use this for work that continues from tick to tick, such as exporting the rows that are new since the
+    /// previous export.
+    pub fn keep_cursor(self) -> Self {
+        Self { keeps_cursor: true, ..self }
     }
 
     /// Sets how many attempts a tick gets before it counts as failed. The default is 3, and 0 counts as 1.

@@ -10,6 +10,7 @@ use election_core::recipe::{ErrorExt, LeadershipExt};
 use election_core::{Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation, Result, StopReason};
 use tokio::time::{Instant, sleep_until};
 
+use super::job::Job;
 use super::state::{LastRun, LastTick, MAX_CURSOR_BYTES, State};
 use super::store::Store;
 use super::tick::Tick;
@@ -19,17 +20,22 @@ pub(super) const TIMED_OUT: Loss = Loss::Stopped(StopReason::TimedOut);
 
 /// A handle to one attempt at one tick, which is passed to the job's work. Clones refer to the same attempt.
 ///
-/// Long-running work should call [`check`](Self::check) before each step, and save its progress:
+/// Long-running work should call [`check`](Self::check) once before each unit of work, and save its progress after
+/// the unit. The process can die between the two, so the next attempt may repeat one unit. Give each unit an
+/// idempotency key that is derived from [`key`](Self::key):
 ///
 /// ```
 /// # use election_recipes::schedule::Run;
-/// # async fn export_page_after(cursor: &[u8]) -> Option<Vec<u8>> { None }
-/// async fn export(run: Run) -> election_core::Result<()> {
-///     loop {
+/// # async fn customer_after(cursor: &[u8]) -> Option<String> { None }
+/// # async fn charge(customer: &str, idempotency_key: &str) {}
+/// async fn bill(run: Run) -> election_core::Result<()> {
+///     // The cursor is empty at the start of each tick.
+///     while let Some(customer) = customer_after(&run.cursor()).await {
 ///         run.check()?; // if this fails, the next attempt resumes from the cursor
-///         let Some(cursor) = export_page_after(&run.cursor()).await else { return Ok(()) };
-///         run.save_cursor(cursor).await?;
+///         charge(&customer, &format!("{}/{customer}", run.key())).await;
+///         run.save_cursor(customer).await?;
 ///     }
+///     Ok(())
 /// }
 /// ```
 #[derive(Debug, Clone)]
@@ -43,6 +49,7 @@ struct Attempt {
     leadership: LeadershipHandle,
     started: LastTick,
     key: String,
+    keeps_cursor: bool,
     began: Instant,
     /// The summary of this run that was saved when the attempt started.
     summary: Option<LastRun>,
@@ -72,14 +79,15 @@ pub(super) enum Ending {
 }
 
 impl Run {
-    pub(super) fn new(store: Arc<Store>, started: LastTick, key: String, timeout: Duration) -> Self {
-        let times_out = Instant::now().checked_add(timeout);
+    pub(super) fn new(store: Arc<Store>, started: LastTick, key: String, job: &Job) -> Self {
+        let times_out = Instant::now().checked_add(job.timeout);
         Self(Arc::new(Attempt {
             leadership: store.leadership.child(),
             summary: store.state().last_run,
             store,
             started,
             key,
+            keeps_cursor: job.keeps_cursor,
             began: Instant::now(),
             took: OnceLock::new(),
             exit_code: OnceLock::new(),
@@ -155,7 +163,7 @@ impl Run {
         self.report_timeout()
     }
 
-    /// Returns the tick, which is the idempotency key of the work.
+    /// Returns the tick. For an idempotency key, use [`key`](Self::key), which also distinguishes manual runs.
     #[must_use]
     pub fn tick(&self) -> Tick {
         self.0.started.tick
@@ -177,7 +185,8 @@ impl Run {
         self.0.started.attempts
     }
 
-    /// Returns the leadership under which this attempt runs.
+    /// Returns the leadership under which this attempt runs. Pass it, or its election and token, to a
+    /// [fence](election_core::fencing).
     ///
     /// The handle is told to stop when the attempt ends, but not at the job's timeout. Calling
     /// `save_checkpoint` on the handle fails, because the checkpoint holds the schedule's state: use
@@ -272,10 +281,14 @@ impl Run {
         self.end(Ending::Abandoned);
     }
 
-    /// Returns the job's cursor: the progress that was last saved, by any attempt at any tick. It is empty at first.
+    /// Returns the cursor: the progress that this attempt, or an earlier attempt at the same tick, saved last.
+    ///
+    /// Each tick, and each [manual run](Job::run_manually), starts with an empty cursor. The rerun of an unfinished
+    /// tick resumes from that tick's cursor, unless another run has saved a cursor since. With
+    /// [`keep_cursor`](Job::keep_cursor), every run starts from the cursor that was saved last.
     #[must_use]
     pub fn cursor(&self) -> Bytes {
-        self.0.store.state().cursor
+        self.0.store.state().cursor_for(self.key(), self.0.keeps_cursor)
     }
 
     /// Returns whether a newer cursor
@@ -286,8 +299,8 @@ impl Run {
         self.0.store.state().cursor_may_be_stale
     }
 
-    /// Saves the job's cursor, from which later attempts and ticks can resume. Saving is still allowed after
-    /// the work has been told to stop.
+    /// Saves the [cursor](Self::cursor), from which the next attempt resumes. Saving is still allowed after the
+    /// work has been told to stop.
     ///
     /// # Errors
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the cursor exceeds [`MAX_CURSOR_BYTES`].
@@ -312,7 +325,9 @@ impl Run {
                     self.tick()
                 )));
             }
-            (state.cursor, state.cursor_may_be_stale) = (cursor, false);
+            state.cursor = cursor;
+            state.cursor_key = Some(self.key().to_owned());
+            state.cursor_may_be_stale = false;
             Ok(())
         });
         // If the save failed because the leadership has ended, the work learns of the loss from this error.

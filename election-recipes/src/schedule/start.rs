@@ -119,7 +119,7 @@ impl Job {
     /// Runs `work` once in this process at an operator's request, either to rerun an earlier tick or as an
     /// extra run outside the schedule. Returns `Ok` if the work succeeds.
     ///
-    /// The work gets the job's current [cursor](Run::cursor). The work runs as the election's leader, so it
+    /// See [`Run::cursor`] for the progress that the work starts from. The work runs as the election's leader, so it
     /// does not overlap another run: the current leader resigns between two ticks. Ticks that become due in
     /// the meantime count as missed. The schedule is neither changed nor moved back.
     ///

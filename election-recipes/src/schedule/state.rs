@@ -57,9 +57,12 @@ pub struct State {
     /// [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
     #[serde(default, skip_serializing_if = "Not::not")]
     pub cursor_may_be_stale: bool,
-    /// The job's own [cursor](super::Run::cursor).
+    /// The [cursor](super::Run::cursor) that was saved last, by any run.
     #[serde(skip)]
     pub cursor: Bytes,
+    /// The [key](super::Run::key) of the run that saved the cursor, until that run's tick has finished.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cursor_key: Option<String>,
     /// Every tick up to this time has been started or skipped. Only [`rewind`](super::rewind) moves this
     /// back.
     pub handled: Tick,
@@ -214,6 +217,7 @@ impl State {
             retired_at: None,
             cursor_may_be_stale: false,
             cursor: Bytes::new(),
+            cursor_key: None,
             handled,
             tolerance: 0,
             known_after: handled,
@@ -246,6 +250,12 @@ impl State {
     #[must_use]
     pub fn unfinished(&self) -> Option<LastTick> {
         self.last.filter(|last| last.outcome == Outcome::Started)
+    }
+
+    /// Returns the cursor that the run with this [key](super::Run::key) resumes from.
+    pub(super) fn cursor_for(&self, key: &str, keeps_cursor: bool) -> Bytes {
+        let is_own = self.cursor_key.as_deref() == Some(key);
+        if is_own || keeps_cursor { self.cursor.clone() } else { Bytes::new() }
     }
 
     /// Returns the time up to which every tick has an outcome.
@@ -290,7 +300,11 @@ impl State {
         }
         self.remove_from_gaps(tick, tick);
         match result {
-            Ok(()) => self.last_success = self.last_success.max(Some(tick)),
+            Ok(()) => {
+                self.last_success = self.last_success.max(Some(tick));
+                // A finished tick that runs again, after a forced rerun or a rewind, starts from the beginning.
+                self.cursor_key.take_if(|key| *key == tick.to_string());
+            }
             Err(reason) => self.add_gap(Gap::of(tick, reason)),
         }
         outcome

@@ -300,7 +300,7 @@ impl Runner<'_> {
             job.warn_if_out_of_step(tick);
         }
         let key = if self.goal == Goal::Now { manual_run_key(job.clock.now()) } else { tick.to_string() };
-        let run = Run::new(store.clone(), started, key, job.timeout);
+        let run = Run::new(store.clone(), started, key, job);
         *self.latest.lock() = Some(run.clone());
         let cursor = run.cursor();
         let limit = job.timeout.saturating_add(job.grace);
@@ -458,8 +458,10 @@ impl Runner<'_> {
                  run may overlap a scheduled run"
             );
         }
+        let has_progress =
+            |other: &LastTick| !before.cursor_for(&other.tick.to_string(), self.job.keeps_cursor).is_empty();
         if let Some(other) =
-            before.unfinished().filter(|other| other.tick != started.tick && !before.cursor.is_empty())
+            before.unfinished().filter(|other| other.tick != started.tick && has_progress(other))
         {
             return Err(refused(format!(
                 "the tick {} is partly done, and this run would share its cursor (saved progress): let the job finish that tick first",

@@ -28,6 +28,8 @@ impl Runner<'_> {
             // Keep the service's older cursor. If the service was restored from a backup, the application's
             // data may have been restored too, and the newer cursor would then skip work.
             known.cursor = take(&mut loaded.cursor);
+            // That cursor may be the middle of a tick that has since finished, so no tick resumes from it.
+            known.cursor_key = None;
             *loaded = known;
             loaded.doubt_until(self.job.now());
         }

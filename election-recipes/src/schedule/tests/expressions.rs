@@ -250,6 +250,7 @@ fn the_format_of_the_checkpoint_is_fixed() {
     assert_eq!(state.encode().unwrap(), saved.as_bytes());
     state.schedule = format!("CRON_TZ=America/Argentina/ComodRivadavia {}", "1".repeat(512));
     state.cursor = vec![0; MAX_CURSOR_BYTES].into();
+    state.cursor_key = Some("2027-01-05T09:30:10.250913Z".into());
     (0..100).for_each(|n| state.add_gap(Gap::of(at(n), Reason::ScheduleChanged)));
     state.counts.by_outcome().into_iter().for_each(|(outcome, _)| state.counts.add(outcome, u64::MAX));
     (state.tolerance, state.retired_at) = (u64::MAX, Some(at(0)));

@@ -88,6 +88,38 @@ async fn hosts_that_leave_between_ticks_are_back_in_time_to_take_over() {
     assert!(matches!(world.times()[..], [300, 305..310, 600]), "{:?}", world.times());
 }
 
+/// Work that starts at the cursor `from`, saves the cursor `to`, and then succeeds or fails.
+async fn advance(run: Run, from: &str, to: &'static str, result: Done) -> Done {
+    assert_eq!(run.cursor(), from, "attempt {} at {}", run.attempt(), run.key());
+    run.save_cursor(to).await.unwrap();
+    result
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_run_that_continues_an_unfinished_tick_gets_its_cursor() {
+    let world = World::new();
+    let job = world.job(MINUTELY).with_attempts(1);
+    world.start_once(job.clone(), |run| advance(run, "", "15", Ok(()))).exit().await.unwrap();
+    world.rerun(Manual::ForcedRerun(at(0)), |run| advance(run, "", "15", Ok(()))).exit().await.unwrap();
+    world.until(60).await;
+    world.start_once(job.clone(), |run| advance(run, "", "7", Err("no"))).exit().await.unwrap_err();
+    world.rerun(Manual::Rerun(at(60)), |run| advance(run, "7", "9", Err("no"))).exit().await.unwrap_err();
+    world.until(120).await;
+    world.start_once(job.clone(), |run| advance(run, "", "3", Err("no"))).exit().await.unwrap_err();
+    world.rerun(Manual::Rerun(at(60)), |run| advance(run, "", "5", Err("no"))).exit().await.unwrap_err();
+    world.rerun(Manual::Now, |run| advance(run, "", "15", Ok(()))).exit().await.unwrap();
+    world.rerun(Manual::Rerun(at(120)), |run| advance(run, "", "15", Ok(()))).exit().await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_job_that_keeps_its_cursor_continues_from_the_previous_tick() {
+    let world = World::new();
+    let job = world.job(MINUTELY).with_attempts(1).keep_cursor();
+    world.start_once(job.clone(), |run| advance(run, "", "15", Ok(()))).exit().await.unwrap();
+    world.until(60).await;
+    world.start_once(job, |run| advance(run, "15", "30", Ok(()))).exit().await.unwrap();
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_cursor_may_be_stale_until_it_is_saved_again() {
     let world = World::new();

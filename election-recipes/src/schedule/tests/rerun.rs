@@ -1,7 +1,7 @@
 use super::*;
 
 impl World {
-    fn rerun<F>(&self, tick: Manual, work: impl Fn(Run) -> F + Send + 'static) -> Host
+    pub(super) fn rerun<F>(&self, tick: Manual, work: impl Fn(Run) -> F + Send + 'static) -> Host
     where
         F: Future<Output = Done> + Send + 'static,
     {
