@@ -9,8 +9,8 @@
 //! use election::{Candidate, LeadershipGuard};
 //!
 //! /// Runs only on the leader. Send the token with every write: see `election::fencing`.
-//! async fn charge(Extension(leadership): Extension<LeadershipGuard>) -> String {
-//!     format!("charged under token {}\n", leadership.token())
+//! async fn refresh(Extension(leadership): Extension<LeadershipGuard>) -> String {
+//!     format!("refreshed under token {}\n", leadership.token())
 //! }
 //!
 //! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
@@ -20,7 +20,7 @@
 //! // No pause is needed, because the layer holds a guard for each request.
 //! let worker = coordinator.worker("billing").candidate(me).flag_pause(Duration::ZERO).spawn_flag()?;
 //! let layer = LeaderLayer::new(coordinator.elector("billing")?, NotLeader::Redirect);
-//! let app = Router::new().route("/charge", post(charge).route_layer(layer));
+//! let app = Router::new().route("/refresh", post(refresh).route_layer(layer));
 //!
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
 //! axum::serve(listener, app).with_graceful_shutdown(worker.stopping_on_signal()).await?;

@@ -7,15 +7,18 @@
 //! use election::LeadershipHandle;
 //!
 //! async fn run() -> election::Result<()> {
+//!     tracing_subscriber::fmt().init(); // shows the library's logs, such as why it cannot connect
 //!     let coordinator = election::connect("etcd://127.0.0.1:2379").await?;
 //!     let worker = coordinator.spawn("billing", work)?;
 //!     worker.stopping_on_signal().await; // or pass it to your server's graceful shutdown
 //!     worker.shutdown().await?;
-//!     coordinator.close().await
+//!     coordinator.close().await.ok(); // if this fails, the session expires by itself
+//!     Ok(())
 //! }
 //!
 //! async fn work(leadership: LeadershipHandle) -> election::Result<()> {
 //!     while let Ok(token) = leadership.check() {
+//!         // Do one unit of work here, with an idempotency key or in one fenced transaction.
 //!         println!("leading with token {token}");
 //!         leadership.sleep(std::time::Duration::from_secs(1)).await?;
 //!     }
@@ -35,7 +38,9 @@
 //! - [`Coordinator::transfer`] moves the leadership to another candidate.
 //! - [`memory`] is a backend for your tests, and for a single instance.
 //!
-//! Each page of the [`guide`] explains one task. Start with [a leader in your service](guide::service).
+//! Each page of the [`guide`] explains one task. Start with [a leader in your service](guide::service),
+//! and follow [the safety rules](guide#safety-rules): a leader can die between an action and its record, so an election alone
+//! does not keep a customer from [being charged twice](guide::payments).
 //!
 //! # Features
 //! No feature is enabled by default.

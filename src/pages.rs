@@ -40,6 +40,8 @@ pub mod guide {
     pub mod migration_lock {}
     #[doc = page!("own-store.md")]
     pub mod own_store {}
+    #[doc = page!("payments.md")]
+    pub mod payments {}
     #[doc = page!("postgres-client.md")]
     pub mod postgres_client {}
     #[doc = page!("postgres.md")]

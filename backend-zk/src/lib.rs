@@ -41,7 +41,8 @@
 //! let worker = coordinator.spawn("billing", work)?;
 //! worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
 //! worker.shutdown().await?;
-//! coordinator.close().await
+//! coordinator.close().await.ok(); // if this fails, the session expires by itself
+//! Ok(())
 //! # }
 //! ```
 //!

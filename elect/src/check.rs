@@ -17,7 +17,7 @@ use crate::{
 /// `elect cron`
 ///
 /// The check compares the leadership's deadline with the clock and sends no request, so it is correct even if
-/// `elect run` is paused. Call it before each action: elect check && send-invoices
+/// `elect run` is paused. Call it once before each unit of work: elect check && process-next-file
 #[derive(Debug, Args)]
 pub(crate) struct Check {
     /// Also exits with 1 if less than this time remains until the leadership's deadline, such as 200ms

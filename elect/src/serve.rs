@@ -27,7 +27,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// Reports the leader over HTTP, and shows it on a live web page
 ///
 /// With --campaign, it is a sidecar that leads on behalf of a program. That program requests /leader before
-/// each action. Without --campaign, it only observes. The server has no authentication and no TLS.
+/// each unit of work. Without --campaign, it only observes. The server has no authentication and no TLS.
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Paths:

@@ -33,13 +33,14 @@ fn the_shares_are_even_after_each_step_and_the_audit_passes() {
     let (three, four) = (&[21, 21, 22][..], &[16; 4][..]);
     let steps: Vec<_> = output.split("\n\n").skip(1).take(5).map(shares).collect();
     assert_eq!(steps, [three, four, four, three, four], "{output}");
-    assert!(output.contains("8 more charges reach the bank late, and are refused"), "TIMING: {output}");
+    assert!(output.contains("16 charges were not checkpointed"), "TIMING: {output}");
+    assert!(output.contains("The provider knew their idempotency keys"), "{output}");
     assert!(audited(&output, "invoices charged") >= 64, "TIMING: hardly any work was done: {output}");
 }
 
 #[test]
-fn without_the_fence_late_charges_are_accepted_and_the_audit_fails() {
-    let (code, output) = run(&["--no-fence"]);
+fn without_idempotency_keys_the_audit_fails() {
+    let (code, output) = run(&["--no-idempotency-key"]);
     assert!(code == Some(1) && output.contains("THE AUDIT HAS FAILED"), "{code:?}: {output}");
-    assert!(audited(&output, "charged twice") >= 8 && audited(&output, "skipped") == 0, "{output}");
+    assert!(audited(&output, "charged twice") >= 16 && audited(&output, "skipped") == 0, "{output}");
 }

@@ -19,5 +19,8 @@ async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("report", work)?;
     worker.stopping_on_signal().await;
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }

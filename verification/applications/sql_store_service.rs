@@ -22,7 +22,10 @@ async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("report", report)?;
     worker.stopping_on_signal().await; // or pass it to your server's graceful shutdown
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Runs each time this process is elected.

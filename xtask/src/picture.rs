@@ -17,15 +17,15 @@ const COLOURS: [(&str, &str); 7] = [
     ("tuned", "#8ab4f8"),
     ("killed", "#ff8a80"),
     ("paused", "#ff8a80"),
-    ("told to stop", "#ff8a80"),
-    ("refused", "#f0b45e"),
-    ("leads", "#7ee0a3"),
+    ("told to shut down", "#ff8a80"),
+    ("idempotency key", "#f0b45e"),
+    ("resumes", "#7ee0a3"),
     ("exactly once", "#7ee0a3"),
 ];
 
 const TEMPLATE: &str = r##"{% set height = 24 + 18 * lines | length -%}
 <svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 900 {{ height }}" width="900" height="{{ height }}" role="img" font-family="ui-monospace, Menlo, Consolas, 'DejaVu Sans Mono', monospace" font-size="13">
-<title>The billing demo: leaders are killed, paused and stopped, and every invoice is charged once</title>
+<title>The billing demo: leaders are killed, paused and shut down, and every invoice is charged once</title>
 <rect width="900" height="{{ height }}" rx="8" fill="#14161a"/>
 {%- for line, colour in lines %}
 <text x="16" y="{{ 26 + 18 * loop.index0 }}" fill="{{ colour }}" xml:space="preserve">{{ line | escape }}</text>
@@ -46,9 +46,10 @@ fn draw(output: &str) -> Result<String> {
         let found = lines.iter().position(|line| line.contains(words));
         found.with_context(|| format!("the demo has not printed {words:?}:\n{output}"))
     };
-    let (stop, end) = (find("told to stop")?, find("all invoices are paid")?);
+    let shutdown = find("told to shut down")?;
+    let end = find("no invoice is open")?;
     let command = format!("$ cargo {DEMO}");
-    let shown = [&[command.as_str()], &lines[..stop + 2], &["    …"], &lines[end..]].concat();
+    let shown = [&[command.as_str()], &lines[..shutdown + 3], &["    …"], &lines[end..]].concat();
     let colour =
         |line: &str| COLOURS.iter().find(|(words, _)| line.contains(words)).map_or("#e8e6e1", |it| it.1);
     let lines: Vec<_> = shown.into_iter().map(|line| (line, colour(line))).collect();
@@ -61,10 +62,13 @@ mod tests {
 
     #[test]
     fn the_picture_has_the_first_faults_and_the_summary() {
-        let svg = draw("a < b is told to stop\nc leads\nc is killed\nall invoices are paid\nonce").unwrap();
+        let svg =
+            draw("a < b is told to shut down\nb resigns\nc leads\nc is killed\nno invoice is open\nonce")
+                .unwrap();
         let svg = roxmltree::Document::parse(&svg).unwrap();
         let lines = svg.descendants().filter(|node| node.has_tag_name("text")).filter_map(|node| node.text());
-        let expected = ["a < b is told to stop", "c leads", "    …", "all invoices are paid", "once"];
+        let expected =
+            ["a < b is told to shut down", "b resigns", "c leads", "    …", "no invoice is open", "once"];
         assert_eq!(lines.skip(1).collect::<Vec<_>>(), expected);
         assert!(draw("the demo has failed").is_err());
     }

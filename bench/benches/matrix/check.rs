@@ -1,4 +1,4 @@
-//! The cost of `Leadership::check()`, which a leader calls before every action. The baseline is one clock
+//! The cost of `Leadership::check()`, which a leader calls before each unit of work. The baseline is one clock
 //! read.
 
 use std::{hint::black_box, time::Duration};

@@ -72,10 +72,14 @@ impl LeadershipHandle {
     /// Returns the fencing token if the leadership is valid at the moment of the call.
     ///
     /// This compares the deadline with the clock, so the result is correct even if the process was just paused. It
-    /// takes no lock, does not allocate and makes no system call: call it before every action.
+    /// takes no lock, does not allocate and makes no system call.
     ///
-    /// A process can still be paused between the check and the action. To be safe from that, send the token to a
-    /// resource that compares it (see [`fencing`](crate::fencing)).
+    /// Call it once before each unit of work, and then finish and record that unit. The check also fails when the
+    /// work is told to stop, so checking again before the record would lose a result at every shutdown. For the
+    /// record's fence, use [`token`](Self::token).
+    ///
+    /// A process can still be paused or killed after the check. Give each unit of work an idempotency key, or do it
+    /// in one transaction that compares the token (see [`fencing`](crate::fencing)).
     ///
     /// # Errors
     /// The reason the leadership ended, or [`Loss::Stopped`] if the work was told to stop (see
@@ -174,11 +178,11 @@ impl LeadershipHandle {
     /// ```
     /// # use std::time::Duration;
     /// # use election_core::{LeadershipHandle, Result};
-    /// # async fn send_report() {}
+    /// # async fn refresh_cache() {}
     /// async fn work(leadership: LeadershipHandle) -> Result<()> {
     ///     loop {
     ///         leadership.restart_watchdog(Duration::from_secs(30));
-    ///         send_report().await;
+    ///         refresh_cache().await;
     ///         leadership.sleep(Duration::from_secs(3600)).await?;
     ///     }
     /// }
@@ -203,12 +207,12 @@ impl LeadershipHandle {
     /// # use std::time::Duration;
     /// # use election_core::{LeadershipHandle, Result};
     /// # use tokio::sync::mpsc::Receiver;
-    /// # async fn charge(invoice: u64) {}
+    /// # async fn charge(invoice: u64, idempotency_key: &str) {}
     /// async fn work(leadership: LeadershipHandle, invoices: &mut Receiver<u64>) -> Result<()> {
     ///     loop {
     ///         leadership.restart_watchdog(Duration::from_secs(30));
     ///         let Some(invoice) = leadership.idle(invoices.recv()).await? else { return Ok(()) };
-    ///         charge(invoice).await;
+    ///         charge(invoice, &format!("invoice-{invoice}")).await;
     ///     }
     /// }
     /// ```
@@ -349,11 +353,11 @@ impl LeadershipHandle {
     /// ```
     /// # use std::time::Duration;
     /// # use election_core::LeadershipHandle;
-    /// # async fn charge_next_invoice() {}
+    /// # async fn delete_expired_rows() {}
     /// async fn work(leadership: LeadershipHandle) {
     ///     while leadership.check().is_ok() {
     ///         leadership.restart_watchdog(Duration::from_secs(30));
-    ///         charge_next_invoice().await;
+    ///         delete_expired_rows().await;
     ///     }
     /// }
     /// ```
@@ -439,6 +443,9 @@ impl LeadershipHandle {
     }
 
     /// Returns the fencing token, whether or not the leadership is still valid.
+    ///
+    /// Pass it to a [fence](crate::fencing) when you record a unit of work. The fence rejects the token if a newer
+    /// leader has written.
     #[must_use]
     pub fn token(&self) -> FencingToken {
         self.claim.token

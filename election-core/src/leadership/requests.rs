@@ -51,11 +51,15 @@ impl LeadershipHandle {
     ///
     /// ```
     /// # use election_core::{LeadershipHandle, Result};
-    /// # async fn charge_invoice_after(_: &[u8]) -> Vec<u8> { Vec::new() }
+    /// # async fn invoice_after(_: &[u8]) -> String { String::new() }
+    /// # async fn charge(invoice: &str, idempotency_key: &str) {}
     /// async fn work(leadership: LeadershipHandle) -> Result<()> {
     ///     let mut cursor = leadership.load_checkpoint().await?.value;
     ///     while leadership.check().is_ok() {
-    ///         cursor = charge_invoice_after(&cursor).await.into();
+    ///         let invoice = invoice_after(&cursor).await;
+    ///         // If this process dies before the save, the next leader repeats the charge with the same key.
+    ///         charge(&invoice, &format!("invoice-{invoice}")).await;
+    ///         cursor = invoice.into();
     ///         leadership.save_checkpoint(cursor.clone()).await?;
     ///     }
     ///     Ok(())

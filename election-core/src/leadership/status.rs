@@ -103,7 +103,7 @@ impl LeaderStatus {
     /// minutes.
     ///
     /// A guard cannot prevent the loss of the leadership, so call [`check`](LeadershipHandle::check) before
-    /// every action.
+    /// each unit of work.
     ///
     /// If a worker has several leaderships, this method returns a guard for any one of them. To get a guard
     /// for a particular election, use the status of that election's elector.

@@ -29,7 +29,8 @@ const FLAG_WATCHDOG: Duration = Duration::from_secs(30);
 /// # async fn run(coordinator: Coordinator) -> Result<()> {
 /// let me = Candidate::new("worker-1")?.with_value("10.0.0.7:8080")?;
 /// coordinator.worker("billing").candidate(me).stop_on(shutdown_signal()).run(work).await?;
-/// coordinator.close().await
+/// coordinator.close().await.ok(); // if this fails, the session expires by itself
+/// Ok(())
 /// # }
 /// ```
 ///
@@ -145,7 +146,7 @@ impl WorkerBuilder {
     /// ```
     /// # tokio::runtime::Runtime::new().unwrap().block_on(async {
     /// # let coordinator = election_core::memory::Service::default().connect();
-    /// # async fn send_report() {}
+    /// # async fn refresh_cache() {}
     /// let worker = coordinator.worker("billing").spawn_flag()?;
     /// worker.first_verdict().await;
     /// let status = worker.status();
@@ -153,7 +154,7 @@ impl WorkerBuilder {
     ///     println!("a short action");
     /// }
     /// if let Some(_guard) = status.leadership() {
-    ///     send_report().await; // a longer action, which the next leader waits for
+    ///     refresh_cache().await; // a longer action, which the next leader waits for
     /// }
     /// worker.shutdown().await
     /// # }).unwrap();

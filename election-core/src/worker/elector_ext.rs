@@ -38,16 +38,16 @@ pub trait ElectorExt: Elector {
     /// # use election_core::{memory, Candidate, ElectorExt};
     /// # tokio::runtime::Runtime::new().unwrap().block_on(async {
     /// let elector = memory::Service::default().connect().elector("billing")?;
-    /// let charged = elector
+    /// let imported = elector
     ///     .lead(Candidate::new("worker-1")?, |leadership| async move {
-    ///         let mut charged = 0;
-    ///         while charged < 3 && leadership.check().is_ok() {
-    ///             charged += 1; // charge an invoice, write it back through a fence
+    ///         let mut imported = 0;
+    ///         while imported < 3 && leadership.check().is_ok() {
+    ///             imported += 1; // import a file, in one fenced transaction
     ///         }
-    ///         charged
+    ///         imported
     ///     })
     ///     .await?;
-    /// assert_eq!(charged, 3);
+    /// assert_eq!(imported, 3);
     /// # Ok::<(), election_core::Error>(()) }).unwrap();
     /// ```
     ///

@@ -38,7 +38,8 @@ const CAMPAIGN_LAG: Duration = Duration::from_secs(1);
 /// let worker = coordinator.spawn("billing", work)?;
 /// worker.stopping_on_signal().await; // or pass it to your server's graceful shutdown
 /// worker.shutdown().await?;
-/// coordinator.close().await
+/// coordinator.close().await.ok(); // if this fails, the session expires by itself
+/// Ok(())
 /// # }
 /// ```
 ///

@@ -30,7 +30,9 @@ async fn main() -> anyhow::Result<()> {
         }
     };
     permits.stop_on(async move { done.changed().await }).spawn(work)?.join().await?;
-    coordinator.close().await.ok(); // if this fails, the session expires by itself
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
     Ok(())
 }
 

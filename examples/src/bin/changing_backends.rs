@@ -19,11 +19,15 @@ async fn main() -> anyhow::Result<()> {
         let new_coordinator = election::connect(new_url).await?;
         let new = new_coordinator.elector(new_name)?;
         worker.run(|old| hold_both(old, &*new, database)).await?;
-        new_coordinator.close().await.ok();
+        if let Err(error) = new_coordinator.close().await {
+            eprintln!("warning: {error}"); // harmless: the session expires by itself
+        }
     } else {
         worker.run(|only| work(vec![only], database)).await?;
     }
-    coordinator.close().await.ok(); // if this fails, the session expires by itself
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
     Ok(())
 }
 

@@ -48,7 +48,10 @@ async fn main() -> anyhow::Result<()> {
     tokio::spawn(axum::serve(listener, app).into_future());
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Runs a new controller each time this process is elected.
@@ -78,7 +81,7 @@ async fn reconcile(
 ) -> kube::Result<Action> {
     let (maps, leadership) = &*context;
     let keys = map.data.as_ref().map_or(0, |data| data.len()).to_string();
-    // Check before every write, as late as possible.
+    // One reconciliation is one unit of work, so check once, just before its write.
     if map.annotations().get(KEYS) != Some(&keys) && leadership.check().is_ok() {
         let mut map = Arc::unwrap_or_clone(map);
         map.annotations_mut().insert(KEYS.to_owned(), keys);

@@ -6,6 +6,9 @@ use futures::TryStreamExt;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    // The library logs why it cannot connect, and keeps trying.
+    tracing_subscriber::fmt().with_writer(std::io::stderr).with_max_level(tracing::Level::WARN).init();
+
     // Without a URL, embed a single-member Raft group.
     let url = std::env::args().nth(1).unwrap_or_else(|| {
         let data = std::env::temp_dir().join("election-example-elector");
@@ -36,5 +39,8 @@ async fn main() -> anyhow::Result<()> {
         elector.resign(leadership).await?;
         println!("{name} has resigned");
     }
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }

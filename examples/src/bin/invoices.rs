@@ -18,7 +18,10 @@ async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("invoices", move |leadership| work(database.clone(), leadership))?;
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS invoices (number bigint PRIMARY KEY)";

@@ -20,7 +20,9 @@ async fn main() -> anyhow::Result<()> {
     let lock = coordinator.elector("migration")?;
     // The first `?` is for a lost lock, the second for a failed migration.
     lock.lead(Candidate::default(), |leadership| migrate(&url, leadership)).await??;
-    coordinator.close().await.ok(); // if this fails, the session expires by itself
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
 
     println!("the schema is up to date"); // start your service here
     Ok(())

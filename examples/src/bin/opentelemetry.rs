@@ -37,7 +37,9 @@ async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("telemetry", work)?;
     worker.stopping_on_signal().await;
     worker.shutdown().await?;
-    coordinator.close().await?;
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
 
     // Flush pending telemetry.
     tracers.shutdown()?;

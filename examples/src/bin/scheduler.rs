@@ -15,11 +15,15 @@ async fn main() -> anyhow::Result<()> {
     let worker = job.spawn(report)?;
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Runs for each tick, in one of the processes.
 async fn report(run: Run) -> anyhow::Result<()> {
+    // A tick can run twice. If you send the report, pass `run.key()` as the idempotency key.
     println!("attempt {} at the report of {}", run.attempt(), run.tick());
     Ok(())
 }

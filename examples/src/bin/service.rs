@@ -21,7 +21,10 @@ async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("report", move |leadership| report(pool.clone(), leadership))?;
     axum::serve(listener, app).with_graceful_shutdown(worker.stopping_on_signal()).await?;
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Runs each time this process is elected.

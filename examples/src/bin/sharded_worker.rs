@@ -18,7 +18,10 @@ async fn main() -> anyhow::Result<()> {
     let worker = group.spawn(work)?;
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Runs in a separate task for each shard that this process owns.
@@ -37,7 +40,7 @@ async fn run_batches(shard: u32, leadership: &LeadershipHandle) -> anyhow::Resul
     println!("shard {shard}: starting at batch {batch}");
     while leadership.check().is_ok() {
         leadership.restart_watchdog(Duration::from_secs(30));
-        // Process this batch of the shard's customers here.
+        // Process this batch here, with an idempotency key: the next owner repeats it if the save is missing.
         batch += 1;
         leadership.save_checkpoint(batch.to_string()).await?;
         leadership.sleep(Duration::from_secs(1)).await.ok(); // ends early if the shard has to move

@@ -18,10 +18,13 @@ fn main() -> anyhow::Result<()> {
         let worker = coordinator.spawn("importer", on_a_thread)?;
         worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
         worker.shutdown().await?;
-        coordinator.close().await
+        if let Err(error) = coordinator.close().await {
+            eprintln!("warning: {error}"); // harmless: the session expires by itself
+        }
+        anyhow::Ok(())
     });
     runtime.shutdown_background(); // dropping the runtime would wait forever for hung work
-    Ok(outcome?)
+    outcome
 }
 
 /// Runs each time this process is elected, and may block.
@@ -29,7 +32,7 @@ fn work(leadership: &LeadershipHandle) -> anyhow::Result<()> {
     while let Ok(token) = leadership.check() {
         leadership.restart_watchdog(Duration::from_secs(30));
         println!("importing a file with token {token}");
-        std::thread::sleep(Duration::from_millis(500)); // import the file here
+        std::thread::sleep(Duration::from_millis(500)); // import the file here, in one fenced transaction
         println!("imported");
         Handle::current().block_on(leadership.sleep(Duration::from_secs(1)))?;
     }

@@ -25,7 +25,7 @@ async fn main() -> anyhow::Result<()> {
     let worker = coordinator.worker("web").candidate(me).flag_pause(Duration::ZERO).spawn_flag()?;
     let on_the_leader = LeaderLayer::new(coordinator.elector("web")?, NotLeader::Forward);
     let app = Router::new()
-        .route("/charge", post(charge).route_layer(on_the_leader))
+        .route("/refresh", post(refresh).route_layer(on_the_leader))
         .route("/health", get(async || "ok\n"))
         .with_state(address);
     tokio::select! {
@@ -34,10 +34,13 @@ async fn main() -> anyhow::Result<()> {
         () = async { worker.stopping().await; tokio::time::sleep(Duration::from_secs(10)).await } => {}
     }
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
-/// Runs only on the leader.
-async fn charge(State(address): State<String>, Extension(leadership): Extension<LeadershipGuard>) -> String {
-    format!("charged at {address} under token {}\n", leadership.token())
+/// Runs only on the leader. A client repeats its request after a failover, so the handler must be idempotent.
+async fn refresh(State(address): State<String>, Extension(leadership): Extension<LeadershipGuard>) -> String {
+    format!("refreshed at {address} under token {}\n", leadership.token())
 }

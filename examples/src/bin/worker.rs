@@ -22,7 +22,10 @@ async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("example-worker", work)?;
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?; // waits for `work` to return, then resigns
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Runs each time this process is elected.
@@ -30,6 +33,7 @@ async fn work(leadership: LeadershipHandle) -> anyhow::Result<()> {
     while let Ok(token) = leadership.check() {
         // If this iteration hangs for 30 seconds, another process becomes the leader.
         leadership.restart_watchdog(Duration::from_secs(30));
+        // Do one unit of work here. The next leader may repeat it, so give it an idempotency key.
         println!("process {} is working with token {token}", std::process::id());
         leadership.sleep(Duration::from_secs(1)).await?; // fails when the work has to stop
     }

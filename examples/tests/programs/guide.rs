@@ -139,7 +139,9 @@ fn the_pages_show_the_files_that_are_tested() -> Result<()> {
     let index = read("docs/guide/README.md")?;
     for (name, page) in pages()? {
         ensure!(index.contains(&format!("]({name})")), "the index lacks {name}");
-        for (before, code) in [blocks(&page, "rust"), blocks(&page, "yaml")].concat() {
+        let mut schemas = blocks(&page, "sql");
+        schemas.retain(|(before, _)| before.starts_with("<!-- file: "));
+        for (before, code) in [blocks(&page, "rust"), blocks(&page, "yaml"), schemas].concat() {
             let path = before.strip_prefix("<!-- file: ").and_then(|rest| rest.strip_suffix(" -->"));
             let path = path.with_context(|| format!("{name}: put <!-- file: PATH --> before each block"))?;
             let is_shown = read(path)?.split_once("\n\n").is_some_and(|(_comment, rest)| rest == code);
@@ -169,7 +171,9 @@ fn the_pages_list_the_dependencies_of_their_programs() -> Result<()> {
     // separate project.
     let others = ["crashes.md", "crontab.md", "postgres-client.md"];
     for (name, page) in pages()?.into_iter().filter(|(name, _)| !others.contains(&&**name)) {
-        let (manifest, code) = (blocks(&page, "toml")[0].1, blocks(&page, "rust")[0].1);
+        let all = |language| blocks(&page, language).into_iter().map(|(_, code)| code).collect::<String>();
+        let manifest = format!("\n{}", all("toml"));
+        let code = all("rust");
         let tokens = code.split(|c: char| !c.is_alphanumeric() && !"_:".contains(c));
         let roots = tokens.filter_map(|token| Some(token.split_once("::")?.0.replace('_', "-")));
         for used in roots.filter(|root| !root.is_empty() && crates.contains(&root.as_str())) {

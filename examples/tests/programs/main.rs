@@ -10,7 +10,6 @@ mod coming_from;
 mod controller;
 mod flag;
 mod guide;
-mod testing;
 
 use std::process::Stdio;
 use std::sync::Arc;
@@ -224,16 +223,16 @@ async fn every_process_of_the_web_service_answers_with_its_leader() {
     let addresses = ports.each_ref().map(|port| port.address().to_string());
     let start = |address| Program::start(env!("CARGO_BIN_EXE_web"), &[&members, address]);
     let processes = addresses.each_ref().map(|address| start(address));
-    let charge = async |address: &str| loop {
-        let answer = reqwest::Client::new().post(format!("http://{address}/charge")).send().await;
+    let refresh = async |address: &str| loop {
+        let answer = reqwest::Client::new().post(format!("http://{address}/refresh")).send().await;
         if let Ok(answer) = answer.and_then(reqwest::Response::error_for_status) {
             return answer.text().await.unwrap();
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     };
-    let answers = async { [charge(&addresses[0]).await, charge(&addresses[1]).await] };
+    let answers = async { [refresh(&addresses[0]).await, refresh(&addresses[1]).await] };
     let answers = tokio::time::timeout(Duration::from_secs(30), answers).await.expect("no answer");
-    assert!(answers[0] == answers[1] && answers[0].contains("charged at"), "{answers:?}");
+    assert!(answers[0] == answers[1] && answers[0].contains("refreshed at"), "{answers:?}");
     for process in processes {
         process.end(Signal::TERM).await;
     }

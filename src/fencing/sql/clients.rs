@@ -92,7 +92,7 @@ mod tokio_postgres {
     ///
     /// async fn pay(database: &mut tokio_postgres::Client, leadership: &LeadershipHandle) -> Result<()> {
     ///     let tx = database.transaction().await?;
-    ///     SqlFence::new(&tx).check_token(leadership.election(), leadership.check()?).await?; // on Err, `tx` is rolled back
+    ///     SqlFence::new(&tx).check_token(leadership.election(), leadership.token()).await?; // on Err, `tx` is rolled back
     ///     tx.execute("UPDATE invoices SET paid = true WHERE id = '7'", &[]).await?;
     ///     Ok(tx.commit().await?)
     /// }

@@ -1,185 +1,173 @@
-//! Three workers elect a leader, which charges 300 invoices while leaders are killed, paused and stopped. At the end,
-//! every invoice must have been charged exactly once.
+//! Three replicas elect a leader, which charges 300 invoices through a payment provider and records the payments in
+//! a database. Meanwhile leaders are killed, paused and shut down. The provider's own count decides the verdict.
 //!
-//! `worker.rs` is the code that you would write. This file starts the workers, injects the faults and prints what
-//! happens.
+//! `../replica` is the program that you would write. This directory starts the replicas, injects the faults and
+//! prints what happens.
 
-mod bank;
-#[cfg(feature = "postgres")]
-mod ledger;
-mod signals;
-mod worker;
+mod books;
+mod demo;
+#[allow(dead_code, reason = "`run_replica` replaces its `main`, to choose the database")]
+#[path = "../replica/main.rs"]
+mod replica;
+mod sqlite;
 
-use std::fmt::Display;
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
-use bank::{Action, Bank, Request};
+use anyhow::{Result, bail};
+use books::Books;
+use demo::{Demo, REPLICAS};
 use election::clock::Instant;
-use futures::future::try_join_all;
-use signals::Signal;
-use tokio::process::Child;
-use tokio::sync::mpsc::UnboundedReceiver;
-
-const INVOICES: usize = 300;
-const WORKERS: usize = 3;
-
-#[derive(Clone, Copy, PartialEq)]
-enum Fault {
-    Kill,
-    Pause,
-    Stop,
-}
-
-/// The backend on which the workers hold their election.
-#[derive(Clone, Copy)]
-enum Service<'a> {
-    Raft,
-    Paxos,
-    At(&'a str),
-}
-
-const FAULTS: [Fault; 9] = {
-    use Fault::{Kill, Pause, Stop};
-    // Windows has no signal that pauses a process.
-    let pause = if cfg!(unix) { Pause } else { Kill };
-    [Kill, pause, Stop, Kill, pause, Stop, Kill, pause, Stop]
-};
-
-/// Far longer than the slowest failover, which takes a few seconds.
-const TIMEOUT: Duration = Duration::from_secs(30);
+use examples::process::{free_addresses, told_to_stop};
 
 /// The notice that is printed on Raft and Paxos. The times are from `docs/measurements.md`.
 const TUNED_TIMINGS: &str =
     "This demo uses tuned timings. With the defaults, a failover after a kill or pause takes 2 to 3 s.";
 
 const USAGE: &str = "\
-usage: billing [--no-fence] [URL | --backend NAME]
+usage: cargo demo [--features BACKEND] -- [URL | --backend NAME] [--database URL] [--no-idempotency-key]
 
-Three workers elect a leader, which charges 300 invoices. Meanwhile leaders are killed, paused and stopped.
+Three replicas elect a leader, which charges 300 invoices through a payment provider and records the
+payments in a database. Leaders are killed, paused and shut down between a charge and its record.
 
-  URL         The backend to use, such as etcd://127.0.0.1:2379, zk://127.0.0.1:2181 or
-              postgres://user@127.0.0.1/database?create=yes. Build with its feature, as in --features etcd.
-  --backend   raft (the default) and paxos are embedded in the workers. Paxos takes 5 s to start.
-              etcd, zk and postgres connect to the default port on 127.0.0.1. Each backend except raft needs
-              its feature. postgres uses DATABASE_URL if set, and creates the schema `election`.
-  --no-fence  Make the bank ignore fencing tokens, so that customers are charged twice.
+  URL                   The election's backend, such as etcd://127.0.0.1:2379, zk://127.0.0.1:2181 or
+                        postgres://user@127.0.0.1/database?create=yes.
+  --backend NAME        raft (the default) and paxos are embedded in the replicas. Paxos takes 5 s to start.
+                        etcd, zk and postgres connect to the default port on 127.0.0.1. postgres uses
+                        DATABASE_URL if set, and creates the schema `election`.
+  --database URL        Keep the invoices in a temporary schema of this PostgreSQL database, such as
+                        postgres://user@127.0.0.1/database. The default is a temporary SQLite file.
+  --no-idempotency-key  Discard the key of every request, so that customers are charged twice.
 
-The exit code is 0 if every invoice was charged once.";
+Each backend except raft needs its feature, as in `cargo demo --features etcd -- --backend etcd`.
+The exit code is 0 if every invoice was charged and recorded once.";
 
-// Single-threaded, because Linux sends the parent-death signal when the thread that spawned a worker exits.
-#[tokio::main(flavor = "current_thread")]
+/// The backend on which the replicas hold their election.
+enum Backend {
+    Raft,
+    Paxos,
+    At(String),
+}
+
+struct Arguments {
+    backend: Backend,
+    database: Option<String>,
+    has_keys: bool,
+}
+
+// The replicas are spawned from the main thread, because Linux sends the parent-death signal when the thread that
+// spawned a process exits.
+#[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let fence = !args.iter().any(|arg| arg == "--no-fence");
-    let args: Vec<&str> = args.iter().map(String::as_str).filter(|arg| *arg != "--no-fence").collect();
-    let done = match args[..] {
-        ["worker", name, url, bank] => run_worker(name, url, bank).await,
-        [] | ["--backend", "raft"] => run(Service::Raft, fence).await,
-        ["--backend", "paxos"] if cfg!(feature = "paxos") => run(Service::Paxos, fence).await,
-        ["--backend", "etcd"] => run(Service::At("etcd://127.0.0.1:2379"), fence).await,
-        ["--backend", "zk"] => run(Service::At("zk://127.0.0.1:2181"), fence).await,
-        ["--backend", "postgres"] => run(Service::At(&database_url()), fence).await,
-        [url] if url.contains("://") => run(Service::At(url), fence).await,
-        _ => {
-            println!("{USAGE}");
-            return if args == ["--help"] { ExitCode::SUCCESS } else { ExitCode::from(2) };
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    if arguments.iter().any(|argument| argument == "--help" || argument == "-h") {
+        println!("{USAGE}");
+        return ExitCode::SUCCESS;
+    }
+    let outcome = if arguments == ["replica"] {
+        run_replica().await.map(|()| ExitCode::SUCCESS)
+    } else {
+        match parse(arguments) {
+            Ok(arguments) => run(arguments).await,
+            Err(error) => {
+                eprintln!("error: {error}\n\n{USAGE}");
+                return ExitCode::from(2);
+            }
         }
     };
-    match done {
-        Ok(true) => ExitCode::SUCCESS,
-        Ok(false) => ExitCode::FAILURE,
-        Err(error) => {
-            eprintln!("error: {error:#}");
-            ExitCode::FAILURE
+    outcome.unwrap_or_else(|error| {
+        eprintln!("error: {error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+fn parse(arguments: Vec<String>) -> Result<Arguments> {
+    let mut parsed = Arguments { backend: Backend::Raft, database: None, has_keys: true };
+    let mut arguments = arguments.into_iter();
+    while let Some(argument) = arguments.next() {
+        let mut value = || arguments.next().ok_or_else(|| anyhow::anyhow!("`{argument}` needs a value"));
+        match argument.as_str() {
+            "--no-idempotency-key" => parsed.has_keys = false,
+            "--database" => parsed.database = Some(value()?),
+            "--backend" => parsed.backend = backend_named(&value()?)?,
+            url if url.contains("://") && !url.starts_with('-') => parsed.backend = Backend::At(argument),
+            _ => bail!("unknown argument `{argument}`"),
         }
     }
+    Ok(parsed)
 }
 
-/// Returns the URL for `--backend postgres`.
-fn database_url() -> String {
-    let url =
-        std::env::var("DATABASE_URL").unwrap_or_else(|_| "postgres://postgres@127.0.0.1/postgres".into());
-    format!("{url}{}create=yes", if url.contains('?') { '&' } else { '?' })
+fn backend_named(name: &str) -> Result<Backend> {
+    Ok(match name {
+        "raft" => Backend::Raft,
+        "paxos" => Backend::Paxos,
+        "etcd" => Backend::At("etcd://127.0.0.1:2379".into()),
+        "zk" => Backend::At("zk://127.0.0.1:2181".into()),
+        "postgres" => {
+            let url = std::env::var("DATABASE_URL");
+            let url = url.as_deref().unwrap_or("postgres://postgres@127.0.0.1/postgres");
+            Backend::At(format!("{url}{}create=yes", if url.contains('?') { '&' } else { '?' }))
+        }
+        _ => bail!("unknown backend `{name}`"),
+    })
 }
 
-async fn run_worker(name: &str, url: &str, bank: &str) -> anyhow::Result<bool> {
-    tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
+async fn run_replica() -> Result<()> {
+    // A paused replica could not notice by itself that the demo has died.
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-    worker::run(name, url, bank, examples::told_to_stop()).await.map(|()| true)
+    if books::is_postgres(&std::env::var("DATABASE_URL")?) {
+        replica::run::<replica::database::Postgres, _>(told_to_stop).await
+    } else {
+        replica::run::<sqlite::Sqlite, _>(told_to_stop).await
+    }
 }
 
-/// Returns `true` if every invoice was charged exactly once.
-async fn run(service: Service<'_>, fence: bool) -> anyhow::Result<bool> {
-    let url = if let Service::At(url) = service { Some(url) } else { None };
-    if url.is_none() {
-        println!("{TUNED_TIMINGS}");
-    }
-    let data = tempfile::tempdir()?;
-    let (address, requests) = bank::listen().await?;
-    let mut demo = Demo {
-        began: Instant::now(),
-        workers: workers(service, &address, data.path())?,
-        bank: Bank::new(INVOICES, url, fence).await?,
-        requests,
-        token: 0,
-        last_fault: None,
-        takeovers: Vec::new(),
+async fn run(Arguments { backend, database, has_keys }: Arguments) -> Result<ExitCode> {
+    let interrupted = election::shutdown_signal();
+    let directory = tempfile::tempdir()?;
+    let addresses = free_addresses(2 * REPLICAS)?;
+    let (members, status_addresses) = addresses.split_at(REPLICAS);
+    let urls = election_urls(backend, &members.join(","), directory.path())?;
+    let books = match database {
+        Some(url) => Books::on_postgres(&url).await?,
+        None => Books::on_sqlite(directory.path())?,
     };
+    let demo =
+        async { Demo::start(&books, &urls, status_addresses, has_keys, directory.path()).await?.run().await };
     let outcome = tokio::select! {
-        outcome = demo.run() => outcome,
-        () = election::shutdown_signal() => Err(anyhow::anyhow!("interrupted")),
+        biased;
+        () = interrupted => Ok(ExitCode::from(130)),
+        outcome = demo => outcome,
     };
-    if let Err(error) = outcome {
-        return Err(error.context(format!("the workers' logs are in {}", data.keep().display())));
+    if let Err(error) = books.remove().await {
+        eprintln!("warning: {error:#}");
     }
-    Ok(demo.summarize())
+    outcome.inspect_err(|_| eprintln!("The replicas' logs are in {}.", directory.keep().display()))
 }
 
-/// A worker process.
-struct Worker {
-    name: String,
-    url: String,
-    bank: String,
-    log: PathBuf,
-    process: Option<Child>,
-}
-
-/// Configures the workers without starting them.
-fn workers(service: Service<'_>, bank: &str, data: &Path) -> anyhow::Result<Vec<Worker>> {
-    let members = examples::free_addresses(WORKERS)?;
-    let timings = match service {
+/// Returns each replica's `ELECTION_URL`.
+fn election_urls(backend: Backend, members: &str, directory: &Path) -> Result<Vec<String>> {
+    let timings = match backend {
+        Backend::At(url) => return Ok(vec![url; REPLICAS]),
         // A heartbeat of 10 ms is too short for Wine, and for Windows' default timer tick of 15.6 ms.
         _ if cfg!(windows) => "profile=fast",
-        Service::Raft => raft_profile(data)?,
-        _ => "heartbeat=10ms&ttl=100ms",
+        Backend::Raft => raft_profile(directory)?,
+        Backend::Paxos => "heartbeat=10ms&ttl=100ms",
     };
-    let worker = |number| {
-        let url = match service {
-            Service::Raft => {
-                format!("raft://{members}?node={number}&data={}/{number}&{timings}", data.display())
-            }
-            Service::Paxos => format!("paxos://{members}?node={number}&{timings}"),
-            Service::At(url) => url.to_owned(),
-        };
-        Worker {
-            name: format!("worker-{number}"),
-            url,
-            bank: bank.to_owned(),
-            log: data.join(format!("worker-{number}.log")),
-            process: None,
-        }
+    println!("{TUNED_TIMINGS}");
+    let url = |node| match backend {
+        Backend::Paxos => format!("paxos://{members}?node={node}&{timings}"),
+        _ => format!("raft://{members}?node={node}&data={}/{node}&{timings}", directory.display()),
     };
-    Ok((1..=WORKERS).map(worker).collect())
+    Ok((1..=REPLICAS).map(url).collect())
 }
 
 /// Returns the fastest Raft profile that the disk supports. With `profile=lan`, Raft cannot elect a leader
 /// unless a vote is synced to disk within 20 ms.
-fn raft_profile(data: &Path) -> anyhow::Result<&'static str> {
+fn raft_profile(data: &Path) -> Result<&'static str> {
     let mut file = tempfile::tempfile_in(data)?;
     let began = Instant::now();
     for _ in 0..5 {
@@ -195,163 +183,4 @@ fn raft_profile(data: &Path) -> anyhow::Result<&'static str> {
         write.as_millis()
     );
     Ok("profile=fast")
-}
-
-impl Worker {
-    fn start(&mut self) -> anyhow::Result<()> {
-        self.process = Some(examples::worker_command(&self.name, &self.url, &self.bank, &self.log)?.spawn()?);
-        Ok(())
-    }
-
-    fn signal(&mut self, signal: Signal) -> anyhow::Result<()> {
-        let process = self.process.as_mut().filter(|process| process.id().is_some());
-        signal.send(process.with_context(|| format!("{} exited unexpectedly", self.name))?)
-    }
-
-    async fn ended(&mut self) -> anyhow::Result<()> {
-        if let Some(process) = &mut self.process {
-            let ended = tokio::time::timeout(TIMEOUT, process.wait()).await;
-            ended.with_context(|| format!("{} did not exit", self.name))??;
-        }
-        Ok(())
-    }
-}
-
-struct Demo {
-    began: Instant,
-    workers: Vec<Worker>,
-    bank: Bank,
-    requests: UnboundedReceiver<Request>,
-    /// The highest token seen.
-    token: u64,
-    /// The last fault and its time, until the next leader appears.
-    last_fault: Option<(Fault, Instant)>,
-    /// The time from each fault to the next leader's first request.
-    takeovers: Vec<(Fault, Duration)>,
-}
-
-impl Demo {
-    async fn run(&mut self) -> anyhow::Result<()> {
-        self.log(format_args!("{WORKERS} workers start; {INVOICES} invoices are unpaid"));
-        self.workers.iter_mut().try_for_each(Worker::start)?;
-        for (number, fault) in FAULTS.into_iter().enumerate() {
-            let begin = (number + 1) * INVOICES / (FAULTS.len() + 1);
-            loop {
-                let request = self.next_request().await?;
-                if let Some(invoice) = request.invoice()
-                    && self.bank.charged_over(0) >= begin
-                {
-                    self.inject(fault, request, invoice).await?;
-                    break;
-                }
-                self.bank.serve(request).await?;
-            }
-        }
-        while self.bank.charged_over(0) < INVOICES {
-            let request = self.next_request().await?;
-            self.bank.serve(request).await?;
-        }
-        self.log("all invoices are paid, and the workers are stopped");
-        self.workers.iter_mut().try_for_each(|worker| worker.signal(Signal::Terminate))?;
-        // A leader stops only when its request in flight has been answered.
-        let serve = async {
-            while let Some(request) = self.requests.recv().await {
-                self.bank.serve(request).await.ok();
-            }
-        };
-        tokio::select! {
-            ended = try_join_all(self.workers.iter_mut().map(Worker::ended)) => ended.map(drop),
-            () = serve => anyhow::bail!("the bank has stopped listening"),
-        }
-    }
-
-    /// Returns the next request of the newest leader.
-    async fn next_request(&mut self) -> anyhow::Result<Request> {
-        let request = loop {
-            let request = tokio::time::timeout(TIMEOUT, self.requests.recv()).await;
-            let request = request.with_context(|| format!("no leader sent a request for {TIMEOUT:?}"))?;
-            let request = request.context("the bank has stopped listening")?;
-            if request.token.get() >= self.token {
-                break request;
-            }
-            // This is a former leader's request. An overloaded machine can delay one without any injected
-            // fault, so a rejection by the fence is not an error.
-            self.bank.serve(request).await.ok();
-        };
-        if request.token.get() > self.token {
-            self.token = request.token.get();
-            let mut line = format!("{} leads with token {}", request.worker, request.token);
-            if let Some((fault, at)) = self.last_fault.take() {
-                let after = Instant::now().saturating_duration_since(at);
-                self.takeovers.push((fault, after));
-                line += &format!(", {} ms later", after.as_millis());
-                if let Action::Find(from) = request.action {
-                    line += &format!(", and resumes from the checkpoint: invoice {from}");
-                }
-            }
-            self.log(line);
-        }
-        Ok(request)
-    }
-
-    /// Injects a fault into the leader while its charge is in flight.
-    async fn inject(&mut self, fault: Fault, charge: Request, invoice: usize) -> anyhow::Result<()> {
-        let name = charge.worker.clone();
-        let token = charge.token;
-        let leader = self.workers.iter().position(|worker| worker.name == name).context("unknown worker")?;
-        let (signal, word) = match fault {
-            Fault::Kill => (Signal::Kill, "killed"),
-            Fault::Pause => (Signal::Pause, "paused"),
-            Fault::Stop => (Signal::Terminate, "told to stop"),
-        };
-        self.log(format_args!("{name} is {word} while it charges invoice {invoice}"));
-        self.workers[leader].signal(signal)?;
-        self.last_fault = Some((fault, Instant::now()));
-        let mut late = Some(charge);
-        // A graceful shutdown finishes the current charge.
-        if let Some(charge) = late.take_if(|_| fault == Fault::Stop) {
-            self.bank.serve(charge).await?;
-        }
-        while self.token == token.get() || self.bank.charges(invoice) == 0 {
-            let request = self.next_request().await?;
-            self.bank.serve(request).await?;
-        }
-        if let Some(charge) = late {
-            let outcome = match self.bank.serve(charge).await {
-                Ok(()) => format!("is accepted: invoice {invoice} is charged twice"),
-                Err(_) => format!("is refused, as {token} is older than {}", self.token),
-            };
-            self.log(format_args!("{name}'s charge of invoice {invoice} arrives late, and {outcome}"));
-        }
-        if fault == Fault::Pause {
-            return self.workers[leader].signal(Signal::Resume);
-        }
-        self.workers[leader].ended().await?;
-        self.workers[leader].start()
-    }
-
-    fn log(&self, what: impl Display) {
-        let time = Instant::now().saturating_duration_since(self.began);
-        println!("{:6.3}  {what}", time.as_secs_f64());
-    }
-
-    /// Prints the summary. Returns `true` if every invoice was charged exactly once.
-    fn summarize(&self) -> bool {
-        let paid = self.bank.charged_over(0);
-        let twice = self.bank.charged_over(1);
-        println!("\n  {:27}{paid} of {INVOICES}\n  {:27}{twice}", "invoices charged", "charged twice");
-        for (fault, what) in [(Fault::Kill, "a kill"), (Fault::Pause, "a pause"), (Fault::Stop, "a stop")] {
-            let times = self.takeovers.iter().filter(|(cause, _)| *cause == fault);
-            let times: Vec<_> = times.map(|(_, after)| format!("{} ms", after.as_millis())).collect();
-            if !times.is_empty() {
-                println!("  {:27}{}", format!("next leader after {what}"), times.join(", "));
-            }
-        }
-        let correct = paid == INVOICES && twice == 0;
-        println!(
-            "\n{}",
-            if correct { "Every invoice was charged exactly once." } else { "CUSTOMERS WERE CHARGED TWICE." }
-        );
-        correct
-    }
 }

@@ -1,5 +1,5 @@
 //! Billing by customer on 64 shards, while workers join, are replaced and are killed. At the end, each shard's checkpoint
-//! must match the invoices that the bank has charged, and no invoice may have been charged twice.
+//! must match the invoices that the provider has charged, and no invoice may have been charged twice.
 //!
 //! ```console
 //! $ cargo run --release -p examples --bin sharded_billing
@@ -7,22 +7,22 @@
 //!
 //! `worker.rs` is the code that you would write. This file has the steps of the demo, and the audit.
 
-mod bank;
 mod processes;
 mod screen;
 mod worker;
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use bank::{Bank, Request};
 use election::Coordinator;
 use election::shards::{MemberState, MemberSummary, ShardGroup};
+use examples::process::told_to_stop;
+use examples::provider::{Options, Provider, Request};
 use processes::Processes;
 use screen::{Frame, GREEN, RED, heading, name, paint};
-use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 use worker::{CUSTOMERS, SETTLING_TIME};
 
@@ -36,11 +36,11 @@ const REFRESH: Duration = Duration::from_millis(100);
 const READING_TIME: Duration = Duration::from_millis(2500);
 
 const USAGE: &str = "\
-usage: sharded_billing [--no-fence]
+usage: sharded_billing [--no-idempotency-key]
 
 Workers bill customers on 64 shards. Meanwhile workers are added, replaced and killed.
 
-  --no-fence  Make the bank ignore fencing tokens, so that the audit fails.
+  --no-idempotency-key  Discard the key of every request, so that the audit fails.
 
 The exit code is 0 if no invoice was skipped, and none was charged twice.";
 
@@ -49,10 +49,10 @@ async fn main() -> Result<ExitCode> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match args.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => run(true).await,
-        ["--no-fence"] => run(false).await,
-        ["worker", name, url, bank] => {
+        ["--no-idempotency-key"] => run(false).await,
+        ["worker", name, url, provider] => {
             tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stderr).init();
-            worker::run(name, url, bank.to_owned(), examples::told_to_stop()).await?;
+            worker::run(name, url, provider, told_to_stop()).await?;
             Ok(ExitCode::SUCCESS)
         }
         _ => {
@@ -62,9 +62,9 @@ async fn main() -> Result<ExitCode> {
     }
 }
 
-async fn run(has_fence: bool) -> Result<ExitCode> {
+async fn run(honours_keys: bool) -> Result<ExitCode> {
     let directory = tempfile::tempdir()?;
-    let mut demo = Demo::new(directory.path().to_owned(), has_fence).await?;
+    let mut demo = Demo::new(directory.path().to_owned(), honours_keys).await?;
     let outcome = tokio::select! {
         biased;
         () = election::shutdown_signal() => Ok(ExitCode::from(130)),
@@ -76,7 +76,7 @@ async fn run(has_fence: bool) -> Result<ExitCode> {
 
 struct Demo {
     workers: Processes,
-    bank: Bank,
+    provider: Provider,
     coordinator: Coordinator,
     group: ShardGroup,
     frame: Frame,
@@ -91,16 +91,15 @@ struct Demo {
 }
 
 impl Demo {
-    async fn new(directory: PathBuf, has_fence: bool) -> Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let workers = Processes::new(directory, listener.local_addr()?)?;
+    async fn new(directory: PathBuf, honours_keys: bool) -> Result<Self> {
+        let provider =
+            Provider::start("127.0.0.1:0", Options { latency: Duration::ZERO, honours_keys }).await?;
+        let workers = Processes::new(directory)?;
         let coordinator = election::connect(&workers.url).await?;
         let group = worker::group(&coordinator)?;
-        let bank = Bank::new(group.clone(), has_fence);
-        tokio::spawn(bank.clone().serve(listener));
         Ok(Self {
             workers,
-            bank,
+            provider,
             coordinator,
             group,
             frame: Frame::default(),
@@ -118,21 +117,21 @@ impl Demo {
         );
 
         self.begin("Three workers start", "They form a Raft group, so there is no server.");
-        (1..=3).try_for_each(|number| self.workers.start(number))?;
+        (1..=3).try_for_each(|number| self.workers.start(number, &self.provider))?;
         self.balance().await?;
 
         let settles = format!("It gets its share of the shards after staying up for {SETTLING_TIME:?}.");
         self.begin("worker-4 joins", &settles);
-        self.workers.start(4)?;
+        self.workers.start(4, &self.provider)?;
         self.balance().await?;
 
         self.begin(
             "worker-5 replaces worker-4",
             "As in a rolling deployment: the new worker inherits the shards.",
         );
-        self.workers.start(5)?;
+        self.workers.start(5, &self.provider)?;
         self.watch("worker-5 has joined", |demo| demo.member("worker-5").is_some()).await?;
-        self.workers.stop("worker-4")?;
+        self.workers.stop("worker-4").await?;
         self.watch("worker-4 has left", |demo| demo.member("worker-4").is_none()).await?;
         self.balance().await?;
 
@@ -143,10 +142,10 @@ impl Demo {
         self.kill("worker-2").await?;
 
         self.begin("worker-2 restarts", "It joins like any other new worker.");
-        self.workers.start(2)?;
+        self.workers.start(2, &self.provider)?;
         self.balance().await?;
 
-        self.begin("Audit", "Comparing the bank's records with the shards' checkpoints.");
+        self.begin("Audit", "Comparing the provider's charges with the shards' checkpoints.");
         self.audit().await
     }
 
@@ -165,7 +164,7 @@ impl Demo {
     }
 
     /// Polls the shard group and redraws each worker's share, until `is_done` returns `true`.
-    async fn watch(&mut self, goal: &str, is_done: impl Fn(&Self) -> bool) -> Result<()> {
+    async fn watch(&mut self, goal: &str, mut is_done: impl FnMut(&Self) -> bool) -> Result<()> {
         loop {
             self.alive = self.workers.alive()?;
             if is_done(self) {
@@ -176,7 +175,7 @@ impl Demo {
                 "timed out after {TIMEOUT:?}, while waiting until {goal}"
             );
             let mut lines = self.bars();
-            let charged = self.bank.state().charges.len();
+            let charged = self.provider.counts().len();
             lines.push(format!("  {:.1} s, {charged} invoices charged", self.began.elapsed().as_secs_f64()));
             self.frame.redraw(&lines);
             sleep(REFRESH).await;
@@ -217,58 +216,68 @@ impl Demo {
         Ok(())
     }
 
-    /// Waits for the next charge of each of `shards`, and holds it back. At that point, each shard's
-    /// checkpoint covers all earlier charges.
-    async fn delay_charges(&mut self, shards: Vec<u32>) -> Result<()> {
-        self.bank.state().delayed = shards.into_iter().map(|shard| (shard, None)).collect();
-        self.watch("charges are sent", |demo| demo.bank.state().delayed.values().all(Option::is_some)).await
+    /// Waits for the next charge of each of `shards`, and withholds the provider's responses until the result is
+    /// dropped. Each shard's checkpoint then covers all of its charges except that one.
+    async fn hold_charges(&mut self, shards: Vec<u32>) -> Result<Vec<Request>> {
+        let mut requests = self.provider.intercept();
+        let mut held = BTreeMap::new();
+        let all_are_held = |demo: &Self| {
+            while let Ok(request) = requests.try_recv() {
+                let shard = demo.group.shard_of(request.reference.split('/').next().unwrap_or_default());
+                if shards.contains(&shard) {
+                    held.insert(shard, request);
+                }
+            }
+            held.len() == shards.len()
+        };
+        self.watch("charges are sent", all_are_held).await?;
+        Ok(held.into_values().collect())
     }
 
-    /// Kills a worker while each of its shards has a charge in flight. Half of the charges reach the bank
-    /// immediately. The rest arrive after the next owners have charged the same invoices.
+    /// Kills a worker while each of its shards is between a charge and its checkpoint.
     async fn kill(&mut self, worker: &str) -> Result<()> {
-        self.delay_charges(self.member(worker).map(|member| member.shards.clone()).unwrap_or_default())
-            .await?;
+        let shards = self.member(worker).map(|member| member.shards.clone()).unwrap_or_default();
+        let held = self.hold_charges(shards).await?;
         self.workers.kill(worker).await?;
-        let delayed = std::mem::take(&mut self.bank.state().delayed);
-        let mut early: Vec<_> = delayed.into_values().flatten().collect();
-        let late = early.split_off(early.len() / 2);
-        let unsaved = self.deliver(early);
-        let is_paid = |demo: &Self, charge: &Request| demo.bank.state().charges.contains_key(&charge.invoice);
-        self.watch("the next owners charge", |demo| late.iter().all(|charge| is_paid(demo, charge))).await?;
+        let mut requests = self.provider.intercept();
+        let unsaved: Vec<String> = held.into_iter().map(|charge| charge.reference).collect();
+        let mut outstanding = unsaved.clone();
+        let all_are_repeated = move |_: &Self| {
+            while let Ok(request) = requests.try_recv() {
+                outstanding.retain(|invoice| *invoice != request.reference);
+            }
+            outstanding.is_empty()
+        };
+        self.watch("the next owners charge", all_are_repeated).await?;
         self.balance().await?;
-        println!("  {unsaved} charges were not checkpointed, but the next owners found them paid.");
-        let sent = late.len();
-        match self.deliver(late) {
+        println!("  {} charges were not checkpointed, so the next owners repeated them.", unsaved.len());
+        let counts = self.provider.counts();
+        match unsaved.iter().filter(|invoice| counts[*invoice] > 1).count() {
             0 => println!(
-                "  {sent} more charges reach the bank late, and are {}: their tokens are too old.",
-                paint(GREEN, "refused")
+                "  The provider knew their idempotency keys, and {}.",
+                paint(GREEN, "charged nothing")
             ),
-            made => println!(
-                "  {made} more charges reach the bank late, and are {}: fencing is off.",
-                paint(RED, "accepted")
+            twice => println!(
+                "  Without idempotency keys, the provider {}.",
+                paint(RED, &format!("charged {twice} again"))
             ),
         }
         pause().await;
         Ok(())
     }
 
-    /// Delivers delayed charges to the bank, and returns how many were accepted.
-    fn deliver(&self, charges: Vec<Request>) -> usize {
-        charges.into_iter().filter_map(|charge| self.bank.execute(charge).ok()).count()
-    }
-
     async fn audit(&mut self) -> Result<ExitCode> {
-        self.delay_charges((0..self.group.shards()).collect()).await?;
+        let held = self.hold_charges((0..self.group.shards()).collect()).await?;
         let mut counted = Vec::new();
         for shard in 0..self.group.shards() {
             let checkpoint =
                 self.coordinator.checkpoint(self.group.elector(shard)?.election().as_str()).await?;
             counted.extend(worker::invoices(&self.group, shard).take(worker::count(&checkpoint.value)?));
         }
-        let charges = &self.bank.state().charges;
-        let skipped = counted.iter().filter(|invoice| !charges.contains_key(invoice)).count();
+        let mut charges = self.provider.counts();
         let twice = charges.values().filter(|times| **times > 1).count();
+        charges.retain(|invoice, _| held.iter().all(|charge| charge.reference != *invoice));
+        let skipped = counted.iter().filter(|invoice| !charges.contains_key(*invoice)).count();
         let rows = [
             ("invoices charged", charges.len()),
             ("counted by the checkpoints", counted.len()),
@@ -281,7 +290,7 @@ impl Demo {
             return Ok(ExitCode::FAILURE);
         }
         println!("\n{}", paint(GREEN, "No invoice was skipped, and none was charged twice."));
-        println!("Run it with --no-fence to see the audit fail.");
+        println!("Run it with --no-idempotency-key to see the audit fail.");
         Ok(ExitCode::SUCCESS)
     }
 }

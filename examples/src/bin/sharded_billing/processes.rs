@@ -1,54 +1,58 @@
-//! Starts, stops and kills the workers. Each worker runs this binary with the arguments `worker NAME URL BANK`.
+//! Starts, stops and kills the workers. Each worker runs this binary with the arguments `worker NAME URL PROVIDER`.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
-use tokio::process::Child;
+use examples::process::{Fault, Process, free_addresses};
+use examples::provider::Provider;
+use tokio::process::Command;
 
 /// The workers up to this number are the members of the Raft group. The others are its clients.
-const RAFT_MEMBERS: u32 = 3;
+const RAFT_MEMBERS: usize = 3;
 
 pub(crate) struct Processes {
     /// The directory for the workers' logs and Raft's data.
     directory: PathBuf,
     /// The URL for connecting to the Raft group as a client.
     pub(crate) url: String,
-    bank: SocketAddr,
-    /// The worker processes by name. `stdin` is `None` for a worker that was told to stop.
-    children: BTreeMap<String, Child>,
+    /// The worker processes by name.
+    children: BTreeMap<String, Process>,
+    /// The workers that were told to stop.
+    stopping: BTreeSet<String>,
 }
 
 impl Processes {
-    pub(crate) fn new(directory: PathBuf, bank: SocketAddr) -> Result<Self> {
-        let url = format!("raft://{}", examples::free_addresses(RAFT_MEMBERS as usize)?);
-        Ok(Self { directory, url, bank, children: BTreeMap::new() })
+    pub(crate) fn new(directory: PathBuf) -> Result<Self> {
+        let url = format!("raft://{}", free_addresses(RAFT_MEMBERS)?.join(","));
+        Ok(Self { directory, url, children: BTreeMap::new(), stopping: BTreeSet::new() })
     }
 
-    pub(crate) fn start(&mut self, number: u32) -> Result<()> {
+    pub(crate) fn start(&mut self, number: usize, provider: &Provider) -> Result<()> {
         let name = format!("worker-{number}");
         let member =
             if number <= RAFT_MEMBERS { format!("?node={number}&data={name}") } else { String::new() };
-        let (url, log) = (format!("{}{member}", self.url), self.directory.join(format!("{name}.log")));
-        let mut command = examples::worker_command(&name, &url, &self.bank.to_string(), &log)?;
-        self.children.insert(name, command.current_dir(&self.directory).spawn()?);
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["worker", &name, &format!("{}{member}", self.url), &provider.url(&name)]);
+        command.current_dir(&self.directory);
+        let process = Process::start(&name, command, &self.directory)?;
+        self.children.insert(name, process);
         Ok(())
     }
 
     /// Asks for a graceful shutdown, and does not wait for it.
-    pub(crate) fn stop(&mut self, name: &str) -> Result<()> {
-        self.children.get_mut(name).context("no such worker")?.stdin = None;
-        Ok(())
+    pub(crate) async fn stop(&mut self, name: &str) -> Result<()> {
+        self.stopping.insert(name.to_owned());
+        self.children.get_mut(name).context("no such worker")?.inject(Fault::Shutdown).await
     }
 
     pub(crate) async fn kill(&mut self, name: &str) -> Result<()> {
-        Ok(self.children.remove(name).context("no such worker")?.kill().await?)
+        self.children.remove(name).context("no such worker")?.inject(Fault::Kill).await
     }
 
     pub(crate) async fn kill_all(&mut self) {
         for child in self.children.values_mut() {
-            child.kill().await.ok();
+            child.inject(Fault::Kill).await.ok();
         }
     }
 
@@ -56,15 +60,10 @@ impl Processes {
     pub(crate) fn alive(&mut self) -> Result<Vec<String>> {
         let mut alive = Vec::new();
         for (name, child) in &mut self.children {
-            match child.try_wait()? {
+            match child.exit_status()? {
                 None => alive.push(name.clone()),
-                Some(_) if child.stdin.is_none() => {}
-                Some(status) => {
-                    let log = std::fs::read_to_string(self.directory.join(format!("{name}.log")))?;
-                    // A backtrace may follow the error.
-                    let error = log.lines().rfind(|line| line.starts_with("Error: ")).or(log.lines().last());
-                    bail!("{name} exited unexpectedly ({status}): {}", error.unwrap_or("its log is empty"));
-                }
+                Some(_) if self.stopping.contains(name) => {}
+                Some(status) => bail!("{name} exited unexpectedly ({status}): {}", child.last_words()?),
             }
         }
         Ok(alive)

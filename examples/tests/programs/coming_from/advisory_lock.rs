@@ -19,7 +19,10 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("report", move |leadership| hold_both(pool.clone(), leadership))?;
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Takes the old lock too, and works until the lock or the leadership is lost.

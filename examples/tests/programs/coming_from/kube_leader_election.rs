@@ -18,7 +18,10 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     tokio::spawn(report(worker.status()));
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Runs in every process. `status` replaces the `AtomicBool` of your old renewal loop.

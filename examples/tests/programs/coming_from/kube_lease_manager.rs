@@ -17,7 +17,10 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("report", report)?; // the name of your Lease
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// The leader's work.

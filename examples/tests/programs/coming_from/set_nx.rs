@@ -20,7 +20,10 @@ pub(crate) async fn main() -> anyhow::Result<()> {
     let worker = coordinator.spawn("report", move |leadership| hold_both(client.clone(), leadership))?;
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;
-    Ok(coordinator.close().await?)
+    if let Err(error) = coordinator.close().await {
+        eprintln!("warning: {error}"); // harmless: the session expires by itself
+    }
+    Ok(())
 }
 
 /// Takes the old key too, and works until the key or the leadership is lost.

@@ -1,6 +1,9 @@
 //! Runs the `worker` and `elector` examples without arguments, and on each backend that their page shows.
 
+use std::time::Duration;
+
 use anyhow::{Context, Result, ensure};
+use examples::process::{Fault, Process, free_addresses};
 use rustix::process::Signal;
 use testkit::{Backend, READY_WITHIN, etcd::Etcd, until, within, zk::Zk};
 
@@ -60,6 +63,61 @@ async fn the_first_examples_run_on_etcd_and_zookeeper() -> Result<()> {
     if cfg!(feature = "zk") && Backend::Zk.is_installed() {
         let zk = Zk::single().await?;
         run_examples(&[2, 2], Some(("127.0.0.1:2181", zk.endpoints()[0].as_str()))).await?;
+    }
+    Ok(())
+}
+
+/// The last member is the Raft leader, whose requests to the other members are pending when it stops.
+#[tokio::test]
+async fn the_last_raft_worker_explains_the_missing_quorum_and_exits_cleanly() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let members = free_addresses(3)?.join(",");
+    let start = |node| {
+        let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_worker"));
+        command.arg(format!("raft://{members}?node={node}&data={node}")).current_dir(&directory);
+        Process::start(&format!("worker-{node}"), command, directory.path())
+    };
+    let mut workers = (1..=3).map(start).collect::<Result<Vec<_>>>()?;
+    let client = election::connect(&format!("raft://{members}")).await?;
+    until("all workers to join", READY_WITHIN, || async {
+        Ok(client.candidates("example-worker").await.ok().filter(|all| all.len() == 3))
+    })
+    .await?;
+    let logs = workers.iter().map(Process::log).collect::<Result<Vec<_>>>()?;
+    let raft_leader = logs.iter().position(|log| log.contains("this node is the Raft leader"));
+    let mut last = workers.remove(raft_leader.context("no Raft leader")?);
+    drop(workers);
+
+    let explanation = "only 1 of 3 members is reachable, and 2 are needed";
+    until(explanation, READY_WITHIN, || async { Ok(last.log()?.contains(explanation).then_some(())) })
+        .await?;
+    last.inject(Fault::Shutdown).await?;
+    let status = last.exited().await?;
+    let log = last.log()?;
+    ensure!(
+        status.success() && log.contains("warning: raft: close") && !log.contains("ERROR"),
+        "{status}: {log}"
+    );
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_first_examples_report_a_wrong_port() -> Result<()> {
+    let directory = tempfile::tempdir()?;
+    let port = testkit::ports::Port::lease()?;
+    let backends = [("raft", true), ("etcd", cfg!(feature = "etcd")), ("zk", cfg!(feature = "zk"))];
+    for (scheme, _) in backends.into_iter().filter(|(_, is_built)| *is_built) {
+        for (name, path) in
+            [("elector", env!("CARGO_BIN_EXE_elector")), ("worker", env!("CARGO_BIN_EXE_worker"))]
+        {
+            let mut command = tokio::process::Command::new(path);
+            command.arg(format!("{scheme}://{}", port.address()));
+            let process = Process::start(&format!("{name}-{scheme}"), command, directory.path())?;
+            until(format!("a warning from `{name}` on {scheme}"), Duration::from_secs(15), || async {
+                Ok(process.log()?.contains("cannot open a session").then_some(()))
+            })
+            .await?;
+        }
     }
     Ok(())
 }

@@ -169,8 +169,8 @@ async fn a_request_is_forwarded_to_the_leader_until_that_stops() -> Result<()> {
     let (first, second) = (reader.lease("127.0.0.1:8081")?, reader.lease("127.0.0.1:8082")?);
     let url = reader.arguments("$ curl -X POST ", 0)?[0];
     let client = reqwest::Client::builder().no_proxy().build()?;
-    let charged_at = async |address: &str| {
-        let answer = until("a charge", READY_WITHIN, || async {
+    let refreshed_at = async |address: &str| {
+        let answer = until("a response", READY_WITHIN, || async {
             let answer = client.post(url).send().await.and_then(reqwest::Response::error_for_status);
             Ok(answer.ok())
         });
@@ -181,9 +181,9 @@ async fn a_request_is_forwarded_to_the_leader_until_that_stops() -> Result<()> {
     let mut leader = reader.start(0)?;
     candidates(&postgres, 1).await?;
     let mut standby = reader.start(1)?;
-    charged_at(&first).await?;
+    refreshed_at(&first).await?;
     end(&mut leader, Signal::INT).await;
-    charged_at(&second).await?;
+    refreshed_at(&second).await?;
     end(&mut standby, Signal::TERM).await;
     Ok(())
 }

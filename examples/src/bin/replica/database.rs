@@ -1,0 +1,75 @@
+//! The invoices and payments, behind the library's fence.
+
+use anyhow::Result;
+use async_trait::async_trait;
+use election::LeadershipHandle;
+use election::fencing::SqlFence;
+use tokio_postgres::{Client, NoTls, Transaction};
+
+pub(crate) struct Invoice {
+    pub(crate) id: i64,
+    pub(crate) cents: i64,
+}
+
+/// One leader's connection. Its queries fail once a newer leader has used the database.
+#[async_trait]
+pub(crate) trait Database: Sized + Send {
+    async fn connect(url: &str, leadership: LeadershipHandle) -> Result<Self>;
+    async fn next_due_invoice(&mut self) -> Result<Option<Invoice>>;
+    /// Marks the invoice as paid by `charge`, or as declined if there is no charge.
+    async fn record(&mut self, invoice: i64, charge: Option<&str>) -> Result<()>;
+    /// Moves the invoice to the back of the queue, with a delay that grows by a second with each failure.
+    async fn postpone(&mut self, invoice: i64) -> Result<()>;
+}
+
+pub(crate) struct Postgres {
+    client: Client,
+    leadership: LeadershipHandle,
+}
+
+impl Postgres {
+    /// Begins a transaction, and fails if a newer leader has committed one.
+    async fn fenced(&mut self) -> Result<Transaction<'_>> {
+        let transaction = self.client.transaction().await?;
+        // Use `token()`, not `check()`: a leader that is shutting down must still record its last charge.
+        SqlFence::new(&transaction).check_token(self.leadership.election(), self.leadership.token()).await?;
+        Ok(transaction)
+    }
+}
+
+#[async_trait]
+impl Database for Postgres {
+    async fn connect(url: &str, leadership: LeadershipHandle) -> Result<Self> {
+        let (client, connection) = tokio_postgres::connect(url, NoTls).await?;
+        tokio::spawn(connection); // ends when the client is dropped
+        client.batch_execute(SqlFence::CREATE_TABLE).await?;
+        Ok(Self { client, leadership })
+    }
+
+    async fn next_due_invoice(&mut self) -> Result<Option<Invoice>> {
+        let transaction = self.fenced().await?;
+        let select =
+            "SELECT id, cents FROM invoices WHERE status = 'open' AND due <= now() ORDER BY due, id LIMIT 1";
+        let row = transaction.query_opt(select, &[]).await?;
+        transaction.commit().await?; // even after a read, because the commit stores the token
+        Ok(row.map(|row| Invoice { id: row.get(0), cents: row.get(1) }))
+    }
+
+    async fn record(&mut self, invoice: i64, charge: Option<&str>) -> Result<()> {
+        let transaction = self.fenced().await?;
+        let status = if charge.is_some() { "paid" } else { "declined" };
+        transaction.execute("UPDATE invoices SET status = $1 WHERE id = $2", &[&status, &invoice]).await?;
+        if let Some(charge) = charge {
+            transaction.execute("INSERT INTO payments VALUES ($1, $2)", &[&invoice, &charge]).await?;
+        }
+        Ok(transaction.commit().await?)
+    }
+
+    async fn postpone(&mut self, invoice: i64) -> Result<()> {
+        let transaction = self.fenced().await?;
+        let update = "UPDATE invoices SET failures = failures + 1, due = now() + failures * interval '1 s' \
+            WHERE id = $1";
+        transaction.execute(update, &[&invoice]).await?;
+        Ok(transaction.commit().await?)
+    }
+}
