@@ -62,7 +62,7 @@ impl Process {
     }
 
     /// Returns the error that the process exited with, or else the last line of its log.
-    pub fn last_words(&self) -> Result<String> {
+    pub fn last_error(&self) -> Result<String> {
         let log = self.log()?;
         // A backtrace may follow the error.
         let error =
@@ -73,7 +73,7 @@ impl Process {
     /// Injects `fault`. Returns once a kill or a pause has taken effect, but does not wait for a shutdown.
     pub async fn inject(&mut self, fault: Fault) -> Result<()> {
         if let Some(status) = self.exit_status()? {
-            anyhow::bail!("{} exited unexpectedly ({status}): {}", self.name, self.last_words()?);
+            anyhow::bail!("{} exited unexpectedly ({status}): {}", self.name, self.last_error()?);
         }
         match fault {
             Fault::Kill => Ok(self.child.kill().await?),

@@ -8,7 +8,7 @@ use examples::process::Process;
 use testkit::proxy::{Direction, Proxy};
 use tokio_postgres::NoTls;
 
-use crate::site::{REPLICA, Site};
+use crate::fixture::{Fixture, REPLICA};
 
 /// Makes the last statement of the replica's transaction wait while the test holds the advisory lock 1.
 const HOLD_PAYMENTS: &str = "
@@ -30,41 +30,41 @@ const SUCCESSOR_HAS_BEGUN: &str = "EXISTS (SELECT FROM pg_stat_activity WHERE wa
 
 /// Delays the leader's commit of the first invoice until the SQL condition `arrives_when` holds. Returns how
 /// many payments that invoice has in the end.
-async fn payments_after_a_late_commit(site: &Site, arrives_when: &str) -> Result<String> {
-    site.add_work(2).await?;
-    site.sql(HOLD_PAYMENTS).await?;
-    let (holder, connection) = tokio_postgres::connect(&site.postgres.url(), NoTls).await?;
+async fn payments_after_a_late_commit(fixture: &Fixture, arrives_when: &str) -> Result<String> {
+    fixture.add_work(2).await?;
+    fixture.sql(HOLD_PAYMENTS).await?;
+    let (holder, connection) = tokio_postgres::connect(&fixture.postgres.url(), NoTls).await?;
     tokio::spawn(connection);
     holder.batch_execute("SELECT pg_advisory_lock(1)").await?;
 
     // All of the first leader's packets pass through the proxy, including its session renewals.
-    let proxy = Proxy::to(&site.postgres.endpoints()[0]).await?;
+    let proxy = Proxy::to(&fixture.postgres.endpoints()[0]).await?;
     let slow_url = format!("postgres://postgres@{}/postgres", proxy.address());
-    let mut command = site.command(REPLICA, "former", &format!("{slow_url}?create=yes&ttl=2s"));
+    let mut command = fixture.command(REPLICA, "former", &format!("{slow_url}?create=yes&ttl=2s"));
     command.env("DATABASE_URL", format!("{slow_url}?application_name=former"));
-    let _former = Process::start("former", command, site.directory.path())?;
-    site.until(
+    let _former = Process::start("former", command, fixture.directory.path())?;
+    fixture.until(
         "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'advisory' AND application_name = 'former')",
     )
     .await?;
     proxy.sever_one_way(Direction::ToServer);
     holder.batch_execute("SELECT pg_advisory_unlock(1)").await?;
 
-    let _successor = site.start_all(REPLICA, &[format!("{}?ttl=2s", site.postgres.url())])?;
-    site.until(arrives_when).await?;
+    let _successor = fixture.start_all(REPLICA, &[format!("{}?ttl=2s", fixture.postgres.url())])?;
+    fixture.until(arrives_when).await?;
     proxy.heal().await?;
-    site.until(ALL_ARE_PAID).await?;
-    site.until("NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'former')").await?;
-    let counts = site.provider.counts();
+    fixture.until(ALL_ARE_PAID).await?;
+    fixture.until("NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'former')").await?;
+    let counts = fixture.provider.counts();
     ensure!(counts.values().eq(&[1, 1]), "SAFETY BROKEN: {counts:?}");
-    site.sql("SELECT count(*) FROM payments WHERE invoice = 1").await
+    fixture.sql("SELECT count(*) FROM payments WHERE invoice = 1").await
 }
 
 #[tokio::test]
 async fn without_the_fence_a_late_commit_records_a_payment_twice() -> Result<()> {
-    let Some(site) = Site::start(Duration::ZERO).await? else { return Ok(()) };
-    site.sql(&format!("{}; {DISABLE_FENCE}", SqlFence::CREATE_TABLE)).await?;
-    assert_eq!(payments_after_a_late_commit(&site, SUCCESSOR_HAS_BEGUN).await?, "2");
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    fixture.sql(&format!("{}; {DISABLE_FENCE}", SqlFence::CREATE_TABLE)).await?;
+    assert_eq!(payments_after_a_late_commit(&fixture, SUCCESSOR_HAS_BEGUN).await?, "2");
     Ok(())
 }
 
@@ -72,8 +72,8 @@ async fn without_the_fence_a_late_commit_records_a_payment_twice() -> Result<()>
 #[tokio::test]
 async fn with_the_fence_a_late_commit_does_no_harm() -> Result<()> {
     for arrives_when in [SUCCESSOR_HAS_BEGUN, ALL_ARE_PAID] {
-        let Some(site) = Site::start(Duration::ZERO).await? else { return Ok(()) };
-        assert_eq!(payments_after_a_late_commit(&site, arrives_when).await?, "1", "SAFETY BROKEN");
+        let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+        assert_eq!(payments_after_a_late_commit(&fixture, arrives_when).await?, "1", "SAFETY BROKEN");
     }
     Ok(())
 }

@@ -5,10 +5,10 @@
 mod delayed_write;
 mod demo;
 #[cfg(target_os = "linux")]
+mod fixture;
+#[cfg(target_os = "linux")]
+mod in_memory;
+#[cfg(target_os = "linux")]
 mod programs;
 #[cfg(target_os = "linux")]
 mod random_faults;
-#[cfg(target_os = "linux")]
-mod site;
-#[cfg(target_os = "linux")]
-mod testing;

@@ -9,15 +9,19 @@ use testkit::ports::Port;
 use testkit::{READY_WITHIN, until};
 use tokio::time::sleep;
 
-use crate::site::{RECEIPTS, REPLICA, Site, next_request};
+use crate::fixture::{Fixture, RECEIPTS, REPLICA, next_request};
 
 const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Shutdown];
 
 /// Injects each of [`FAULTS`] into a leader whose request the provider has executed but not answered. Returns the
 /// references of those requests.
-async fn interrupt_requests(site: &Site, program: &str, url: &str) -> Result<(Vec<Process>, Vec<String>)> {
-    let mut requests = site.provider.intercept();
-    let mut processes = site.start_all(program, &vec![url.to_owned(); 3])?;
+async fn interrupt_requests(
+    fixture: &Fixture,
+    program: &str,
+    url: &str,
+) -> Result<(Vec<Process>, Vec<String>)> {
+    let mut requests = fixture.provider.intercept();
+    let mut processes = fixture.start_all(program, &vec![url.to_owned(); 3])?;
     let mut interrupted = Vec::new();
     for fault in FAULTS {
         next_request(&mut requests, |_| true).await?;
@@ -29,7 +33,7 @@ async fn interrupt_requests(site: &Site, program: &str, url: &str) -> Result<(Ve
         next_request(&mut requests, |sender| sender != leader).await?;
         if fault == Fault::Shutdown {
             let status = processes[leader].exited().await?;
-            ensure!(status.success(), "a shutdown failed ({status}): {}", processes[leader].last_words()?);
+            ensure!(status.success(), "a shutdown failed ({status}): {}", processes[leader].last_error()?);
         }
         processes[leader].recover(fault).await?;
     }
@@ -38,38 +42,38 @@ async fn interrupt_requests(site: &Site, program: &str, url: &str) -> Result<(Ve
 
 #[tokio::test]
 async fn the_replica_charges_and_records_each_invoice_once() -> Result<()> {
-    let Some(site) = Site::start(Duration::ZERO).await? else { return Ok(()) };
-    let (_group, url) = site.raft_group().await?;
-    site.add_work(20).await?;
-    let _running = interrupt_requests(&site, REPLICA, &url).await?;
-    site.audit_invoices().await
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let (_group, url) = fixture.raft_group().await?;
+    fixture.add_work(20).await?;
+    let _running = interrupt_requests(&fixture, REPLICA, &url).await?;
+    fixture.audit_invoices().await
 }
 
 #[tokio::test]
 async fn a_declined_or_rejected_invoice_does_not_block_the_others() -> Result<()> {
-    let Some(site) = Site::start(Duration::ZERO).await? else { return Ok(()) };
-    let (_group, url) = site.raft_group().await?;
-    site.sql(&format!("INSERT INTO invoices VALUES (1, {CARD_LIMIT} + 1), (2, 1000), (3, 1000)")).await?;
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let (_group, url) = fixture.raft_group().await?;
+    fixture.sql(&format!("INSERT INTO invoices VALUES (1, {CARD_LIMIT} + 1), (2, 1000), (3, 1000)")).await?;
     // The provider rejects the second invoice forever, because its key was used for another amount.
     let http = reqwest::Client::builder().no_proxy().build()?;
-    let request = http.post(site.provider.url("test") + "/charges").header("Idempotency-Key", "invoice-2");
+    let request = http.post(fixture.provider.url("test") + "/charges").header("Idempotency-Key", "invoice-2");
     request.json(&serde_json::json!({ "reference": "invoice-2", "cents": 5 })).send().await?;
-    let _running = site.start_all(REPLICA, &[url])?;
-    site.until("string_agg(status, ' ' ORDER BY id) = 'declined open paid' FROM invoices").await?;
+    let _running = fixture.start_all(REPLICA, &[url])?;
+    fixture.until("string_agg(status, ' ' ORDER BY id) = 'declined open paid' FROM invoices").await?;
 
     // New invoices do not displace a retry either, however many keep arriving.
-    site.sql("UPDATE invoices SET due = now(), failures = 0 WHERE id = 2").await?;
-    site.add_work(100_000).await?;
-    site.until("failures > 0 FROM invoices WHERE id = 2").await
+    fixture.sql("UPDATE invoices SET due = now(), failures = 0 WHERE id = 2").await?;
+    fixture.add_work(100_000).await?;
+    fixture.until("failures > 0 FROM invoices WHERE id = 2").await
 }
 
 #[tokio::test]
 async fn a_receipt_with_an_unknown_result_is_reported_and_not_repeated() -> Result<()> {
-    let Some(site) = Site::start(Duration::ZERO).await? else { return Ok(()) };
-    let (_group, url) = site.raft_group().await?;
-    site.add_work(20).await?;
-    let (processes, interrupted) = interrupt_requests(&site, RECEIPTS, &url).await?;
-    let unknown = site.audit_receipts(&processes).await?;
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let (_group, url) = fixture.raft_group().await?;
+    fixture.add_work(20).await?;
+    let (processes, interrupted) = interrupt_requests(&fixture, RECEIPTS, &url).await?;
+    let unknown = fixture.audit_receipts(&processes).await?;
     ensure!(unknown.contains(&interrupted[0]) && unknown.contains(&interrupted[1]), "{unknown:?}");
     // On a busy machine, a leadership can be lost without an injected fault.
     ensure!(unknown.len() == 2, "TIMING: a shutdown did not record its receipt: {unknown:?}");
@@ -78,38 +82,38 @@ async fn a_receipt_with_an_unknown_result_is_reported_and_not_repeated() -> Resu
 
 #[tokio::test]
 async fn receipts_stay_pending_while_the_mail_server_is_down() -> Result<()> {
-    let Some(site) = Site::start(Duration::ZERO).await? else { return Ok(()) };
-    let (_group, url) = site.raft_group().await?;
-    site.add_work(3).await?;
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let (_group, url) = fixture.raft_group().await?;
+    fixture.add_work(3).await?;
     let closed = Port::lease()?;
-    let mut command = site.command(RECEIPTS, "early", &url);
+    let mut command = fixture.command(RECEIPTS, "early", &url);
     command.env("PROVIDER_URL", format!("http://{}", closed.address()));
-    let mut early = Process::start("early", command, site.directory.path())?;
+    let mut early = Process::start("early", command, fixture.directory.path())?;
     until("an attempt", READY_WITHIN, || async { Ok(early.log()?.contains("was not sent").then_some(())) })
         .await?;
     early.inject(Fault::Shutdown).await?;
     early.exited().await?;
-    let processes = site.start_all(RECEIPTS, &[url])?;
-    ensure!(site.audit_receipts(&processes).await?.is_empty() && site.provider.counts().len() == 3);
+    let processes = fixture.start_all(RECEIPTS, &[url])?;
+    ensure!(fixture.audit_receipts(&processes).await?.is_empty() && fixture.provider.counts().len() == 3);
     Ok(())
 }
 
 #[cfg(feature = "schedule")]
 #[tokio::test]
 async fn the_billing_job_charges_every_customer_once_per_tick() -> Result<()> {
-    let Some(site) = Site::start(Duration::ZERO).await? else { return Ok(()) };
-    let (_group, url) = site.raft_group().await?;
-    site.sql("INSERT INTO customers SELECT generate_series(1, 15), 1000").await?;
-    let _running = interrupt_requests(&site, env!("CARGO_BIN_EXE_subscriptions"), &url).await?;
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let (_group, url) = fixture.raft_group().await?;
+    fixture.sql("INSERT INTO customers SELECT generate_series(1, 15), 1000").await?;
+    let _running = interrupt_requests(&fixture, env!("CARGO_BIN_EXE_subscriptions"), &url).await?;
 
     // Later ticks must bill all customers again, instead of continuing after the last one.
-    let periods = site.sql("SELECT count(DISTINCT period) + 2 FROM fees").await?;
-    site.until(&format!("count(DISTINCT period) > {periods} FROM fees")).await?;
+    let periods = fixture.sql("SELECT count(DISTINCT period) + 2 FROM fees").await?;
+    fixture.until(&format!("count(DISTINCT period) > {periods} FROM fees")).await?;
     let finished = "FROM fees WHERE period < (SELECT max(period) FROM fees)";
-    let sizes = site.sql(&format!("SELECT DISTINCT count(*) {finished} GROUP BY period")).await?;
+    let sizes = fixture.sql(&format!("SELECT DISTINCT count(*) {finished} GROUP BY period")).await?;
     ensure!(sizes == "15", "customers were skipped: {sizes}");
-    let keys = site.sql(&format!("SELECT 'fee-' || period || '-' || customer {finished}")).await?;
-    let counts = site.provider.counts();
+    let keys = fixture.sql(&format!("SELECT 'fee-' || period || '-' || customer {finished}")).await?;
+    let counts = fixture.provider.counts();
     ensure!(keys.lines().all(|key| counts.get(key) == Some(&1)), "SAFETY BROKEN: {counts:?}");
     Ok(())
 }

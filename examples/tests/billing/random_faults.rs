@@ -6,26 +6,26 @@ use anyhow::{Result, ensure};
 use examples::process::{Fault, Process, free_addresses};
 use tokio::time::sleep;
 
-use crate::site::{RECEIPTS, REPLICA, Site, next_request};
+use crate::fixture::{Fixture, RECEIPTS, REPLICA, next_request};
 
 const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Shutdown];
 
 /// With the provider's latency of 100 ms, a fault can hit any step of the current unit of work or the next.
 const MAX_DELAY_MS: u64 = 250;
 
-async fn inject_faults(site: &Site, program: &str, election_urls: &[String]) -> Result<Vec<Process>> {
-    let mut processes = site.start_all(program, election_urls)?;
+async fn inject_faults(fixture: &Fixture, program: &str, election_urls: &[String]) -> Result<Vec<Process>> {
+    let mut processes = fixture.start_all(program, election_urls)?;
     for fault in FAULTS.into_iter().cycle().take(30) {
-        let mut requests = site.provider.intercept();
-        site.add_work(6).await?;
+        let mut requests = fixture.provider.intercept();
+        fixture.add_work(6).await?;
         let (leader, _) = next_request(&mut requests, |_| true).await?;
         drop(requests);
         sleep(Duration::from_millis(rand::random_range(0..MAX_DELAY_MS))).await;
         processes[leader].inject(fault).await?;
         // Half of the processes that exit restart before a successor has started.
         if fault == Fault::Pause || rand::random() {
-            let mut requests = site.provider.intercept();
-            site.add_work(3).await?;
+            let mut requests = fixture.provider.intercept();
+            fixture.add_work(3).await?;
             next_request(&mut requests, |sender| sender != leader).await?;
         }
         processes[leader].recover(fault).await?;
@@ -38,10 +38,10 @@ async fn inject_faults(site: &Site, program: &str, election_urls: &[String]) -> 
 }
 
 /// `election_urls` returns the URLs of three processes.
-async fn both_programs_survive(election_urls: impl Fn(&Site) -> Result<Vec<String>>) -> Result<()> {
+async fn both_programs_survive(election_urls: impl Fn(&Fixture) -> Result<Vec<String>>) -> Result<()> {
     let latency = Duration::from_millis(100);
-    let Some(billing) = Site::start(latency).await? else { return Ok(()) };
-    let Some(mail) = Site::start(latency).await? else { return Ok(()) };
+    let Some(billing) = Fixture::start(latency).await? else { return Ok(()) };
+    let Some(mail) = Fixture::start(latency).await? else { return Ok(()) };
     let invoices = async {
         let _running = inject_faults(&billing, REPLICA, &election_urls(&billing)?).await?;
         billing.audit_invoices().await
@@ -58,9 +58,9 @@ async fn both_programs_survive(election_urls: impl Fn(&Site) -> Result<Vec<Strin
 
 #[tokio::test]
 async fn on_raft() -> Result<()> {
-    both_programs_survive(|site| {
+    both_programs_survive(|fixture| {
         let members = free_addresses(3)?.join(",");
-        let data = site.directory.path().display();
+        let data = fixture.directory.path().display();
         Ok((1..=3).map(|node| format!("raft://{members}?node={node}&data={data}/{node}")).collect())
     })
     .await

@@ -13,7 +13,7 @@ use tokio::process::Command;
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::books::Books;
+use crate::tables::Tables;
 
 pub(crate) const REPLICAS: usize = 3;
 const INVOICES: usize = 300;
@@ -58,7 +58,7 @@ struct Replica {
 
 pub(crate) struct Demo<'a> {
     began: Instant,
-    books: &'a Books,
+    tables: &'a Tables,
     provider: Provider,
     requests: UnboundedReceiver<Request>,
     replicas: Vec<Replica>,
@@ -72,13 +72,13 @@ pub(crate) struct Demo<'a> {
 impl<'a> Demo<'a> {
     /// Creates the invoices, and starts the provider and the replicas.
     pub(crate) async fn start(
-        books: &'a Books,
+        tables: &'a Tables,
         election_urls: &[String],
         status_addresses: &[String],
         honours_keys: bool,
         directory: &Path,
     ) -> Result<Self> {
-        books.create_invoices(INVOICES).await?;
+        tables.create_invoices(INVOICES).await?;
         let options = Options { latency: Duration::from_millis(5), honours_keys };
         let provider = Provider::start("127.0.0.1:0", options).await?;
         let requests = provider.intercept();
@@ -90,7 +90,7 @@ impl<'a> Demo<'a> {
                 .arg("replica")
                 .env("REPLICA_NAME", &name)
                 .env("ELECTION_URL", election_url)
-                .env("DATABASE_URL", &books.url)
+                .env("DATABASE_URL", &tables.url)
                 .env("PROVIDER_URL", provider.url(&name))
                 .env("STATUS_ADDRESS", status_address);
             let process = Process::start(&name, command, directory)?;
@@ -99,7 +99,7 @@ impl<'a> Demo<'a> {
         let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(1)).build()?;
         Ok(Self {
             began: Instant::now(),
-            books,
+            tables,
             provider,
             requests,
             replicas,
@@ -137,7 +137,7 @@ impl<'a> Demo<'a> {
         }
 
         let mut last_request = Instant::now();
-        while self.books.count("invoices WHERE status = 'open'").await? > 0 {
+        while self.tables.count("invoices WHERE status = 'open'").await? > 0 {
             ensure!(last_request.elapsed() < TIMEOUT, "timed out waiting for the last invoices");
             if let Ok(Some(request)) = timeout(POLL_INTERVAL, self.requests.recv()).await {
                 self.explain(&request);
@@ -164,7 +164,7 @@ impl<'a> Demo<'a> {
                 Err(_) => self.ensure_running(faulty)?,
             }
         }
-        let logged = self.replicas[0].process.last_words()?;
+        let logged = self.replicas[0].process.last_error()?;
         bail!(
             "timed out after {TIMEOUT:?} without a request from a leader. The first replica logged: {logged}"
         )
@@ -174,7 +174,7 @@ impl<'a> Demo<'a> {
     fn ensure_running(&mut self, faulty: Option<&str>) -> Result<()> {
         for Replica { process, .. } in &mut self.replicas {
             if process.exit_status()?.is_some() && Some(process.name()) != faulty {
-                bail!("{} exited unexpectedly: {}", process.name(), process.last_words()?);
+                bail!("{} exited unexpectedly: {}", process.name(), process.last_error()?);
             }
         }
         Ok(())
@@ -208,7 +208,7 @@ impl<'a> Demo<'a> {
         let took = injected.elapsed();
         self.failovers.push((fault, took));
         let recorded = format!("payments WHERE invoice = {}", invoice.trim_start_matches("invoice-"));
-        if self.books.count(&recorded).await? > 0 {
+        if self.tables.count(&recorded).await? > 0 {
             self.log(format_args!("  {name} has recorded {invoice}, and then resigned"));
         }
         let Request { client, reference, .. } = &request;
@@ -290,8 +290,8 @@ impl<'a> Demo<'a> {
         let counts = self.provider.counts();
         let charged = counts.len();
         let twice = counts.values().filter(|count| **count > 1).count();
-        let paid = self.books.count("invoices WHERE status = 'paid'").await?;
-        let payments = self.books.count("payments").await?;
+        let paid = self.tables.count("invoices WHERE status = 'paid'").await?;
+        let payments = self.tables.count("payments").await?;
 
         let row = |what: &str, value: String| println!("  {what:32}{value}");
         println!();

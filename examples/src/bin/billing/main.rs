@@ -4,12 +4,12 @@
 //! `../replica` is the program that you would write. This directory starts the replicas, injects the faults and
 //! prints what happens.
 
-mod books;
 mod demo;
 #[allow(dead_code, reason = "`run_replica` replaces its `main`, to choose the database")]
 #[path = "../replica/main.rs"]
 mod replica;
 mod sqlite;
+mod tables;
 
 use std::io::Write;
 use std::path::Path;
@@ -17,10 +17,10 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use books::Books;
 use demo::{Demo, REPLICAS};
 use election::clock::Instant;
 use examples::process::{free_addresses, told_to_stop};
+use tables::Tables;
 
 /// The notice that is printed on Raft and Paxos. The times are from `docs/measurements.md`.
 const TUNED_TIMINGS: &str =
@@ -118,7 +118,7 @@ async fn run_replica() -> Result<()> {
     // A paused replica could not notice by itself that the demo has died.
     #[cfg(target_os = "linux")]
     rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::KILL))?;
-    if books::is_postgres(&std::env::var("DATABASE_URL")?) {
+    if tables::is_postgres(&std::env::var("DATABASE_URL")?) {
         replica::run::<replica::database::Postgres, _>(told_to_stop).await
     } else {
         replica::run::<sqlite::Sqlite, _>(told_to_stop).await
@@ -131,18 +131,19 @@ async fn run(Arguments { backend, database, has_keys }: Arguments) -> Result<Exi
     let addresses = free_addresses(2 * REPLICAS)?;
     let (members, status_addresses) = addresses.split_at(REPLICAS);
     let urls = election_urls(backend, &members.join(","), directory.path())?;
-    let books = match database {
-        Some(url) => Books::on_postgres(&url).await?,
-        None => Books::on_sqlite(directory.path())?,
+    let tables = match database {
+        Some(url) => Tables::on_postgres(&url).await?,
+        None => Tables::on_sqlite(directory.path())?,
     };
-    let demo =
-        async { Demo::start(&books, &urls, status_addresses, has_keys, directory.path()).await?.run().await };
+    let demo = async {
+        Demo::start(&tables, &urls, status_addresses, has_keys, directory.path()).await?.run().await
+    };
     let outcome = tokio::select! {
         biased;
         () = interrupted => Ok(ExitCode::from(130)),
         outcome = demo => outcome,
     };
-    if let Err(error) = books.remove().await {
+    if let Err(error) = tables.remove().await {
         eprintln!("warning: {error:#}");
     }
     outcome.inspect_err(|_| eprintln!("The replicas' logs are in {}.", directory.keep().display()))

@@ -63,7 +63,7 @@ impl Processes {
             match child.exit_status()? {
                 None => alive.push(name.clone()),
                 Some(_) if self.stopping.contains(name) => {}
-                Some(status) => bail!("{name} exited unexpectedly ({status}): {}", child.last_words()?),
+                Some(status) => bail!("{name} exited unexpectedly ({status}): {}", child.last_error()?),
             }
         }
         Ok(alive)

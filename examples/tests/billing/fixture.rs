@@ -1,4 +1,4 @@
-//! [`Site`]: the database and the provider that surround the program under test.
+//! [`Fixture`]: the database and the provider that surround the program under test.
 
 use std::time::Duration;
 
@@ -21,13 +21,13 @@ pub(crate) const RECEIPTS: &str = env!("CARGO_BIN_EXE_receipts");
 const PAGES: [&str; 2] =
     [include_str!("../../../docs/guide/payments.md"), include_str!("../../../docs/guide/scheduled-job.md")];
 
-pub(crate) struct Site {
+pub(crate) struct Fixture {
     pub(crate) postgres: Postgres,
     pub(crate) provider: Provider,
     pub(crate) directory: TempDir,
 }
 
-impl Site {
+impl Fixture {
     /// Returns `None` if PostgreSQL is not installed. `latency` is the provider's.
     pub(crate) async fn start(latency: Duration) -> Result<Option<Self>> {
         if !need::has(Tool::Postgres) {

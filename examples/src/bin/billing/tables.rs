@@ -5,7 +5,7 @@ use std::path::Path;
 use anyhow::{Context, Result, ensure};
 use tokio_postgres::NoTls;
 
-pub(crate) struct Books {
+pub(crate) struct Tables {
     /// The replicas' `DATABASE_URL`.
     pub(crate) url: String,
     connection: Connection,
@@ -24,7 +24,7 @@ pub(crate) fn is_postgres(url: &str) -> bool {
     url.starts_with("postgres://") || url.starts_with("postgresql://")
 }
 
-impl Books {
+impl Tables {
     pub(crate) fn on_sqlite(directory: &Path) -> Result<Self> {
         let path = directory.join("billing.sqlite");
         let connection = rusqlite::Connection::open(&path)?;
@@ -48,8 +48,8 @@ impl Books {
     /// Creates the tables, with open invoices numbered from 1.
     pub(crate) async fn create_invoices(&self, count: usize) -> Result<()> {
         let rows: Vec<String> = (1..=count).map(|id| format!("({id}, 1000)")).collect();
-        let tables = include_str!("../replica/schema.sql");
-        let statements = format!("{tables} INSERT INTO invoices (id, cents) VALUES {}", rows.join(", "));
+        let schema = include_str!("../replica/schema.sql");
+        let statements = format!("{schema} INSERT INTO invoices (id, cents) VALUES {}", rows.join(", "));
         match &self.connection {
             Connection::Sqlite(connection) => Ok(connection.execute_batch(&statements)?),
             Connection::Postgres { client, .. } => Ok(client.batch_execute(&statements).await?),
