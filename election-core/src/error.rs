@@ -299,6 +299,20 @@ fn one_line(cause: &(dyn StdError + 'static)) -> String {
     cause.to_string().replace(['\n', '\r'], " ")
 }
 
+/// Formats `error`, followed by the `causes` that it does not quote itself.
+pub(crate) fn with_causes<'a>(
+    error: &dyn fmt::Display,
+    causes: impl Iterator<Item = &'a (dyn StdError + 'static)>,
+) -> String {
+    let mut line = error.to_string();
+    for cause in causes.map(one_line) {
+        if !line.replace(['\n', '\r'], " ").contains(&cause) {
+            line = format!("{line}: {cause}");
+        }
+    }
+    line
+}
+
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Inner { kind, operation, backend, election, .. } = &*self.0;
@@ -316,14 +330,7 @@ impl fmt::Display for Error {
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
-            let mut line = self.to_string();
-            for cause in self.causes().map(one_line) {
-                // Many errors quote their cause themselves.
-                if !line.contains(&cause) {
-                    line = format!("{line}: {cause}");
-                }
-            }
-            return f.write_str(&line);
+            return f.write_str(&with_causes(self, self.causes()));
         }
         f.debug_struct("Error")
             .field("kind", &self.0.kind)

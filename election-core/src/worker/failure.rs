@@ -5,7 +5,7 @@ use std::fmt;
 use std::iter::successors;
 
 use crate::candidate::ElectionName;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, with_causes};
 use crate::session::deadline::{Loss, STOPPED};
 
 /// A boxed error. A leader's work may return any error that converts into it: every error type that is `Send` and
@@ -80,13 +80,7 @@ pub(crate) fn lost_at_shutdown(loss: Error) -> Error {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut line = self.0.to_string();
-        for cause in successors(self.0.source(), |cause| (*cause).source()).map(ToString::to_string) {
-            // Many errors quote their cause themselves.
-            if !line.contains(&cause) {
-                line = format!("{line}: {cause}");
-            }
-        }
-        f.write_str(&line)
+        let causes = successors(self.0.source(), |cause| (*cause).source());
+        f.write_str(&with_causes(&self.0, causes))
     }
 }
