@@ -9,9 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use tokio::process::{Child, Command};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Far longer than the slowest shutdown, which takes a few seconds.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Far longer than a process needs to react to a signal.
+const LOG_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Something that happens to a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -24,6 +28,11 @@ pub enum Fault {
     Shutdown,
 }
 
+impl Fault {
+    /// One fault of each kind.
+    pub const ALL: [Self; 3] = [Self::Kill, Self::Pause, Self::Shutdown];
+}
+
 /// A child process, which is killed when this value is dropped.
 #[derive(Debug)]
 pub struct Process {
@@ -31,6 +40,8 @@ pub struct Process {
     command: Command,
     child: Child,
     log: PathBuf,
+    /// The length of the log at the latest fault.
+    logged: usize,
 }
 
 impl Process {
@@ -43,7 +54,7 @@ impl Process {
         command.env("NO_COLOR", "1").env("NO_PROXY", "127.0.0.1");
         command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(stderr).kill_on_drop(true);
         let child = command.spawn().with_context(|| format!("cannot start {name}"))?;
-        Ok(Self { name: name.to_owned(), command, child, log })
+        Ok(Self { name: name.to_owned(), command, child, log, logged: 0 })
     }
 
     /// Returns the name that was passed to [`start`](Self::start).
@@ -61,6 +72,18 @@ impl Process {
         Ok(std::fs::read_to_string(&self.log)?)
     }
 
+    /// Waits a few seconds for `text` to appear in the log after the latest fault, and returns whether it has.
+    pub async fn logs_after_fault(&self, text: &str) -> Result<bool> {
+        let began = Instant::now();
+        while began.elapsed() < LOG_TIMEOUT {
+            if self.log()?[self.logged..].contains(text) {
+                return Ok(true);
+            }
+            sleep(Duration::from_millis(5)).await;
+        }
+        Ok(false)
+    }
+
     /// Returns the error that the process exited with, or else the last line of its log.
     pub fn last_error(&self) -> Result<String> {
         let log = self.log()?;
@@ -75,6 +98,7 @@ impl Process {
         if let Some(status) = self.exit_status()? {
             anyhow::bail!("{} exited unexpectedly ({status}): {}", self.name, self.last_error()?);
         }
+        self.logged = self.log()?.len();
         match fault {
             Fault::Kill => Ok(self.child.kill().await?),
             Fault::Pause => system::pause(&self.child).await,
@@ -94,7 +118,7 @@ impl Process {
 
     /// Waits until the process has exited.
     pub async fn exited(&mut self) -> Result<ExitStatus> {
-        let status = tokio::time::timeout(EXIT_TIMEOUT, self.child.wait()).await;
+        let status = timeout(EXIT_TIMEOUT, self.child.wait()).await;
         Ok(status.with_context(|| format!("{} did not exit", self.name))??)
     }
 }

@@ -13,13 +13,15 @@
 //! | 402 | The card was declined, which happens above [`CARD_LIMIT`]. |
 //! | 409 | A request with the same key is still in progress. |
 //! | 422 | The body is invalid, or differs from that of an earlier request with the same key. |
+//! | 500 | The request may or may not have been executed. See [`Request::fail`]. |
 //!
-//! Once a request has finished, every request with the same key gets the same response, and has no effect.
+//! Once a request has finished, every request with the same key gets the same response, even a 500, and has no
+//! effect. The provider forgets a key 24 hours after its first use, and then executes the request again.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result};
 use axum::extract::{Path, State};
@@ -33,6 +35,8 @@ use tokio::sync::{mpsc, oneshot};
 
 /// The largest amount that is not declined, in cents.
 pub const CARD_LIMIT: i64 = 1_000_000;
+
+const KEY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// How the provider behaves.
 #[derive(Debug, Clone, Copy)]
@@ -56,9 +60,17 @@ struct Records {
     /// How often each reference was charged or sent.
     counts: BTreeMap<String, u32>,
     last_id: u64,
-    /// The first request with each key, and its response once it has finished.
-    keys: HashMap<HeaderValue, (Body, Option<Response>)>,
+    keys: HashMap<HeaderValue, FirstRequest>,
     interceptor: Option<mpsc::UnboundedSender<Request>>,
+}
+
+/// The first request with a key.
+#[derive(Debug)]
+struct FirstRequest {
+    body: Body,
+    /// `None` while the request is in progress.
+    response: Option<Response>,
+    expires: SystemTime,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -78,7 +90,14 @@ pub struct Request {
     pub reference: String,
     /// What the provider did.
     pub outcome: Outcome,
-    _finished: oneshot::Sender<()>,
+    fail: oneshot::Sender<()>,
+}
+
+impl Request {
+    /// Answers with a server error, whatever the outcome was.
+    pub fn fail(self) {
+        self.fail.send(()).ok();
+    }
 }
 
 /// What the provider did with a request.
@@ -117,6 +136,18 @@ impl Provider {
         self.records().counts.clone()
     }
 
+    /// Returns how many different references were charged or sent.
+    pub fn references(&self) -> usize {
+        self.records().counts.len()
+    }
+
+    /// Ages the stored keys, as if `time` had passed.
+    pub fn age_keys(&self, time: Duration) {
+        for first in self.records().keys.values_mut() {
+            first.expires -= time;
+        }
+    }
+
     /// Passes every request to the returned channel before answering it, until the channel is dropped.
     pub fn intercept(&self) -> mpsc::UnboundedReceiver<Request> {
         let (sender, receiver) = mpsc::unbounded_channel();
@@ -129,18 +160,20 @@ impl Provider {
     }
 
     async fn process(self, client: String, key: Option<HeaderValue>, body: Body) -> Response {
-        let (outcome, response) = self.records().execute(key.as_ref(), &body);
+        let (outcome, mut response) = self.records().execute(key.as_ref(), &body);
         let is_new = matches!(outcome, Outcome::Executed(_) | Outcome::Declined);
         if is_new {
             tokio::time::sleep(self.options.latency).await;
         }
-        let (finished, is_finished) = oneshot::channel();
-        let request = Request { client, reference: body.reference.clone(), outcome, _finished: finished };
+        let (fail, has_failed) = oneshot::channel();
+        let request = Request { client, reference: body.reference, outcome, fail };
         // Without an interceptor, this drops the request.
         self.records().interceptor.as_ref().map(move |interceptor| interceptor.send(request));
-        is_finished.await.ok();
+        if has_failed.await.is_ok() {
+            response = error(StatusCode::INTERNAL_SERVER_ERROR, "the provider has failed");
+        }
         if let Some(key) = key.filter(|_| is_new) {
-            self.records().keys.insert(key, (body, Some(response.clone())));
+            self.records().keys.entry(key).and_modify(|first| first.response = Some(response.clone()));
         }
         response
     }
@@ -149,18 +182,25 @@ impl Provider {
 impl Records {
     fn execute(&mut self, key: Option<&HeaderValue>, body: &Body) -> (Outcome, Response) {
         if let Some(key) = key {
-            match self.keys.get(key) {
-                Some((first, _)) if first != body => {
+            let now = SystemTime::now();
+            match self.keys.get(key).filter(|first| now < first.expires) {
+                Some(first) if first.body != *body => {
                     let why = "this key was used for a different request";
                     return (Outcome::KeyReused, error(StatusCode::UNPROCESSABLE_ENTITY, why));
                 }
-                Some((_, Some(response))) => return (Outcome::Replayed, response.clone()),
-                Some((_, None)) => {
+                Some(FirstRequest { response: Some(response), .. }) => {
+                    return (Outcome::Replayed, response.clone());
+                }
+                Some(_) => {
                     let why = "a request with this key is in progress";
                     return (Outcome::InProgress, error(StatusCode::CONFLICT, why));
                 }
-                None => self.keys.insert(key.clone(), (body.clone(), None)),
-            };
+                None => {
+                    let first =
+                        FirstRequest { body: body.clone(), response: None, expires: now + KEY_LIFETIME };
+                    self.keys.insert(key.clone(), first);
+                }
+            }
         }
         if body.cents > Some(CARD_LIMIT) {
             return (Outcome::Declined, error(StatusCode::PAYMENT_REQUIRED, "the card was declined"));

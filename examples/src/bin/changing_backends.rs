@@ -69,7 +69,7 @@ async fn work(held: Vec<LeadershipHandle>, database: &str) -> anyhow::Result<()>
 
         let transaction = database.transaction().await?;
         for leadership in &held {
-            SqlFence::new(&transaction).check_token(leadership.election(), leadership.check()?).await?;
+            SqlFence::new(&transaction).check_token(leadership.election(), leadership.token()).await?;
         }
         let worker = held[0].candidate().id().as_str();
         transaction.execute("INSERT INTO steps (step, worker) VALUES ($1, $2)", &[&step, &worker]).await?;

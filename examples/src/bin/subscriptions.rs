@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use election::fencing::SqlFence;
 use election::schedule::{Job, Run};
 use reqwest::StatusCode;
@@ -10,9 +10,16 @@ use serde_json::json;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls, Row};
 
-const NEXT: &str = "SELECT id, cents FROM customers WHERE id > $1 \
-    AND NOT EXISTS (SELECT FROM fees WHERE period = $2 AND customer = id) ORDER BY id LIMIT 1";
-const RECORD: &str = "INSERT INTO fees (period, customer, is_paid) VALUES ($1, $2, $3)";
+/// Fixes the period's customers and amounts at the tick's first attempt.
+const CREATE: &str = "INSERT INTO fees (period, customer, cents) SELECT $1, id, cents FROM customers \
+    WHERE NOT EXISTS (SELECT FROM fees WHERE period = $1)";
+/// Skips a fee whose idempotency key may have expired, which takes 24 hours at this provider.
+const NEXT: &str = "UPDATE fees SET first_attempt = coalesce(first_attempt, now()) \
+    WHERE period = $1 AND customer = (SELECT min(customer) FROM fees WHERE period = $1 AND customer > $2 \
+        AND status = 'open' AND coalesce(first_attempt, now()) > now() - interval '23 hours') \
+    RETURNING customer, cents";
+const RECORD: &str = "UPDATE fees SET status = $3 WHERE period = $1 AND customer = $2";
+const OPEN: &str = "SELECT count(*) FROM fees WHERE period = $1 AND status = 'open'";
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -40,28 +47,43 @@ async fn bill(run: Run, database_url: &str, charges: &reqwest::Url) -> Result<()
     tokio::spawn(connection);
     database.batch_execute(SqlFence::CREATE_TABLE).await?;
 
-    // The cursor is empty in a new tick. After an interruption, it holds the last customer that is done.
+    let period = run.key();
+    fenced(&mut database, &run, CREATE, &[&period]).await?;
+
+    // The cursor is empty in a new tick. After an interruption, it holds the last customer that was tried.
     let cursor = run.cursor();
     let mut customer = if cursor.is_empty() { i64::MIN } else { str::from_utf8(&cursor)?.parse()? };
-    while let Some(row) = fenced(&mut database, &run, NEXT, &[&customer, &run.key()]).await?.pop() {
+    loop {
         run.check()?;
         run.restart_watchdog(Duration::from_secs(30));
-        customer = row.get(0);
+        let Some(fee) = fenced(&mut database, &run, NEXT, &[&period, &customer]).await?.pop() else { break };
+        customer = fee.get(0);
 
         // The key is the same in every attempt at this tick, and differs from tick to tick.
-        let key = format!("fee-{}-{customer}", run.key());
-        let body = json!({ "reference": key, "cents": row.get::<_, i64>(1) });
-        let response =
-            provider.post(charges.clone()).header("Idempotency-Key", key).json(&body).send().await?;
-        let is_paid = response.status() != StatusCode::PAYMENT_REQUIRED;
-        if is_paid {
-            // After an error the outcome is unknown, so the next attempt repeats the request.
-            response.error_for_status()?;
-        }
-
-        fenced(&mut database, &run, RECORD, &[&run.key(), &customer, &is_paid]).await?;
+        let key = format!("fee-{period}-{customer}");
+        let body = json!({ "reference": key, "cents": fee.get::<_, i64>(1) });
+        let response = provider.post(charges.clone()).header("Idempotency-Key", key).json(&body).send().await;
+        let status = match response.map(|response| response.status()) {
+            Ok(status) if status.is_success() => "paid",
+            Ok(StatusCode::PAYMENT_REQUIRED) => "declined",
+            response => {
+                tracing::warn!(
+                    customer,
+                    ?response,
+                    "the next attempt will repeat the charge with the same key"
+                );
+                tokio::time::sleep(Duration::from_millis(200)).await; // the provider may be overloaded
+                "open"
+            }
+        };
+        fenced(&mut database, &run, RECORD, &[&period, &customer, &status]).await?;
         run.save_cursor(customer.to_string()).await?;
     }
+
+    // If fees are still open, the next attempt starts again from the first of them.
+    run.save_cursor("").await?;
+    let open: i64 = fenced(&mut database, &run, OPEN, &[&period]).await?[0].get(0);
+    ensure!(open == 0, "the period {period} has open fees: {open}");
     Ok(())
 }
 

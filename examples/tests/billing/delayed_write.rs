@@ -8,7 +8,7 @@ use examples::process::Process;
 use testkit::proxy::{Direction, Proxy};
 use tokio_postgres::NoTls;
 
-use crate::fixture::{Fixture, REPLICA};
+use crate::fixture::{Fixture, NO_INVOICE_IS_OPEN, REPLICA};
 
 /// Makes the last statement of the replica's transaction wait while the test holds the advisory lock 1.
 const HOLD_PAYMENTS: &str = "
@@ -21,8 +21,6 @@ const DISABLE_FENCE: &str = "
     CREATE FUNCTION scatter() RETURNS trigger LANGUAGE plpgsql AS
         'BEGIN NEW.election = gen_random_uuid(); RETURN NEW; END';
     CREATE TRIGGER scatter BEFORE INSERT ON election_fence FOR EACH ROW EXECUTE FUNCTION scatter()";
-
-const ALL_ARE_PAID: &str = "count(*) = 0 FROM invoices WHERE status = 'open'";
 
 /// The successor waits for a row that the former leader has locked, or has already finished.
 const SUCCESSOR_HAS_BEGUN: &str = "EXISTS (SELECT FROM pg_stat_activity WHERE wait_event = 'transactionid') \
@@ -53,7 +51,7 @@ async fn payments_after_a_late_commit(fixture: &Fixture, arrives_when: &str) -> 
     let _successor = fixture.start_all(REPLICA, &[format!("{}?ttl=2s", fixture.postgres.url())])?;
     fixture.until(arrives_when).await?;
     proxy.heal().await?;
-    fixture.until(ALL_ARE_PAID).await?;
+    fixture.until(NO_INVOICE_IS_OPEN).await?;
     fixture.until("NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'former')").await?;
     let counts = fixture.provider.counts();
     ensure!(counts.values().eq(&[1, 1]), "SAFETY BROKEN: {counts:?}");
@@ -71,7 +69,7 @@ async fn without_the_fence_a_late_commit_records_a_payment_twice() -> Result<()>
 /// The successor waits for the commit if it arrives soon, and otherwise terminates the transaction.
 #[tokio::test]
 async fn with_the_fence_a_late_commit_does_no_harm() -> Result<()> {
-    for arrives_when in [SUCCESSOR_HAS_BEGUN, ALL_ARE_PAID] {
+    for arrives_when in [SUCCESSOR_HAS_BEGUN, NO_INVOICE_IS_OPEN] {
         let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
         assert_eq!(payments_after_a_late_commit(&fixture, arrives_when).await?, "1", "SAFETY BROKEN");
     }

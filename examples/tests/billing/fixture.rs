@@ -17,6 +17,8 @@ use tokio::sync::mpsc::UnboundedReceiver;
 pub(crate) const REPLICA: &str = env!("CARGO_BIN_EXE_replica");
 pub(crate) const RECEIPTS: &str = env!("CARGO_BIN_EXE_receipts");
 
+pub(crate) const NO_INVOICE_IS_OPEN: &str = "count(*) = 0 FROM invoices WHERE status = 'open'";
+
 /// The pages whose SQL creates the tables.
 const PAGES: [&str; 2] =
     [include_str!("../../../docs/guide/payments.md"), include_str!("../../../docs/guide/scheduled-job.md")];
@@ -89,7 +91,7 @@ impl Fixture {
 
     /// Waits until no invoice is open, and checks that each was charged once and recorded once.
     pub(crate) async fn audit_invoices(&self) -> Result<()> {
-        self.until("count(*) = 0 FROM invoices WHERE status = 'open'").await?;
+        self.until(NO_INVOICE_IS_OPEN).await?;
         let counts = self.provider.counts();
         ensure!(counts.values().all(|count| *count == 1), "SAFETY BROKEN: charged twice: {counts:?}");
         let totals =

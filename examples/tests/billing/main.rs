@@ -5,6 +5,8 @@
 mod delayed_write;
 mod demo;
 #[cfg(target_os = "linux")]
+mod expired_keys;
+#[cfg(target_os = "linux")]
 mod fixture;
 #[cfg(target_os = "linux")]
 mod in_memory;

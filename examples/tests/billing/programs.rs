@@ -6,14 +6,12 @@ use anyhow::{Result, ensure};
 use examples::process::{Fault, Process};
 use examples::provider::CARD_LIMIT;
 use testkit::ports::Port;
+use testkit::proxy::{Direction, Proxy};
 use testkit::{READY_WITHIN, until};
-use tokio::time::sleep;
 
 use crate::fixture::{Fixture, RECEIPTS, REPLICA, next_request};
 
-const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Shutdown];
-
-/// Injects each of [`FAULTS`] into a leader whose request the provider has executed but not answered. Returns the
+/// Injects each of [`Fault::ALL`] into a leader whose request the provider has executed but not answered. Returns the
 /// references of those requests.
 async fn interrupt_requests(
     fixture: &Fixture,
@@ -23,11 +21,14 @@ async fn interrupt_requests(
     let mut requests = fixture.provider.intercept();
     let mut processes = fixture.start_all(program, &vec![url.to_owned(); 3])?;
     let mut interrupted = Vec::new();
-    for fault in FAULTS {
+    for fault in Fault::ALL {
         next_request(&mut requests, |_| true).await?;
         let (leader, request) = next_request(&mut requests, |_| true).await?;
         processes[leader].inject(fault).await?;
-        sleep(Duration::from_millis(100)).await; // lets a shutdown begin
+        if fault == Fault::Shutdown {
+            // A worker logs "telling the work to stop", and a job logs "stopping".
+            ensure!(processes[leader].logs_after_fault("stop").await?, "TIMING: the shutdown has not begun");
+        }
         interrupted.push(request.reference.clone());
         drop(request);
         next_request(&mut requests, |sender| sender != leader).await?;
@@ -68,6 +69,27 @@ async fn a_declined_or_rejected_invoice_does_not_block_the_others() -> Result<()
 }
 
 #[tokio::test]
+async fn a_hung_replica_is_replaced_by_its_watchdog() -> Result<()> {
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let (_group, url) = fixture.raft_group().await?;
+    fixture.add_work(20).await?;
+    let database = Proxy::to(&fixture.postgres.endpoints()[0]).await?;
+    let mut command = fixture.command(REPLICA, "1", &url.replace("ttl=1s", "ttl=10s"));
+    command.env("DATABASE_URL", format!("postgres://postgres@{}/postgres", database.address()));
+    let mut requests = fixture.provider.intercept();
+    let hung = Process::start("1", command, fixture.directory.path())?;
+
+    // The leader keeps its session, but waits forever for the database to record its charge.
+    let charge = next_request(&mut requests, |_| true).await?;
+    database.sever_one_way(Direction::ToServer);
+    drop((charge, requests));
+    let _successor = fixture.start_all(REPLICA, &[url])?;
+    let has_fired = || async { Ok(hung.log()?.contains("watchdog").then_some(())) };
+    until("the watchdog", Duration::from_secs(30) + READY_WITHIN, has_fired).await?;
+    fixture.audit_invoices().await
+}
+
+#[tokio::test]
 async fn a_receipt_with_an_unknown_result_is_reported_and_not_repeated() -> Result<()> {
     let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
     let (_group, url) = fixture.raft_group().await?;
@@ -94,7 +116,7 @@ async fn receipts_stay_pending_while_the_mail_server_is_down() -> Result<()> {
     early.inject(Fault::Shutdown).await?;
     early.exited().await?;
     let processes = fixture.start_all(RECEIPTS, &[url])?;
-    ensure!(fixture.audit_receipts(&processes).await?.is_empty() && fixture.provider.counts().len() == 3);
+    ensure!(fixture.audit_receipts(&processes).await?.is_empty() && fixture.provider.references() == 3);
     Ok(())
 }
 
@@ -109,7 +131,7 @@ async fn the_billing_job_charges_every_customer_once_per_tick() -> Result<()> {
     // Later ticks must bill all customers again, instead of continuing after the last one.
     let periods = fixture.sql("SELECT count(DISTINCT period) + 2 FROM fees").await?;
     fixture.until(&format!("count(DISTINCT period) > {periods} FROM fees")).await?;
-    let finished = "FROM fees WHERE period < (SELECT max(period) FROM fees)";
+    let finished = "FROM fees WHERE status = 'paid' AND period < (SELECT max(period) FROM fees)";
     let sizes = fixture.sql(&format!("SELECT DISTINCT count(*) {finished} GROUP BY period")).await?;
     ensure!(sizes == "15", "customers were skipped: {sizes}");
     let keys = fixture.sql(&format!("SELECT 'fee-' || period || '-' || customer {finished}")).await?;

@@ -8,14 +8,12 @@ use tokio::time::sleep;
 
 use crate::fixture::{Fixture, RECEIPTS, REPLICA, next_request};
 
-const FAULTS: [Fault; 3] = [Fault::Kill, Fault::Pause, Fault::Shutdown];
-
 /// With the provider's latency of 100 ms, a fault can hit any step of the current unit of work or the next.
 const MAX_DELAY_MS: u64 = 250;
 
 async fn inject_faults(fixture: &Fixture, program: &str, election_urls: &[String]) -> Result<Vec<Process>> {
     let mut processes = fixture.start_all(program, election_urls)?;
-    for fault in FAULTS.into_iter().cycle().take(30) {
+    for fault in Fault::ALL.into_iter().cycle().take(30) {
         let mut requests = fixture.provider.intercept();
         fixture.add_work(6).await?;
         let (leader, _) = next_request(&mut requests, |_| true).await?;
@@ -37,14 +35,29 @@ async fn inject_faults(fixture: &Fixture, program: &str, election_urls: &[String
     Ok(processes)
 }
 
+/// Checks that the leader's `set_value` after each unit of work does not make a standby log a line.
+async fn standbys_stay_quiet(fixture: &Fixture, processes: &[Process]) -> Result<()> {
+    let waits = || {
+        let logs = processes.iter().map(Process::log).collect::<Result<String>>()?;
+        anyhow::Ok(logs.matches("waiting for the candidate ahead").count())
+    };
+    let before = waits()?;
+    fixture.add_work(40).await?;
+    fixture.audit_invoices().await?;
+    let added = waits()? - before;
+    ensure!(added < 10, "the standbys logged {added} lines for 40 invoices");
+    Ok(())
+}
+
 /// `election_urls` returns the URLs of three processes.
 async fn both_programs_survive(election_urls: impl Fn(&Fixture) -> Result<Vec<String>>) -> Result<()> {
     let latency = Duration::from_millis(100);
     let Some(billing) = Fixture::start(latency).await? else { return Ok(()) };
     let Some(mail) = Fixture::start(latency).await? else { return Ok(()) };
     let invoices = async {
-        let _running = inject_faults(&billing, REPLICA, &election_urls(&billing)?).await?;
-        billing.audit_invoices().await
+        let running = inject_faults(&billing, REPLICA, &election_urls(&billing)?).await?;
+        billing.audit_invoices().await?;
+        standbys_stay_quiet(&billing, &running).await
     };
     let receipts = async {
         let running = inject_faults(&mail, RECEIPTS, &election_urls(&mail)?).await?;

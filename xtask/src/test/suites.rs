@@ -172,7 +172,7 @@ const GATE: Suite = Suite {
         ),
         ("election-paxos paxos", &["config::*", "group::*"]),
         ("election-conformance memory", &["*", "!*::a_handover_is_far_faster_*"]),
-        ("examples billing", &["*", "!demo::on_*", "!random_faults::*"]),
+        ("examples billing", &["*", "!demo::on_*", "!random_faults::*", "!programs::a_hung_*"]),
         ("election *", ALL),
         ("election-recipes lib", &["*", "!*::a_broken_member_that_keeps_restarting_*"]),
         ("election-core *", ALL),

@@ -129,7 +129,7 @@ impl<'a> Demo<'a> {
                     self.leader = request.client.clone();
                 }
                 self.explain(&request);
-                if request.outcome == Outcome::Executed(1) && self.provider.counts().len() >= charged {
+                if request.outcome == Outcome::Executed(1) && self.provider.references() >= charged {
                     break request;
                 }
             };
@@ -199,7 +199,7 @@ impl<'a> Demo<'a> {
         self.replicas[leader].process.inject(fault).await?;
         if fault == Fault::Shutdown {
             // Let the leader notice the signal before it gets the response.
-            sleep(Duration::from_millis(50)).await;
+            self.replicas[leader].process.logs_after_fault("telling the work to stop").await?;
         }
         let injected = Instant::now();
         let in_progress = Some(charge).filter(|_| finishes == Finishes::AfterFailover);
@@ -230,18 +230,11 @@ impl<'a> Demo<'a> {
     async fn resume(&mut self, replica: usize, invoice: &str) -> Result<()> {
         let process = &mut self.replicas[replica].process;
         let name = process.name().to_owned();
-        let losses = |process: &Process| anyhow::Ok(process.log()?.matches("leadership was lost").count());
-        let before = losses(process)?;
         process.recover(Fault::Pause).await?;
-        let resumed = Instant::now();
-        while losses(process)? == before {
-            // On an overloaded machine, the replica may have lost its leadership before the pause.
-            if resumed.elapsed() > PATIENCE {
-                return Ok(());
-            }
-            sleep(POLL_INTERVAL).await;
+        // On an overloaded machine, the replica may have lost its leadership before the pause.
+        if process.logs_after_fault("leadership was lost").await? {
+            self.log(format_args!("  {name} wakes up after its deadline, and drops its work on {invoice}"));
         }
-        self.log(format_args!("  {name} wakes up after its deadline, and drops its work on {invoice}"));
         Ok(())
     }
 

@@ -45,14 +45,16 @@ impl Database for Sqlite {
     }
 
     async fn next_due_invoice(&mut self) -> Result<Option<Invoice>> {
-        let select = "SELECT id, cents FROM invoices WHERE status = 'open' AND due <= datetime() \
-            ORDER BY due, id LIMIT 1";
-        let invoice = |row: &rusqlite::Row| Ok(Invoice { id: row.get(0)?, cents: row.get(1)? });
-        self.fenced(|transaction| transaction.query_row(select, [], invoice).optional())
+        let update = "UPDATE invoices SET first_attempt = coalesce(first_attempt, datetime()) WHERE id = \
+            (SELECT id FROM invoices WHERE status = 'open' AND due <= datetime() ORDER BY due, id LIMIT 1) \
+            RETURNING id, cents, unixepoch() - unixepoch(first_attempt)";
+        let invoice = |row: &rusqlite::Row| {
+            Ok(Invoice { id: row.get(0)?, cents: row.get(1)?, seconds_since_first_attempt: row.get(2)? })
+        };
+        self.fenced(|transaction| transaction.query_row(update, [], invoice).optional())
     }
 
-    async fn record(&mut self, invoice: i64, charge: Option<&str>) -> Result<()> {
-        let status = if charge.is_some() { "paid" } else { "declined" };
+    async fn record(&mut self, invoice: i64, status: &str, charge: Option<&str>) -> Result<()> {
         self.fenced(|transaction| {
             transaction.execute("UPDATE invoices SET status = ?1 WHERE id = ?2", (status, invoice))?;
             if let Some(charge) = charge {

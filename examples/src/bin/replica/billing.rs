@@ -6,7 +6,7 @@ use anyhow::Result;
 use election::LeadershipHandle;
 
 use super::database::Database;
-use super::provider::Provider;
+use super::provider::{Provider, RETRY_SECONDS};
 
 /// A leader that hangs for this long is replaced. It must exceed the provider's timeout.
 const WATCHDOG: Duration = Duration::from_secs(30);
@@ -38,10 +38,19 @@ pub(crate) async fn charge_invoices<D: Database>(
             leadership.sleep(Duration::from_secs(1)).await?; // fails when the work has to stop
             continue;
         };
+        if invoice.seconds_since_first_attempt > RETRY_SECONDS {
+            tracing::error!(
+                invoice.id,
+                "the invoice may or may not have been charged: look it up at the provider"
+            );
+            database.record(invoice.id, "unknown", None).await?;
+            continue;
+        }
         match provider.charge(&invoice).await {
             // If the process dies here, the invoice stays open. The next leader repeats the request with the
             // same key, and gets the same charge.
-            Ok(charge) => database.record(invoice.id, charge.map(|charge| charge.id).as_deref()).await?,
+            Ok(Some(charge)) => database.record(invoice.id, "paid", Some(&charge.id)).await?,
+            Ok(None) => database.record(invoice.id, "declined", None).await?,
             Err(error) => {
                 tracing::warn!(invoice.id, "the charge will be retried with the same key: {error:#}");
                 database.postpone(invoice.id).await?;

@@ -9,15 +9,17 @@ use tokio_postgres::{Client, NoTls, Transaction};
 pub(crate) struct Invoice {
     pub(crate) id: i64,
     pub(crate) cents: i64,
+    pub(crate) seconds_since_first_attempt: i64,
 }
 
 /// One leader's connection. Its queries fail once a newer leader has used the database.
 #[async_trait]
 pub(crate) trait Database: Sized + Send {
     async fn connect(url: &str, leadership: LeadershipHandle) -> Result<Self>;
+    /// Returns the open invoice that has been due the longest, after storing the time of its first attempt.
     async fn next_due_invoice(&mut self) -> Result<Option<Invoice>>;
-    /// Marks the invoice as paid by `charge`, or as declined if there is no charge.
-    async fn record(&mut self, invoice: i64, charge: Option<&str>) -> Result<()>;
+    /// Sets the invoice's final status, and records the payment if there is a `charge`.
+    async fn record(&mut self, invoice: i64, status: &str, charge: Option<&str>) -> Result<()>;
     /// Moves the invoice to the back of the queue, with a delay that grows by a second with each failure.
     async fn postpone(&mut self, invoice: i64) -> Result<()>;
 }
@@ -48,16 +50,20 @@ impl Database for Postgres {
 
     async fn next_due_invoice(&mut self) -> Result<Option<Invoice>> {
         let transaction = self.fenced().await?;
-        let select =
-            "SELECT id, cents FROM invoices WHERE status = 'open' AND due <= now() ORDER BY due, id LIMIT 1";
-        let row = transaction.query_opt(select, &[]).await?;
-        transaction.commit().await?; // even after a read, because the commit stores the token
-        Ok(row.map(|row| Invoice { id: row.get(0), cents: row.get(1) }))
+        let update = "UPDATE invoices SET first_attempt = coalesce(first_attempt, now()) WHERE id = \
+            (SELECT id FROM invoices WHERE status = 'open' AND due <= now() ORDER BY due, id LIMIT 1) \
+            RETURNING id, cents, extract(epoch FROM now() - first_attempt)::bigint";
+        let row = transaction.query_opt(update, &[]).await?;
+        transaction.commit().await?; // even if nothing has changed, because the commit stores the token
+        Ok(row.map(|row| Invoice {
+            id: row.get(0),
+            cents: row.get(1),
+            seconds_since_first_attempt: row.get(2),
+        }))
     }
 
-    async fn record(&mut self, invoice: i64, charge: Option<&str>) -> Result<()> {
+    async fn record(&mut self, invoice: i64, status: &str, charge: Option<&str>) -> Result<()> {
         let transaction = self.fenced().await?;
-        let status = if charge.is_some() { "paid" } else { "declined" };
         transaction.execute("UPDATE invoices SET status = $1 WHERE id = $2", &[&status, &invoice]).await?;
         if let Some(charge) = charge {
             transaction.execute("INSERT INTO payments VALUES ($1, $2)", &[&invoice, &charge]).await?;

@@ -9,6 +9,9 @@ use serde_json::json;
 
 use super::database::Invoice;
 
+/// How long a request may be repeated. The provider forgets a key after 24 hours, and would then charge again.
+pub(crate) const RETRY_SECONDS: i64 = 23 * 3600;
+
 #[derive(Deserialize)]
 pub(crate) struct Charge {
     pub(crate) id: String,
@@ -25,9 +28,10 @@ impl Provider {
         Ok(Self { client, charges: format!("{url}/charges").parse()? })
     }
 
-    /// Charges the invoice, or returns `None` if the card is declined. Repeating the call is safe.
+    /// Charges the invoice, or returns `None` if the card is declined.
     ///
-    /// After an error, the customer may or may not have been charged.
+    /// After an error, the customer may or may not have been charged. Repeating the call is safe for
+    /// [`RETRY_SECONDS`] after the first attempt.
     pub(crate) async fn charge(&self, invoice: &Invoice) -> Result<Option<Charge>> {
         // Every attempt of every leader must send the same key, so it depends only on the invoice.
         let key = format!("invoice-{}", invoice.id);

@@ -3,7 +3,8 @@
 CREATE TABLE invoices (
     id bigint PRIMARY KEY,
     cents bigint NOT NULL,
-    status text NOT NULL DEFAULT 'open', -- then 'paid' or 'declined'
+    status text NOT NULL DEFAULT 'open', -- then 'paid', 'declined' or 'unknown'
+    first_attempt timestamptz, -- when the idempotency key may have been sent first
     failures int NOT NULL DEFAULT 0, -- requests whose outcome is unknown
     due timestamptz NOT NULL DEFAULT CURRENT_TIMESTAMP -- when to send the next request
 );

@@ -24,7 +24,7 @@ use examples::provider::{Options, Provider, Request};
 use processes::Processes;
 use screen::{Frame, GREEN, RED, heading, name, paint};
 use tokio::time::{Instant, sleep};
-use worker::{CUSTOMERS, SETTLING_TIME};
+use worker::{CUSTOMERS, Progress, SETTLING_TIME};
 
 /// Far longer than the slowest step, which takes a few seconds.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -175,7 +175,7 @@ impl Demo {
                 "timed out after {TIMEOUT:?}, while waiting until {goal}"
             );
             let mut lines = self.bars();
-            let charged = self.provider.counts().len();
+            let charged = self.provider.references();
             lines.push(format!("  {:.1} s, {charged} invoices charged", self.began.elapsed().as_secs_f64()));
             self.frame.redraw(&lines);
             sleep(REFRESH).await;
@@ -272,7 +272,8 @@ impl Demo {
         for shard in 0..self.group.shards() {
             let checkpoint =
                 self.coordinator.checkpoint(self.group.elector(shard)?.election().as_str()).await?;
-            counted.extend(worker::invoices(&self.group, shard).take(worker::count(&checkpoint.value)?));
+            counted
+                .extend(worker::invoices(&self.group, shard).take(Progress::parse(&checkpoint.value)?.done));
         }
         let mut charges = self.provider.counts();
         let twice = charges.values().filter(|times| **times > 1).count();

@@ -1,15 +1,35 @@
 //! The billing service. Each process charges the customers of the shards that it owns.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use election::shards::ShardGroup;
 use election::{Candidate, Coordinator, LeadershipHandle};
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 pub(crate) const CUSTOMERS: u32 = 1000;
 
 /// How long a new worker waits for its share. The default of 10 s would make the demo slow.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(2);
+
+/// How long a charge with an unknown outcome is retried. It blocks its shard meanwhile. This must be less than the
+/// lifetime of the provider's idempotency keys, by more than the error of any host's clock.
+const RETRY_TIME: Duration = Duration::from_secs(10 * 60);
+
+/// A shard's checkpoint.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    /// How many of the shard's invoices are done.
+    pub(crate) done: usize,
+    /// When the next invoice may have been sent first.
+    first_attempt: Option<SystemTime>,
+}
+
+impl Progress {
+    pub(crate) fn parse(checkpoint: &[u8]) -> anyhow::Result<Self> {
+        Ok(if checkpoint.is_empty() { Self::default() } else { serde_json::from_slice(checkpoint)? })
+    }
+}
 
 pub(crate) fn group(coordinator: &Coordinator) -> election::Result<ShardGroup> {
     Ok(ShardGroup::new(coordinator, "billing", 64)?.with_settling_time(SETTLING_TIME))
@@ -46,20 +66,30 @@ async fn charge(
     client: reqwest::Client,
     charges: String,
 ) -> anyhow::Result<()> {
-    let saved = count(&leadership.load_checkpoint().await?.value)?;
-    for (number, invoice) in invoices.enumerate().skip(saved) {
+    let mut progress = Progress::parse(&leadership.load_checkpoint().await?.value)?;
+    for invoice in invoices.skip(progress.done) {
         leadership.check()?;
         leadership.restart_watchdog(Duration::from_secs(30));
-        // The previous owner may have died between this charge and its checkpoint. It sent the same key, so
-        // the provider does not charge again.
-        let request = client.post(&charges).header("Idempotency-Key", &invoice);
-        let response = request.json(&json!({ "reference": invoice, "cents": 1000 })).send().await?;
-        if response.status() == reqwest::StatusCode::PAYMENT_REQUIRED {
-            tracing::warn!(invoice, "the card was declined");
+        let first_attempt = *progress.first_attempt.get_or_insert_with(SystemTime::now);
+        leadership.save_checkpoint(serde_json::to_vec(&progress)?).await?;
+        if first_attempt.elapsed().unwrap_or_default() > RETRY_TIME {
+            tracing::error!(
+                invoice,
+                "the invoice may or may not have been charged: look it up at the provider"
+            );
         } else {
-            response.error_for_status()?;
+            // The previous owner may have died between this charge and its checkpoint. It sent the same key,
+            // so the provider does not charge again.
+            let request = client.post(&charges).header("Idempotency-Key", &invoice);
+            let response = request.json(&json!({ "reference": invoice, "cents": 1000 })).send().await?;
+            if response.status() == reqwest::StatusCode::PAYMENT_REQUIRED {
+                tracing::warn!(invoice, "the card was declined");
+            } else {
+                response.error_for_status()?;
+            }
         }
-        leadership.save_checkpoint((number + 1).to_string()).await?;
+        progress = Progress { done: progress.done + 1, first_attempt: None };
+        leadership.save_checkpoint(serde_json::to_vec(&progress)?).await?;
         leadership.sleep(Duration::from_millis(700)).await?;
     }
     Ok(())
@@ -73,9 +103,4 @@ pub(crate) fn invoices(group: &ShardGroup, shard: u32) -> impl Iterator<Item = S
     (0..).flat_map(move |month| {
         customers.clone().into_iter().map(move |customer| format!("{customer}/{month}"))
     })
-}
-
-/// Parses a shard's checkpoint, which is the number of its invoices that have been charged.
-pub(crate) fn count(checkpoint: &[u8]) -> anyhow::Result<usize> {
-    Ok(if checkpoint.is_empty() { 0 } else { str::from_utf8(checkpoint)?.parse()? })
 }
