@@ -13,7 +13,7 @@
 //! | 402 | The card was declined, which happens above [`CARD_LIMIT`]. |
 //! | 409 | A request with the same key is still in progress. |
 //! | 422 | The body is invalid, or differs from that of an earlier request with the same key. |
-//! | 500 | The request may or may not have been executed. See [`Request::fail`]. |
+//! | 500 | The provider has failed, possibly after it executed the request. See [`Request::fail`]. |
 //!
 //! Once a request has finished, every request with the same key gets the same response, even a 500, and has no
 //! effect. The provider forgets a key 24 hours after its first use, and then executes the request again.
@@ -77,6 +77,7 @@ struct FirstRequest {
 struct Body {
     reference: String,
     cents: Option<i64>,
+    to: Option<String>,
 }
 
 type Response = (StatusCode, Json<Value>);
@@ -105,7 +106,7 @@ impl Request {
 pub enum Outcome {
     /// It charged the card or sent the message. The number counts such requests with this reference, from 1.
     Executed(u32),
-    /// It declined the card.
+    /// It declined the card, or the recipient.
     Declined,
     /// It knew the key, and repeated the earlier response.
     Replayed,
@@ -204,6 +205,9 @@ impl Records {
         }
         if body.cents > Some(CARD_LIMIT) {
             return (Outcome::Declined, error(StatusCode::PAYMENT_REQUIRED, "the card was declined"));
+        }
+        if body.to.as_ref().is_some_and(|to| !to.contains('@')) {
+            return (Outcome::Declined, error(StatusCode::UNPROCESSABLE_ENTITY, "`to` is not an address"));
         }
         let count = self.counts.entry(body.reference.clone()).or_default();
         *count += 1;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use election::LeadershipHandle;
 use election::fencing::SqlFence;
+use reqwest::StatusCode;
 use reqwest::redirect::Policy;
 use serde_json::json;
 use tokio_postgres::types::ToSql;
@@ -69,6 +70,10 @@ async fn send_receipts(
         // 3. Record the result, if it is known.
         let status = match &response {
             Ok(status) if status.is_success() => "sent",
+            Ok(StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY) => {
+                tracing::error!(receipt, ?response, "the receipt was rejected, and will not be retried");
+                "rejected"
+            }
             Ok(status) if status.is_client_error() => "pending", // refused, so it is safe to try again
             Err(error) if error.is_connect() => "pending",
             _ => {

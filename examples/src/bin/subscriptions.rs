@@ -6,6 +6,7 @@ use anyhow::{Context, Result, ensure};
 use election::fencing::SqlFence;
 use election::schedule::{Job, Run};
 use reqwest::StatusCode;
+use reqwest::redirect::Policy;
 use serde_json::json;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Client, NoTls, Row};
@@ -18,7 +19,7 @@ const NEXT: &str = "UPDATE fees SET first_attempt = coalesce(first_attempt, now(
     WHERE period = $1 AND customer = (SELECT min(customer) FROM fees WHERE period = $1 AND customer > $2 \
         AND status = 'open' AND coalesce(first_attempt, now()) > now() - interval '23 hours') \
     RETURNING customer, cents";
-const RECORD: &str = "UPDATE fees SET status = $3 WHERE period = $1 AND customer = $2";
+const RECORD: &str = "UPDATE fees SET status = $3 WHERE period = $1 AND customer = $2 AND status = 'open'";
 const OPEN: &str = "SELECT count(*) FROM fees WHERE period = $1 AND status = 'open'";
 
 #[tokio::main]
@@ -30,7 +31,7 @@ async fn main() -> Result<()> {
 
     let coordinator = election::connect(&setting("ELECTION_URL")?).await?;
     let job = Job::new(&coordinator, "subscriptions", setting("SCHEDULE")?.parse()?)?;
-    // Each tick is a billing period, so skip none, and outlast an outage of the provider or the database.
+    // Each tick is a billing period, so skip none. A hundred attempts outlast an outage of about an hour.
     let job = job.with_catch_up(u32::MAX).with_attempts(100);
     job.stop_on(election::shutdown_signal()).run(|run| bill(run, &database_url, &charges)).await?;
     if let Err(error) = coordinator.close().await {
@@ -42,7 +43,9 @@ async fn main() -> Result<()> {
 /// Runs for each attempt at a tick.
 async fn bill(run: Run, database_url: &str, charges: &reqwest::Url) -> Result<()> {
     run.restart_watchdog(Duration::from_secs(30));
-    let provider = reqwest::Client::builder().timeout(Duration::from_secs(10)).build()?;
+    // A redirect could lead to a page that answers 200, although nothing was charged.
+    let provider =
+        reqwest::Client::builder().redirect(Policy::none()).timeout(Duration::from_secs(10)).build()?;
     let (mut database, connection) = tokio_postgres::connect(database_url, NoTls).await?;
     tokio::spawn(connection);
     database.batch_execute(SqlFence::CREATE_TABLE).await?;

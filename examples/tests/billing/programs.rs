@@ -3,11 +3,13 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use axum::{Router, response::Redirect, routing::post};
 use examples::process::{Fault, Process};
 use examples::provider::CARD_LIMIT;
 use testkit::ports::Port;
 use testkit::proxy::{Direction, Proxy};
 use testkit::{READY_WITHIN, until};
+use tokio::net::TcpListener;
 
 use crate::fixture::{Fixture, RECEIPTS, REPLICA, next_request};
 
@@ -117,6 +119,43 @@ async fn receipts_stay_pending_while_the_mail_server_is_down() -> Result<()> {
     early.exited().await?;
     let processes = fixture.start_all(RECEIPTS, &[url])?;
     ensure!(fixture.audit_receipts(&processes).await?.is_empty() && fixture.provider.references() == 3);
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_receipt_for_an_invalid_address_is_not_retried() -> Result<()> {
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let (_group, url) = fixture.raft_group().await?;
+    fixture.sql("INSERT INTO receipts VALUES (1, 'invalid'), (2, 'customer@example.com')").await?;
+    let _running = fixture.start_all(RECEIPTS, &[url])?;
+    fixture.until("string_agg(status, ' ' ORDER BY id) = 'rejected sent' FROM receipts").await
+}
+
+/// A proxy in front of the provider redirects every request to a page that answers 200.
+#[tokio::test]
+async fn no_program_takes_a_redirect_for_a_success() -> Result<()> {
+    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let (_group, url) = fixture.raft_group().await?;
+    fixture.add_work(1).await?;
+    fixture.sql("INSERT INTO customers VALUES (1, 1000)").await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let proxy = format!("http://{}", listener.local_addr()?);
+    let routes = post(async || Redirect::to("/maintenance")).get(async || "back soon");
+    tokio::spawn(axum::serve(listener, Router::new().route("/{page}", routes)).into_future());
+
+    let programs: [(&str, &[&str], &str); _] = [
+        (REPLICA, &[], "will be retried"),
+        (RECEIPTS, &[], "may or may not have been sent"),
+        (env!("CARGO_BIN_EXE_sharded_billing"), &["worker", "0", &url, &proxy], "answered 303"),
+        #[cfg(feature = "schedule")]
+        (env!("CARGO_BIN_EXE_subscriptions"), &[], "has open fees"),
+    ];
+    for (program, arguments, report) in programs {
+        let mut command = fixture.command(program, "0", &url);
+        command.args(arguments).env("PROVIDER_URL", &proxy);
+        let process = Process::start(report, command, fixture.directory.path())?;
+        until(report, READY_WITHIN, || async { Ok(process.log()?.contains(report).then_some(())) }).await?;
+    }
     Ok(())
 }
 

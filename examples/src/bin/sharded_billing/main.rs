@@ -5,7 +5,7 @@
 //! $ cargo run --release -p examples --bin sharded_billing
 //! ```
 //!
-//! `worker.rs` is the code that you would write. This file has the steps of the demo, and the audit.
+//! `worker.rs` is the service. This file has the steps of the demo, and the audit.
 
 mod processes;
 mod screen;

@@ -1,9 +1,14 @@
 //! The billing service. Each process charges the customers of the shards that it owns.
+//!
+//! A shard's checkpoint is a position in a fixed list of invoices, so a charge that keeps failing blocks its shard.
+//! If your invoices can change, keep the status of each in a database instead, as `../replica` does.
 
 use std::time::{Duration, SystemTime};
 
 use election::shards::ShardGroup;
 use election::{Candidate, Coordinator, LeadershipHandle};
+use reqwest::StatusCode;
+use reqwest::redirect::Policy;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -12,9 +17,9 @@ pub(crate) const CUSTOMERS: u32 = 1000;
 /// How long a new worker waits for its share. The default of 10 s would make the demo slow.
 pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(2);
 
-/// How long a charge with an unknown outcome is retried. It blocks its shard meanwhile. This must be less than the
-/// lifetime of the provider's idempotency keys, by more than the error of any host's clock.
-const RETRY_TIME: Duration = Duration::from_secs(10 * 60);
+/// How long a charge with an unknown outcome is retried. The provider forgets a key after 24 hours, and would then
+/// charge again. The margin must exceed the difference between the hosts' clocks.
+const RETRY_TIME: Duration = Duration::from_secs(23 * 3600);
 
 /// A shard's checkpoint.
 #[derive(Default, Serialize, Deserialize)]
@@ -44,7 +49,9 @@ pub(crate) async fn run(
     provider: &str,
     shutdown: impl Future + Send + 'static,
 ) -> anyhow::Result<()> {
-    let client = reqwest::Client::builder().timeout(Duration::from_secs(10)).build()?;
+    // A redirect could lead to a page that answers 200, although nothing was charged.
+    let client =
+        reqwest::Client::builder().redirect(Policy::none()).timeout(Duration::from_secs(10)).build()?;
     let charges = format!("{provider}/charges");
     let coordinator = election::connect(url).await?;
     let group = group(&coordinator)?;
@@ -82,10 +89,11 @@ async fn charge(
             // so the provider does not charge again.
             let request = client.post(&charges).header("Idempotency-Key", &invoice);
             let response = request.json(&json!({ "reference": invoice, "cents": 1000 })).send().await?;
-            if response.status() == reqwest::StatusCode::PAYMENT_REQUIRED {
-                tracing::warn!(invoice, "the card was declined");
-            } else {
-                response.error_for_status()?;
+            match response.status() {
+                StatusCode::PAYMENT_REQUIRED => tracing::warn!(invoice, "the card was declined"),
+                status => {
+                    anyhow::ensure!(status.is_success(), "the provider answered {status} for {invoice}")
+                }
             }
         }
         progress = Progress { done: progress.done + 1, first_attempt: None };
