@@ -146,14 +146,14 @@ impl Node {
         let changer = Arc::new(MembershipChanger::new(ctx.clone()));
         let service = Arc::new(RaftService::new(ctx.clone(), changer.clone(), security));
         spawn(status::report_gauges(ctx.clone(), snapshot, stop.clone()));
-        spawn(stop.clone().run_until_cancelled_owned(election_timer::run(ctx.clone())).map(drop));
-        spawn(stop.clone().run_until_cancelled_owned(reachability::run(ctx.clone())).map(drop));
+        spawn(until_stopped(stop.clone(), election_timer::run(ctx.clone())));
+        spawn(until_stopped(stop.clone(), reachability::run(ctx.clone())));
         let limiter = ctx.limiter.clone();
         let context =
             Arc::new(ServerContext { handler: service.clone(), security: security.clone(), limiter });
         let server = spawn(serve(listener, context, stop.clone()));
         let leader_task = spawn(leader::run(ctx.clone(), own.epoch, stop.clone()));
-        spawn(stop.clone().run_until_cancelled_owned(changer.reconcile()).map(drop));
+        spawn(until_stopped(stop.clone(), changer.reconcile()));
 
         let (failed, failure) = watch::channel(None);
         let node = Self { ctx: ctx.clone(), service, stop: guard, failure, server, _runtime: None };
@@ -216,6 +216,16 @@ impl Node {
         drop(self.stop);
         self.ctx.engine.shutdown().await;
         self.server.await.ok();
+    }
+}
+
+/// Runs `task` until `stop` is cancelled. Unlike `run_until_cancelled`, this never polls the task afterwards. Raft
+/// may have stopped by then, and openraft would log errors for the task's pending calls.
+async fn until_stopped(stop: CancellationToken, task: impl Future) {
+    tokio::select! {
+        biased;
+        () = stop.cancelled() => {}
+        _ = task => {}
     }
 }
 

@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::context::NodeContext;
+use super::until_stopped;
 use crate::metrics;
 use crate::raft_adapter::Raft;
 use crate::types::{CommittedLeaderId, NodeId};
@@ -61,7 +62,7 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
             stop_serving(&ctx);
         }
     };
-    stop.run_until_cancelled(join(serve, pause_heartbeats_without_quorum(&ctx))).await;
+    until_stopped(stop, join(serve, pause_heartbeats_without_quorum(&ctx))).await;
     stop_serving(&ctx);
 }
 
