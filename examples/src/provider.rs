@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::{Context, Result};
 use axum::extract::{Path, State};
@@ -32,6 +32,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
+use tokio::time::Instant;
 
 /// The largest amount that is not declined, in cents.
 pub const CARD_LIMIT: i64 = 1_000_000;
@@ -70,7 +71,8 @@ struct FirstRequest {
     body: Body,
     /// `None` while the request is in progress.
     response: Option<Response>,
-    expires: SystemTime,
+    arrived: Instant,
+    lifetime: Duration,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -145,7 +147,7 @@ impl Provider {
     /// Ages the stored keys, as if `time` had passed.
     pub fn age_keys(&self, time: Duration) {
         for first in self.records().keys.values_mut() {
-            first.expires -= time;
+            first.lifetime = first.lifetime.saturating_sub(time);
         }
     }
 
@@ -183,8 +185,7 @@ impl Provider {
 impl Records {
     fn execute(&mut self, key: Option<&HeaderValue>, body: &Body) -> (Outcome, Response) {
         if let Some(key) = key {
-            let now = SystemTime::now();
-            match self.keys.get(key).filter(|first| now < first.expires) {
+            match self.keys.get(key).filter(|first| first.arrived.elapsed() < first.lifetime) {
                 Some(first) if first.body != *body => {
                     let why = "this key was used for a different request";
                     return (Outcome::KeyReused, error(StatusCode::UNPROCESSABLE_ENTITY, why));
@@ -197,8 +198,12 @@ impl Records {
                     return (Outcome::InProgress, error(StatusCode::CONFLICT, why));
                 }
                 None => {
-                    let first =
-                        FirstRequest { body: body.clone(), response: None, expires: now + KEY_LIFETIME };
+                    let first = FirstRequest {
+                        body: body.clone(),
+                        response: None,
+                        arrived: Instant::now(),
+                        lifetime: KEY_LIFETIME,
+                    };
                     self.keys.insert(key.clone(), first);
                 }
             }

@@ -7,6 +7,7 @@
 //!
 //! `worker.rs` is the service. This file has the steps of the demo, and the audit.
 
+mod clock;
 mod processes;
 mod screen;
 mod worker;

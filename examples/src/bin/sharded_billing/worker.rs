@@ -12,6 +12,8 @@ use reqwest::redirect::Policy;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
+use crate::clock;
+
 pub(crate) const CUSTOMERS: u32 = 1000;
 
 /// How long a new worker waits for its share. The default of 10 s would make the demo slow.
@@ -77,9 +79,9 @@ async fn charge(
     for invoice in invoices.skip(progress.done) {
         leadership.check()?;
         leadership.restart_watchdog(Duration::from_secs(30));
-        let first_attempt = *progress.first_attempt.get_or_insert_with(SystemTime::now);
+        let first_attempt = *progress.first_attempt.get_or_insert_with(clock::now);
         leadership.save_checkpoint(serde_json::to_vec(&progress)?).await?;
-        if first_attempt.elapsed().unwrap_or_default() > RETRY_TIME {
+        if clock::now().duration_since(first_attempt).unwrap_or_default() > RETRY_TIME {
             tracing::error!(
                 invoice,
                 "the invoice may or may not have been charged: look it up at the provider"
