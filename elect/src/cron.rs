@@ -7,7 +7,7 @@ use election::schedule::{Schedule, Tick};
 use crate::{
     job::{Goal, Job, JobOptions},
     options::Global,
-    supervise::{input::Input, signals::Signals, supervisor::Supervision},
+    supervise::{signals::Signals, supervisor::Supervision},
 };
 
 /// Runs COMMAND on one of the machines at each scheduled time (tick) of SCHEDULE
@@ -20,7 +20,8 @@ use crate::{
 /// 2030-01-31T03:00:00Z) and ELECT_ATTEMPT. Use ELECT_TICK as an idempotency key. Every run gets the same
 /// standard input.
 ///
-/// For several jobs, use `elect crontab`, which runs them all with one process and one session.
+/// Each job needs its own process and session on every machine. For a whole crontab, run a scheduler under
+/// `elect run` instead.
 #[derive(Debug, Args)]
 pub(crate) struct Cron {
     /// A cron expression such as '0 3 * * *' (an optional sixth field, for seconds, comes first), @daily or
@@ -76,7 +77,6 @@ impl Cron {
             None if self.once => Goal::Due,
             None => Goal::Every,
         };
-        let job = Job { program: self.supervision.program(), schedule, options: self.job, retries: true };
-        job.run_alone(goal, Input::repeatable(), &self.supervision.session, global, signals).await
+        Job { supervision: self.supervision, schedule, options: self.job }.run(goal, global, signals).await
     }
 }

@@ -1,4 +1,4 @@
-//! A command with a schedule. `elect cron` runs one [`Job`], and `elect crontab` runs many.
+//! [`Job`]: the command and the schedule of `elect cron`.
 //!
 //! The library's scheduler decides what runs when. The scheduler drops its work future when the leadership is
 //! lost, so that future cannot own COMMAND. It only hands each [`Attempt`] to a [`Supervisor`], which runs
@@ -13,7 +13,6 @@ use election::{
     schedule::{self, Backoff, Manual, Once, Remedy, Schedule, Tick},
 };
 use election_core::backend::ErrorExt;
-use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
 
@@ -28,27 +27,25 @@ use crate::{
         input::{Input, OtherInputs},
         running::Limits,
         runtime_dir::RuntimeDir,
-        session::{Session, SessionOptions},
-        signals::{Received, Signals, Source},
-        supervisor::{Program, Supervisor},
+        session::Session,
+        signals::{Received, Signals},
+        supervisor::{Supervision, Supervisor},
         systemd,
     },
 };
 
-// Not a doc comment, because clap would use it as the help of the subcommands that flatten this struct.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Args, Serialize)]
+// Not a doc comment, because clap would use it as the help of `elect cron`.
+#[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct JobOptions {
     /// Never starts a tick twice: an interrupted tick is not repeated, and a failed tick is not retried
     #[arg(long)]
-    pub(crate) at_most_once: bool,
+    at_most_once: bool,
     /// Lets each tick load the value that earlier ticks saved with `elect checkpoint --save`
     ///
     /// Without this option, only another attempt at the same tick loads that value.
     #[arg(long)]
     keep_checkpoint: bool,
     /// Maximum number of attempts per tick. After a failed attempt, a waiting machine takes over [default: 3]
-    ///
-    /// Without this option or --retry-delay, `elect crontab` repeats only interrupted runs, not failed runs.
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..), conflicts_with = "at_most_once")]
     attempts: Option<u32>,
     /// Delay after a failed attempt, at most one day [default: about 1s, doubling up to 1m]
@@ -80,26 +77,6 @@ pub(crate) struct JobOptions {
 }
 
 impl JobOptions {
-    pub(crate) fn asks_for_retries(&self) -> bool {
-        self.attempts.is_some() || self.retry_delay.is_some()
-    }
-
-    /// Fills in the unset options from `defaults`.
-    pub(crate) fn or(self, defaults: Self) -> Self {
-        Self {
-            at_most_once: self.at_most_once || (defaults.at_most_once && !self.asks_for_retries()),
-            keep_checkpoint: self.keep_checkpoint || defaults.keep_checkpoint,
-            attempts: self.attempts.or(defaults.attempts),
-            retry_delay: self.retry_delay.or(defaults.retry_delay),
-            drain: self.drain.or(defaults.drain),
-            timeout: self.timeout.or(defaults.timeout),
-            catch_up: self.catch_up.or(defaults.catch_up),
-            max_lateness: self.max_lateness.or(defaults.max_lateness),
-            tolerance: self.tolerance.or(defaults.tolerance),
-            stop_timeout: self.stop_timeout.or(defaults.stop_timeout),
-        }
-    }
-
     fn limits(&self) -> Limits {
         Limits {
             timeout: self.timeout,
@@ -109,13 +86,10 @@ impl JobOptions {
     }
 }
 
-#[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Job {
-    pub(crate) program: Program,
+    pub(crate) supervision: Supervision,
     pub(crate) schedule: Schedule,
     pub(crate) options: JobOptions,
-    /// Whether a failed run is retried. Interrupted runs are repeated regardless of this flag.
-    pub(crate) retries: bool,
 }
 
 /// Which ticks the process was started to run.
@@ -132,18 +106,18 @@ pub(crate) enum Goal {
 }
 
 /// One attempt at a tick, sent from the scheduler to the supervisor.
-pub(crate) struct Attempt {
+struct Attempt {
     run: schedule::Run,
     /// Dropped if the attempt is interrupted because this process stops or steps down.
     outcome: oneshot::Sender<Result<()>>,
 }
 
 /// The effect of a completed attempt on this process.
-pub(crate) struct Attempted {
+struct Attempted {
     /// The exit code, if the attempt failed.
     failure: Option<u8>,
     /// The signal that asked this process to stop during the attempt, if any.
-    pub(crate) signal: Option<Received>,
+    signal: Option<Received>,
 }
 
 /// Why the supervisor stopped accepting attempts.
@@ -155,15 +129,8 @@ enum Finish {
 }
 
 impl Job {
-    /// Runs this job as the only job of the process, and returns the exit code.
-    pub(crate) async fn run_alone(
-        &self,
-        goal: Goal,
-        input: Input,
-        options: &SessionOptions,
-        global: &Global,
-        mut signals: Signals,
-    ) -> Result<u8> {
+    /// Runs the job, and returns the exit code.
+    pub(crate) async fn run(&self, goal: Goal, global: &Global, mut signals: Signals) -> Result<u8> {
         let (one_shot, is_by_hand) = match goal {
             Goal::Every => (None, false),
             Goal::Due => (Some("--once"), false),
@@ -174,12 +141,12 @@ impl Job {
             systemd::warn_of_kill_mode().await;
         }
         let dir = RuntimeDir::create()?;
-        let mut session = Session::new(options, global, &dir, one_shot, true)?;
+        let mut session = Session::new(&self.supervision.session, global, &dir, one_shot, true)?;
         session.is_verbose |= is_by_hand;
         // Unlike `elect run`, do not wait (linger) after COMMAND exits. The tick is not yet recorded as
         // finished, so a crash during that wait would repeat it.
-        let mut supervisor = Supervisor::new(&session, &self.program, dir)?;
-        supervisor.input = input;
+        let mut supervisor = Supervisor::new(&session, &self.supervision, dir)?;
+        supervisor.input = Input::repeatable();
         let (to_supervisor, attempts) = mpsc::unbounded_channel();
         let (finish, done) = tokio::join!(
             self.supervise(&session, &mut supervisor, &mut signals, attempts),
@@ -198,7 +165,7 @@ impl Job {
                 code
             }
             (finish, Err(error)) if error.kind() == ErrorKind::Refused => {
-                let election = &self.program.election;
+                let election = &self.supervision.election;
                 let how = match error.downcast_ref() {
                     Some(Remedy::Rerun(tick)) => format!(" (--rerun {tick})"),
                     Some(Remedy::ForcedRerun(tick)) => format!(" (--rerun {tick} --force)"),
@@ -216,10 +183,10 @@ impl Job {
         Ok(signals.finish(code))
     }
 
-    pub(crate) fn scheduler(&self, coordinator: &Coordinator) -> election::Result<schedule::Job> {
+    fn scheduler(&self, coordinator: &Coordinator) -> election::Result<schedule::Job> {
         use schedule::Job;
         let options = self.options;
-        let mut job = Job::new(coordinator, self.program.election.as_str(), self.schedule.clone())?;
+        let mut job = Job::new(coordinator, self.supervision.election.as_str(), self.schedule.clone())?;
         // Disable the scheduler's drain and grace periods, because the supervisor drains and stops COMMAND.
         job = job.with_drain(Duration::ZERO).with_grace(Duration::MAX);
         job = options.timeout.into_iter().fold(job, Job::with_timeout);
@@ -249,7 +216,8 @@ impl Job {
             coordinator = session.connect() => self.scheduler(coordinator?)?,
         };
         let job = job.candidate(session.candidate.clone()).stop_on(Attempt::refused(&supervisor));
-        let (election, work) = (self.program.election.as_str(), |run| Attempt::hand_over(run, &supervisor));
+        let (election, work) =
+            (self.supervision.election.as_str(), |run| Attempt::hand_over(run, &supervisor));
         match goal {
             Goal::Every => {
                 let (id, schedule) = (session.candidate.id().as_str(), self.schedule.to_string());
@@ -307,7 +275,7 @@ impl Job {
             };
             let Some((attempt, grace)) = next else { return Ok(Finish::Done(failure)) };
             if let Err(error) =
-                supervisor.input.rewind().and_then(|()| other_inputs.check(&self.program.command))
+                supervisor.input.rewind().and_then(|()| other_inputs.check(&self.supervision.command))
             {
                 let _ = attempt.outcome.send(Err(error));
                 continue;
@@ -330,10 +298,7 @@ fn is_read_by_a_person() -> bool {
 
 impl Attempt {
     /// Sends the attempt to the supervisor and waits for its outcome. This is the scheduler's work function.
-    pub(crate) async fn hand_over(
-        run: schedule::Run,
-        supervisor: &mpsc::UnboundedSender<Self>,
-    ) -> Result<()> {
+    async fn hand_over(run: schedule::Run, supervisor: &mpsc::UnboundedSender<Self>) -> Result<()> {
         // The supervisor may be stuck waiting for an earlier COMMAND to die. Give up the leadership in that
         // case.
         run.restart_watchdog(run.leadership().timing().ttl * 2);
@@ -348,14 +313,14 @@ impl Attempt {
     }
 
     /// Completes when the supervisor stops accepting attempts.
-    pub(crate) fn refused(supervisor: &mpsc::UnboundedSender<Self>) -> impl Future<Output = ()> + use<> {
+    fn refused(supervisor: &mpsc::UnboundedSender<Self>) -> impl Future<Output = ()> + use<> {
         let supervisor = supervisor.clone();
         async move { supervisor.closed().await }
     }
 
     /// Waits for an attempt whose leadership deadline is far enough away to start COMMAND. Returns `None`
     /// once the scheduler has returned.
-    pub(crate) async fn next(
+    async fn next(
         attempts: &mut mpsc::UnboundedReceiver<Self>,
         session: &Session<'_>,
     ) -> Option<(Self, Grace)> {
@@ -368,12 +333,12 @@ impl Attempt {
     }
 
     /// Runs COMMAND, and reports the outcome to the scheduler.
-    pub(crate) async fn run(
+    async fn run(
         self,
         job: &Job,
         supervisor: &mut Supervisor<'_>,
         grace: Grace,
-        signals: &mut impl Source,
+        signals: &mut Signals,
     ) -> Result<Attempted> {
         let run = &self.run;
         let span = tracing::warn_span!("run", due = %job.schedule.in_zone(run.tick()));
@@ -401,11 +366,6 @@ impl Attempt {
         };
         if let Some(code) = failure.or(ended.code) {
             run.set_exit_code(code);
-        }
-        // Even without retries, repeat a command that could not start here: another machine may be able to
-        // run it.
-        if !job.retries && !ended.could_not_start {
-            run.give_up();
         }
         if let Some(result) = result {
             let _ = self.outcome.send(result);

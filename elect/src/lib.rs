@@ -10,10 +10,6 @@ mod checkpoint;
 mod clock;
 #[cfg(target_os = "linux")]
 mod cron;
-#[cfg(target_os = "linux")]
-mod crontab;
-mod crontab_hosts;
-mod cutovers;
 mod exit;
 #[cfg(target_os = "linux")]
 mod health;
@@ -66,8 +62,6 @@ enum Command {
     #[cfg(target_os = "linux")]
     Cron(cron::Cron),
     #[cfg(target_os = "linux")]
-    Crontab(crontab::Crontab),
-    #[cfg(target_os = "linux")]
     Check(check::Check),
     Checkpoint(checkpoint::Checkpoint),
     Transfer(transfer::Transfer),
@@ -103,8 +97,6 @@ impl Command {
             Self::Run(run) => with_service(run.execute(global)),
             #[cfg(target_os = "linux")]
             Self::Cron(cron) => with_service(cron.execute(global)),
-            #[cfg(target_os = "linux")]
-            Self::Crontab(crontab) => with_service(crontab.execute(global)),
             #[cfg(target_os = "linux")]
             Self::Check(check) => check.execute(global),
             Self::Checkpoint(command) if command.needs_service() => with_service(command.execute(global)),

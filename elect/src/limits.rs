@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 /// `DESCRIPTORS` and `THREADS` are enough for `elect run` with an embedded Raft or Paxos member.
 #[cfg(unix)]
-pub(crate) const DESCRIPTORS: usize = 28;
+const DESCRIPTORS: usize = 28;
 const THREADS: usize = 12;
 
 /// Acquires and releases the descriptors and threads. Reading the limits is not enough, because they also

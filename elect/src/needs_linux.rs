@@ -10,8 +10,6 @@ pub(crate) enum Command {
     /// Needs Linux
     Cron(Ignored),
     /// Needs Linux
-    Crontab(Ignored),
-    /// Needs Linux
     Check(Ignored),
     /// Needs Linux
     Revoke(Ignored),
@@ -28,7 +26,6 @@ impl Command {
         refusal(match self {
             Self::Run(_) => "`elect run`",
             Self::Cron(_) => "`elect cron`",
-            Self::Crontab(_) => "`elect crontab`",
             Self::Check(_) => "`elect check`",
             Self::Revoke(_) => "`elect revoke`",
         })

@@ -75,11 +75,11 @@ impl Run {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         // Install the handlers first: PID 1 in a container ignores signals that it does not handle.
         let mut signals = Signals::catch()?;
-        let (dir, program) = (RuntimeDir::create()?, self.supervision.program());
+        let dir = RuntimeDir::create()?;
         let mut session =
             Session::new(&self.supervision.session, global, &dir, self.wait.map(|_| "--wait"), false)?;
         session.set_linger(self.linger.unwrap_or_default());
-        let mut supervisor = Supervisor::new(&session, &program, dir)?;
+        let mut supervisor = Supervisor::new(&session, &self.supervision, dir)?;
         let code = self.take_turns(&session, &mut supervisor, &mut signals).await;
         supervisor.close().await;
         session.leave(&mut signals).await;

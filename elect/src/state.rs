@@ -6,7 +6,7 @@ use election::{CandidateStatus, Elector, FencingToken, LeaderEvent};
 use futures::{Stream, StreamExt, stream};
 use serde::{Serialize, Serializer};
 
-use crate::{crontab_hosts, output::printable};
+use crate::output::printable;
 
 /// Delay before restarting a failed observation.
 const OBSERVE_AGAIN: Duration = Duration::from_secs(1);
@@ -65,9 +65,7 @@ pub(crate) struct Candidate {
 
 impl Candidate {
     pub(crate) fn new(id: &str, value: &[u8]) -> Self {
-        let value = String::from_utf8_lossy(value);
-        let of_crontab = value.strip_prefix(crontab_hosts::MARK).and_then(|rest| rest.lines().next());
-        Self { id: id.to_owned(), value: of_crontab.unwrap_or(&value).to_owned(), priority: 0 }
+        Self { id: id.to_owned(), value: String::from_utf8_lossy(value).into_owned(), priority: 0 }
     }
 }
 

@@ -11,10 +11,8 @@ use election::{
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
-use tokio::time::{Instant, sleep};
 
 use crate::{
-    crontab_hosts::{self, SUFFIX, hosts_of},
     exit,
     options::{Global, Role, duration},
     output::{self, table},
@@ -26,9 +24,6 @@ use crate::{
 /// Number of elections that are read concurrently. Each read may wait for the leader to renew its session.
 const AT_A_TIME: usize = 256;
 
-/// How long to wait for a newly started crontab host to save a job's initial state.
-const FIRST_SAVE: Duration = Duration::from_secs(5);
-
 /// Maximum number of shard ranges in a table row.
 const RANGES: usize = 8;
 
@@ -36,8 +31,7 @@ const RANGES: usize = 8;
 ///
 /// The exit code is 1 if a listed scheduled job is unhealthy, whether or not you named it. A job is unhealthy
 /// if its latest tick failed, was interrupted or was skipped, if its next tick is overdue, or if no process
-/// runs it. (A job that uses --once needs no process between ticks.) A crontab line is unhealthy if it missed
-/// a tick because the leading machine's file does not contain it.
+/// runs it. (A job that uses --once needs no process between ticks.)
 ///
 /// The exit code is also 1 if a named ELECTION has no leader, or is a shard group in which a shard has no
 /// owner, keeps failing or does not stop. This command does not campaign.
@@ -46,8 +40,7 @@ const RANGES: usize = 8;
 /// third of the TTL, or the whole TTL if the leader is dead.
 #[derive(Debug, Args)]
 pub(crate) struct Status {
-    /// Names of elections or shard groups, or NAME.cron for a whole crontab
-    /// [default: all with a candidate or a checkpoint]
+    /// Names of elections or shard groups [default: all with a candidate or a checkpoint]
     #[arg(value_name = "ELECTION")]
     elections: Vec<ElectionName>,
     /// Extra time before a tick of a --once job counts as overdue, such as its timer's RandomizedDelaySec=
@@ -64,11 +57,7 @@ struct Report<'a> {
     ticks: Option<Ticks>,
 }
 
-impl<'a> Report<'a> {
-    fn hosts(&self) -> Option<&'a str> {
-        self.ticks.as_ref()?.hosts(self.election)
-    }
-
+impl Report<'_> {
     fn is_healthy(&self) -> bool {
         let has_leader = self.queue.state.leader().is_some();
         self.ticks.as_ref().map_or(has_leader, |ticks| ticks.is_healthy(has_leader))
@@ -89,18 +78,9 @@ impl Status {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         let coordinator = global.connect(Role::Observer).await?;
         let is_listing = self.elections.is_empty();
-        let listed = if is_listing || self.elections.iter().any(|name| name.as_str().ends_with(SUFFIX)) {
-            crontab_hosts::elections(&coordinator).await?
-        } else {
-            BTreeSet::new()
-        };
-        let named: Vec<_> = self.elections.iter().map(ElectionName::as_str).collect();
-        let is_wanted =
-            |name: &&str| is_listing || hosts_of(name).is_some_and(|hosts| named.contains(&hosts));
-        let mut unnamed: BTreeSet<_> = listed.iter().map(ElectionName::as_str).filter(is_wanted).collect();
-        unnamed.extend(Vec::from_iter(unnamed.iter().chain(&named).copied().filter_map(hosts_of)));
-        let names = named.iter().chain(unnamed.iter().filter(|name| !named.contains(name))).copied();
-        let (mut reports, groups) = if is_listing {
+        let elections = if is_listing { coordinator.elections().await? } else { self.elections };
+        let names = elections.iter().map(ElectionName::as_str);
+        let (reports, groups) = if is_listing {
             let groups =
                 read_groups(&coordinator, names.clone().filter_map(group_of).collect(), is_listing).await?;
             let others = names.filter(|name| !groups.iter().any(|group| group.handle.has_election(name)));
@@ -127,23 +107,6 @@ impl Status {
         }
         // Ignore errors: the session owns no records, so it can safely be left to expire.
         coordinator.close().await.ok();
-        // A dead crontab host may still be listed, with jobs whose state it will never save. So report
-        // missing job state as a problem only if the crontab has a live leader.
-        let led: BTreeSet<_> = reports
-            .iter()
-            .filter(|report| report.queue.state.leader().is_some())
-            .map(|report| report.election)
-            .collect();
-        for report in &mut reports {
-            let has_host = hosts_of(report.election).is_some_and(|hosts| led.contains(hosts));
-            report.ticks.take_if(|ticks| ticks.lacks_record && !has_host);
-        }
-        let crontabs: BTreeSet<_> = reports.iter().filter_map(Report::hosts).collect();
-        reports.retain(|report| match &report.ticks {
-            _ if named.contains(&report.election) || crontabs.contains(report.election) => true,
-            Some(ticks) => ticks.is_listed(),
-            None => is_listing && listed.iter().any(|name| name.as_str() == report.election),
-        });
         let lines = if global.json {
             let groups = groups.iter().map(serde_json::to_string);
             reports.iter().map(serde_json::to_string).chain(groups).collect::<Result<_, _>>()?
@@ -158,8 +121,7 @@ impl Status {
         // Ignore a closed standard output, so that the exit code still reports the status.
         let printed = lines.iter().try_for_each(|line| output::print(line));
         printed.or_else(|error| error.downcast::<output::Unread>().map(drop))?;
-        let counts =
-            |report: &&Report| !is_listing || report.ticks.is_some() || crontabs.contains(report.election);
+        let counts = |report: &&Report| !is_listing || report.ticks.is_some();
         let all_well = reports.iter().filter(counts).all(Report::is_healthy)
             && (is_listing || groups.iter().all(|report| report.group.is_healthy()));
         Ok(if all_well { exit::SUCCESS } else { exit::NO })
@@ -184,17 +146,11 @@ async fn read_elections<'a>(
     is_listing: bool,
     start_delay: Duration,
 ) -> Result<Vec<Report<'a>>> {
-    let began = Instant::now();
     let reads = names.into_iter().map(async |election| {
         let candidates = if_readable(coordinator.live_candidates(election).await, is_listing)?;
         let queue = candidates.map(Queue::from).unwrap_or_default();
-        loop {
-            let ticks = Ticks::read(coordinator, election, start_delay).await?;
-            if ticks.as_ref().is_none_or(|ticks| !ticks.lacks_record) || began.elapsed() > FIRST_SAVE {
-                return anyhow::Ok(Report { election, queue, ticks });
-            }
-            sleep(FIRST_SAVE / 10).await;
-        }
+        let ticks = Ticks::read(coordinator, election, start_delay).await?;
+        anyhow::Ok(Report { election, queue, ticks })
     });
     stream::iter(reads).buffered(AT_A_TIME).try_collect().await
 }
@@ -216,8 +172,7 @@ async fn read_groups(
 
 fn queues(reports: &[Report<'_>]) -> Vec<String> {
     let mut rows = vec![["ELECTION", "STATE", "ID", "PRIORITY", "TOKEN", "VALUE"].map(str::to_owned)];
-    // Omit the queues of crontab jobs, because the queue of the crontab's hosts represents them.
-    for Report { election, queue, .. } in reports.iter().filter(|report| report.hosts().is_none()) {
+    for Report { election, queue, .. } in reports {
         let row = |state: &str, Candidate { id, value, priority }: &Candidate, token: &str| {
             [election, state, id, &priority.to_string(), token, value].map(output::printable)
         };
@@ -232,8 +187,7 @@ fn queues(reports: &[Report<'_>]) -> Vec<String> {
         rows.extend(queue.waiting.iter().map(|candidate| row("waits", candidate, "-")));
     }
     let blocked = reports.iter().filter_map(|Report { election, queue, .. }| {
-        let lacks_hosts = queue.is_empty() && reports.iter().any(|job| job.hosts() == Some(election));
-        let why = queue.blocked_by.as_deref().or(lacks_hosts.then_some("no host runs this crontab"))?;
+        let why = queue.blocked_by.as_ref()?;
         Some(output::printable(&format!("{election}: {why}")))
     });
     table(&rows).into_iter().chain(blocked).collect()
@@ -245,9 +199,7 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
         vec![["ELECTION", "LAST TICK", "OUTCOME", "NEXT TICK", "SO FAR", "SCHEDULE"].map(str::to_owned)];
     let mut problems = Vec::new();
     for Report { election, queue, ticks } in reports {
-        let Some(Ticks {
-            schedule, last, next, overdue, problem, counts, gaps, retired, not_in_force, ..
-        }) = ticks
+        let Some(Ticks { schedule, last, next, overdue, problem, counts, gaps, scheduled, .. }) = ticks
         else {
             continue;
         };
@@ -257,8 +209,7 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
             Some(last) => (&*last.tick, format!("{} (attempt {})", last.outcome, last.attempts)),
         };
         let next = match last {
-            _ if *retired && !not_in_force.is_empty() => "none (not in force)".to_owned(),
-            _ if *retired => "none (not scheduled)".to_owned(),
+            _ if !scheduled => "none (not scheduled)".to_owned(),
             Some(last) if last.outcome == Outcome::Started && queue.state.leader().is_none() => {
                 format!("{tick} (unfinished)")
             }
@@ -273,11 +224,7 @@ fn schedules(reports: &[Report<'_>]) -> Option<Vec<String>> {
                 "{election}: this job has no leader: check that one of its processes is running"
             ));
         }
-        let lines = gaps
-            .iter()
-            .map(|gap| &gap.message)
-            .chain(problem)
-            .chain(not_in_force.iter().map(|line| &line.message));
+        let lines = gaps.iter().map(|gap| &gap.message).chain(problem);
         problems.extend(lines.map(|line| output::printable(&format!("{election}: {line}"))));
     }
     (rows.len() > 1).then(|| [table(&rows), problems].concat())

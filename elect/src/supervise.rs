@@ -8,8 +8,7 @@
 //! ```
 //!
 //! Wherever these modules say `elect run`, the same applies to `elect cron`. It starts a new watchdog for
-//! each run, together with a witness process (see [`drain`]). `elect crontab` has one [`session`], and a
-//! watchdog and a witness for each running job.
+//! each run, together with a witness process (see [`drain`]).
 
 pub(crate) mod cgroup;
 pub(crate) mod checkpoint_socket;
@@ -22,8 +21,6 @@ pub(crate) mod ended;
 pub(crate) mod exec;
 pub(crate) mod grace;
 pub(crate) mod input;
-pub(crate) mod live_commands;
-pub(crate) mod prefixed_output;
 mod procfs;
 pub(crate) mod running;
 pub(crate) mod runtime_dir;

@@ -61,10 +61,10 @@ mod tests;
 mod tick;
 
 pub use clock::WallClock;
-pub use expression::{NeverFires, Schedule};
+pub use expression::Schedule;
 pub use job::Job;
 pub use outcome::{Counts, Gap, Outcome, Reason};
-pub use repair::{Manual, Remedy, Rewound, retire, rewind};
+pub use repair::{Manual, Remedy, Rewound, rewind};
 pub use run::Run;
 pub use start::Once;
 pub use state::{LastRun, LastTick, MAX_CURSOR_BYTES, State};

@@ -20,13 +20,13 @@ use futures::{
 use tokio::{sync::watch, time::sleep};
 
 use super::{RETRY_AFTER, tracker::Tracker};
-use crate::{crontab_hosts, ticks::Ticks};
+use crate::ticks::Ticks;
 
 /// Number of `--refresh` intervals between searches. A search is expensive, because it reads every
 /// checkpoint.
 const REFRESHES_PER_SEARCH: u32 = 10;
 
-/// Keeps a tracker for each job, and for the hosts of each crontab, in `served`.
+/// Keeps a tracker for each job in `served`.
 pub(super) async fn follow(
     coordinator: &Coordinator,
     refresh: Duration,
@@ -76,12 +76,10 @@ pub(super) async fn follow(
 
 async fn search(coordinator: &Coordinator) -> election::Result<BTreeSet<ElectionName>> {
     let mut found = BTreeSet::new();
-    for election in crontab_hosts::elections(coordinator).await? {
+    for election in coordinator.elections().await? {
         if group_of(election.as_str()).is_none()
-            && let Some(ticks) =
-                Ticks::read(coordinator, election.as_str(), Duration::ZERO).await?.filter(Ticks::is_listed)
+            && Ticks::read(coordinator, election.as_str(), Duration::ZERO).await?.is_some()
         {
-            found.extend(ticks.hosts(election.as_str()).map(ElectionName::new).transpose()?);
             found.insert(election);
         }
     }

@@ -1,11 +1,9 @@
 //! Tracks the processes of a command, and proves that none is left.
 
 use std::{
-    cell::{Cell, OnceCell, RefCell},
     collections::{BTreeSet, HashMap, HashSet, VecDeque},
-    fs, io, panic,
+    fs, panic,
     process::{self, Command},
-    rc::{Rc, Weak},
     time::Duration,
 };
 
@@ -13,16 +11,14 @@ use anyhow::{Context, Result, ensure};
 use election_core::session_file::ProcessId;
 use rustix::{
     io::Errno,
-    process::{
-        Pid, Signal, WaitOptions, WaitStatus, getpid, getsid, kill_process, set_child_subreaper, wait,
-    },
+    process::{Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, set_child_subreaper, wait},
 };
 use tokio::{
     signal::unix::{self, SignalKind},
     time::{Instant, timeout},
 };
 
-use super::procfs::{group_and_session, is_blocked};
+use super::procfs::is_blocked;
 use crate::stderr;
 
 /// Initial interval for repeating SIGKILL, to catch newly forked processes. The interval doubles up to
@@ -47,64 +43,23 @@ const OF_THIS_THREAD: WaitOptions = WaitOptions::from_bits_retain(0x4000_0000 | 
 /// - children of other threads, such as a kubeconfig's credential plugin. The library that starts such a child
 ///   also reaps it;
 /// - *bystanders*, which existed before the command. For example, a shell leaves one for `> >(tee log)`.
-///
-/// To run several commands at once, create a [sibling](Self::sibling) for each. Each sibling's main child
-/// (the process that it starts) must itself be a subreaper and a Unix session leader. An orphan then reaches
-/// this process only if that main child was killed, and the orphan's session id identifies its command. A
-/// daemon has left that session, so it is attributed to every command that was running at the time.
 pub(crate) struct Children {
     changed: unix::Signal,
     /// How long to wait for `changed` (SIGCHLD) before polling anyway.
     patience: Duration,
-    family: Rc<RefCell<Family>>,
     /// The child that `start` spawned most recently.
-    main: Option<Rc<Main>>,
+    main: Option<Main>,
     /// The descendants that the last search found, except those that `/proc` hides.
     known: Vec<ProcessId>,
-}
-
-/// State that siblings share, because each sibling may reap any child.
-#[derive(Default)]
-struct Family {
-    /// The main children of the existing siblings.
-    mains: Vec<Weak<Main>>,
-    /// Pids of the unrelated children that existed before any command. They have not been reaped yet, so the
-    /// kernel cannot reuse these pids.
+    /// The pids of the bystanders. They have not been reaped yet, so the kernel cannot reuse these pids.
     bystanders: Vec<u32>,
 }
 
 struct Main {
     pid: Pid,
     /// The exit status, once the child has been reaped. From then on, its pid may be reused.
-    ended: OnceCell<WaitStatus>,
-    is_resumed: Cell<bool>,
-    /// Whether any of our children is still in this child's Unix session. While that is true, the kernel
-    /// cannot reuse the session id.
-    has_session: Cell<bool>,
-    /// Unreaped children that existed before this command started. Unlike `Family::bystanders`, they may
-    /// belong to another command.
-    earlier: RefCell<Vec<u32>>,
-}
-
-impl Family {
-    fn mains(&self) -> impl Iterator<Item = Rc<Main>> {
-        self.mains.iter().filter_map(Weak::upgrade)
-    }
-
-    /// Forgets `child`. Call this for each reaped child, because its pid may be reused.
-    fn forget(&mut self, child: u32) {
-        self.bystanders.retain(|other| *other != child);
-        self.mains().for_each(|main| main.earlier.borrow_mut().retain(|other| *other != child));
-    }
-
-    fn forget_empty_sessions(&self) {
-        for main in self.mains() {
-            if main.ended.get().is_some() && main.has_session.get() {
-                let children = own_children().unwrap_or_default();
-                main.has_session.set(children.into_iter().any(|child| is_in_session(child, main.pid)));
-            }
-        }
-    }
+    ended: Option<WaitStatus>,
+    is_resumed: bool,
 }
 
 impl Children {
@@ -123,51 +78,25 @@ impl Children {
             stderr::flush(stderr::BEFORE_EXIT);
             process::abort();
         }));
-        let bystanders = own_children().unwrap_or_default();
-        Self::of(Rc::new(Family { bystanders, mains: Vec::new() }.into()))
-    }
-
-    fn of(family: Rc<RefCell<Family>>) -> Result<Self> {
         Ok(Self {
             changed: unix::signal(SignalKind::child())?,
             patience: if is_blocked(Signal::CHILD) { SLOW } else { Duration::MAX },
-            family,
             main: None,
             known: Vec::new(),
+            bystanders: own_children().unwrap_or_default(),
         })
-    }
-
-    /// Creates a `Children` for another command. Commands may run concurrently only if the kernel
-    /// [lists children](Self::are_listed) in `/proc`.
-    pub(crate) fn sibling(&self) -> Result<Self> {
-        Self::of(self.family.clone())
-    }
-
-    pub(crate) fn are_listed() -> bool {
-        own_children().is_some()
     }
 
     /// Records that the current children, except the main child, do not belong to the command. Call this only
     /// before the command starts.
     pub(crate) fn note_bystanders(&mut self) {
-        let mut children = own_children().unwrap_or_default();
-        children.retain(|pid| Some(*pid) != self.main().map(number));
-        let mut family = self.family.borrow_mut();
-        if family.mains().count() <= 1 {
-            family.bystanders = children;
-        } else if let Some(main) = &self.main {
-            main.earlier.replace(children);
-        }
+        let main = self.main().map(number);
+        self.bystanders = own_children().unwrap_or_default();
+        self.bystanders.retain(|pid| Some(*pid) != main);
     }
 
     pub(crate) fn bystanders(&self) -> Vec<u32> {
-        self.family.borrow().bystanders.clone()
-    }
-
-    pub(crate) fn start_bystander(&self, command: &mut Command) -> io::Result<()> {
-        let pid = command.spawn()?.id();
-        self.family.borrow_mut().bystanders.push(pid);
-        Ok(())
+        self.bystanders.clone()
     }
 
     /// Starts the main child. The previous main child must have exited.
@@ -175,35 +104,28 @@ impl Children {
         let child = command
             .spawn()
             .context("cannot start a process: check `ulimit -u` and the cgroup's PID limit")?;
-        let main = Main {
-            pid: Pid::from_child(&child),
-            ended: OnceCell::new(),
-            is_resumed: false.into(),
-            has_session: true.into(),
-            earlier: RefCell::default(),
-        };
-        let mains = &mut self.family.borrow_mut().mains;
-        mains.push(Rc::downgrade(self.main.insert(Rc::new(main))));
-        mains.retain(|main| main.strong_count() > 0);
+        self.main = Some(Main { pid: Pid::from_child(&child), ended: None, is_resumed: false });
         Ok(())
     }
 
     /// Makes `reap` send SIGCONT to the current main child whenever that child is stopped.
     pub(crate) fn keep_main_running(&mut self) {
-        self.main.iter().for_each(|main| main.is_resumed.set(true));
+        if let Some(main) = &mut self.main {
+            main.is_resumed = true;
+        }
     }
 
     /// Returns the pid of the main child, unless it has been reaped.
     pub(crate) fn main(&self) -> Option<Pid> {
-        self.main.as_ref().filter(|main| main.ended.get().is_none()).map(|main| main.pid)
+        self.main.as_ref().filter(|main| main.ended.is_none()).map(|main| main.pid)
     }
 
     /// Waits until the main child has ended, and reaps orphans meanwhile. Cancel safe.
     pub(crate) async fn main_ended(&mut self) -> WaitStatus {
         loop {
             self.reap();
-            if let Some(status) = self.main.as_ref().and_then(|main| main.ended.get()) {
-                return *status;
+            if let Some(status) = self.main.as_ref().and_then(|main| main.ended) {
+                return status;
             }
             self.change_within(self.patience).await;
         }
@@ -212,15 +134,6 @@ impl Children {
     /// Waits until no descendant is left. Cancel safe.
     pub(crate) async fn all_ended(&mut self) {
         while self.any_left() {
-            self.change_within(SLOW).await;
-        }
-    }
-
-    /// Waits until no child is left in the session that this process leads. Daemons do not count, because
-    /// they have left the session. Cancel safe.
-    pub(crate) async fn session_ended(&mut self) {
-        let is_inside = |pid: &u32| getsid(Pid::from_raw(pid.cast_signed())) == Ok(getpid());
-        while self.any_left() && self.roots().unwrap_or_default().iter().any(is_inside) {
             self.change_within(SLOW).await;
         }
     }
@@ -274,7 +187,7 @@ impl Children {
             }
             self.walk(HashMap::new(), |pid, _| send(pid));
             self.main().map(number).into_iter().chain(self.roots().unwrap_or_default()).for_each(&mut send);
-        } else if Self::are_listed() {
+        } else if own_children().is_some() {
             // For other signals, list all processes before signalling any. Otherwise the list could include
             // processes that were started to handle the signal, such as the commands of a shell's `trap`.
             self.walk(HashMap::new(), |pid, process| found.push((pid, process)));
@@ -321,7 +234,10 @@ impl Children {
         for _ in 0..2 {
             let mut queue: VecDeque<_> = match self.roots() {
                 Some(roots) => roots.into_iter().map(listed).collect(),
-                None => scanned(process::id()).into_iter().filter(|(pid, _)| !self.is_other(*pid)).collect(),
+                None => scanned(process::id())
+                    .into_iter()
+                    .filter(|(pid, _)| !self.bystanders.contains(pid))
+                    .collect(),
             };
             while let Some((pid, process)) = queue.pop_front() {
                 if identify(pid) == process && seen.insert(pid) {
@@ -340,57 +256,38 @@ impl Children {
     /// children.
     fn roots(&self) -> Option<Vec<u32>> {
         let mut children = own_children()?;
-        children.retain(|child| !self.is_other(*child));
+        children.retain(|child| !self.bystanders.contains(child));
         Some(children)
-    }
-
-    /// Returns whether `child` is known not to belong to this command.
-    fn is_other(&self, child: u32) -> bool {
-        let family = self.family.borrow();
-        let is_own = |main: &Rc<Main>| self.main.as_ref().is_some_and(|own| Rc::ptr_eq(own, main));
-        let mut siblings = family.mains().filter(|main| !is_own(main));
-        let has_child = |main: Rc<Main>| {
-            (main.ended.get().is_none() && number(main.pid) == child)
-                || (main.has_session.get() && is_in_session(child, main.pid))
-        };
-        siblings.any(has_child)
-            || self.main.as_ref().is_some_and(|own| own.earlier.borrow().contains(&child))
-            || family.bystanders.contains(&child)
     }
 
     /// Reaps exited children, and returns whether any process of the command may be left.
     ///
-    /// Returns `false` only if the kernel reports no children, or only children that do not belong to this
-    /// command. The kernel's list is complete, because a child leaves it only when this thread reaps that
-    /// child.
+    /// Returns `false` only if the kernel reports no children, or only bystanders. The kernel's list is
+    /// complete, because a child leaves it only when this thread reaps that child.
     pub(crate) fn any_left(&mut self) -> bool {
-        let are_others =
-            |children: Vec<u32>| !children.is_empty() && children.iter().all(|child| self.is_other(*child));
-        self.reap() && !own_children().is_some_and(are_others)
+        if !self.reap() {
+            return false;
+        }
+        let children = own_children().unwrap_or_default();
+        children.is_empty() || children.iter().any(|child| !self.bystanders.contains(child))
     }
 
     /// Reaps the children that have ended. Returns `false` only if the kernel says that no child is left.
-    fn reap(&self) -> bool {
+    fn reap(&mut self) -> bool {
         loop {
             match wait(WaitOptions::NOHANG | WaitOptions::UNTRACED | OF_THIS_THREAD) {
                 Ok(Some((pid, status))) => {
-                    let mut family = self.family.borrow_mut();
-                    let main = family.mains().find(|main| main.pid == pid && main.ended.get().is_none());
+                    let main = self.main.as_mut().filter(|main| main.pid == pid && main.ended.is_none());
                     match (main, status.stopped()) {
-                        (Some(main), true) if main.is_resumed.get() => _ = kill_process(pid, Signal::CONT),
-                        (Some(main), false) => _ = main.ended.set(status),
-                        _ => {}
-                    }
-                    if !status.stopped() {
-                        family.forget(number(pid));
+                        (Some(main), true) if main.is_resumed => _ = kill_process(pid, Signal::CONT),
+                        (_, true) => {}
+                        (Some(main), false) => main.ended = Some(status),
+                        (None, false) => self.bystanders.retain(|other| *other != number(pid)),
                     }
                 }
                 Err(Errno::INTR) => {}
                 Err(Errno::CHILD) => return false,
-                Ok(None) | Err(_) => {
-                    self.family.borrow().forget_empty_sessions();
-                    return true;
-                }
+                Ok(None) | Err(_) => return true,
             }
         }
     }
@@ -408,11 +305,6 @@ pub(crate) fn exit_code(status: WaitStatus) -> u8 {
 
 fn number(pid: Pid) -> u32 {
     pid.as_raw_pid().cast_unsigned()
-}
-
-/// Returns whether `pid` is in the session of `leader`. Returns `false` if `/proc` hides the process.
-fn is_in_session(pid: u32, leader: Pid) -> bool {
-    group_and_session(pid).is_some_and(|(_, session)| session == number(leader))
 }
 
 /// Returns the identity of `pid`, or `None` if the process does not exist or `/proc` hides it.

@@ -11,10 +11,7 @@ use std::{
     future::pending,
     io::{self, Write},
     iter,
-    os::{
-        fd::OwnedFd,
-        unix::{net, process::CommandExt},
-    },
+    os::{fd::OwnedFd, unix::net},
     process::Stdio,
     time::Duration,
 };
@@ -29,7 +26,6 @@ use tokio::{
 };
 
 use super::{
-    children::Children,
     ended::Ended,
     exec::own_program,
     signals::{Received, Signals},
@@ -53,24 +49,15 @@ pub(super) struct Drain {
 impl Drain {
     /// Starts the witness, unless `time` is `None`. The witness exits when the `Drain` is dropped, and is
     /// reaped like any other child.
-    ///
-    /// A [detached](super::watchdog::Detached) COMMAND is outside this process group, so its witness leaves
-    /// the group too.
-    pub(super) fn new(
-        time: Option<Duration>,
-        is_detached: bool,
-        children: &Children,
-        global: &Global,
-    ) -> Self {
+    pub(super) fn new(time: Option<Duration>, global: &Global) -> Self {
         let start = || {
             let (ours, theirs) = net::UnixStream::pair()?;
             let theirs = OwnedFd::from(theirs);
-            let mut witness = own_program("_witness", global);
-            if is_detached {
-                witness.process_group(0);
-            }
-            children
-                .start_bystander(witness.stdin(theirs.try_clone()?).stdout(theirs).stderr(Stdio::null()))?;
+            own_program("_witness", global)
+                .stdin(theirs.try_clone()?)
+                .stdout(theirs)
+                .stderr(Stdio::null())
+                .spawn()?;
             ours.set_nonblocking(true)?;
             UnixStream::from_std(ours)
         };

@@ -11,8 +11,6 @@ use super::signals::Received;
 pub(crate) struct Ended {
     /// COMMAND's exit code, or `None` if it was stopped by force.
     pub(crate) code: Option<u8>,
-    /// Whether the watchdog could not start COMMAND. `code` is then the watchdog's own exit code.
-    pub(crate) could_not_start: bool,
     /// Why the supervisor asked COMMAND to exit, if it did.
     pub(crate) asked: Option<Reason>,
     /// A stop signal that this process received during the run, and that also reached COMMAND.

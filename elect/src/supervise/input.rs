@@ -7,7 +7,7 @@ use std::{
     fs,
     future::pending,
     io::{self, ErrorKind, stdin},
-    os::unix::fs::{FileExt, FileTypeExt},
+    os::unix::fs::FileTypeExt,
     process::Command,
     time::Duration,
 };
@@ -15,7 +15,7 @@ use std::{
 use anyhow::{Context, Result, bail};
 use election_core::Backoff;
 use rustix::{
-    fs::{FileType, MemfdFlags, Mode, OFlags, SeekFrom, fstat, memfd_create, open, seek, tell},
+    fs::{FileType, Mode, OFlags, SeekFrom, fstat, open, seek, tell},
     io::{Errno, ioctl_fionread},
     pipe::{SpliceFlags, tee},
 };
@@ -39,8 +39,6 @@ pub(crate) enum Input {
     File(u64),
     /// A pipe or a socket. It may never end, so it is read only as fast as COMMAND consumes it.
     Stream(Stream),
-    /// Fixed text that replaces the standard input.
-    Text(String),
 }
 
 pub(crate) struct Stream {
@@ -76,10 +74,6 @@ impl Input {
             let (sender, receiver) = pipe::pipe()?;
             watchdog.stdin(receiver.into_blocking_fd()?);
             stream.pipe = Some(sender);
-        } else if let Self::Text(text) = self {
-            let file = fs::File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
-            file.write_all_at(text.as_bytes(), 0)?;
-            watchdog.stdin(file);
         }
         Ok(())
     }

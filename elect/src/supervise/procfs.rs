@@ -4,12 +4,11 @@ use std::{fmt::Display, fs};
 
 use rustix::process::Signal;
 
-/// Returns a process's group id and session id. An id is 0 if the group leader or session leader is outside
-/// this pid namespace. The `getpgid` and `getsid` wrappers cannot return 0, so this reads `/proc` instead.
-pub(super) fn group_and_session(process: impl Display) -> Option<(u32, u32)> {
+/// Returns a process's group id. The id is 0 if the group leader is outside this pid namespace. The `getpgid`
+/// wrapper cannot return 0, so this reads `/proc` instead.
+pub(super) fn process_group(process: impl Display) -> Option<u32> {
     let stat = fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace().skip(2);
-    Some((fields.next()?.parse().ok()?, fields.next()?.parse().ok()?))
+    stat.rsplit_once(')')?.1.split_whitespace().nth(2)?.parse().ok()
 }
 
 /// Returns whether the main thread blocks `signal`. A process inherits its signal mask from its parent.

@@ -12,7 +12,7 @@ use super::{
     drain::Drain,
     ended::{Ended, Reason},
     grace::Grace,
-    signals::{Received, Source},
+    signals::{Received, Signals},
     watchdog::{Order, Orders, until},
 };
 
@@ -98,7 +98,7 @@ impl<'a> Running<'a> {
     /// Waits for the next event. `asked` is the future that [`reason_to_end`] returned.
     pub(super) async fn next(
         &mut self,
-        signals: &mut impl Source,
+        signals: &mut Signals,
         children: &mut Children,
         asked: Pin<&mut impl Future<Output = Reason>>,
     ) -> Event {

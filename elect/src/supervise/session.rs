@@ -1,4 +1,4 @@
-//! The state that all commands of one `elect` process share.
+//! The connection and session under which `elect run` and `elect cron` run COMMAND.
 
 use std::{
     cell::Cell,
@@ -17,9 +17,7 @@ use election_core::{
 use tokio::{sync::SetOnce, time::sleep};
 
 use super::{
-    children::Children,
     grace::{self, Grace},
-    live_commands::LiveCommands,
     runtime_dir::RuntimeDir,
     signals::{Received, Signals},
 };
@@ -49,7 +47,7 @@ pub(crate) struct SessionOptions {
     /// `max_ttl`.
     ///
     /// For processes that outlive COMMAND, the default is at least 500ms. For a transfer, see --stop-timeout.
-    /// `elect cron` and `elect crontab` default to a TTL of 60s, or to the backend's limit if that is lower.
+    /// `elect cron` defaults to a TTL of 60s, or to the backend's limit if that is lower.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
 }
@@ -82,10 +80,6 @@ pub(crate) struct Session<'a> {
     pub(crate) candidate: Candidate,
     /// Whether routine events are logged.
     pub(crate) is_verbose: bool,
-    /// The template from which each command gets its own `Children`, through `sibling`. It starts no process
-    /// itself.
-    pub(crate) children: Children,
-    pub(super) live_commands: LiveCommands,
     /// Absolute paths of the session file and the temporary directory.
     pub(super) file: PathBuf,
     pub(super) dir: PathBuf,
@@ -108,7 +102,6 @@ impl<'a> Session<'a> {
         one_shot: Option<&str>,
         runs_jobs: bool,
     ) -> Result<Self> {
-        let children = Children::adopt()?;
         let (url, file) = options.complete_url(global.url()?, dir.path().join("session"), runs_jobs)?;
         if let Some(option) = one_shot.filter(|_| parameter(&url, "node").is_some()) {
             tracing::warn!(
@@ -121,8 +114,6 @@ impl<'a> Session<'a> {
             candidate: options.candidacy.candidate(global)?,
             // Keep one-shot runs quiet, because cron mails all output.
             is_verbose: global.json || one_shot.is_none(),
-            children,
-            live_commands: LiveCommands::new()?,
             file,
             dir: dir.path().to_owned(),
             linger: Duration::ZERO,

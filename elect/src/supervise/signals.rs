@@ -2,8 +2,7 @@
 
 use std::{
     collections::HashSet,
-    fmt::Display,
-    future::{pending, poll_fn},
+    future::poll_fn,
     os::unix::net,
     pin::pin,
     process,
@@ -17,9 +16,9 @@ use signal_hook::{
     iterator::{backend::SignalDelivery, exfiltrator::WithRawSiginfo},
     low_level::emulate_default_handler,
 };
-use tokio::{io::AsyncReadExt, net::UnixStream, sync::mpsc};
+use tokio::{io::AsyncReadExt, net::UnixStream};
 
-use super::procfs::{group_and_session, mask};
+use super::procfs::{mask, process_group};
 use crate::stderr;
 
 /// Signals that are forwarded to a running command, and that make a waiting supervisor exit.
@@ -43,40 +42,11 @@ pub(crate) struct Signals {
     is_interrupted: bool,
 }
 
-/// Where a run of COMMAND gets its signals from.
-pub(crate) trait Source {
-    /// Waits for the next signal. Cancel safe.
-    async fn next(&mut self) -> Received;
-}
-
-impl Source for Signals {
-    async fn next(&mut self) -> Received {
-        Signals::next(self).await
-    }
-}
-
-/// `elect crontab` distributes signals to its commands through channels.
-impl Source for mpsc::UnboundedReceiver<Received> {
-    async fn next(&mut self) -> Received {
-        let Some(signal) = self.recv().await else { return pending().await };
-        signal
-    }
-}
-
 impl Signals {
     pub(crate) fn catch() -> Result<Self> {
         // Do not catch ignored signals, so that the command also inherits them as ignored. Examples are
         // SIGHUP under `nohup`, and SIGINT in a script's background job.
-        Self::all_but(mask("SigIgn:"))
-    }
-
-    /// Like [`catch`](Self::catch), but catches SIGHUP even under `nohup`, for a process that reloads on
-    /// SIGHUP.
-    pub(crate) fn catch_with_hangup() -> Result<Self> {
-        Self::all_but(mask("SigIgn:") & !(1 << (Signal::HUP.as_raw() - 1)))
-    }
-
-    fn all_but(ignored: u64) -> Result<Self> {
+        let ignored = mask("SigIgn:");
         let numbers = STOPPING.into_iter().chain(OTHERS).map(Signal::as_raw);
         let caught = numbers.filter(|number| ignored & (1 << (number - 1)) == 0);
         let (reader, writer) = net::UnixStream::pair()?;
@@ -171,10 +141,6 @@ impl Received {
         STOPPING.map(Signal::as_raw).contains(&self.number)
     }
 
-    pub(crate) fn signal(self) -> Option<Signal> {
-        Signal::from_named_raw(self.number)
-    }
-
     pub(super) fn is_interrupt(self) -> bool {
         self.number == Signal::INT.as_raw()
     }
@@ -187,7 +153,7 @@ impl Received {
     /// Forwards the signal to `command`, unless the terminal has already sent it there. Many programs abort
     /// on a second Ctrl-C.
     pub(crate) fn pass_on(self, command: Option<Pid>) {
-        if let Some((command, signal)) = command.zip(self.signal())
+        if let Some((command, signal)) = command.zip(Signal::from_named_raw(self.number))
             && !self.group.is_some_and(|group| is_in_group(command, group))
         {
             let _ = kill_process(command, signal);
@@ -208,8 +174,4 @@ fn is_in_group(command: Pid, group: u32) -> bool {
         // `/proc` hides the process, so fall back to `getpgid`.
         None => group == 0 || getpgid(Some(command)).is_ok_and(|own| own.as_raw_pid() == group.cast_signed()),
     }
-}
-
-fn process_group(process: impl Display) -> Option<u32> {
-    group_and_session(process).map(|(group, _)| group)
 }

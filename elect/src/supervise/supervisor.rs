@@ -6,7 +6,6 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use election::{ElectionName, clock::Instant};
 use election_core::backend::should_log;
-use futures::future::OptionFuture;
 use rustix::process::{Pid, Signal};
 use tokio::time::sleep;
 
@@ -18,12 +17,11 @@ use super::{
     ended::Ended,
     grace::Grace,
     input::Input,
-    prefixed_output::PrefixedOutput,
     running::{Event, Limits, Running, reason_to_end},
     runtime_dir::RuntimeDir,
     session::{READS_PER_TTL, Session, SessionOptions},
-    signals::{Received, Signals, Source},
-    watchdog::{Detached, Order, Orders, Watchdog},
+    signals::{Received, Signals},
+    watchdog::{Order, Orders, Watchdog},
 };
 use crate::stderr;
 
@@ -39,51 +37,37 @@ pub(crate) struct Supervision {
     pub(crate) command: Vec<OsString>,
 }
 
-impl Supervision {
-    pub(crate) fn program(&self) -> Program {
-        Program { election: self.election.clone(), command: self.command.clone(), detached: None }
-    }
-}
-
-/// A command, and the election that it runs under.
-#[derive(Debug, Clone, PartialEq)]
-pub(crate) struct Program {
-    pub(crate) election: ElectionName,
-    pub(crate) command: Vec<OsString>,
-    pub(crate) detached: Option<Detached>,
-}
-
 /// Owns the helper processes and files that COMMAND needs. Call [`close`](Self::close) before dropping it.
 pub(crate) struct Supervisor<'a> {
     session: &'a Session<'a>,
-    program: &'a Program,
+    supervision: &'a Supervision,
     /// The main child is the watchdog.
     children: Children,
     dir: RuntimeDir,
     /// Set while a watchdog waits for the next run.
     next: Option<Channels>,
     pub(crate) input: Input,
-    /// Whether each line of COMMAND's output is prefixed with the election's name.
-    pub(crate) names_output: bool,
 }
 
 /// The channels for one run. Each run gets new channels, so that nothing from an earlier run can affect it.
 struct Channels {
     orders: Orders,
     checkpoint: Option<CheckpointSocket>,
-    output: Option<PrefixedOutput>,
 }
 
 impl<'a> Supervisor<'a> {
-    pub(crate) fn new(session: &'a Session<'a>, program: &'a Program, dir: RuntimeDir) -> Result<Self> {
+    pub(crate) fn new(
+        session: &'a Session<'a>,
+        supervision: &'a Supervision,
+        dir: RuntimeDir,
+    ) -> Result<Self> {
         Ok(Self {
             session,
-            program,
-            children: session.children.sibling()?,
+            supervision,
+            children: Children::adopt()?,
             dir,
             next: None,
             input: Input::Inherited,
-            names_output: false,
         })
     }
 
@@ -120,7 +104,8 @@ impl<'a> Supervisor<'a> {
             return Ok(channels);
         }
         self.dir.reopen()?;
-        let (Program { election, command, .. }, session) = (self.program, self.session);
+        let Supervision { election, command, .. } = self.supervision;
+        let session = self.session;
         let orders = Orders::new()?;
         let mut watchdog = Watchdog::command(&orders, session, command);
         watchdog.env("ELECT_ELECTION", election.as_str()).env("ELECT_ID", session.candidate.id().as_str());
@@ -135,15 +120,9 @@ impl<'a> Supervisor<'a> {
             Err(_) => watchdog.env_remove(checkpoint_socket::VARIABLE),
         };
         self.input.connect(&mut watchdog).context("cannot open a pipe")?;
-        let output = self
-            .names_output
-            .then(|| PrefixedOutput::connect(&mut watchdog, election.as_str(), session.global.json));
-        let output = output.transpose().context("cannot read the command's output")?;
-        session.live_commands.add()?;
-        let started = self.children.start(&mut watchdog).inspect_err(|_| _ = session.live_commands.remove());
-        started.context("cannot start the watchdog")?;
+        self.children.start(&mut watchdog).context("cannot start the watchdog")?;
         self.children.keep_main_running();
-        Ok(Channels { orders, checkpoint: checkpoint.ok(), output })
+        Ok(Channels { orders, checkpoint: checkpoint.ok() })
     }
 
     /// Runs COMMAND. When this returns, even with an error, no process of COMMAND is left.
@@ -152,13 +131,13 @@ impl<'a> Supervisor<'a> {
         duty: Duty<'_>,
         grace: Grace,
         limits: Limits,
-        signals: &mut impl Source,
+        signals: &mut Signals,
     ) -> Result<Ended> {
-        let Channels { orders, checkpoint, output } = self.channels()?;
-        let Self { session, program, children, dir, input, next, .. } = self;
-        let drain = Drain::new(limits.drain, program.detached.is_some(), children, session.global);
+        let Channels { orders, checkpoint } = self.channels()?;
+        let Self { session, supervision, children, dir, input, next, .. } = self;
+        let drain = Drain::new(limits.drain, session.global);
         let leadership = duty.leadership();
-        let election = program.election.as_str();
+        let election = supervision.election.as_str();
         let ttl = leadership.timing().ttl;
         // If this thread hangs, for example on a dead disk, the library's watchdog timer fires and gives up
         // the leadership. By then, the separate watchdog process has already killed COMMAND.
@@ -166,16 +145,13 @@ impl<'a> Supervisor<'a> {
         show_progress();
         if session.is_verbose {
             duty.log_start();
-            // Flush, so that this log line precedes COMMAND's output. Skip this with prefixed output
-            // (`elect crontab`), because blocking would delay the other jobs.
-            if output.is_none() {
-                stderr::flush(ttl / READS_PER_TTL);
-            }
+            // Flush, so that this log line precedes COMMAND's output.
+            stderr::flush(ttl / READS_PER_TTL);
         }
         let claim = leadership.ignoring_stop();
         let mut running = Running::new(&claim, &orders, grace, drain);
         if let Err(error) = dir.begin(running.deadline) {
-            *next = Some(Channels { orders, checkpoint, output });
+            *next = Some(Channels { orders, checkpoint });
             return Err(error);
         }
         children.note_bystanders();
@@ -184,7 +160,6 @@ impl<'a> Supervisor<'a> {
             stop: grace.before(running.deadline),
             deadline_file: dir.deadline_file(),
             is_fed: matches!(input, Input::Stream(_)),
-            detached: program.detached.clone(),
         });
         let supervise = async {
             let mut asked = pin!(reason_to_end(&claim, limits));
@@ -237,7 +212,6 @@ impl<'a> Supervisor<'a> {
         let Running { mut ended, drain, deadline, last_deadline, .. } = running;
         // A watchdog that exits normally has no children left. If it was killed, its children are now ours.
         ended.code = watchdog.filter(|status| status.exited()).map(exit_code);
-        ended.could_not_start = ended.code.is_some() && !orders.has_command_ended();
         // Ignore SIGHUP, SIGQUIT or SIGALRM if COMMAND survived it: it was a request to reload or to dump
         // threads.
         ended.signal =
@@ -261,8 +235,6 @@ impl<'a> Supervisor<'a> {
         if ended.code.is_none() {
             children.kill_all().await;
         }
-        session.live_commands.remove();
-        OptionFuture::from(output.map(PrefixedOutput::finish)).await;
         match ended.code {
             Some(code) if session.is_verbose => {
                 tracing::info!(event = "ended", election, code, "the command has ended");
@@ -291,8 +263,5 @@ impl<'a> Supervisor<'a> {
     /// would conclude that `elect` had died.
     pub(crate) async fn close(&mut self) {
         self.children.kill_main().await;
-        if self.next.take().is_some() {
-            self.session.live_commands.remove();
-        }
     }
 }

@@ -4,26 +4,25 @@
 //! it kills itself with SIGKILL instead, which cannot be mistaken for an exit code.
 
 use std::{
-    cell::Cell,
-    collections::BTreeMap,
-    env,
     ffi::OsString,
     fs,
     future::pending,
     os::{
         fd::{AsRawFd, OwnedFd},
-        unix::process::{CommandExt, parent_id},
+        unix::process::parent_id,
     },
     path::PathBuf,
     process::Command,
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use clap::Args;
 use election::clock::Instant;
 use election_core::session_file::ProcessId;
 use rustix::{
+    fs::{Mode, OFlags, open},
+    pipe::{PipeFlags, pipe_with},
     process::{Signal, getpid, kill_process, setsid},
     time::{
         Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
@@ -43,7 +42,6 @@ use super::{
     deadline_file,
     exec::{Exec, own_program},
     grace::Stop,
-    live_commands::{LiveCommands, both_ends},
     session::Session,
     signals::{Received, Signals},
 };
@@ -56,9 +54,6 @@ const LONGEST_SLEEP: Duration = Duration::from_millis(100);
 /// immediate SIGTERM would make a `tee` or `gzip` lose the end of COMMAND's output.
 const LONGEST_DRAIN: Duration = Duration::from_secs(1);
 
-/// How long background processes may outlive a crontab line's shell before that is logged.
-const BACKGROUND_UNSAID: Duration = Duration::from_secs(2);
-
 /// A message from `elect run` to the watchdog, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Order {
@@ -68,48 +63,11 @@ pub(crate) enum Order {
         deadline_file: PathBuf,
         /// Whether the standard input is a pipe from the parent, which ends with `EndOfInput`.
         is_fed: bool,
-        detached: Option<Detached>,
     },
     EndOfInput,
     /// Moves the stop times: later after a renewal, or earlier when COMMAND has been asked to exit.
     Move(Stop),
     PassOn(Received),
-}
-
-/// Settings for a COMMAND that is a crontab line, and runs as it would under cron.
-///
-/// The command runs in its own Unix session, so a `kill 0` in it reaches no other job. Signals are forwarded
-/// to all its processes. The run ends only when its background processes have exited too.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Detached {
-    /// The shell command, passed as COMMAND's last argument. It is kept off the watchdog's command line,
-    /// where a script's `pgrep -f` would mistake it for another run.
-    pub(crate) line: String,
-    /// COMMAND's environment variables. The watchdog keeps the environment of `elect`, to be able to end the
-    /// session.
-    pub(crate) variables: BTreeMap<String, String>,
-}
-
-impl Detached {
-    /// Starts a new Unix session, and sets the arguments, environment and directory of `command`. Call this
-    /// in the watchdog.
-    fn prepare(&self, command: &mut Command) -> Result<()> {
-        let _ = setsid();
-        command.arg(&self.line).envs(&self.variables).process_group(0);
-        let given = self.variables.get("HOME");
-        match given.map(PathBuf::from).or_else(env::home_dir) {
-            Some(home) if home.join(".").is_dir() => _ = command.env("HOME", &home).current_dir(home),
-            Some(home) if given.is_some() => {
-                bail!(
-                    "cannot enter `HOME` ({home:?}): create that directory, or set `HOME` to another directory"
-                )
-            }
-            // Service accounts and container users often have no home directory, so stay in the current
-            // directory.
-            _ => {}
-        }
-        Ok(())
-    }
 }
 
 /// The `elect run` side of the pipes to the watchdog. The watchdog opens them through `/proc`, so that
@@ -119,31 +77,21 @@ pub(crate) struct Orders {
     writer: OwnedFd,
     /// Receives a byte when COMMAND has exited on its own.
     report: pipe::Receiver,
-    has_reported: Cell<bool>,
 }
 
 impl Orders {
     pub(crate) fn new() -> Result<Self> {
-        Ok(Self {
-            writer: both_ends()?,
-            report: pipe::Receiver::from_owned_fd(both_ends()?)?,
-            has_reported: false.into(),
-        })
+        Ok(Self { writer: both_ends()?, report: pipe::Receiver::from_owned_fd(both_ends()?)? })
     }
 
     /// Waits until COMMAND has exited on its own. Its descendants may still be running. Cancel safe.
     pub(crate) async fn command_ended(&self) {
         while self.report.readable().await.is_ok() {
             if self.report.try_read(&mut [0]).is_ok() {
-                return self.has_reported.set(true);
+                return;
             }
         }
         pending().await
-    }
-
-    /// Returns whether COMMAND has exited on its own.
-    pub(crate) fn has_command_ended(&self) -> bool {
-        self.has_reported.get() || rustix::io::read(&self.report, &mut [0]) == Ok(1)
     }
 
     /// Sends an order without blocking. If the pipe is full, the order is lost, and the watchdog keeps its
@@ -155,6 +103,13 @@ impl Orders {
     }
 }
 
+/// Creates a pipe, and returns a single descriptor that can both read and write it.
+fn both_ends() -> Result<OwnedFd> {
+    let (reader, _writer) = pipe_with(PipeFlags::CLOEXEC)?;
+    let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
+    Ok(open(path, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty())?)
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct Watchdog {
     parent: u32,
@@ -162,8 +117,6 @@ pub(crate) struct Watchdog {
     pipe: i32,
     /// The parent's descriptor for the pipe that reports COMMAND's exit.
     report: i32,
-    /// The parent's descriptor for the session's count of live commands.
-    live_commands: i32,
     /// The parent's temporary directory, which the watchdog removes if the parent dies.
     dir: PathBuf,
     session_file: PathBuf,
@@ -185,8 +138,7 @@ impl Watchdog {
     /// Returns a `Command` that starts a watchdog.
     pub(super) fn command(orders: &Orders, session: &Session, command: &[OsString]) -> Command {
         let mut watchdog = own_program("_watchdog", session.global);
-        let pipes =
-            [orders.writer.as_raw_fd(), orders.report.as_raw_fd(), session.live_commands.descriptor()];
+        let pipes = [orders.writer.as_raw_fd(), orders.report.as_raw_fd()];
         watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.dir, &session.file]);
         watchdog.arg(humantime::format_duration(session.linger).to_string()).arg("--").args(command);
         watchdog
@@ -200,38 +152,30 @@ impl Watchdog {
         let of_parent = |pipe| format!("/proc/{}/fd/{pipe}", self.parent);
         let pipe = pipe::OpenOptions::new().open_receiver(of_parent(self.pipe));
         let report = pipe::OpenOptions::new().open_sender(of_parent(self.report));
-        let live_commands = LiveCommands::open(&of_parent(self.live_commands));
         let parent = ProcessId::with_parent(self.parent);
         ensure!(parent_id() == self.parent, "`elect run` has died");
         let (parent, _) = parent?;
         let mut orders = BufReader::new(pipe.context("cannot open the pipe from `elect run`")?).lines();
         let report = report.context("cannot open the pipe to `elect run`")?;
-        let live_commands =
-            live_commands.context("cannot open the pipe that `elect run` uses to count running commands")?;
 
         let mut file = None;
         let mut input;
         let end = match next(&mut orders).await {
-            Some(Order::Start { variables, stop, deadline_file, is_fed, detached })
+            Some(Order::Start { variables, stop, deadline_file, is_fed })
                 if Instant::now() < stop.terminate_at() =>
             {
                 input =
                     is_fed.then(|| fs::File::options().write(true).open("/proc/self/fd/0")).transpose()?;
                 let mut command = Exec::command(&self.command, global);
-                if let Some(detached) = &detached {
-                    detached.prepare(&mut command)?;
-                }
                 children.start(command.envs(variables).env(deadline_file::VARIABLE, &deadline_file))?;
                 file = Some(deadline_file);
-                // Unless it is detached, COMMAND stays in the process group and terminal of `elect run`. The
-                // watchdog leaves that group, so that Ctrl-Z or a signal to the group cannot stop the
-                // watchdog too.
+                // COMMAND stays in the process group and terminal of `elect run`. The watchdog leaves that
+                // group, so that Ctrl-Z or a signal to the group cannot stop the watchdog too.
                 let _ = setsid();
                 while let Some(signal) = signals.try_next() {
                     signal.catch_up(children.main());
                 }
-                let (orders, is_detached) = (Some(orders), detached.is_some());
-                Watch { children: &mut children, orders, report, stop, input: &mut input, is_detached }
+                Watch { children: &mut children, orders: Some(orders), report, stop, input: &mut input }
                     .run()
                     .await
             }
@@ -248,11 +192,9 @@ impl Watchdog {
             if let Some(file) = &file {
                 deadline_file::remove(file);
             }
-            if live_commands.remove() {
-                let files = SessionFiles::new(self.session_file, None)?;
-                files.end_and_log(Proof::WatchdogOf(parent), self.linger).await;
-                let _ = fs::remove_dir_all(&self.dir);
-            }
+            let files = SessionFiles::new(self.session_file, None)?;
+            files.end_and_log(Proof::WatchdogOf(parent), self.linger).await;
+            let _ = fs::remove_dir_all(&self.dir);
             if let Some(file) = &file {
                 let _ = fs::remove_dir_all(deadline_file::temporary_dir(file));
             }
@@ -274,25 +216,12 @@ struct Watch<'a> {
     /// Holds COMMAND's input pipe open, so that COMMAND does not mistake the parent's death for end of input.
     input: &'a mut Option<fs::File>,
     stop: Stop,
-    is_detached: bool,
 }
 
 impl Watch<'_> {
     /// Returns when all processes have exited or their grace time is over. The caller kills any that remain.
     async fn run(mut self) -> End {
-        let mut code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
-        if self.is_detached && code.is_some() {
-            let soon = Instant::now() + BACKGROUND_UNSAID;
-            let mut ended = self.wait(Children::session_ended, |stop| stop.terminate_at().min(soon)).await;
-            if ended.is_none() && self.orders.is_some() && Instant::now() < self.stop.terminate_at() {
-                tracing::info!(
-                    event = "background",
-                    "the shell has ended, but the run continues until its background processes exit"
-                );
-                ended = self.wait(Children::session_ended, Stop::terminate_at).await;
-            }
-            code = ended.and(code);
-        }
+        let code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
         if code.is_some() {
             let _ = rustix::io::write(&self.report, &[0]);
             let drained = Instant::now() + self.stop.grace_after_end.min(LONGEST_DRAIN);
@@ -336,9 +265,6 @@ impl Watch<'_> {
                 happened = event(self.children) => return Some(happened),
                 order = order => match order {
                     Some(Order::Move(stop)) => self.stop = stop,
-                    Some(Order::PassOn(signal)) if self.is_detached => {
-                        signal.signal().map(|signal| self.children.signal_all(signal));
-                    }
                     Some(Order::PassOn(signal)) => signal.pass_on(self.children.main()),
                     Some(Order::EndOfInput) => *self.input = None,
                     Some(Order::Start { .. }) => {}

@@ -12,13 +12,15 @@ use election::{
     Candidate,
     schedule::{Job, Tick, WallClock},
 };
+use election_core::backend::url::without;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
+use tokio::time::sleep;
 
 use crate::{
     run::{UNTIL_GO, wrapped},
     serve::Server,
-    supervised::{child_of, ensure_dead_in_time, gains, lines},
+    supervised::{child_of, ensure_dead_in_time, gains, has, lines},
     support::{ELECT, Ended, Running, Site, finish, finish_until, on_backends},
 };
 
@@ -506,5 +508,57 @@ async fn a_command_learns_that_its_cursor_may_be_stale(site: Site) -> Result<()>
     let ended = finish(&once(&site, &[], script)).await?;
     let stale: Vec<_> = ended.stdout.lines().map(|line| line.contains(r#""may_be_stale":true"#)).collect();
     assert_eq!(stale, [true, false], "{ended:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> {
+    let site = Site::any().await?;
+    let script = format!("mkdir lock || exit; {UNTIL_GO}; rmdir lock; echo $ELECT_TICK; exit 3");
+    let now = |id| Running::start(&cron(&site, &["--id", id, "--now"], RARELY, &script));
+    let first = now("a")?;
+    first.prints("started").await?;
+    let second = now("b")?;
+    site.candidates(&site.election("e"), 2).await?;
+    site.go()?;
+    let first = first.ended().await?;
+    let second = second.ended().await?;
+    assert_eq!((first.code, second.code), (Some(3), Some(3)), "{first:?} {second:?}");
+    assert_ne!(first.stdout, second.stdout);
+
+    // Manual runs do not begin the schedule, so the job needs no process and has no overdue tick.
+    let status = status(&site).await?;
+    assert_eq!(status.code, Some(0), "{status:?}");
+    for text in ["none (not scheduled)", " 0 finished  ", "(by hand)  b "] {
+        assert!(status.stdout.contains(text), "{text}: {status:?}");
+    }
+    Ok(())
+}
+
+/// With the schema's default `max_ttl`, the outage ends all sessions. With the `max_ttl` that the guide
+/// recommends, the running job continues.
+#[tokio::test]
+async fn a_postgres_outage_repeats_neither_a_finished_nor_a_running_job() -> Result<()> {
+    for (limit, ttl, pause) in [("", "ttl=10s", "0"), ("&max_ttl=60s", "ttl=60s", "0.6")] {
+        let Some(site) = Site::on(testkit::Backend::Postgres).await? else { return Ok(()) };
+        let (link, url) = site.proxied().await?;
+        let url =
+            format!("{}{limit}&schema=outage_{}", without(&without(&url, "ttl"), "max_ttl"), limit.len());
+        let mails = format!("for n in $(seq 25); do echo $ELECT_TICK $n >> sent; sleep {pause}; done");
+        let script = format!("echo $ELECT_TICK >> ran; {UNTIL_GO}; {mails}");
+        let start = |id| Running::start(&cron(&site, &["--id", id, "--url", &url], "@every 1s", &script));
+        let hosts = [start("a")?, start("b")?, start("c")?];
+        for host in &hosts {
+            assert!(host.logs("service outage of").await?.contains(ttl), "{}", host.stderr());
+        }
+        let tick = has(&site, "ran", 1, "").await?.remove(0);
+        link.cut().await?;
+        site.go()?;
+        sleep(Duration::from_secs(12)).await;
+        link.heal().await?;
+        let ran = has(&site, "ran", 2, "").await?;
+        assert!(ran.is_sorted_by(|earlier, later| earlier < later), "a tick ran twice: {ran:?}");
+        assert_eq!(lines(&site, "sent").iter().filter(|line| line.contains(&tick)).count(), 25);
+    }
     Ok(())
 }

@@ -12,7 +12,6 @@ use testkit::{
 };
 
 use crate::{
-    crontab,
     machine::{Machine, Systemd, UNITS, around},
     run::UNTIL_GO,
     supervised::{child_of, send},
@@ -128,36 +127,38 @@ async fn the_systemd_unit_of_a_library_service_ends_its_session_after_a_crash() 
 }
 
 #[tokio::test]
-async fn the_crontabs_unit_reloads_and_lets_a_job_finish_and_the_default_kill_mode_is_loud() -> Result<()> {
+async fn the_unit_of_a_job_lets_a_run_finish_and_the_default_kill_mode_is_loud() -> Result<()> {
     if !need::has(Tool::Systemd) {
         return Ok(());
     }
     for kill_mode in ["KillMode=mixed", ""] {
         let site = Site::any().await?;
-        let (name, output) = (crontab::name(&site), site.path("output"));
+        let election = site.election("nightly-report");
+        let output = site.path("output");
         let machine = Machine::new("first")?;
-        let unit = include_str!("../../examples/elect-crontab@.service").replace("KillMode=mixed", kill_mode);
-        machine.install(&format!("{UNITS}/elect-crontab@.service"), &unit)?;
+        let unit = include_str!("../../examples/nightly-report.service")
+            .replace("KillMode=mixed", kill_mode)
+            .replace("0 3 * * *", "* * * * * *")
+            .replace("nightly-report --", &format!("{election} --"));
+        machine.install(&format!("{UNITS}/nightly-report.service"), &unit)?;
         // Without D-Bus, only root can query systemd.
-        let own = format!("[Service]\nUser=root\nStandardOutput=append:{}\n", output.display());
-        machine.install(&format!("{UNITS}/elect-crontab@.service.d/own.conf"), &own)?;
-        machine.install(&format!("/etc/elect/{name}.env"), &format!("ELECT_URL={}\n", site.lasting_url()))?;
-        let file = format!("/etc/elect/{name}.crontab");
-        let edit = crontab::job("edit", &format!("echo '@daily true' >> {file}; trap '' TERM; {UNTIL_GO}"));
-        machine.install(&file, &format!("HOME={}\n{edit}", site.folder.path().display()))?;
-        let (systemd, unit) = (machine.boot().await?, format!("elect-crontab@{name}"));
-        systemd.systemctl(&["start", &unit]).await?;
-        let log = appears(&output, "edit: started").await?;
+        let own = format!("[Service]\nDynamicUser=no\nStandardOutput=append:{}\n", output.display());
+        machine.install(&format!("{UNITS}/nightly-report.service.d/own.conf"), &own)?;
+        machine.install("/etc/default/nightly-report", &format!("ELECT_URL={}\n", site.lasting_url()))?;
+        let job = format!("#!/bin/sh\ncd {}; trap '' TERM; {UNTIL_GO}\n", site.folder.path().display());
+        machine.install("/usr/local/bin/nightly-report", &job)?;
+        let systemd = machine.boot().await?;
+        let unit = "nightly-report";
+        systemd.systemctl(&["start", unit]).await?;
+        let log = appears(&output, "\nstarted").await?;
         assert_eq!(log.contains("KillMode=control-group"), kill_mode.is_empty(), "{log}");
-        systemd.systemctl(&["reload", &unit]).await?;
-        appears(&output, "jobs=2").await?;
 
-        systemd.systemctl(&["stop", "--no-block", &unit]).await?;
+        systemd.systemctl(&["stop", "--no-block", unit]).await?;
         appears(&output, "draining").await?;
         site.go()?;
-        systemd.systemctl(&["stop", &unit]).await?;
-        assert_eq!(systemd.systemctl(&["show", "--value", "--property=Result", &unit]).await?, "success");
-        let status = finish(&site.elect(&["status", &format!("{name}.cron.edit")])).await?;
+        systemd.systemctl(&["stop", unit]).await?;
+        assert_eq!(systemd.systemctl(&["show", "--value", "--property=Result", unit]).await?, "success");
+        let status = finish(&site.elect(&["status", &election])).await?;
         assert_eq!(status.stdout.contains(" 1 finished"), !kill_mode.is_empty(), "{status:?}");
     }
     Ok(())

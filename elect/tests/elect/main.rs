@@ -5,7 +5,6 @@ mod chaos;
 mod checkpoint;
 mod command_line;
 mod cron;
-mod crontab;
 mod examples;
 mod idle;
 mod machine;

@@ -10,7 +10,6 @@ use tokio::time::{Duration, Instant, sleep};
 
 use crate::{
     cron::{RARELY, cron, once},
-    crontab,
     serve::Server,
     shards::{join, join_failing},
     support::{PATIENCE, Site, finish},
@@ -152,11 +151,14 @@ async fn without_names_the_page_shows_the_last_run_of_each_job_as_jobs_come_and_
     let site = Site::any().await?.on_own_server().await?;
     let server = Server::start(&site, &["--refresh", "200ms"]).await?;
     let mut browser = Browser::open(&site, &server.address).await?;
-    let idle = crontab::idle_lines(3);
-    let host = crontab::start(&site, "app-1", &[], &(crontab::job("fails", "exit 3") + &idle))?;
-    browser.shows(&["Unfinished ticks in", ".cron.fails", "\tapp-1\t", " s\t3\t"]).await?;
-    crontab::reload(&site, &host, "app-1", &idle)?;
-    browser.shows(&["jobs: 3", &format!("Next tick\n{}.cron.true-", crontab::name(&site))]).await?;
+    for name in ["first", "second"] {
+        finish(&site.elect(&["cron", "--once", RARELY, &site.election(name), "--", "true"])).await?;
+    }
+    finish(&once(&site, &["--id", "app-1", "--attempts", "1"], "exit 3")).await?;
+    browser.shows(&["Unfinished ticks in", "\tapp-1\t", " s\t3\t"]).await?;
+    finish(&site.elect(&["checkpoint", "--remove", &site.election("e")])).await?;
+    // Two jobs are shown as cards instead of a table.
+    browser.shows(&["Not running", "Last run\n"]).await?;
     assert_eq!(browser.evaluate("document.title").await?, "Elections");
     browser.process.end_input();
     browser.process.ended(PATIENCE).await

@@ -201,7 +201,7 @@ where
     E: Into<BoxError>,
 {
     let work = move |leadership| work(leadership).map_err(Failure::new);
-    context.lead(pending(), work, |_| ready(()), || ready(())).await
+    context.lead(pending(), work, |_| ready(())).await
 }
 
 impl WorkerContext {

@@ -136,24 +136,21 @@ impl WorkerContext {
     /// Runs `work` each time this process is elected, until the worker is told to stop or `done` completes.
     ///
     /// At a shutdown or a request to step down, the worker awaits `drain`, and then tells the work to stop.
-    /// Before each campaign, the worker awaits `pause`.
     ///
     /// # Errors
     /// Those of [`Worker::shutdown`](crate::Worker::shutdown).
     ///
     /// # Cancel safety
     /// As [`lead`](crate::ElectorExt::lead).
-    pub async fn lead<F, D, P>(
+    pub async fn lead<F, D>(
         &self,
         done: impl Future<Output = ()> + Send,
         mut work: impl FnMut(LeadershipHandle) -> F + Send,
         drain: impl Fn(StopReason) -> D + Sync,
-        pause: impl Fn() -> P + Sync,
     ) -> Result<()>
     where
         F: Future<Output = Result<(), Failure>> + Send,
         D: Future<Output = ()> + Send,
-        P: Future<Output = ()> + Send,
     {
         let Self { elector, candidate, .. } = self;
         let (elector, election) = (&**elector, elector.election());
@@ -170,7 +167,7 @@ impl WorkerContext {
             let leadership = tokio::select! {
                 biased;
                 () = shutdown.clone() => return Ok(()),
-                elected = pause().then(|()| campaign_until_elected(elector, candidate.clone())) => elected?,
+                elected = campaign_until_elected(elector, candidate.clone()) => elected?,
             };
             let began = tokio::time::Instant::now();
             let handle = leadership.handle();

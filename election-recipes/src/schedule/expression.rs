@@ -57,18 +57,6 @@ pub struct Schedule {
     rule: Rule,
 }
 
-/// The [cause](Error::downcast_ref) of the error for a valid expression that never fires, such as one for 31 February.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct NeverFires;
-
-impl fmt::Display for NeverFires {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("never fires")
-    }
-}
-
-impl std::error::Error for NeverFires {}
-
 #[derive(Clone)]
 enum Rule {
     Cron(Arc<Cron>, TimeZone),
@@ -121,9 +109,8 @@ impl Schedule {
         match schedule.after(Tick::EPOCH) {
             Some(_) => Ok(schedule),
             None => Err(Error::invalid_config(format!(
-                "the schedule \"{schedule}\" {NeverFires}: specify a day that exists in the selected months"
-            ))
-            .with_source(NeverFires)),
+                "the schedule \"{schedule}\" never fires: specify a day that exists in the selected months"
+            ))),
         }
     }
 

@@ -1,16 +1,11 @@
 //! [`Job`]: the settings of a scheduled job.
 
-use std::fmt;
-use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::{Backoff, Candidate, Coordinator, ElectionName, Result, WorkerBuilder};
-use futures::FutureExt;
-use futures::future::BoxFuture;
 
 use super::clock::WallClock;
 use super::expression::Schedule;
-use super::tick::Tick;
 
 /// A scheduled job: a [`Schedule`], and the settings for running its ticks. Start the job with
 /// [`spawn`](Self::spawn), [`run`](Self::run) or [`run_once`](Self::run_once).
@@ -35,19 +30,6 @@ pub struct Job {
     pub(super) catch_up: u32,
     pub(super) tolerance: Duration,
     pub(super) clock: WallClock,
-    pub(super) leaves_between_ticks: bool,
-    pub(super) cutover: Option<ReadCutover>,
-}
-
-#[derive(Clone)]
-pub(super) struct ReadCutover(
-    pub(super) Arc<dyn Fn() -> BoxFuture<'static, Result<Option<Tick>>> + Send + Sync>,
-);
-
-impl fmt::Debug for ReadCutover {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ReadCutover")
-    }
 }
 
 impl Job {
@@ -74,8 +56,6 @@ impl Job {
             catch_up: 1,
             tolerance: Duration::from_secs(10),
             clock: WallClock::system(),
-            leaves_between_ticks: false,
-            cutover: None,
         })
     }
 
@@ -174,33 +154,5 @@ impl Job {
     /// Sets the wall clock, for tests.
     pub fn with_clock(self, clock: WallClock) -> Self {
         Self { clock, ..self }
-    }
-
-    /// Sets a function that returns the job's *cutover*: the time at which this job, with this schedule, took
-    /// effect. Ticks up to the cutover do not run. Later ticks that were missed are
-    /// [caught up](Self::with_catch_up).
-    ///
-    /// Use this for a set of jobs that changes over time, such as a crontab. Without a cutover, or if the
-    /// function returns `None`, a new or [retired](super::retire) job begins with its next tick.
-    ///
-    /// Each new leader calls `cutover` before it runs a tick, so the function can hold the job back by not
-    /// returning until the job takes effect. The call is cancelled if the leadership ends or the job stops,
-    /// and is repeated after a retryable error. Any other error ends the job in this process.
-    pub fn with_cutover<F>(self, cutover: impl Fn() -> F + Send + Sync + 'static) -> Self
-    where
-        F: Future<Output = Result<Option<Tick>>> + Send + 'static,
-    {
-        Self { cutover: Some(ReadCutover(Arc::new(move || cutover().boxed()))), ..self }
-    }
-
-    /// Makes this process leave the election while the next tick is more than four TTLs plus 80 s away, so
-    /// that an idle job sends no requests. This is useful if you run many jobs on a backend that renews each
-    /// election separately, as the Kubernetes backend does.
-    ///
-    /// The process that rejoins first runs the tick. A process with a
-    /// [priority](election_core::Candidate::with_priority) never leaves. Because the election has no leader
-    /// between ticks, an overdue tick is the only sign that all of the job's processes are gone.
-    pub fn leave_between_ticks(self) -> Self {
-        Self { leaves_between_ticks: true, ..self }
     }
 }

@@ -18,9 +18,9 @@ pub enum Outcome {
     Finished,
     /// The tick has no attempts left, or the next attempt would be [too late](super::Job::with_max_lateness).
     Failed,
-    /// The tick was interrupted, and is not repeated: the job runs at most once, another attempt would be too
-    /// late, or the job was [retired](super::retire) before the tick had an outcome. A tick also has this
-    /// outcome from the start of a [rerun](super::Job::run_manually) until the rerun saves its result.
+    /// The tick was interrupted, and is not repeated: the job runs at most once, or another attempt would be
+    /// too late. A tick also has this outcome from the start of a [rerun](super::Job::run_manually) until the
+    /// rerun saves its result.
     Interrupted,
     /// The schedule moved past the tick without starting it.
     Skipped,
@@ -94,7 +94,7 @@ impl fmt::Display for Reason {
             Self::Error => "the last attempt ended with an error or a timeout",
             Self::Crashed => "the process crashed or lost the leadership during the last attempt",
             Self::NoProgress => "five attempts in a row were stopped without saving any progress to the job's cursor",
-            Self::CutShort => "not retried because the job runs at most once, is retired, or is past its maximum lateness",
+            Self::CutShort => "not retried because the job runs at most once, or is past its maximum lateness",
             Self::Rerun => "a rerun is in progress, or was interrupted",
             Self::Missed => "missed, and more ticks were due than the job's catch-up limit allows",
             Self::TooLate => "past the maximum lateness",

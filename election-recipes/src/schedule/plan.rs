@@ -56,7 +56,7 @@ impl Job {
     /// Returns the initial state of this job, before its schedule has begun.
     pub(super) fn unscheduled(&self) -> State {
         let mut state = State::new(&self.schedule, Tick::EPOCH);
-        (state.is_retired, state.tolerance) = (true, self.tolerance.as_secs());
+        state.tolerance = self.tolerance.as_secs();
         state
     }
 
@@ -81,9 +81,6 @@ impl Job {
         state.change = match state.change {
             _ if state.schedule == schedule => None,
             Some(change) if change.to == to => Some(Change { to, at: change.at.min(origin) }),
-            // With `with_cutover`, the application ensures that only one schedule is in effect at a time.
-            // Hosts cannot run different schedules then, so no warning is needed.
-            _ if self.cutover.is_some() => Some(Change { to, at: origin }),
             _ => {
                 tracing::warn!(
                     election,

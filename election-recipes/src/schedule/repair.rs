@@ -1,4 +1,4 @@
-//! Operator actions on a job's saved state: [`Manual`] runs, [`rewind`] and [`retire`].
+//! Operator actions on a job's saved state: [`Manual`] runs and [`rewind`].
 
 use std::fmt;
 use std::time::Duration;
@@ -9,11 +9,11 @@ use tokio::time::sleep;
 
 use super::clock::WallClock;
 use super::expression::Schedule;
-use super::outcome::{Gap, Outcome, Reason};
+use super::outcome::{Gap, Outcome};
+use super::refused;
 use super::state::State;
 use super::store::{Store, read};
 use super::tick::Tick;
-use super::{refused, report};
 #[cfg(doc)]
 use election_core::ErrorKind;
 
@@ -136,80 +136,35 @@ pub async fn rewind(
     if read(coordinator, election).await?.0.and_then(|state| state.tick_in_future(clock.now())).is_none() {
         return Ok(None);
     }
-    let repair = |state: &mut State| {
-        let (from, to) = (state.tick_in_future(clock.now())?, Tick::floor(clock.now()));
-        state.rewind(to);
-        state.rewinds = Some(state.rewinds.unwrap_or(0).saturating_add(1));
-        Some(Rewound { from, to })
-    };
-    let advice = "if that leader does not resign, its clock is ahead or this host's clock is behind; correct the wrong clock";
-    edit(coordinator, election, candidate, clock, advice, repair).await
-}
-
-/// Records that no process runs a job any more, so that the job is not reported as failed or overdue. Sets
-/// [`State::retired_at`] to the current time of `clock`. Does nothing if the job has no saved state.
-///
-/// The saved state and the cursor are kept. A tick that was started but has no outcome counts as interrupted.
-/// If the job is started again, it begins with its next tick. This function campaigns, so it waits until the
-/// job's processes have stopped.
-///
-/// # Errors
-/// The same errors as [`rewind`].
-///
-/// # Cancel safety
-/// If the future is dropped, the job may or may not be retired.
-pub async fn retire(
-    coordinator: &Coordinator,
-    election: &str,
-    candidate: Candidate,
-    clock: &WallClock,
-) -> Result<()> {
-    let retire = |state: &mut State| {
-        if let Some(last) = state.unfinished() {
-            state.conclude(last, Err(Reason::CutShort));
-            report::gap(election, state.parsed_schedule().as_ref(), Gap::of(last.tick, Reason::CutShort), 1);
-        }
-        if let Some(tick) = state.next_tick().filter(|tick| tick.time() <= clock.now()) {
-            tracing::warn!(election, %tick, "the job is retired, so this due tick and all later ticks will not run");
-        }
-        (state.is_retired, state.retired_at) = (true, Some(Tick::floor(clock.now())));
-        Some(())
-    };
-    let advice = "the job can be retired only after that leader stops running it";
-    edit(coordinator, election, candidate, clock, advice, retire).await.map(drop)
-}
-
-/// Campaigns, applies `change` to the job's state, and saves the result unless `change` returns `None`. While
-/// another process leads, this periodically logs a warning that ends with `advice`.
-async fn edit<T: Send>(
-    coordinator: &Coordinator,
-    election: &str,
-    candidate: Candidate,
-    clock: &WallClock,
-    advice: &str,
-    change: impl FnOnce(&mut State) -> Option<T> + Send,
-) -> Result<Option<T>> {
-    let edit = |leadership: LeadershipHandle| async move {
+    let repair = |leadership: LeadershipHandle| async move {
         let checkpoint = leadership.load_checkpoint().await?;
         let Some(mut state) = State::read(&checkpoint)? else { return Ok(None) };
-        let Some(changed) = change(&mut state) else { return Ok(None) };
-        state.doubt_if_stale(&checkpoint, Tick::floor(clock.now()));
+        let Some(from) = state.tick_in_future(clock.now()) else { return Ok(None) };
+        let to = Tick::floor(clock.now());
+        state.rewind(to);
+        state.rewinds = Some(state.rewinds.unwrap_or(0).saturating_add(1));
+        state.doubt_if_stale(&checkpoint, to);
         Store::create(leadership, state).await?;
-        Ok(Some(changed))
+        Ok(Some(Rewound { from, to }))
     };
     let explain = async {
         let mut backoff = Backoff::new(Duration::from_secs(6), Duration::from_secs(600));
         loop {
             sleep(backoff.next_delay()).await;
             if let Some(leader) = coordinator.candidates(election).await.unwrap_or_default().first() {
-                tracing::warn!(election, "waiting for the leader, {:?}: {advice}", leader.id);
+                tracing::warn!(
+                    election,
+                    "waiting for the leader, {:?}: if that leader does not resign, its clock is ahead or this host's clock \
+                     is behind; correct the wrong clock",
+                    leader.id
+                );
             }
         }
     };
     let elector = coordinator.elector(election)?;
     tokio::select! {
         biased;
-        edited = elector.lead(candidate, edit) => edited?,
+        repaired = elector.lead(candidate, repair) => repaired?,
         never = explain => never,
     }
 }

@@ -40,10 +40,9 @@ pub(super) fn finished(election: &str, schedule: &Schedule, tick: Tick, attempts
     count(election, Outcome::Finished, 1);
 }
 
-pub(super) fn gap(election: &str, schedule: Option<&Schedule>, gap: Gap, ticks: u64) {
+pub(super) fn gap(election: &str, schedule: &Schedule, gap: Gap, ticks: u64) {
     let outcome = gap.reason.outcome();
-    let gap =
-        gap.describe(|tick| schedule.map_or_else(|| tick.to_string(), |schedule| schedule.in_zone(tick)));
+    let gap = gap.describe(|tick| schedule.in_zone(tick));
     if outcome == Outcome::Failed {
         tracing::error!(election, %outcome, ticks, "{gap}");
     } else {

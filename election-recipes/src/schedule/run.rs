@@ -55,7 +55,6 @@ struct Attempt {
     summary: Option<LastRun>,
     took: OnceLock<Duration>,
     exit_code: OnceLock<u8>,
-    has_given_up: AtomicBool,
     times_out: Option<Instant>,
     is_complete: AtomicBool,
     /// Whether a method has returned [`TIMED_OUT`].
@@ -91,7 +90,6 @@ impl Run {
             began: Instant::now(),
             took: OnceLock::new(),
             exit_code: OnceLock::new(),
-            has_given_up: false.into(),
             times_out,
             is_complete: false.into(),
             is_timeout_reported: false.into(),
@@ -132,10 +130,6 @@ impl Run {
             saved.duration_ms = self.0.took.get().and_then(|took| took.as_millis().try_into().ok());
             saved.exit_code = self.0.exit_code.get().copied();
         }
-    }
-
-    pub(super) fn has_given_up(&self) -> bool {
-        self.0.has_given_up.load(SeqCst)
     }
 
     /// Returns how the work ended. While the work is running, or if it was dropped, this returns `None`
@@ -262,11 +256,6 @@ impl Run {
     /// the scheduler cannot see, such as the application's own shutdown signal.
     pub fn complete(&self) {
         self.0.is_complete.store(true, SeqCst);
-    }
-
-    /// Disables retries of this tick. If this attempt fails, the tick counts as failed.
-    pub fn give_up(&self) {
-        self.0.has_given_up.store(true, SeqCst);
     }
 
     /// Records an exit code in [`LastRun`], for work that runs a child process. Only the first call has an

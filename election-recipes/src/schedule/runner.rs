@@ -4,7 +4,7 @@ mod leading;
 mod recovery;
 mod waiting;
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use election_core::recipe::{ErrorExt, Failure, Mutex, WorkerContext};
 use election_core::{BoxError, Candidate, Coordinator, Error, ErrorKind, Operation, Result, StopReason};
@@ -45,8 +45,6 @@ pub(super) enum Goal {
 enum Activity {
     /// The process is not the leader.
     Waiting,
-    /// The process stays out of the election until this time, which is shortly before the next tick.
-    Away(SystemTime),
     /// The process is the leader, and is between two attempts.
     Leading,
     /// The work is running.
@@ -122,8 +120,7 @@ impl<'a> Runner<'a> {
                 end = self.wait() => self.finish(end),
             }
         };
-        let (lead, drain) = (|leadership| self.lead(leadership), |why| self.drain(why));
-        let led = self.context.lead(done, lead, drain, || self.stay_away()).await;
+        let led = self.context.lead(done, |leadership| self.lead(leadership), |why| self.drain(why)).await;
         if let Some(run) = self.unsaved().filter(|run| run.ending() == Some(Ending::Finished)) {
             tracing::warn!(
                 election, tick = %self.job.schedule.in_zone(run.tick()),

@@ -41,18 +41,11 @@ pub struct State {
     /// [rerun](super::Job::run_manually) removes its tick from this list.
     pub gaps: Vec<Gap>,
     /// Whether the election keeps a leader between ticks. This is false for a job that uses
-    /// [`run_once`](super::Job::run_once) or [`leave_between_ticks`](super::Job::leave_between_ticks).
+    /// [`run_once`](super::Job::run_once), or that is not [scheduled](Self::is_scheduled).
     pub is_resident: bool,
     /// The most recent run of the work.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_run: Option<LastRun>,
-    /// Whether no process runs the schedule: the job is [retired](super::retire), or has only been
-    /// [run manually](super::Job::run_manually).
-    #[serde(default, skip_serializing_if = "Not::not")]
-    pub is_retired: bool,
-    /// When the job was last [retired](super::retire), unless it has been started again since.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub retired_at: Option<Tick>,
     /// Whether a newer cursor may have been lost. See
     /// [`Run::cursor_may_be_stale`](super::Run::cursor_may_be_stale).
     #[serde(default, skip_serializing_if = "Not::not")]
@@ -166,11 +159,11 @@ impl State {
     /// Returns the first tick that has been neither started nor skipped. If that tick lies in the past, the
     /// job is overdue.
     ///
-    /// Returns `None` if the job is retired, or if this process cannot parse the schedule, for example
-    /// because it does not know the time zone.
+    /// Returns `None` if the job is not [scheduled](Self::is_scheduled), or if this process cannot parse the
+    /// schedule, for example because it does not know the time zone.
     #[must_use]
     pub fn next_tick(&self) -> Option<Tick> {
-        self.parsed_schedule().filter(|_| !self.is_retired)?.after(self.handled)
+        self.parsed_schedule().filter(|_| self.is_scheduled())?.after(self.handled)
     }
 
     /// Returns the tick that was started and has no outcome yet, or else the [next tick](Self::next_tick).
@@ -213,8 +206,6 @@ impl State {
             gaps: Vec::new(),
             is_resident: false,
             last_run: None,
-            is_retired: false,
-            retired_at: None,
             cursor_may_be_stale: false,
             cursor: Bytes::new(),
             cursor_key: None,
@@ -235,10 +226,10 @@ impl State {
             || self.change.is_some_and(|change| change.to == schedule.checksum() && tick <= change.at)
     }
 
-    /// Returns whether the job's schedule has ever begun. This is false if the job has only been run
-    /// manually.
+    /// Returns whether the job's schedule has begun. This is false if the job has only been
+    /// [run manually](super::Job::run_manually).
     #[must_use]
-    pub fn was_scheduled(&self) -> bool {
+    pub fn is_scheduled(&self) -> bool {
         self.handled > Tick::EPOCH
     }
 

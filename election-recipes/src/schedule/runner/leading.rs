@@ -12,7 +12,6 @@ use tokio::time::{sleep, timeout};
 use tracing::Instrument;
 
 use super::{Activity, Goal, READ_CLOCK_EVERY, Runner, STARTING};
-use crate::schedule::job::ReadCutover;
 use crate::schedule::outcome::{Gap, Reason};
 use crate::schedule::plan::Plan;
 use crate::schedule::repair::Rerun;
@@ -21,10 +20,6 @@ use crate::schedule::state::{LastRun, LastTick, State};
 use crate::schedule::store::{Store, retry};
 use crate::schedule::tick::Tick;
 use crate::schedule::{refused, report};
-
-/// A process that left the election rejoins this long before the next tick, plus two TTLs and the clock
-/// tolerance. That leaves enough time for a dead leader's session to expire.
-const BACK_EARLY: Duration = Duration::from_secs(30);
 
 /// The scheduler may hang for this long, plus two TTLs, before the watchdog gives up the leadership.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -77,13 +72,12 @@ impl Runner<'_> {
     /// Loads the job's state, adapts it to this process's goal, and saves it under the new leadership.
     async fn load(&self, leadership: LeadershipHandle) -> Result<Store> {
         expect_progress(&leadership, Duration::ZERO);
-        let cutover = self.cutover(&leadership).await?;
         let checkpoint = retry(|| leadership.load_checkpoint()).await?;
         let loaded = State::read(&checkpoint)?;
         let now = self.job.now();
         let mut state = match self.goal {
-            Goal::Every => self.adopt(loaded, now, cutover),
-            Goal::One(tick) => self.adopt(loaded, tick.minus(1), cutover),
+            Goal::Every => self.adopt(loaded, now),
+            Goal::One(tick) => self.adopt(loaded, tick.minus(1)),
             Goal::Again(rerun) => self.permit(rerun, loaded)?,
             Goal::Now => loaded.unwrap_or_else(|| self.job.unscheduled()),
         };
@@ -97,22 +91,9 @@ impl Runner<'_> {
         Store::create(leadership, state).await
     }
 
-    /// Calls the function that was passed to [`with_cutover`](crate::schedule::Job::with_cutover), unless
-    /// this is a manual run.
-    async fn cutover(&self, leadership: &LeadershipHandle) -> Result<Option<Tick>> {
-        let (Some(ReadCutover(read)), Goal::Every | Goal::One(_)) = (&self.job.cutover, self.goal) else {
-            return Ok(None);
-        };
-        // The cutover is the time at which the job took effect. Ignore a cutover in the future: it comes from
-        // a clock that was ahead, and would block the job until that time.
-        let is_credible = |cutover: &Tick| *cutover <= self.job.now().plus(self.job.tolerance.as_secs());
-        Ok(leadership.idle(retry(|| read())).await??.filter(is_credible))
-    }
-
-    /// Adapts a loaded state to this job. A new or changed schedule begins after `cutover` (the time at which
-    /// the job took effect), or after `origin` if `cutover` is `None`. A new job also runs the ticks that
-    /// became due while this process was waiting.
-    fn adopt(&self, loaded: Option<State>, origin: Tick, cutover: Option<Tick>) -> State {
+    /// Adapts a loaded state to this job. A new or changed schedule begins after `origin`. A new job also
+    /// runs the ticks that became due while this process was waiting.
+    fn adopt(&self, loaded: Option<State>, origin: Tick) -> State {
         let job = self.job;
         // This process remembers ticks from states that it saw earlier. Ignore any that lie in the future,
         // because an operator may have rewound the schedule since.
@@ -120,43 +101,14 @@ impl Runner<'_> {
         let concluded = self.seen.lock().as_ref().map(State::concluded).filter(is_past);
         let seen = concluded.max(self.latest.lock().as_ref().map(Run::tick).filter(is_past));
         let mut state = loaded.unwrap_or_else(|| job.unscheduled());
-        let was_scheduled = state.was_scheduled();
-        if state.is_retired {
-            let after = if was_scheduled {
-                cutover.unwrap_or(origin)
-            } else {
-                let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
-                let default = concluded.unwrap_or(started).min(origin);
-                // A job normally saves its state right after it takes effect (its cutover). If there is still
-                // no state long afterwards, the state was lost. Ticks since the cutover may already have run,
-                // so do not start from the cutover.
-                cutover.filter(|cutover| default <= cutover.plus(job.tolerance.as_secs())).unwrap_or(default)
-            };
-            (state.is_retired, state.retired_at) = (false, None);
-            if let Some(from) = state.next_tick().filter(|next| was_scheduled && *next <= after) {
-                tracing::warn!(
-                    election = self.election, from = %job.schedule.in_zone(from),
-                    "resuming a retired job: the ticks that it missed while retired will not run"
-                );
-            }
-            state.switch_to(&job.schedule, after);
+        let was_scheduled = state.is_scheduled();
+        if !was_scheduled {
+            let started = job.clock.now().checked_sub(self.began.elapsed()).map_or(origin, Tick::floor);
+            state.switch_to(&job.schedule, concluded.unwrap_or(started).min(origin));
         }
         self.restore_lost_results(&mut state);
-        // The cutover is the time at which the job last took effect. If it is later than the last handled tick,
-        // the job was disabled and re-enabled before it could be retired. The ticks in between must not run.
-        if let Some(cutover) = cutover.filter(|cutover| state.handled < *cutover)
-            && state.schedule == job.schedule.to_string()
-        {
-            if let Some(from) = state.next_tick().filter(|next| *next <= cutover) {
-                tracing::warn!(
-                    election = self.election, from = %job.schedule.in_zone(from),
-                    "resuming a job that was disabled: the ticks it missed meanwhile will not run"
-                );
-            }
-            state.switch_to(&job.schedule, cutover);
-        }
-        job.adopt(self.election, &mut state, cutover.unwrap_or(origin));
-        state.is_resident = self.goal == Goal::Every && !job.leaves_between_ticks;
+        job.adopt(self.election, &mut state, origin);
+        state.is_resident = self.goal == Goal::Every;
         if let Some(seen) = seen.filter(|seen| !was_scheduled || state.handled < *seen) {
             tracing::warn!(
                 election = self.election, %seen,
@@ -203,25 +155,11 @@ impl Runner<'_> {
                 return Ok(());
             }
             store.leadership.check()?;
-            if let Some(until) = self.away_until(&state, store.leadership.timing().ttl) {
-                self.activity.send_replace(Activity::Away(until));
-                return Ok(());
-            }
             if let Some(started) = self.start_next(store, state, &mut logged).await? {
                 let run = self.attempt(store, started).await;
                 has_failed = self.settle(store, &run).await?;
             }
         }
-    }
-
-    /// Returns the time at which to rejoin, if this process should leave the election until the next tick.
-    fn away_until(&self, state: &State, ttl: Duration) -> Option<SystemTime> {
-        let job = self.job;
-        let is_idle = self.goal == Goal::Every && state.unfinished().is_none() && state.change.is_none();
-        let leaves = job.leaves_between_ticks && self.candidate.priority() == 0;
-        let next = (leaves && is_idle).then(|| job.schedule.after(state.handled))??.time();
-        let early = (ttl * 2 + BACK_EARLY).saturating_add(job.tolerance);
-        (next.duration_since(job.clock.now()).ok()? / 2 > early).then(|| next - early)
     }
 
     /// Returns the summary that is saved when a run starts.
@@ -286,7 +224,7 @@ impl Runner<'_> {
         store.save(|saved| *saved = next).await?;
         plan.skipped
             .into_iter()
-            .for_each(|(gap, ticks)| report::gap(self.election, Some(&self.job.schedule), gap, ticks));
+            .for_each(|(gap, ticks)| report::gap(self.election, &self.job.schedule, gap, ticks));
         self.report_progress(&store.state());
         undo_if_stopping(store, state).await?;
         Ok(started)
@@ -380,7 +318,7 @@ impl Runner<'_> {
             }
             Some(Ending::Failed) => {
                 let pause = self.job.pause_after(last);
-                match self.job.verdict(last, true, pause).or(run.has_given_up().then_some(Reason::Error)) {
+                match self.job.verdict(last, true, pause) {
                     None => {
                         run.mark_settled();
                         save_end(store, Some(run), |_| ()).await?;
@@ -425,9 +363,7 @@ impl Runner<'_> {
         save_end(store, run, |state| state.conclude(last, result)).await?;
         match result {
             Ok(()) => report::finished(self.election, &self.job.schedule, last.tick, last.attempts),
-            Err(reason) => {
-                report::gap(self.election, Some(&self.job.schedule), Gap::of(last.tick, reason), 1)
-            }
+            Err(reason) => report::gap(self.election, &self.job.schedule, Gap::of(last.tick, reason), 1),
         }
         Ok(())
     }
@@ -451,7 +387,7 @@ impl Runner<'_> {
             return Ok(run);
         }
         let before = store.state();
-        if before.is_retired {
+        if !before.is_scheduled() {
             tracing::warn!(
                 election = self.election,
                 "no process runs a schedule in this election: if the job is scheduled in another election, this manual \
@@ -560,8 +496,6 @@ impl<'a> Leading<'a> {
 
 impl Drop for Leading<'_> {
     fn drop(&mut self) {
-        if !matches!(*self.0.borrow(), Activity::Away(_)) {
-            self.0.send_replace(Activity::Waiting);
-        }
+        self.0.send_replace(Activity::Waiting);
     }
 }

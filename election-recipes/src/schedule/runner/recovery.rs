@@ -20,7 +20,7 @@ impl Runner<'_> {
         let Some(mut known) = known.filter(|known| known.progress() > loaded.progress()) else { return };
         let finished = run.map(|run| run.tick()).filter(|tick| self.has_finished(*tick));
         let is_lost = finished.max(known.last_success).is_some_and(|tick| !loaded.is_done_with(tick));
-        if is_lost && !known.is_retired && known.tick_in_future(self.job.clock.now()).is_none() {
+        if is_lost && known.is_scheduled() && known.tick_in_future(self.job.clock.now()).is_none() {
             tracing::warn!(
                 election = self.election,
                 "the service has lost the record of finished ticks: restoring it from this process's memory"

@@ -10,7 +10,7 @@ use election_core::{Backoff, CandidateStatus, Error, ErrorKind, Health, Operatio
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Activity, Goal, READ_CLOCK_EVERY, Runner, STARTING};
+use super::{Activity, Goal, Runner, STARTING};
 use crate::schedule::store::{read, retry};
 use crate::schedule::tick::Tick;
 
@@ -21,22 +21,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// due, even if the catch-up limit is higher. The processes of the newer ticks then catch up on its tick.
 const MAX_WAITING_TICKS: u32 = 3;
 
-/// A process that left the election rejoins after at most this long, in case the service has lost the job's
-/// state.
-const LONGEST_ABSENCE: Duration = Duration::from_secs(3600);
-
 impl Runner<'_> {
-    /// Waits while this process is [away](Activity::Away) from the election. Returns early if the clock is
-    /// set back to before the process left.
-    pub(super) async fn stay_away(&self) {
-        let Activity::Away(until) = *self.activity.borrow() else { return };
-        let left = self.job.clock.now();
-        while (left..until.min(left + LONGEST_ABSENCE)).contains(&self.job.clock.now()) {
-            sleep(READ_CLOCK_EVERY).await;
-        }
-        self.activity.send_replace(Activity::Waiting);
-    }
-
     /// Returns when this process should stop campaigning. No requests are sent while the process is the
     /// leader.
     pub(super) async fn wait(&self) -> Result<()> {
@@ -172,7 +157,7 @@ impl Runner<'_> {
                 "the leader, {id:?}, runs no scheduled job, so no tick runs: give the job an election of its own"
             )));
         };
-        if state.was_scheduled() {
+        if state.is_scheduled() {
             *self.seen.lock() = Some(state.clone());
         }
         let running = state.unfinished().map(|last| last.tick);
@@ -186,7 +171,7 @@ impl Runner<'_> {
                 Some(format!("the leader, {id:?}, is still busy with a manual run"))
             }
             Goal::Again(_) | Goal::Now => running.map(|running| still_runs(id, running)),
-            _ if !state.is_retired && !state.follows(&self.job.schedule, state.handled) => {
+            _ if state.is_scheduled() && !state.follows(&self.job.schedule, state.handled) => {
                 Some(format!("the leader, {id:?}, {}", self.mismatch(&state)))
             }
             Goal::One(tick) => {

@@ -253,8 +253,9 @@ fn the_format_of_the_checkpoint_is_fixed() {
     state.cursor_key = Some("2027-01-05T09:30:10.250913Z".into());
     (0..100).for_each(|n| state.add_gap(Gap::of(at(n), Reason::ScheduleChanged)));
     state.counts.by_outcome().into_iter().for_each(|(outcome, _)| state.counts.add(outcome, u64::MAX));
-    (state.tolerance, state.retired_at) = (u64::MAX, Some(at(0)));
-    (state.is_retired, state.cursor_may_be_stale, state.local_time) = (true, true, Some((at(0), i64::MIN)));
+    state.tolerance = u64::MAX;
+    state.cursor_may_be_stale = true;
+    state.local_time = Some((at(0), i64::MIN));
     let (host, duration_ms) = ("h".repeat(128), Some(u64::MAX));
     state.last_run = Some(LastRun { host, started: at(0), duration_ms, exit_code: Some(255), manual: false });
     assert!(state.encode().unwrap().len() <= election_core::MAX_CHECKPOINT_BYTES);

@@ -1,4 +1,4 @@
-//! Tests of a job's saved state: manual runs, retirement, cursors, cutovers and time zones.
+//! Tests of a job's saved state: manual runs, cursors and time zones.
 
 use election_core::LeadershipHandle;
 
@@ -37,14 +37,11 @@ async fn a_run_by_hand_is_no_tick_and_overlaps_none() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_failed_attempt_leaves_its_exit_code_and_may_give_up() {
+async fn each_failed_attempt_leaves_its_exit_code() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_backoff(Backoff::constant(secs(10)));
+    let job = world.job(MINUTELY).with_attempts(2).with_backoff(Backoff::constant(secs(10)));
     let _host = world.start(job, async |run| {
         run.set_exit_code(run.attempt() as u8);
-        if run.attempt() == 2 {
-            run.give_up();
-        }
         Err("no")
     });
     for (time, outcome, attempt) in [(61, Outcome::Started, 1), (110, Outcome::Failed, 2)] {
@@ -52,40 +49,6 @@ async fn each_failed_attempt_leaves_its_exit_code_and_may_give_up() {
         assert_eq!(world.last().await, (at(60), outcome, attempt));
         assert_eq!(world.state().await.last_run.unwrap().exit_code, Some(attempt as u8));
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_retired_job_keeps_its_record_and_makes_up_no_tick() {
-    let world = World::new();
-    let host = world.start(world.job(MINUTELY), take_20s);
-    world.until(61).await;
-    host.crash();
-    retire(&world.service.connect(), ELECTION, candidate(), &world.clock()).await.unwrap();
-    assert_eq!(world.state().await.due_tick(), None);
-    world.until(200).await;
-    let _host = world.start(world.job(MINUTELY), succeed);
-    world.until(240).await;
-    assert_eq!((world.ticks(), world.gaps().await), (vec![60, 240], vec![(60, 60, Reason::CutShort)]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn hosts_that_leave_between_ticks_are_back_in_time_to_take_over() {
-    let world = World::new();
-    let start = || world.start(world.job("*/5 * * * *").leave_between_ticks(), take_20s);
-    let queue = async || world.service.connect().candidates(ELECTION).await.unwrap().len();
-    let first = start();
-    world.until(100).await;
-    assert_eq!(queue().await, 0);
-    world.until(280).await;
-    let _second = start();
-    world.until(305).await;
-    first.crash();
-    for (time, expected) in [(400, 0), (590, 1), (700, 0)] {
-        world.until(time).await;
-        assert_eq!(queue().await, expected, "at {time}");
-    }
-    assert_eq!(world.ticks(), [300, 300, 600]);
-    assert!(matches!(world.times()[..], [300, 305..310, 600]), "{:?}", world.times());
 }
 
 /// Work that starts at the cursor `from`, saves the cursor `to`, and then succeeds or fails.
@@ -167,46 +130,6 @@ async fn a_rewind_names_the_leader_whose_clock_is_still_ahead() {
     let (coordinator, clock) = (world.service.connect(), world.clock());
     let (rewound, ()) = tokio::join!(rewind(&coordinator, ELECTION, candidate(), &clock), correct);
     assert!(rewound.unwrap().is_some());
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_job_has_the_ticks_after_its_cutover() {
-    let hourly = "0 * * * *";
-    // The columns are: the job's earlier schedule, whether the job was retired, its cutover, and the ticks
-    // that it runs when started at second 185.
-    for (before, is_retired, cutover, ticks) in [
-        (None, false, 179, vec![180]),
-        (None, false, 180, vec![]),
-        // No saved state exists long after the cutover, so the state counts as lost and the ticks may have
-        // run.
-        (None, false, 100, vec![]),
-        (Some(MINUTELY), false, 0, vec![60, 120, 180]),
-        (Some(MINUTELY), false, 130, vec![180]),
-        (Some(MINUTELY), true, 130, vec![180]),
-        (Some(hourly), false, 130, vec![180]),
-        // The cutover comes from a clock that is ahead.
-        (Some(MINUTELY), false, 9000, vec![60, 120, 180]),
-    ] {
-        let world = World::new();
-        if let Some(schedule) = before {
-            let old = world.start(world.job(schedule), succeed);
-            world.until(10).await;
-            old.stop().await;
-        }
-        if is_retired {
-            retire(&world.service.connect(), ELECTION, candidate(), &world.clock()).await.unwrap();
-        }
-        world.until(185).await;
-        let job =
-            world.job(MINUTELY).with_catch_up(9).with_cutover(move || async move { Ok(Some(at(cutover))) });
-        let _host = world.start(job, succeed);
-        world.until(240).await;
-        assert_eq!(
-            (world.ticks(), world.gaps().await),
-            ([ticks, vec![240]].concat(), vec![]),
-            "{before:?} {cutover}"
-        );
-    }
 }
 
 #[tokio::test(start_paused = true)]
