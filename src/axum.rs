@@ -19,7 +19,7 @@
 //! let me = Candidate::default().with_value("10.0.0.7:8080")?;
 //! // No pause is needed, because the layer holds a guard for each request.
 //! let worker = coordinator.worker("billing").candidate(me).flag_pause(Duration::ZERO).spawn_flag()?;
-//! let layer = LeaderLayer::new(coordinator.elector("billing")?, NotLeader::Redirect);
+//! let layer = LeaderLayer::new(&worker, NotLeader::Redirect);
 //! let app = Router::new().route("/refresh", post(refresh).route_layer(layer));
 //!
 //! let listener = tokio::net::TcpListener::bind("0.0.0.0:8080").await?;
@@ -53,6 +53,7 @@ use tower_layer::Layer;
 use self::body::Abortable;
 use crate::{
     Elector, Error, ErrorKind, Leader, LeaderEvent, LeaderStatus, LeadershipGuard, LeadershipHandle, Loss,
+    Worker,
 };
 
 /// How a process that is not the leader handles a request.
@@ -91,7 +92,7 @@ pub enum NotLeader {
 /// with `http://`. A process that does not lead never reports its own address as the leader's address.
 ///
 /// # When the leadership ends
-/// At a shutdown or a transfer, requests in progress have the [drain time](Self::with_drain) to finish. The
+/// At a shutdown or a transfer, requests in progress have the [drain time](Self::drain) to finish. The
 /// layer then drops their handlers and aborts their response bodies, and only then does the process resign.
 /// If the leadership is lost, the layer aborts the requests immediately.
 ///
@@ -113,18 +114,21 @@ pub struct LeaderLayer {
 }
 
 impl LeaderLayer {
-    /// Creates a layer for routes that only the leader of `elector`'s election may handle.
+    /// Creates a layer for routes that this process may handle only while `worker` leads. If the routes are the
+    /// leader's only work, start the worker with [`spawn_flag`](crate::WorkerBuilder::spawn_flag).
     ///
-    /// The layer uses the elector's [status](Elector::status), so you can create it before or after the
-    /// worker, or in a process that never leads. It observes the election until its last clone is dropped.
+    /// The layer uses the worker's [status](Worker::status), and observes the election until its last clone is
+    /// dropped. Once the worker has ended, the layer applies `not_leader` to every request. The layer does not
+    /// route by shard: use [`ShardGroup::status`](crate::shards::ShardGroup::status) in the handler for that.
     ///
     /// # Panics
     /// If called outside a tokio runtime.
     #[must_use]
-    pub fn new(elector: Arc<dyn Elector>, not_leader: NotLeader) -> Self {
+    pub fn new(worker: &Worker, not_leader: NotLeader) -> Self {
+        let elector = worker.elector();
         let (sender, route) = watch::channel(None);
         let layer = Self {
-            status: elector.status(),
+            status: worker.status(),
             route,
             not_leader,
             drain: Duration::from_secs(2),
@@ -146,7 +150,7 @@ impl LeaderLayer {
     /// for all other clients for this long. If you have set a [watchdog](LeadershipHandle::restart_watchdog),
     /// it also limits the drain time.
     #[must_use]
-    pub fn with_drain(self, drain: Duration) -> Self {
+    pub fn drain(self, drain: Duration) -> Self {
         Self { drain, ..self }
     }
 
@@ -218,7 +222,7 @@ async fn drained(leadership: LeadershipHandle, drain: Duration) -> Loss {
         tracing::warn!(
             election = %leadership.election(), ?drain,
             "the drain time has expired: aborting the requests in progress, so that this leader can resign. To give requests \
-             more time, use `LeaderLayer::with_drain`"
+             more time, use `LeaderLayer::drain`"
         );
     }
     loss

@@ -107,7 +107,7 @@ pub use election_core::{
     Candidate, CandidateId, CandidateStatus, Checkpoint, Coordinator, ElectionName, Elector, ElectorExt,
     Error, ErrorKind, FencingToken, Health, Leader, LeaderEvent, LeaderEvents, LeaderStatus, Leadership,
     LeadershipGuard, LeadershipHandle, Loss, MAX_CHECKPOINT_BYTES, MAX_NAME_BYTES, MAX_VALUE_BYTES, Result,
-    StepDown, StopReason, Worker, WorkerBuilder, memory, shutdown_signal,
+    StepDown, StopReason, Worker, WorkerBuilder, async_trait, memory, shutdown_signal,
 };
 #[cfg(feature = "etcd")]
 pub use election_etcd as etcd;

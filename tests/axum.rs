@@ -4,7 +4,6 @@
 #[path = "axum/websocket.rs"]
 mod websocket;
 
-use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,9 +15,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use election::axum::{LeaderLayer, NotLeader};
 use election::memory::Service;
-use election::{
-    Candidate, Coordinator, Elector, Leadership, LeadershipGuard, LeadershipHandle, WorkerBuilder, memory,
-};
+use election::{Candidate, Coordinator, Leadership, LeadershipGuard, memory};
 use futures::{StreamExt, stream};
 use reqwest::{Client, Response, StatusCode, redirect};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -95,26 +92,13 @@ async fn loopback() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
 }
 
-async fn campaign(
-    elector: Arc<dyn Elector>,
-    id: &str,
-    address: SocketAddr,
-    shutdown: impl Future + Send + 'static,
-) -> election::Result<()> {
-    let me = Candidate::new(id)?.with_value(address.to_string())?;
-    let work = async |leadership: LeadershipHandle| {
-        leadership.cancelled().await;
-        Ok::<_, election::Error>(())
-    };
-    WorkerBuilder::new(elector).candidate(me).stop_on(shutdown).run(work).await
-}
-
 async fn serve(listener: TcpListener, service: &Service, id: &'static str, not_leader: NotLeader) -> Process {
     let coordinator = service.connect();
     let address = listener.local_addr().unwrap();
-    let elector = coordinator.elector("e").unwrap();
     let (shutdown, on_shutdown) = oneshot::channel::<()>();
-    let worker = tokio::spawn(campaign(elector.clone(), id, address, on_shutdown));
+    let me = Candidate::new(id).unwrap().with_value(address.to_string()).unwrap();
+    let worker = coordinator.worker("e").candidate(me).stop_on(on_shutdown).flag_pause(Duration::ZERO);
+    let worker = worker.spawn_flag().unwrap();
     let requests = Arc::<Requests>::default();
     let app = Router::new()
         .route("/slow", get(slow))
@@ -124,9 +108,9 @@ async fn serve(listener: TcpListener, service: &Service, id: &'static str, not_l
         .nest("/api", Router::new().route("/whoami", post(whoami)))
         .with_state(requests.clone())
         .layer(Extension(id));
-    let app = app.layer(LeaderLayer::new(elector, not_leader));
+    let app = app.layer(LeaderLayer::new(&worker, not_leader));
     tokio::spawn(axum::serve(listener, app).into_future());
-    Process { coordinator, address, worker, shutdown, requests }
+    Process { coordinator, address, worker: tokio::spawn(worker.join()), shutdown, requests }
 }
 
 /// Starts a leader, and a second process with the given policy.
@@ -247,17 +231,6 @@ async fn requests_are_not_forwarded_or_redirected_in_a_loop() {
         let (process, _leadership) = behind(alias.clone(), listener, not_leader).await;
         names_no_leader(process.address, if asked_by_that_name { &alias } else { "billing.example" }).await;
     }
-}
-
-#[tokio::test]
-async fn the_layer_follows_a_second_worker() {
-    let mut process = start(&Service::default(), "a", NotLeader::Refuse).await;
-    until_it_leads(&process).await;
-    let (unused, _) = oneshot::channel();
-    std::mem::replace(&mut process.shutdown, unused).send(()).unwrap();
-    (&mut process.worker).await.unwrap().unwrap();
-    tokio::spawn(campaign(process.coordinator.elector("e").unwrap(), "a", process.address, pending::<()>()));
-    timeout(TIMEOUT, until_it_leads(&process)).await.unwrap();
 }
 
 #[tokio::test]

@@ -93,7 +93,7 @@ async fn the_slowest_saves(members: Vec<Coordinator>, is_sharded: bool) -> Resul
         }
     };
     let worker = if is_sharded {
-        let group = ShardGroup::new(&members[0], "billing", 1)?.with_settling_time(Duration::from_secs(1));
+        let group = ShardGroup::new(&members[0], "billing", 1)?.settling_time(Duration::from_secs(1));
         group.spawn(move |_, leadership| work(leadership))?
     } else {
         members[0].spawn("billing", work)?

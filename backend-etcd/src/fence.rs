@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use election_core::backend::{ErrorExt, leader_record};
+use election_core::backend::leader_record;
 use election_core::{ElectionName, ErrorKind, LeadershipHandle, Operation, Result};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 

@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{ErrorExt, LeaderFeed, Sessions};
+use election_core::backend::{LeaderFeed, Sessions};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::{
     Backoff, CandidateStatus, ElectionName, ErrorKind, FencingToken, Leader, Operation, Result,

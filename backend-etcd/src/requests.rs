@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use election_core::backend::{ErrorExt, Retry};
+use election_core::backend::Retry;
 use election_core::{ErrorKind, Operation, Result};
 use etcd_client::{
     Compare, CompareOp, GetOptions, GetResponse, KeyValue, LeaseGrantResponse, PutOptions, SortOrder,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, RequestLimiter, Retry, ServerList, should_log};
+use election_core::backend::{RequestLimiter, Retry, ServerList, should_log};
 use election_core::clock::rounded;
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{

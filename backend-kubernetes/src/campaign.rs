@@ -6,9 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 
 use bytes::Bytes;
-use election_core::backend::{
-    CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, log_waiting,
-};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, log_waiting};
 use election_core::clock::Instant;
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,

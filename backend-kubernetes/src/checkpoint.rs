@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Mutex};
+use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, Operation, Result};
 

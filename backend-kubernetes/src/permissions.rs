@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use election_core::backend::ErrorExt;
 use election_core::{ErrorKind, Result};
 use http::Method;
 use serde_json::{Value, json};

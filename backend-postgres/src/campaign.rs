@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, ErrorExt, Joined, Mailbox, RequestLimiter, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter, log_waiting};
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
     Result,

@@ -6,7 +6,6 @@
 
 use std::time::Duration;
 
-use election_core::backend::ErrorExt;
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 
 use crate::observe;

@@ -1,6 +1,6 @@
 //! [`RecordFence`]: mutual exclusion between a leader's transaction and the election of the next leader.
 
-use election_core::backend::{ErrorExt, leader_record, next_save_sequence, should_log};
+use election_core::backend::{leader_record, next_save_sequence, should_log};
 use election_core::{BoxError, LeadershipHandle, Operation, Result};
 
 use crate::backend::Postgres;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, LeaderFeed, Sessions};
+use election_core::backend::{LeaderFeed, Sessions};
 use election_core::clock::Instant;
 use election_core::{
     CandidateStatus, ElectionName, Error, ErrorKind, FencingToken, Leader, Operation, Result,

@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use election_core::backend::ErrorExt;
 use election_core::{Error, ErrorKind, Operation, Result};
 
 /// The columns of a row that have not been decoded yet.

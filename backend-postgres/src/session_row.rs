@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Mutex, SessionState};
+use election_core::backend::{Mutex, SessionState};
 use election_core::{Error, ErrorKind, Loss, Operation, Result};
 use tokio::sync::Notify;
 

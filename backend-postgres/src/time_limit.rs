@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use election_core::backend::ErrorExt;
 use election_core::clock::rounded;
 use election_core::{BoxError, Error, ErrorKind, Operation, Result};
 use tokio::time::{Instant, timeout_at};

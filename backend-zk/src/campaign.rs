@@ -6,9 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{
-    CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, depose, log_waiting,
-};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, depose, log_waiting};
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
     Result,

@@ -5,7 +5,7 @@
 
 use std::sync::OnceLock;
 
-use election_core::backend::{ErrorExt, Mutex};
+use election_core::backend::Mutex;
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 use zookeeper_client as zk;
 

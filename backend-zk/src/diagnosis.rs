@@ -3,7 +3,6 @@
 use std::time::Duration;
 use std::{fmt, io};
 
-use election_core::backend::ErrorExt;
 use election_core::clock::rounded;
 use election_core::{Error, ErrorKind, Operation};
 use futures::future::join_all;

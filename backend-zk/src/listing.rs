@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use election_core::backend::{ErrorExt, RequestLimiter};
+use election_core::backend::RequestLimiter;
 use election_core::{
     CandidateStatus, ElectionName, Error, ErrorKind, FencingToken, Leader, Operation, Result,
 };

@@ -10,7 +10,6 @@
 use std::convert::Infallible;
 use std::future::pending;
 
-use election_core::backend::ErrorExt;
 use election_core::{Error, Operation, Result};
 use zookeeper_client as zk;
 

@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
-use election_core::backend::{ErrorExt, LeaderFeed, ReadTicket, Sessions};
+use election_core::backend::{LeaderFeed, ReadTicket, Sessions};
 use election_core::clock::{BootClock, Clock};
 use election_core::{Backoff, Error, ErrorKind, FencingToken, Leader, Operation, Result};
 use futures::FutureExt;

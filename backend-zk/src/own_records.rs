@@ -14,7 +14,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use election_core::backend::{ErrorExt, Mailbox, Mutex};
+use election_core::backend::{Mailbox, Mutex};
 use election_core::{Error, ErrorKind, Operation, Result};
 use rand::seq::IteratorRandom;
 

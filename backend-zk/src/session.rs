@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Mutex, RequestLimiter, RequestPermit, Retry, SessionState};
+use election_core::backend::{Mutex, RequestLimiter, RequestPermit, Retry, SessionState};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 use futures::FutureExt;

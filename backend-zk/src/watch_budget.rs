@@ -12,7 +12,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
 
-use election_core::backend::{ErrorExt, Mutex, depose};
+use election_core::backend::{Mutex, depose};
 use election_core::{Error, ErrorKind, LeadershipHandle, Operation, Result};
 use futures::FutureExt;
 use futures::future::BoxFuture;

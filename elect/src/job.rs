@@ -188,19 +188,19 @@ impl Job {
         let options = self.options;
         let mut job = Job::new(coordinator, self.supervision.election.as_str(), self.schedule.clone())?;
         // Disable the scheduler's drain and grace periods, because the supervisor drains and stops COMMAND.
-        job = job.with_drain(Duration::ZERO).with_grace(Duration::MAX);
-        job = options.timeout.into_iter().fold(job, Job::with_timeout);
-        job = options.retry_delay.map(Backoff::constant).into_iter().fold(job, Job::with_backoff);
+        job = job.drain(Duration::ZERO).grace(Duration::MAX);
+        job = options.timeout.into_iter().fold(job, Job::timeout);
+        job = options.retry_delay.map(Backoff::constant).into_iter().fold(job, Job::backoff);
         if options.at_most_once {
             job = job.at_most_once();
         }
         if options.keep_checkpoint {
             job = job.keep_cursor();
         }
-        job = options.attempts.into_iter().fold(job, Job::with_attempts);
-        job = options.catch_up.into_iter().fold(job, Job::with_catch_up);
-        job = options.max_lateness.into_iter().fold(job, Job::with_max_lateness);
-        Ok(options.tolerance.into_iter().fold(job, Job::with_tolerance))
+        job = options.attempts.into_iter().fold(job, Job::attempts);
+        job = options.catch_up.into_iter().fold(job, Job::catch_up);
+        job = options.max_lateness.into_iter().fold(job, Job::max_lateness);
+        Ok(options.tolerance.into_iter().fold(job, Job::tolerance))
     }
 
     /// Connects and runs the scheduler, which shuts down when the supervisor stops accepting attempts.

@@ -14,7 +14,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::sync::watch;
 
 use crate::candidate::health::Health;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation};
+use crate::error::{Error, ErrorKind, Operation};
 use crate::util::random::random;
 
 /// The maximum length of an [`ElectionName`] or [`CandidateId`], in bytes.

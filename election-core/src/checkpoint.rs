@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 
 /// The maximum size of a checkpoint's value, in bytes (4 KiB).

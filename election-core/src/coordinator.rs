@@ -21,6 +21,7 @@ use crate::leadership::LeadershipHandle;
 use crate::leadership::leader::Leader;
 use crate::session::timing::Timing;
 use crate::worker::builder::WorkerBuilder;
+use crate::worker::context::Election;
 use crate::worker::failure::BoxError;
 use crate::worker::handle::Worker;
 
@@ -97,7 +98,8 @@ impl Coordinator {
 
     /// Returns a builder for a [`Worker`] in the election `name`. An invalid name is reported when the worker starts.
     pub fn worker(&self, name: &str) -> WorkerBuilder {
-        WorkerBuilder::try_new(self.elector(name))
+        let registry = self.driver.registry();
+        WorkerBuilder::new(self.elector(name).map(|elector| Election { elector, registry }))
     }
 
     /// Returns the name of the backend, such as `postgres`, `raft` or `memory`.

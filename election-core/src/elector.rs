@@ -9,11 +9,10 @@ use futures::stream::BoxStream;
 
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::Leadership;
 use crate::leadership::leader::Leader;
-use crate::leadership::status::LeaderStatus;
 
 /// A process's handle to one election.
 ///
@@ -43,8 +42,59 @@ use crate::leadership::status::LeaderStatus;
 /// # Implementing
 /// To support another coordination service, implement a [`backend`](crate::backend), not this trait.
 ///
-/// The trait is used as `Arc<dyn Elector>`. A type that wraps an elector must delegate all methods, including
-/// those with a default implementation. Otherwise the default `resign` bypasses the inner elector's `resign`.
+/// Implement this trait to *decorate* an elector, for example to log its calls or to inject errors in a test.
+/// Delegate all methods, including those with a default implementation. Otherwise the default `resign` bypasses
+/// the inner elector's `resign`. [`WorkerBuilder::decorate`](crate::WorkerBuilder::decorate) runs a worker on
+/// the result.
+///
+/// ```
+/// # mod election { pub use election_core::*; pub mod error { pub use election_core::Operation; } }
+/// use std::sync::Arc;
+/// use std::sync::atomic::{AtomicBool, Ordering};
+///
+/// use election::error::Operation;
+/// use election::{Candidate, ElectionName, Elector, Error, ErrorKind, Leader, LeaderEvents, Leadership, Result};
+///
+/// /// Fails the first campaign.
+/// #[derive(Debug)]
+/// struct Flaky {
+///     inner: Arc<dyn Elector>,
+///     has_failed: AtomicBool,
+/// }
+///
+/// #[election::async_trait]
+/// impl Elector for Flaky {
+///     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
+///         if !self.has_failed.swap(true, Ordering::SeqCst) {
+///             return Err(Error::new(ErrorKind::Unavailable, Operation::Campaign).with_message("injected"));
+///         }
+///         self.inner.campaign(candidate).await
+///     }
+///     async fn try_campaign(&self, candidate: Candidate) -> Result<Option<Leadership>> {
+///         self.inner.try_campaign(candidate).await
+///     }
+///     async fn resign(&self, leadership: Leadership) -> Result<()> {
+///         self.inner.resign(leadership).await
+///     }
+///     async fn leader(&self) -> Result<Option<Leader>> {
+///         self.inner.leader().await
+///     }
+///     fn observe(&self) -> LeaderEvents {
+///         self.inner.observe()
+///     }
+///     fn election(&self) -> &ElectionName {
+///         self.inner.election()
+///     }
+/// }
+///
+/// # tokio::runtime::Runtime::new().unwrap().block_on(async {
+/// let coordinator = election::memory::Service::default().connect();
+/// let flaky = |inner| Flaky { inner, has_failed: AtomicBool::new(false) };
+/// let worker = coordinator.worker("billing").decorate(flaky).spawn_flag()?;
+/// assert!(worker.first_verdict().await, "the worker retries the campaign");
+/// worker.shutdown().await
+/// # }).unwrap();
+/// ```
 #[async_trait]
 pub trait Elector: fmt::Debug + Send + Sync {
     /// Returns the name of the election.
@@ -145,10 +195,6 @@ pub trait Elector: fmt::Debug + Send + Sync {
             }
         }
     }
-
-    /// Returns a [`LeaderStatus`], which lets other tasks, such as request handlers, check whether this
-    /// process leads and act as the leader. This sends no request.
-    fn status(&self) -> LeaderStatus;
 }
 
 /// An entry of an election's queue, as returned by [`Coordinator::candidates`](crate::Coordinator::candidates).

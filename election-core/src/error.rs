@@ -164,6 +164,35 @@ struct Inner {
 }
 
 impl Error {
+    /// Creates an error with the default message of its kind, for a [decorated elector](crate::Elector#implementing)
+    /// or a test. `kind` decides whether a worker [retries](Self::is_retryable) the operation.
+    #[must_use]
+    pub fn new(kind: ErrorKind, operation: Operation) -> Self {
+        let inner = Inner { kind, operation, backend: None, election: None, message: None, source: None };
+        Self(Box::new(inner))
+    }
+
+    /// Sets the election.
+    #[must_use]
+    pub fn with_election(mut self, election: impl AsRef<str>) -> Self {
+        self.0.election = Some(election.as_ref().into());
+        self
+    }
+
+    /// Replaces the default message. State what went wrong, the limit if there is one, and the remedy.
+    #[must_use]
+    pub fn with_message(mut self, message: impl Into<String>) -> Self {
+        self.0.message = Some(message.into());
+        self
+    }
+
+    /// Sets the underlying error, which must not contain secrets.
+    #[must_use]
+    pub fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+        self.0.source = Some(source.into().into());
+        self
+    }
+
     pub(crate) fn with_kind(mut self, kind: ErrorKind) -> Self {
         self.0.kind = kind;
         self
@@ -214,12 +243,8 @@ impl Error {
     }
 }
 
-/// The methods with which backends and recipes construct an [`Error`].
+/// The methods of an [`Error`] that only backends and recipes use.
 pub trait ErrorExt: Sized {
-    /// Creates an error with the default message of its kind.
-    #[must_use]
-    fn new(kind: ErrorKind, operation: Operation) -> Self;
-
     /// Shorthand for [`ErrorKind::InvalidConfig`] in [`Operation::Configure`].
     #[must_use]
     fn invalid_config(message: impl Into<String>) -> Self;
@@ -227,18 +252,6 @@ pub trait ErrorExt: Sized {
     /// Sets the name of the backend.
     #[must_use]
     fn with_backend(self, backend: &'static str) -> Self;
-
-    /// Sets the election.
-    #[must_use]
-    fn with_election(self, election: impl AsRef<str>) -> Self;
-
-    /// Replaces the default message. State what went wrong, the limit if there is one, and the remedy.
-    #[must_use]
-    fn with_message(self, message: impl Into<String>) -> Self;
-
-    /// Sets the underlying error, which must not contain secrets.
-    #[must_use]
-    fn with_source(self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self;
 
     /// Replaces the operation.
     #[must_use]
@@ -251,32 +264,12 @@ pub trait ErrorExt: Sized {
 }
 
 impl ErrorExt for Error {
-    fn new(kind: ErrorKind, operation: Operation) -> Self {
-        let inner = Inner { kind, operation, backend: None, election: None, message: None, source: None };
-        Self(Box::new(inner))
-    }
-
     fn invalid_config(message: impl Into<String>) -> Self {
         Self::new(ErrorKind::InvalidConfig, Operation::Configure).with_message(message)
     }
 
     fn with_backend(mut self, backend: &'static str) -> Self {
         self.0.backend = Some(backend);
-        self
-    }
-
-    fn with_election(mut self, election: impl AsRef<str>) -> Self {
-        self.0.election = Some(election.as_ref().into());
-        self
-    }
-
-    fn with_message(mut self, message: impl Into<String>) -> Self {
-        self.0.message = Some(message.into());
-        self
-    }
-
-    fn with_source(mut self, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        self.0.source = Some(source.into().into());
         self
     }
 
@@ -295,7 +288,7 @@ impl ErrorExt for Error {
 }
 
 /// Formats `cause` on a single line. A cause may quote a multi-line response from the service.
-fn one_line(cause: &(dyn StdError + 'static)) -> String {
+fn one_line(cause: &(impl fmt::Display + ?Sized)) -> String {
     cause.to_string().replace(['\n', '\r'], " ")
 }
 
@@ -306,7 +299,7 @@ pub(crate) fn with_causes<'a>(
 ) -> String {
     let mut line = error.to_string();
     for cause in causes.map(one_line) {
-        if !line.replace(['\n', '\r'], " ").contains(&cause) {
+        if !one_line(&line).contains(&cause) {
             line = format!("{line}: {cause}");
         }
     }

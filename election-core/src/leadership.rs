@@ -6,13 +6,9 @@
 
 mod claim;
 pub(crate) mod ext;
-pub(crate) mod guard;
 mod handle;
 pub(crate) mod leader;
-pub(crate) mod registry;
 mod requests;
-pub(crate) mod status;
-pub(crate) mod tracker;
 mod watchdog;
 
 use std::fmt;
@@ -20,13 +16,13 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use claim::Claim;
-pub(crate) use claim::{LeaderRecord, Removed};
+pub(crate) use claim::{Hold, LeaderRecord, Removed};
 pub use handle::{LeadershipHandle, depose, until_renewed};
 pub use requests::next_save_sequence;
 use requests::not_leader;
 
 use crate::candidate::{Candidate, ElectionName};
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::session::deadline::{Loss, SessionState};
 

@@ -11,12 +11,15 @@
 //! | keep other leaders from overwriting the recipe's checkpoint | [`MANAGED_CHECKPOINT`] |
 //! | keep transfers and priorities from moving a candidate | [`CandidateExt`] |
 //! | ask a leader to hand over at a convenient moment | [`request_turn`] |
+//! | tell whether the worker leads in one of several elections | [`status_in`] |
 //! | read the backend's limits, and run on its runtime | [`Profile`] |
 //!
 //! The remaining items are helpers that backends use too.
 
+use crate::candidate::ElectionName;
 use crate::coordinator::Coordinator;
 use crate::error::Result;
+use crate::worker::status::LeaderStatus;
 
 pub use crate::backend::Retry;
 pub use crate::backend::driver::Profile;
@@ -38,6 +41,12 @@ pub use crate::worker::failure::Failure;
 /// [`Closed`](crate::ErrorKind::Closed) in the child of a `fork`.
 pub fn profile(coordinator: &Coordinator) -> Result<Profile> {
     coordinator.driver.profile()
+}
+
+/// Returns a status of the same worker as `status` that reflects only its leaderships in `election`.
+#[must_use]
+pub fn status_in(status: &LeaderStatus, election: &ElectionName) -> LeaderStatus {
+    status.in_election(election)
 }
 
 /// Tells the leader of the election `name` that a candidate is waiting for its turn to lead.

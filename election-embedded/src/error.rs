@@ -1,6 +1,5 @@
 //! Maps the errors of the network and the state machine to [`Error`].
 
-use election_core::backend::ErrorExt;
 use election_core::{Error, ErrorKind, Operation};
 
 use crate::network::{CallError, ClusterError, Failure, HandshakeError, TlsError};

@@ -41,7 +41,6 @@
 //! | `election_job_ticks_total` | ticks, by `outcome`: `finished`, `failed`, `interrupted`, `skipped` |
 //! | `election_job_tick_in_future_total` | how often a leader has resigned because the saved tick lies in the future |
 
-use election_core::recipe::ErrorExt;
 use election_core::{Error, ErrorKind, Operation};
 
 mod clock;

@@ -32,11 +32,11 @@
 //! there is no central planner.
 //!
 //! - A member's *quota* is the number of shards that it should own. Quotas differ by at most one and add up
-//!   to `N`, as far as the members' [limits](ShardGroup::with_limit) allow.
+//!   to `N`, as far as the members' [limits](ShardGroup::limit) allow.
 //! - A member below its quota campaigns for vacant shards. If the member needs more shards, it asks their
 //!   owners to step down. An owner steps down only while it is above its own quota. A balanced group sends no
 //!   requests other than session renewals.
-//! - A new member gets its quota (it *settles*) after the [settling time](ShardGroup::with_settling_time).
+//! - A new member gets its quota (it *settles*) after the [settling time](ShardGroup::settling_time).
 //!   Until then, it takes only the shards that the other members cannot take because of their limits.
 //! - A member that leaves passes its quota to the newest unsettled member, which then settles immediately.
 //! - When the whole group starts, all members settle together, once no process has joined for a tenth of the

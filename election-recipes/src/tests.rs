@@ -30,7 +30,7 @@ const KINDS: &[(Spawn, &str)] = &[
     (|coordinator| coordinator.worker("flag").spawn_flag(), "flag"),
     (
         |coordinator| {
-            let group = ShardGroup::new(coordinator, "group", 1)?.with_settling_time(SECOND);
+            let group = ShardGroup::new(coordinator, "group", 1)?.settling_time(SECOND);
             group.spawn(|_, leadership| hold(leadership))
         },
         "group.shards",
@@ -42,7 +42,7 @@ const KINDS: &[(Spawn, &str)] = &[
 #[cfg(feature = "schedule")]
 fn job(coordinator: &Coordinator) -> Result<crate::schedule::Job> {
     let clock = crate::schedule::WallClock::starting_at(std::time::UNIX_EPOCH + SECOND * 1_800_000_001);
-    Ok(Job::new(coordinator, "job", "* * * * *".parse()?)?.with_clock(clock))
+    Ok(Job::new(coordinator, "job", "* * * * *".parse()?)?.clock(clock))
 }
 
 async fn hold(leadership: LeadershipHandle) -> Result<()> {
@@ -88,9 +88,7 @@ async fn every_kind_of_worker_hands_over_and_leaves_nothing() -> Result<()> {
         assert_eq!((changed(&mut leader).await, changed(&mut leader).await), (Some(false), None));
         shutdown.await?;
         second.shutdown().await?;
-        assert!(
-            coordinator.leaders("").await?.is_empty() && !coordinator.elector(queue)?.status().is_ready()
-        );
+        assert!(coordinator.leaders("").await?.is_empty());
     }
     assert!(!test_log::text().contains("dropped"), "{}", test_log::text());
     Ok(())
@@ -251,8 +249,7 @@ async fn the_first_verdict_tells_a_leader_from_a_standby() -> Result<()> {
 #[tokio::test(start_paused = true)]
 async fn a_stop_is_noticed_while_a_guard_delays_the_resignation() -> Result<()> {
     let coordinator = service().connect();
-    let status = coordinator.elector("e")?.status();
-    let work = |_| std::future::ready(status.leadership().map(std::mem::forget).ok_or("no guard"));
+    let work = |leadership: LeadershipHandle| std::future::ready(leadership.guard().map(std::mem::forget));
     let (stop, mut was_noticed) = tokio::sync::oneshot::channel();
     coordinator.worker("e").stop_on(sleep(SECOND).map(|()| stop.send(()))).run(work).await.unwrap_err();
     assert_eq!(was_noticed.try_recv(), Ok(()));
@@ -430,7 +427,7 @@ async fn a_guard_that_is_never_dropped_fails_the_worker_after_its_other_shards_h
     });
     let worker = leading(worker).await;
     sleep(TTL).await;
-    let guard = group.elector(0)?.status().leadership().unwrap();
+    let guard = group.status(&worker.status(), 0)?.leadership().unwrap();
     timeout(TTL * 40, worker.stopping()).await.expect("no process works on the shard");
     assert_eq!(worker.shutdown().await.unwrap_err().kind(), ErrorKind::Unexpected);
     assert!(guard.ignoring_stop().check().is_ok() && group.elector(1)?.leader().await?.is_none());

@@ -5,7 +5,6 @@ mod clients;
 
 use std::fmt;
 
-use election_core::backend::ErrorExt;
 use election_core::{ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 
 /// A token fence inside one SQL transaction: the check and the writes that follow commit together or not at all.

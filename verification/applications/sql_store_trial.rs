@@ -114,7 +114,7 @@ async fn job(pair: &Pair) -> Result<()> {
 
 async fn shards(pair: &Pair) -> Result<()> {
     let start = |index: usize| {
-        let group = ShardGroup::new(&pair[index], "shards", 8)?.with_settling_time(Duration::from_secs(1));
+        let group = ShardGroup::new(&pair[index], "shards", 8)?.settling_time(Duration::from_secs(1));
         group.candidate(Candidate::new(format!("member-{index}"))?).spawn(
             |_, leadership: LeadershipHandle| async move {
                 leadership.cancelled().await;

@@ -4,7 +4,6 @@ use std::future::poll_fn;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use election_core::backend::ErrorExt;
 use election_core::{BoxError, Error, ErrorKind, Operation};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::broadcast;

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use election_core::{Candidate, Checkpoint, Coordinator, ErrorKind, WorkerBuilder};
+use election_core::{Candidate, Checkpoint, Coordinator, ErrorKind};
 use election_postgres::{Config, RecordFence};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -144,8 +144,8 @@ async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()>
     let Some(postgres) = start().await? else { return Ok(()) };
     let (coordinator, shutdown) = (connect(&postgres.endpoints(), LONG).await?, Arc::new(Notify::new()));
     let (url, stop) = (&postgres.url(), &shutdown);
-    let elector = coordinator.elector("e")?;
-    let worker = WorkerBuilder::new(elector)
+    let worker = coordinator
+        .worker("e")
         .candidate(Candidate::new("a")?)
         .stop_on(shutdown.clone().notified_owned())
         .run(|leader| async move {

@@ -10,7 +10,7 @@ use bench::{
     handover::Pair,
     suite::{Figure, Suite},
 };
-use election::{Candidate, Coordinator, LeadershipHandle, WorkerBuilder};
+use election::{Candidate, Coordinator, LeadershipHandle};
 use tokio::{sync::mpsc, task::JoinSet, time::sleep};
 
 const CANDIDATES: usize = 5;
@@ -61,7 +61,7 @@ impl Workers {
         let mut tasks = JoinSet::new();
         for number in 0..CANDIDATES {
             environment.shift_poll_phase().await;
-            let elector = environment.remote().await?.elector("transfer")?;
+            let worker = environment.remote().await?.worker("transfer");
             let candidate = Candidate::new(format!("worker-{number}"))?;
             let sender = sender.clone();
             let work = move |leadership: LeadershipHandle| {
@@ -72,7 +72,7 @@ impl Workers {
                     sender.send(clock::now_ns())
                 }
             };
-            tasks.spawn(async move { WorkerBuilder::new(elector).candidate(candidate).run(work).await });
+            tasks.spawn(worker.candidate(candidate).run(work));
         }
         times.recv().await.context("no worker has started")?;
         Ok(Self { operator, times, _tasks: tasks })

@@ -34,7 +34,7 @@ pub(crate) async fn be_member(url: &str, name: &str) -> Result<()> {
     bind_to_parent();
     let group =
         ShardGroup::find(&election::connect(url).await?, name).await?.context("no such shard group")?;
-    let group = group.with_settling_time(Duration::ZERO);
+    let group = group.settling_time(Duration::ZERO);
     let work = |_, _| pending::<election::Result<()>>();
     Ok(group.candidate(Candidate::new("victim")?).spawn(work)?.join().await?)
 }
@@ -280,7 +280,7 @@ impl Group {
         shutdown: S,
     ) -> impl Future<Output = election::Result<()>> + use<S> {
         let (group, owners) =
-            (self.handles[member].clone().with_settling_time(settling_time), self.owners.clone());
+            (self.handles[member].clone().settling_time(settling_time), self.owners.clone());
         let work = move |shard: u32, leadership: LeadershipHandle| {
             let working = Working::start(owners.clone(), member, shard as usize);
             async move {

@@ -524,9 +524,8 @@ mod tests {
         let tracker = Tracker::new("e".parse()?, None, Duration::ZERO);
         let until = tokio::time::Instant::now() + Duration::from_secs(90);
         tracker.update(|known| known.promised_until = Some(until));
-        let (elector, shutdown) =
-            (service.connect().elector("e")?, tokio::time::sleep(Duration::from_secs(1)));
-        election::WorkerBuilder::new(elector).stop_on(shutdown).run(|it| tracker.lead(it)).await?;
+        let shutdown = tokio::time::sleep(Duration::from_secs(1));
+        service.connect().worker("e").stop_on(shutdown).run(|it| tracker.lead(it)).await?;
         assert!(tokio::time::Instant::now() >= until);
         Ok(())
     }

@@ -21,7 +21,6 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use election::{Checkpoint, ErrorKind, MAX_CHECKPOINT_BYTES, error::Operation};
-use election_core::backend::ErrorExt;
 use serde::{Deserialize, Serialize};
 
 use super::duty::Duty;

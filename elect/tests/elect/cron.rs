@@ -219,8 +219,7 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     let clock = WallClock::system();
     clock.step_forward(Duration::from_secs(86_400));
     let coordinator = election::connect(&site.url()).await?;
-    let job =
-        Job::new(&coordinator, &election, "* * * * * *".parse()?)?.with_clock(clock).with_catch_up(1000);
+    let job = Job::new(&coordinator, &election, "* * * * * *".parse()?)?.clock(clock).catch_up(1000);
     let work = |_| async { Ok::<(), Infallible>(()) };
     job.candidate(Candidate::new("early")?).run_once(work).await?;
 
@@ -463,7 +462,7 @@ async fn status_allows_for_a_timer_that_starts_the_job_late() -> Result<()> {
     let (election, clock) = (site.election("e"), WallClock::system());
     clock.step_back(Duration::from_secs(1800));
     let coordinator = election::connect(&site.url()).await?;
-    let job = Job::new(&coordinator, &election, "* * * * *".parse()?)?.with_clock(clock);
+    let job = Job::new(&coordinator, &election, "* * * * *".parse()?)?.clock(clock);
     job.candidate(Candidate::new("timer")?).run_once(|_| async { Ok::<(), Infallible>(()) }).await?;
     for (delay, code) in [("20m", 1), ("1h", 0)] {
         let status = finish(&site.elect(&["status", "--start-delay", delay, &election])).await?;

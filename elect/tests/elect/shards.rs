@@ -33,8 +33,7 @@ fn join_on(
     limit: u32,
 ) -> Result<Member> {
     let group = ShardGroup::new(&coordinator, group, 16)?;
-    let (group, candidate) =
-        (group.with_limit(limit).with_settling_time(Duration::ZERO), Candidate::new(id)?);
+    let (group, candidate) = (group.limit(limit).settling_time(Duration::ZERO), Candidate::new(id)?);
     let work = move |shard: u32, leadership: LeadershipHandle| async move {
         anyhow::ensure!(!failing.contains(&shard), "a poisoned shard");
         leadership.cancelled().await;
@@ -138,7 +137,7 @@ async fn a_group_with_work_that_does_not_stop_is_not_healthy() -> Result<()> {
     let site = Site::any().await?;
     let name = site.election("billing");
     let group = ShardGroup::new(&election::connect(&site.lasting_url()).await?, &name, 16)?;
-    let group = group.with_settling_time(Duration::ZERO).with_watchdog(Duration::from_secs(10));
+    let group = group.settling_time(Duration::ZERO).watchdog(Duration::from_secs(10));
     let hang = |_, _| pending::<election::Result<()>>();
     let candidate = Candidate::new("deadlocked")?;
     let _first = JoinSet::from_iter([async move { group.candidate(candidate).spawn(hang)?.join().await }]);

@@ -22,12 +22,12 @@ use super::yielding::Negotiator;
 use super::{Backend, CandidateRecord, Joined, Retry, supervisor};
 use crate::candidate::{Candidate, CandidateExt, ElectionName};
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
-use crate::leadership::tracker::TrackedCandidacy;
 use crate::leadership::{LeaderRecord, Leadership};
 use crate::session::deadline::{Loss, SessionState};
 use crate::util::backoff::Backoff;
 use crate::util::log_throttle::should_log;
 use crate::util::runtime::task_stopped;
+use crate::worker::tracker::TrackedCandidacy;
 
 /// The maximum number of sessions on which a campaign tries to join, if the service reports each as expired.
 const SESSIONS: usize = 3;
@@ -86,7 +86,7 @@ pub(super) async fn campaign<B: Backend>(
 ) -> Result<Leadership> {
     shared.sessions.check_process()?;
     let (sender, outcome) = oneshot::channel();
-    let tracked = shared.statuses.track(election);
+    let tracked = shared.registry.track(election);
     let mut abandoned = Abandoned(Arc::downgrade(&tracked));
     let campaign = Campaign { shared: shared.clone(), election: election.clone(), candidate, tracked };
     shared.runtime.spawn(Box::pin(async move {

@@ -17,13 +17,13 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
-use crate::leadership::tracker::TrackedCandidacy;
 use crate::leadership::{LeaderRecord, Leadership, LeadershipHandle, Removed};
 use crate::session::deadline::{Loss, SessionState};
 use crate::stop_reason::StepDown;
 use crate::util::backoff::Backoff;
 use crate::util::mutex::Mutex;
 use crate::util::runtime::run_on;
+use crate::worker::tracker::TrackedCandidacy;
 
 /// Returns the record of a leadership on the backend `B`. A backend uses the record to build a fence: a
 /// condition that makes the application's own write fail unless the record still leads. Copy the data that

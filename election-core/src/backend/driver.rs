@@ -26,12 +26,12 @@ use crate::elector::{CandidateStatus, Elector, LeaderEvents};
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::leadership::Leadership;
 use crate::leadership::leader::Leader;
-use crate::leadership::registry::Registry;
-use crate::leadership::status::LeaderStatus;
 use crate::session::shutdowns::ShutdownNotice;
 use crate::session::timing::Timing;
 use crate::util::backoff::Backoff;
 use crate::util::runtime::run_on;
+use crate::worker::registry::Registry;
+use crate::worker::tracker::CandidacyTracker;
 
 /// The operations of a coordinator, with the backend's type erased. They are documented on `Coordinator`.
 #[async_trait]
@@ -40,6 +40,7 @@ pub(crate) trait Driver: Any + Send + Sync {
     /// Returns the id and the timing of the current session.
     fn session(&self) -> Option<(String, Timing)>;
     fn profile(&self) -> Result<Profile>;
+    fn registry(&self) -> Arc<Registry>;
     fn elector(self: Arc<Self>, election: ElectionName) -> Arc<dyn Elector>;
     fn observe_candidates(
         self: Arc<Self>,
@@ -122,12 +123,16 @@ impl<B: Backend> Driver for Shared<B> {
             max_leaderships: B::MAX_LEADERSHIPS,
             max_waiting_value_bytes: B::MAX_WAITING_VALUE_BYTES,
             polls: B::POLLS,
-            registry: self.statuses.registry.clone(),
+            registry: self.registry.clone(),
         })
     }
 
+    fn registry(&self) -> Arc<Registry> {
+        self.registry.clone()
+    }
+
     fn elector(self: Arc<Self>, election: ElectionName) -> Arc<dyn Elector> {
-        Arc::new(GenericElector { status: self.statuses.of(&election), shared: self, election })
+        Arc::new(GenericElector { tracker: self.registry.tracker(&election), shared: self, election })
     }
 
     fn observe_candidates(
@@ -218,7 +223,7 @@ impl<B: Backend> Driver for Shared<B> {
 
     async fn close(self: Arc<Self>) -> Result<()> {
         // The child of a `fork` does not run the workers' tasks, so it must not wait for them.
-        let workers = self.sessions.check_process().ok().and_then(|()| self.statuses.registry.close());
+        let workers = self.sessions.check_process().ok().and_then(|()| self.registry.close());
         let Some(stopped) = workers else { return self.sessions.close().await };
         // Spawn a task, so that closing continues if the caller drops this future.
         let closed = self.runtime.clone().spawn(async move {
@@ -234,7 +239,7 @@ impl<B: Backend> Driver for Shared<B> {
 struct GenericElector<B: Backend> {
     shared: Arc<Shared<B>>,
     election: ElectionName,
-    status: LeaderStatus,
+    tracker: Arc<CandidacyTracker>,
 }
 
 impl<B: Backend> GenericElector<B> {
@@ -282,8 +287,10 @@ impl<B: Backend> Elector for GenericElector<B> {
 
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let won = campaign_and_yield(&self.shared, &self.election, candidate).await;
-        if won.as_ref().is_err_and(Error::is_retryable) {
-            self.shared.sessions.outage.begin();
+        match &won {
+            Ok(leadership) => self.tracker.won(&self.election, leadership.token()),
+            Err(error) if error.is_retryable() => self.shared.sessions.outage.begin(),
+            Err(_) => {}
         }
         won.map_err(|error| error.within(B::BACKEND, Operation::Campaign, self.election.as_str()))
     }
@@ -317,9 +324,5 @@ impl<B: Backend> Elector for GenericElector<B> {
 
     fn observe(&self) -> LeaderEvents {
         observe(self.shared.clone(), self.election.clone())
-    }
-
-    fn status(&self) -> LeaderStatus {
-        self.status.clone()
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::candidate::ElectionName;
 use crate::clock::Instant;
 use crate::elector::{LeaderEvent, LeaderEvents};
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::leader::Leader;
 use crate::util::mutex::Mutex;

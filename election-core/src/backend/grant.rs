@@ -7,7 +7,7 @@
 use std::sync::{Arc, Weak};
 
 use crate::clock::{Instant, rounded};
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::leadership::Leadership;
 use crate::util::mutex::Mutex;
 

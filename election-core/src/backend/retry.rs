@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::error::{Error, ErrorExt, ErrorKind, Result};
+use crate::error::{Error, ErrorKind, Result};
 use crate::util::backoff::Backoff;
 
 /// A retry policy: decides whether to retry a failed attempt, and sleeps before the next attempt.

@@ -10,9 +10,8 @@ use crate::candidate::ElectionName;
 use crate::clock::{BootClock, Clock};
 use crate::elector::CandidateStatus;
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
-use crate::leadership::registry::Registry;
-use crate::leadership::status::Statuses;
 use crate::util::runtime::run_on;
+use crate::worker::registry::Registry;
 
 /// The state of a coordinator. The coordinator and each of its electors, candidacies and observers keep it
 /// alive.
@@ -21,7 +20,7 @@ pub(crate) struct Shared<B: Backend> {
     pub(crate) sessions: Sessions<B>,
     pub(super) runtime: Handle,
     pub(super) observers: Observers,
-    pub(super) statuses: Statuses,
+    pub(super) registry: Arc<Registry>,
     pub(super) clock: Arc<dyn Clock>,
 }
 
@@ -49,9 +48,9 @@ impl<B: Backend> Shared<B> {
         let options = backend.options();
         let sessions =
             Sessions::spawn(backend.clone(), options.timeout, HandleStore::new(options, B::BACKEND));
-        let statuses =
-            Statuses::new(Registry::new(runtime.clone(), options.timeout, backend.shutdowns().cloned()));
-        Arc::new(Self { backend, sessions, runtime, observers: Observers::default(), statuses, clock })
+        let registry =
+            Arc::new(Registry::new(runtime.clone(), options.timeout, backend.shutdowns().cloned()));
+        Arc::new(Self { backend, sessions, runtime, observers: Observers::default(), registry, clock })
     }
 
     /// Makes a [temporary refusal](super::SessionService::is_temporary_refusal) retryable. Every error of the backend passes

@@ -6,7 +6,6 @@ use std::sync::Mutex;
 use proptest::prelude::*;
 
 use super::*;
-use crate::error::ErrorExt;
 
 fn name(name: &str) -> ElectionName {
     ElectionName::new(name).unwrap()

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -56,6 +56,9 @@ pub(crate) trait LeaderRecord: Send + Sync {
 /// Receives the outcome of a record's removal.
 pub(crate) type Removed = oneshot::Receiver<Result<()>>;
 
+/// What a `LeadershipGuard` holds. A worker or `lead` resigns only after the last reference to it is dropped.
+pub(crate) type Hold = dyn Send + Sync;
+
 /// The value of `Claim::watchdog` when no watchdog timeout applies.
 const NEVER: u64 = u64::MAX;
 
@@ -97,6 +100,8 @@ pub(super) struct Extras {
     listening: tokio::sync::Mutex<()>,
     /// Notified when a waiting candidate asks for its turn.
     pub(super) turn_requested: Notify,
+    /// Set when a worker or `lead` starts its work under this claim.
+    pub(super) hold: OnceLock<Weak<Hold>>,
     /// Cancelled when the claim ends.
     #[cfg(feature = "tokio-util")]
     pub(super) cancelled: OnceLock<tokio_util::sync::CancellationToken>,

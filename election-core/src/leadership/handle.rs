@@ -4,7 +4,7 @@ use std::any::Any;
 use std::fmt;
 use std::future::{pending, poll_fn};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use tokio::time::sleep;
 #[cfg(feature = "tokio-util")]
 use tokio_util::sync::CancellationToken;
 
-use super::claim::Claim;
+use super::claim::{Claim, Hold};
 use super::watchdog::{Wait, Watchdog};
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
-use crate::error::{Error, ErrorExt, Result};
+use crate::error::{Error, Result};
 use crate::fencing::FencingToken;
 use crate::session::deadline::Loss;
 use crate::session::timing::Timing;
@@ -305,6 +305,15 @@ impl LeadershipHandle {
     pub(crate) fn record(&self) -> Result<Arc<dyn Any + Send + Sync>, Loss> {
         self.claim.valid().map_err(|loss| self.report(loss))?;
         self.claim.record.lock().as_ref().map(|record| record.as_any()).ok_or(Loss::Resigned)
+    }
+
+    /// Lets all handles of this leadership issue guards, for as long as `hold` is alive.
+    pub(crate) fn set_hold(&self, hold: Weak<Hold>) {
+        let _ = self.claim.extras().hold.set(hold);
+    }
+
+    pub(crate) fn hold(&self) -> Option<&Weak<Hold>> {
+        self.claim.extras().hold.get()
     }
 
     /// Runs the work until it completes or the leadership is lost.

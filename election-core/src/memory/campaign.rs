@@ -11,7 +11,7 @@ use super::state::{SessionId, State, Status, Ticket, key};
 use crate::backend::{CandidateRecord, Joined, Mailbox, Retry, SessionState, depose};
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
 use crate::session::deadline::Loss;

@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 use super::service::Inner;
 use super::state::State;
 use crate::clock::Instant;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::util::mutex::Mutex;
 
 /// A connection that can be cut. Requests and responses are then held back, as with TCP, until the attempt times out.

@@ -18,7 +18,7 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::coordinator::Coordinator;
 use crate::elector::CandidateStatus;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::leadership::leader::Leader;
 use crate::session::deadline::Loss;
 use crate::session::file::SessionFile;

@@ -9,7 +9,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, watch};
 
 use crate::clock::{Clock, Instant};
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::session::timing::Timing;
 use crate::stop_reason::StopReason;
 use crate::util::runtime::{Process, runtime};

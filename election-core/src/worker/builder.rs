@@ -9,7 +9,7 @@ use futures::future::select;
 use futures::{FutureExt, TryFutureExt};
 use tokio::time::timeout;
 
-use super::context::{Trigger, WorkerContext};
+use super::context::{Election, Trigger, WorkerContext};
 use super::failure::{BoxError, Failure};
 use super::handle::{Worker, warn_if_dropped};
 use crate::candidate::Candidate;
@@ -42,21 +42,20 @@ const FLAG_WATCHDOG: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 #[must_use]
 pub struct WorkerBuilder {
-    elector: Result<Arc<dyn Elector>>,
+    election: Result<Election>,
     candidate: Candidate,
     trigger: Trigger,
     flag_pause: Duration,
 }
 
 impl WorkerBuilder {
-    /// Creates a builder for the election of `elector`.
-    pub fn new(elector: Arc<dyn Elector>) -> Self {
-        Self::try_new(Ok(elector))
-    }
-
-    pub(crate) fn try_new(elector: Result<Arc<dyn Elector>>) -> Self {
-        let (trigger, flag_pause) = (pending().boxed().shared(), Duration::from_secs(1));
-        Self { elector, candidate: Candidate::default(), trigger, flag_pause }
+    pub(crate) fn new(election: Result<Election>) -> Self {
+        Self {
+            election,
+            candidate: Candidate::default(),
+            trigger: pending().boxed().shared(),
+            flag_pause: Duration::from_secs(1),
+        }
     }
 
     /// Sets the candidate, with its id, value, priority and health. The default is [`Candidate::default`].
@@ -80,6 +79,18 @@ impl WorkerBuilder {
     /// so pass zero if every action holds a [guard](crate::LeaderStatus::leadership) instead.
     pub fn flag_pause(self, flag_pause: Duration) -> Self {
         Self { flag_pause, ..self }
+    }
+
+    /// Makes the worker campaign, resign and observe through a [decorator](Elector#implementing) of its elector.
+    ///
+    /// `decorate` receives the worker's elector, and is called immediately unless the election's name is invalid.
+    /// The decorator must delegate to that elector. If this method is called again, the new decorator wraps the
+    /// previous one.
+    pub fn decorate<D: Elector + 'static>(mut self, decorate: impl FnOnce(Arc<dyn Elector>) -> D) -> Self {
+        if let Ok(election) = &mut self.election {
+            election.elector = Arc::new(decorate(election.elector.clone()));
+        }
+        self
     }
 
     /// Spawns a [`Worker`] on the current runtime. The worker runs `work` each time this process is elected.
@@ -173,12 +184,13 @@ impl WorkerBuilder {
     /// # Errors
     /// As [`spawn`](Self::spawn).
     pub fn spawn_flag(self) -> Result<Worker> {
-        let (status, pause) = (self.elector.clone()?.status(), self.flag_pause);
+        let runtime = self.election.clone()?.registry.runtime.clone();
+        let pause = self.flag_pause;
         self.spawn(move |leadership| {
             // Implement the pause by holding a guard on the library's runtime. The pause then applies even if
             // the worker or the application's runtime is dropped.
-            if let Some(guard) = status.leadership() {
-                status.election.registry.runtime.spawn(async move {
+            if let Ok(guard) = leadership.guard() {
+                runtime.spawn(async move {
                     guard.cancelled().await;
                     let _ = timeout(pause, guard.ended()).await;
                 });
@@ -214,7 +226,7 @@ impl WorkerContext {
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let context = Self::new(builder.elector?, builder.candidate, builder.trigger.clone())?;
+        let context = Self::new(builder.election?, builder.candidate, builder.trigger.clone())?;
         Worker::spawn(context, builder.trigger, |context| {
             Ok(noticing(context.stop_requested(), Box::pin(main(context)?)))
         })
@@ -234,9 +246,9 @@ impl WorkerContext {
     where
         F: Future<Output = Result<T>> + Send,
     {
-        let election = builder.elector.as_ref().ok().map(|elector| elector.election().clone());
+        let election = builder.election.as_ref().ok().map(|election| election.elector.election().clone());
         warn_if_dropped(election, async move {
-            let context = Self::new(builder.elector?, builder.candidate, builder.trigger)?;
+            let context = Self::new(builder.election?, builder.candidate, builder.trigger)?;
             let progress = context.registration.progress.clone();
             let outcome = tokio::select! {
                 biased;
@@ -264,7 +276,7 @@ async fn noticing<T>(stop: impl Future<Output = ()>, main: impl Future<Output = 
 impl fmt::Debug for WorkerBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("WorkerBuilder")
-            .field("elector", &self.elector)
+            .field("elector", &self.election.as_ref().map(|election| &election.elector))
             .field("candidate", &self.candidate)
             .finish()
     }

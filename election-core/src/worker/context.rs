@@ -11,13 +11,13 @@ use tokio::task::unconstrained;
 
 use super::failure::{Failure, lost_at_shutdown};
 use super::lead::{Exit, campaign_until_elected, work_and_resign};
+use super::registry::{Phase, Registration, Registry};
 use super::signals::force_stop_requested;
-use crate::candidate::{Candidate, CandidateExt};
+use super::status::LeaderStatus;
+use crate::candidate::Candidate;
 use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, Result};
 use crate::leadership::ext::LeadershipExt;
-use crate::leadership::registry::{Phase, Registration};
-use crate::leadership::status::LeaderStatus;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::session::shutdowns::ShutdownNotice;
 use crate::stop_reason::StopReason;
@@ -32,6 +32,13 @@ pub const WORK_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), MAX_B
 /// A future that tells a worker to stop.
 pub(super) type Trigger = Shared<BoxFuture<'static, ()>>;
 
+/// The election in which a worker campaigns, and the registry of that election's coordinator.
+#[derive(Clone)]
+pub(crate) struct Election {
+    pub(crate) elector: Arc<dyn Elector>,
+    pub(crate) registry: Arc<Registry>,
+}
+
 /// The context that a recipe's main function receives when its worker [starts](Self::spawn). The coordinator
 /// cannot close until all clones of the context are dropped.
 #[derive(Clone)]
@@ -39,6 +46,7 @@ pub struct WorkerContext {
     pub(super) elector: Arc<dyn Elector>,
     pub(super) candidate: Candidate,
     pub(super) status: LeaderStatus,
+    pub(super) registry: Arc<Registry>,
     pub(super) registration: Arc<Registration>,
     pub(super) notice: Arc<ShutdownNotice>,
     stop: Trigger,
@@ -46,12 +54,14 @@ pub struct WorkerContext {
 
 impl WorkerContext {
     /// Registers a new worker, which stops when `trigger` completes.
-    pub(super) fn new(elector: Arc<dyn Elector>, candidate: Candidate, trigger: Trigger) -> Result<Self> {
-        let status = elector.status();
-        let registration = status.election.registry.register(elector.election().clone())?;
-        let notice = Arc::new(status.election.registry.shutdown_notice());
-        let (progress, shared_notice) = (registration.progress.clone(), notice.clone());
-        let status = status.for_worker(progress.clone(), candidate.health().cloned());
+    pub(super) fn new(election: Election, candidate: Candidate, trigger: Trigger) -> Result<Self> {
+        let Election { elector, registry } = election;
+        let registration = registry.register(elector.election().clone())?;
+        let notice = Arc::new(registry.shutdown_notice());
+        let progress = registration.progress.clone();
+        let shared_notice = notice.clone();
+        let status =
+            LeaderStatus::new(candidate.clone(), progress.clone(), registry.tracker(elector.election()));
         let stop = async move {
             tokio::select! {
                 () = progress.reached(Phase::Stopping) => {}
@@ -59,7 +69,7 @@ impl WorkerContext {
             }
             shared_notice.notify();
         };
-        Ok(Self { elector, candidate, status, registration, notice, stop: stop.boxed().shared() })
+        Ok(Self { elector, candidate, status, registry, registration, notice, stop: stop.boxed().shared() })
     }
 
     /// Returns the worker's candidate.
@@ -89,12 +99,6 @@ impl WorkerContext {
     /// Cancel safe.
     pub async fn force_stop_requested() {
         force_stop_requested().await;
-    }
-
-    /// Makes the status of `elector` [recognise](LeaderStatus::is_self) records with the value of `candidate` as this
-    /// process's own.
-    pub fn recognise(elector: &dyn Elector, candidate: &Candidate) {
-        elector.status().set_candidate(candidate);
     }
 
     /// Runs `work` once under a leadership that the recipe has won from `elector`, and then resigns. While
@@ -241,7 +245,7 @@ impl WorkerContext {
             let mut events = self.elector.observe();
             while let Some(event) = events.next().await {
                 let is_connected = matches!(event, Ok(LeaderEvent::Elected(_) | LeaderEvent::Vacant));
-                self.status.election.candidacies.set_connected(is_connected);
+                self.status.set_connected(is_connected);
             }
         }
     }

@@ -22,7 +22,7 @@ pub trait ElectorExt: Elector {
     /// Two processes never run the work at the same time, provided that:
     ///
     /// - The work does not outlive its future. Tasks, threads and request handlers that act as the leader
-    ///   must either finish before the work returns, or hold a guard from [`Elector::status`]. A [`JoinSet`]
+    ///   must either finish before the work returns, or hold a [guard](LeadershipHandle::guard). A [`JoinSet`]
     ///   helps with tasks. Once the work returns, `lead` resigns and the next leader starts within
     ///   milliseconds, even if a [`check`](LeadershipHandle::check) has just succeeded in this process.
     /// - No administrator deletes the leader's record or session. Otherwise the next leader could start

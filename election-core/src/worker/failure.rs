@@ -5,7 +5,7 @@ use std::fmt;
 use std::iter::successors;
 
 use crate::candidate::ElectionName;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, with_causes};
+use crate::error::{Error, ErrorKind, Operation, with_causes};
 use crate::session::deadline::{Loss, STOPPED};
 
 /// A boxed error. A leader's work may return any error that converts into it: every error type that is `Send` and

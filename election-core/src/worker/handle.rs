@@ -12,12 +12,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::context::{Trigger, WorkerContext};
+use super::registry::{Phase, Progress, Registry};
 use super::signals::shutdown_signal;
+use super::status::LeaderStatus;
 use crate::candidate::{Candidate, CandidateExt, ElectionName};
 use crate::elector::{Elector, LeaderEvent};
 use crate::error::{Error, ErrorExt, Operation, Result};
-use crate::leadership::registry::{Phase, Progress};
-use crate::leadership::status::LeaderStatus;
 use crate::session::shutdowns::ShutdownNotice;
 use crate::util::runtime::task_stopped;
 
@@ -97,11 +97,11 @@ impl Worker {
                 "a worker needs a tokio runtime: spawn it in async code, or after `Runtime::enter`",
             )
         })?;
-        let WorkerContext { elector, candidate, status, notice, .. } = context.clone();
+        let WorkerContext { elector, candidate, status, registry, notice, .. } = context.clone();
         let progress = context.registration.progress.clone();
         let (report, outcome) = oneshot::channel();
         let election = elector.election().clone();
-        let task = run(main(context)?, Running(status.clone()), report, election.clone());
+        let task = run(main(context)?, Running(status.clone()), registry, report, election.clone());
         let task = runtime.spawn(warn_if_dropped(Some(election), task));
         let stopper = progress.clone();
         let trigger = runtime.spawn(trigger.map(move |()| stopper.stop()));
@@ -113,6 +113,13 @@ impl Worker {
     #[must_use]
     pub fn status(&self) -> LeaderStatus {
         self.status.clone()
+    }
+
+    /// Returns the elector with which this worker campaigns, for example to [observe](Elector::observe) the
+    /// leader. For a shard group, this is the elector of the group's membership.
+    #[must_use]
+    pub fn elector(&self) -> Arc<dyn Elector> {
+        self.elector.clone()
     }
 
     /// Waits until this worker has become the leader or a standby for the first time, and returns whether it leads.
@@ -257,6 +264,7 @@ impl Worker {
 async fn run(
     main: impl Future<Output = Result<()>>,
     running: Running,
+    registry: Arc<Registry>,
     report: oneshot::Sender<Result<()>>,
     election: ElectionName,
 ) {
@@ -264,7 +272,6 @@ async fn run(
     if let Err(error) = &outcome {
         tracing::error!(%election, %error, "the worker has failed and will not campaign again");
     }
-    let registry = running.0.election.registry.clone();
     drop(running);
     let _ = report.send(outcome);
     // Wait until this process's records have left the queue. If the process exited first, they would block

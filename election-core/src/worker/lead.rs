@@ -10,13 +10,13 @@ use futures::FutureExt;
 use tracing::Instrument;
 
 use super::published::PublishedLeadership;
+use super::registry::Registration;
+use super::status::LeaderStatus;
 use super::stop_timeout::StopTimeout;
 use crate::candidate::Candidate;
 use crate::clock::rounded;
 use crate::elector::Elector;
 use crate::error::{Error, ErrorExt, ErrorKind, Result};
-use crate::leadership::registry::Registration;
-use crate::leadership::status::LeaderStatus;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::session::deadline::Loss;
 use crate::util::backoff::Backoff;
@@ -39,7 +39,6 @@ pub(super) async fn campaign_until_elected<E: Elector + ?Sized>(
     candidate: Candidate,
 ) -> Result<Leadership> {
     tracing::info!(election = %elector.election(), candidate = %candidate.id(), "campaigning");
-    elector.status().set_candidate(&candidate);
     let mut backoff = Backoff::default();
     loop {
         match elector.campaign(candidate.clone()).await {
@@ -79,7 +78,7 @@ where
         || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
     );
     let claim = handle.ignoring_stop();
-    let mut published = PublishedLeadership::new(leadership, &elector.status(), worker);
+    let mut published = PublishedLeadership::new(leadership, worker);
     let mut stop_timeout = StopTimeout::new(worker.map(|(_, registration)| &registration.progress));
     let done = {
         // The span tags the work's log lines with the election and the token.

@@ -5,11 +5,11 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 
+use super::guard::LeadershipGuard;
+use super::registry::Registration;
+use super::status::{LeaderStatus, Shown};
 use crate::leadership::ext::LeadershipExt;
-use crate::leadership::guard::LeadershipGuard;
-use crate::leadership::registry::Registration;
-use crate::leadership::status::{LeaderStatus, Shown};
-use crate::leadership::{Leadership, LeadershipHandle};
+use crate::leadership::{Hold, Leadership, LeadershipHandle};
 use crate::stop_reason::StopReason;
 use crate::util::log_throttle::warn_while_waiting;
 use crate::util::mutex::Mutex;
@@ -17,36 +17,29 @@ use crate::util::mutex::Mutex;
 pub(super) struct PublishedLeadership {
     handle: LeadershipHandle,
     leadership: Arc<Mutex<Option<Leadership>>>,
-    /// Each guard holds a receiver, so the channel closes when the last guard is dropped.
+    /// The hold contains a receiver, so the channel closes when the last guard is dropped.
     guards: watch::Sender<()>,
-    /// Keeps the leadership visible in the statuses. Cleared by `withdraw`.
-    shown: Vec<Shown>,
+    /// Lets the leadership's handles issue guards. Cleared by `withdraw`.
+    hold: Option<Arc<Hold>>,
+    /// Keeps the leadership visible in the worker's statuses. Cleared by `withdraw`.
+    shown: Option<[Shown; 2]>,
     /// Keeps the coordinator from closing. `None` without a worker.
     registration: Option<Arc<Registration>>,
 }
 
 impl PublishedLeadership {
-    /// Issues guards for `leadership` from now on, through both the election's status and the worker's status.
-    pub(super) fn new(
-        leadership: Leadership,
-        status: &LeaderStatus,
-        worker: Option<(&LeaderStatus, &Arc<Registration>)>,
-    ) -> Self {
+    /// Issues guards for `leadership` from now on, through its handles and the worker's status.
+    pub(super) fn new(leadership: Leadership, worker: Option<(&LeaderStatus, &Arc<Registration>)>) -> Self {
         let handle = leadership.handle();
-        let before = status.election.token.lock().replace(handle.token());
         let leadership = Arc::new(Mutex::new(Some(leadership)));
         let (guards, held) = watch::channel(());
-        let guard = LeadershipGuard { handle: handle.clone(), _leadership: leadership.clone(), _held: held };
-        let (of_worker, registration) = worker.unzip();
-        let shown = [status].into_iter().chain(of_worker).map(|status| status.show(guard.clone())).collect();
-        if let Some(before) = before.filter(|before| *before > handle.token()) {
-            tracing::error!(
-                election = %handle.election(), token = %handle.token(), %before,
-                "the fencing token is lower than this process's previous token: the service was re-created or restored from \
-                 a backup, and resources that have seen the higher token will reject this leader"
-            );
-        }
-        Self { handle, leadership, guards, shown, registration: registration.cloned() }
+        // The hold keeps the leadership alive if the worker is dropped. Dropping the last guard then resigns.
+        let hold: Arc<Hold> = Arc::new((leadership.clone(), held));
+        handle.set_hold(Arc::downgrade(&hold));
+        let (status, registration) = worker.unzip();
+        let guard = LeadershipGuard { handle: handle.clone(), _hold: hold.clone() };
+        let shown = status.map(|status| status.show(&guard));
+        Self { handle, leadership, guards, hold: Some(hold), shown, registration: registration.cloned() }
     }
 
     pub(super) fn handle(&self) -> &LeadershipHandle {
@@ -56,7 +49,8 @@ impl PublishedLeadership {
     /// Makes checks fail, and stops issuing guards.
     pub(super) fn withdraw(&mut self) {
         self.handle.stop(StopReason::Ended);
-        self.shown.clear();
+        self.shown = None;
+        self.hold = None;
         if !self.guards.is_closed() {
             let (election, released) = (self.handle.election().clone(), self.released());
             let (what, registration) =

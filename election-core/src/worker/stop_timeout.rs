@@ -12,11 +12,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::published::PublishedLeadership;
+use super::registry::{Awaited, Phase, Progress, STOP_TIMEOUT};
+use super::signals::next_ctrl_c;
 use crate::clock::rounded;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation};
-use crate::leadership::registry::{Awaited, Phase, Progress, STOP_TIMEOUT};
+use crate::error::{Error, ErrorKind, Operation};
 use crate::stop_reason::StopReason;
-use crate::worker::signals::next_ctrl_c;
 
 /// One Ctrl-C can arrive twice within this time: from the terminal, and from a parent that forwards it.
 const SAME_CTRL_C: Duration = Duration::from_secs(1);

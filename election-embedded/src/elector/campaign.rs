@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, ErrorExt, Joined, Mailbox, RequestLimiter, log_waiting};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, RequestLimiter, log_waiting};
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
     Result,

@@ -4,7 +4,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, LeaderFeed, should_log};
+use election_core::backend::{LeaderFeed, should_log};
 use election_core::clock::Instant;
 use election_core::{Backoff, Error, ErrorKind, FencingToken, Leader, Operation, Result};
 use futures::FutureExt;

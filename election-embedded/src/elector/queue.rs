@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use election_core::backend::ErrorExt;
 use election_core::{ElectionName, FencingToken, Leader, Operation, Result};
 use tokio::sync::Notify;
 

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Revoke, SessionState, malformed_handle};
+use election_core::backend::{Revoke, SessionState, malformed_handle};
 use election_core::clock::{BootClock, Instant, rounded};
 use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 use futures::StreamExt;

@@ -74,7 +74,7 @@ impl Job {
     /// After an event such as a database failover, the checkpoint
     /// [may be stale](election_core::Checkpoint::may_be_stale), and may omit ticks that have already run. To
     /// avoid repeating them, the job skips every tick up to the time at which the
-    /// [service recovered](election_core::Checkpoint::epoch_age), plus the [tolerance](Self::with_tolerance).
+    /// [service recovered](election_core::Checkpoint::epoch_age), plus the [tolerance](Self::tolerance).
     pub fn at_most_once(self) -> Self {
         Self { is_at_most_once: true, ..self }
     }
@@ -96,12 +96,12 @@ impl Job {
     /// After a failed attempt, the leader waits for the backoff delay, resigns and campaigns again. This lets
     /// a waiting process make the next attempt or run the next tick, so that one broken host cannot fail
     /// every tick.
-    pub fn with_attempts(self, attempts: u32) -> Self {
+    pub fn attempts(self, attempts: u32) -> Self {
         Self { attempts: attempts.max(1), ..self }
     }
 
     /// Sets the delay after a failed attempt. By default the delay grows from one second to one minute.
-    pub fn with_backoff(self, backoff: Backoff) -> Self {
+    pub fn backoff(self, backoff: Backoff) -> Self {
         Self { backoff, ..self }
     }
 
@@ -110,14 +110,14 @@ impl Job {
     ///
     /// By default there is no limit, so work that hangs blocks all later ticks. The leader logs a warning
     /// when work runs for longer than the schedule's period. Without a timeout, it also warns after an hour.
-    pub fn with_timeout(self, timeout: Duration) -> Self {
+    pub fn timeout(self, timeout: Duration) -> Self {
         Self { timeout, ..self }
     }
 
     /// Sets the grace period: how long the work may continue after its timeout before it is dropped. The
     /// default is 10 s, and `Duration::MAX` means that the work is never dropped. Work that blocks its thread
     /// cannot be dropped, so the process loses the leadership shortly after the grace period.
-    pub fn with_grace(self, grace: Duration) -> Self {
+    pub fn grace(self, grace: Duration) -> Self {
         Self { grace, ..self }
     }
 
@@ -126,20 +126,20 @@ impl Job {
     /// Docker or Kubernetes kills the process.
     ///
     /// If the library [handles the signals](election_core::shutdown_signal), Ctrl-C or a second signal ends this wait.
-    pub fn with_drain(self, drain: Duration) -> Self {
+    pub fn drain(self, drain: Duration) -> Self {
         Self { drain, ..self }
     }
 
     /// Sets how long after its tick an attempt may start, in whole seconds. After that time, a tick that has
     /// not started is skipped, and a tick that failed or was interrupted is not repeated. By default there is
     /// no limit.
-    pub fn with_max_lateness(self, max_lateness: Duration) -> Self {
+    pub fn max_lateness(self, max_lateness: Duration) -> Self {
         Self { max_lateness, ..self }
     }
 
     /// Sets how many ticks are run when several are due, for example after an outage. The most recent `ticks` are run,
     /// oldest first, and the rest are skipped. The default is 1, 0 counts as 1, and `u32::MAX` means all.
-    pub fn with_catch_up(self, ticks: u32) -> Self {
+    pub fn catch_up(self, ticks: u32) -> Self {
         Self { catch_up: ticks.max(1), ..self }
     }
 
@@ -147,12 +147,12 @@ impl Job {
     ///
     /// [`run_once`](Self::run_once) may be called up to this long before its tick. A saved tick that lies more than
     /// this far [in the future](super::State::tick_in_future) is an error.
-    pub fn with_tolerance(self, tolerance: Duration) -> Self {
+    pub fn tolerance(self, tolerance: Duration) -> Self {
         Self { tolerance, ..self }
     }
 
     /// Sets the wall clock, for tests.
-    pub fn with_clock(self, clock: WallClock) -> Self {
+    pub fn clock(self, clock: WallClock) -> Self {
         Self { clock, ..self }
     }
 }

@@ -16,7 +16,7 @@ pub enum Outcome {
     Started,
     /// An attempt has succeeded.
     Finished,
-    /// The tick has no attempts left, or the next attempt would be [too late](super::Job::with_max_lateness).
+    /// The tick has no attempts left, or the next attempt would be [too late](super::Job::max_lateness).
     Failed,
     /// The tick was interrupted, and is not repeated: the job runs at most once, or another attempt would be
     /// too late. A tick also has this outcome from the start of a [rerun](super::Job::run_manually) until the
@@ -53,10 +53,10 @@ pub enum Reason {
     CutShort,
     /// A [rerun](super::Job::run_manually) of the tick has started, but has not saved an outcome.
     Rerun,
-    /// The tick was missed, and more ticks were due than the [catch-up limit](super::Job::with_catch_up)
+    /// The tick was missed, and more ticks were due than the [catch-up limit](super::Job::catch_up)
     /// allows.
     Missed,
-    /// It was [too late](super::Job::with_max_lateness) to start the tick.
+    /// It was [too late](super::Job::max_lateness) to start the tick.
     TooLate,
     /// The tick was missed, and the job then switched to a different schedule.
     ScheduleChanged,

@@ -3,7 +3,6 @@
 use std::fmt;
 use std::time::Duration;
 
-use election_core::recipe::ErrorExt;
 use election_core::{Backoff, Candidate, Coordinator, ElectorExt, Error, LeadershipHandle, Result};
 use tokio::time::sleep;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::recipe::{ErrorExt, LeadershipExt};
+use election_core::recipe::LeadershipExt;
 use election_core::{Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation, Result, StopReason};
 use tokio::time::{Instant, sleep_until};
 
@@ -191,7 +191,7 @@ impl Run {
     }
 
     /// Checks that the work may continue, and returns the fencing token. Unlike [`LeadershipHandle::check`],
-    /// this also fails with [`StopReason::TimedOut`] after the job's [timeout](super::Job::with_timeout).
+    /// this also fails with [`StopReason::TimedOut`] after the job's [timeout](super::Job::timeout).
     ///
     /// # Errors
     /// The reason the work should stop, such as [`Loss::Stopped`] at a shutdown or a transfer. If the work returns that

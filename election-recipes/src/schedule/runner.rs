@@ -6,7 +6,7 @@ mod waiting;
 
 use std::time::Duration;
 
-use election_core::recipe::{ErrorExt, Failure, Mutex, WorkerContext};
+use election_core::recipe::{Failure, Mutex, WorkerContext};
 use election_core::{BoxError, Candidate, Coordinator, Error, ErrorKind, Operation, Result, StopReason};
 use futures::future::BoxFuture;
 use futures::{FutureExt, TryFutureExt};

@@ -25,9 +25,9 @@ impl Job {
     /// job starts with the next tick, and runs no earlier ticks.
     ///
     /// The work must meet the same requirements as for [`lead`](ElectorExt::lead). At a shutdown or a
-    /// transfer, running work may continue for the [drain time](Self::with_drain). The work is then
+    /// transfer, running work may continue for the [drain time](Self::drain). The work is then
     /// [told to stop](Run::cancelled), and the leader waits for it to return, within the job's
-    /// [timeout](Self::with_timeout). If the leadership is lost, the work is dropped. Errors from the work
+    /// [timeout](Self::timeout). If the leadership is lost, the work is dropped. Errors from the work
     /// are logged, not returned.
     ///
     /// A waiting process checks once a minute that the leader runs this job, and otherwise logs a warning.
@@ -75,14 +75,14 @@ impl Job {
     /// timers or CronJobs start on several hosts.
     ///
     /// The due tick is the most recent one, even if the job has never run. To allow for clock differences, the next
-    /// tick is chosen instead if it is nearer and within the [tolerance](Self::with_tolerance). The process waits in
+    /// tick is chosen instead if it is nearer and within the [tolerance](Self::tolerance). The process waits in
     /// the queue until the tick is done or the process is elected. `work` may be called several times: for earlier
     /// ticks that were interrupted or missed, and after a failed attempt.
     ///
     /// To keep waiting processes from piling up, a process gives up when both of these conditions hold:
     ///
-    /// - Its tick is overdue: it is [too late](Self::with_max_lateness) to start, it is beyond the
-    ///   [catch-up limit](Self::with_catch_up), or three newer ticks are due.
+    /// - Its tick is overdue: it is [too late](Self::max_lateness) to start, it is beyond the
+    ///   [catch-up limit](Self::catch_up), or three newer ticks are due.
     /// - The process will not lead soon: another leader is alive, the process has been unable to reach the
     ///   service or join the queue for two TTLs, or it is [unfit](election_core::Candidate::with_health).
     ///

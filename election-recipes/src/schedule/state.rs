@@ -6,7 +6,7 @@ use std::ops::Not;
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use election_core::recipe::{ErrorExt, MANAGED_CHECKPOINT};
+use election_core::recipe::MANAGED_CHECKPOINT;
 use election_core::{Checkpoint, Error, ErrorKind, MAX_CHECKPOINT_BYTES, Operation, Result};
 use serde::{Deserialize, Serialize};
 
@@ -187,7 +187,7 @@ impl State {
         (is_known || self.last_success == Some(tick)).then_some(Outcome::Finished)
     }
 
-    /// Returns the saved tick if it lies after `now` by more than the job's [tolerance](super::Job::with_tolerance).
+    /// Returns the saved tick if it lies after `now` by more than the job's [tolerance](super::Job::tolerance).
     ///
     /// In that case, either the caller's clock is behind or a leader's clock was ahead. If a leader's clock
     /// was ahead, no tick runs until the saved time, unless the schedule is [rewound](super::rewind).

@@ -17,7 +17,7 @@ use std::time::Duration;
 use election_core::clock::TokioClock;
 use election_core::memory::Service;
 use election_core::recipe::Mutex;
-use election_core::{Candidate, Coordinator, ElectorExt, ErrorKind, Loss, Result, memory};
+use election_core::{Candidate, Coordinator, ElectorExt, ErrorKind, LeaderStatus, Loss, Result, memory};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
@@ -94,6 +94,8 @@ struct Host<T = ()> {
     clock: WallClock,
     shutdown: oneshot::Sender<()>,
     task: JoinHandle<Result<T>>,
+    /// `None` unless the host runs the job as a worker.
+    status: Option<LeaderStatus>,
 }
 
 impl World {
@@ -109,9 +111,7 @@ impl World {
     }
 
     fn job(&self, schedule: &str) -> Job {
-        Job::new(&self.service.connect(), ELECTION, schedule.parse().unwrap())
-            .unwrap()
-            .with_clock(self.clock())
+        Job::new(&self.service.connect(), ELECTION, schedule.parse().unwrap()).unwrap().clock(self.clock())
     }
 
     /// Waits until half a second past `seconds`, so that everything due at `seconds` has happened.
@@ -138,7 +138,13 @@ impl World {
         F: Future<Output = Done> + Send + 'static,
     {
         let work = self.recorded(work);
-        self.spawn(job, async move |job, told| job.candidate(candidate()).stop_on(told).run(work).await)
+        let mut status = None;
+        let host = self.spawn(job, |job, told| {
+            let worker = job.candidate(candidate()).stop_on(told).spawn(work).unwrap();
+            status = Some(worker.status());
+            worker.join()
+        });
+        Host { status, ..host }
     }
 
     fn start_once<F>(&self, job: Job, work: impl Fn(Run) -> F + Send + 'static) -> Host<Once>
@@ -167,7 +173,7 @@ impl World {
             },
             told,
         ));
-        Host { coordinator, clock, shutdown, task }
+        Host { coordinator, clock, shutdown, task, status: None }
     }
 
     fn ticks(&self) -> Vec<u64> {
@@ -204,6 +210,10 @@ impl World {
 }
 
 impl<T> Host<T> {
+    fn status(&self) -> LeaderStatus {
+        self.status.clone().expect("the host has a worker")
+    }
+
     fn crash(self) {
         memory::crash(&self.coordinator);
         self.task.abort();

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::recipe::{ErrorExt, Mutex, WorkerContext};
+use election_core::recipe::{ErrorExt, status_in};
 use election_core::{
-    Candidate, Coordinator, ElectionName, Elector, Error, Leader, MAX_NAME_BYTES, Result, WorkerBuilder,
+    Candidate, Coordinator, ElectionName, Elector, Error, Leader, LeaderStatus, MAX_NAME_BYTES, Result,
+    WorkerBuilder,
 };
 
 /// The maximum number of shards in a group.
@@ -46,8 +47,6 @@ pub struct ShardGroup {
     pub(super) limit: Option<u32>,
     pub(super) settling_time: Duration,
     pub(super) watchdog: Option<Duration>,
-    /// This process's candidate, set once the process becomes a member.
-    member: Arc<Mutex<Option<Candidate>>>,
 }
 
 impl ShardGroup {
@@ -83,7 +82,6 @@ impl ShardGroup {
             limit: None,
             settling_time,
             watchdog: None,
-            member: Arc::default(),
         })
     }
 
@@ -121,7 +119,7 @@ impl ShardGroup {
     /// If every member has a limit of 1, one process per shard is active and the others are standbys. The
     /// processes do not take turns. With a limit of 0, the process is a member but owns no shards.
     #[must_use]
-    pub fn with_limit(self, limit: u32) -> Self {
+    pub fn limit(self, limit: u32) -> Self {
         Self { limit: Some(limit), ..self }
     }
 
@@ -133,7 +131,7 @@ impl ShardGroup {
     /// once no process has joined for a tenth of the settling time. The wait can be longer after a member has
     /// left while its [work was failing](crate::shards#work-that-fails).
     #[must_use]
-    pub fn with_settling_time(self, settling_time: Duration) -> Self {
+    pub fn settling_time(self, settling_time: Duration) -> Self {
         Self { settling_time, ..self }
     }
 
@@ -145,7 +143,7 @@ impl ShardGroup {
     /// [overdue](super::MemberSummary::overdue), but keeps its owner. To end the work of a single shard that
     /// hangs, use [`restart_watchdog`](election_core::LeadershipHandle::restart_watchdog).
     #[must_use]
-    pub fn with_watchdog(self, timeout: Duration) -> Self {
+    pub fn watchdog(self, timeout: Duration) -> Self {
         Self { watchdog: Some(timeout), ..self }
     }
 
@@ -182,8 +180,8 @@ impl ShardGroup {
         crc32fast::hash(key.as_ref()) % self.shards
     }
 
-    /// Returns the elector of a shard, to [observe](Elector::observe) its owner, or for its [status](Elector::status) in
-    /// this process. Do not campaign with it. This sends no request.
+    /// Returns the elector of a shard, to [observe](Elector::observe) its owner. Do not campaign with it. This sends
+    /// no request.
     ///
     /// # Errors
     /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the group has no such shard.
@@ -193,19 +191,20 @@ impl ShardGroup {
                 format!("the shard group {:?} has no shard {shard}: use 0 to {}", self.name, self.shards - 1);
             return Err(Error::invalid_config(why));
         }
-        let elector = self.coordinator.elector(&self.election_of(shard))?;
-        if let Some(candidate) = &*self.member.lock() {
-            WorkerContext::recognise(&*elector, candidate);
-        }
-        Ok(elector)
+        self.coordinator.elector(&self.election_of(shard))
     }
 
-    /// Registers this process's candidate with the elector of each shard, including electors that the
-    /// application already holds. A shard's status can then [recognise](election_core::LeaderStatus::is_self)
-    /// the records that this process left before it restarted.
-    pub(super) fn set_candidate(&self, candidate: &Candidate) -> Result<()> {
-        *self.member.lock() = Some(candidate.clone());
-        (0..self.shards).try_for_each(|shard| self.elector(shard).map(drop))
+    /// Returns a status that tells whether this process owns `shard`. `member` is the
+    /// [status](election_core::Worker::status) of the worker that [`spawn`](Self::spawn) returned. This sends no
+    /// request.
+    ///
+    /// A handler that receives a routed request holds the status's [guard](LeaderStatus::leadership), so that the
+    /// shard does not move in the middle of the request.
+    ///
+    /// # Errors
+    /// The errors of [`elector`](Self::elector).
+    pub fn status(&self, member: &LeaderStatus, shard: u32) -> Result<LeaderStatus> {
+        Ok(status_in(member, self.elector(shard)?.election()))
     }
 
     /// Returns the owner of a shard, or `None` if the shard is vacant. The owner's value is the value of the

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use election_core::recipe::{CandidateExt, ErrorExt, Retry};
+use election_core::recipe::{CandidateExt, Retry};
 use election_core::{Backoff, Candidate, Error, ErrorKind, LeadershipHandle, Operation, Result};
 use tokio::sync::watch;
 use tokio::time::sleep;

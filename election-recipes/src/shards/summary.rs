@@ -43,7 +43,7 @@ pub struct MemberSummary {
     /// Kubernetes the list must fit in a 256-byte record, so it is truncated if it has dozens of separate ranges.
     pub failing: Vec<u32>,
     /// The member's shards whose work was told to stop, but has not returned within the group's
-    /// [watchdog](ShardGroup::with_watchdog) timeout (at least 10 s). Such a shard cannot move until its work
+    /// [watchdog](ShardGroup::watchdog) timeout (at least 10 s). Such a shard cannot move until its work
     /// returns. The list is in ascending order, and is truncated like `failing`.
     pub overdue: Vec<u32>,
 }

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use election_core::clock::TokioClock;
 use election_core::recipe::{CandidateExt, Mutex, WorkerContext, request_turn};
-use election_core::{BoxError, Candidate, ErrorKind, LeadershipHandle, Loss, Result, StepDown, memory};
+use election_core::{
+    BoxError, Candidate, ErrorKind, LeaderStatus, LeadershipHandle, Loss, Result, StepDown, memory,
+};
 use tokio::time::{Instant, sleep};
 
 use self::world::{MOMENT, SETTLING, TTL, WATCHDOG, World};
@@ -78,7 +80,7 @@ async fn invalid_settings_are_rejected_with_their_limits() {
         (group(&"x".repeat(116), 1).unwrap_err(), "116 bytes, the limit is 115"),
         (longest.elector(MAX_SHARDS).unwrap_err(), "no shard 65536: use 0 to 65535"),
         (run(longest.clone(), &"x".repeat(120)).await, "120 bytes, the limit in a shard group is 119"),
-        (run(longest.with_watchdog(Duration::ZERO), "a").await, "watchdog timeout must be above zero"),
+        (run(longest.watchdog(Duration::ZERO), "a").await, "watchdog timeout must be above zero"),
     ] {
         assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(error.to_string().contains(says), "{error}");
@@ -94,7 +96,7 @@ async fn another_number_of_shards_is_refused_also_when_all_members_have_stopped(
             sleep(TTL).await;
         }
         let group = ShardGroup::new(&world.service.connect(), "billing", 12).unwrap();
-        let group = group.with_settling_time(Duration::ZERO);
+        let group = group.settling_time(Duration::ZERO);
         let error = group.candidate(Candidate::new("other").unwrap()).run_in_place(idle).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::InvalidConfig);
         assert!(error.to_string().contains("has 8 shards, but this process was given 12"), "{error}");
@@ -107,8 +109,7 @@ async fn of_two_numbers_in_a_cold_start_one_is_refused_before_it_works() {
     let service = World::new(0, 1).service;
     let worked = Arc::new(Mutex::new(Vec::new()));
     let run = async |shards| {
-        let group =
-            ShardGroup::new(&service.connect(), "billing", shards)?.with_settling_time(Duration::ZERO);
+        let group = ShardGroup::new(&service.connect(), "billing", shards)?.settling_time(Duration::ZERO);
         let worked = worked.clone();
         let work = move |shard, leadership| {
             worked.lock().push(shards);
@@ -383,7 +384,7 @@ async fn work_learns_that_its_shard_is_rebalanced() {
     };
     let run = async |after| {
         sleep(after).await;
-        let group = ShardGroup::new(&service.connect(), "billing", 2)?.with_settling_time(Duration::ZERO);
+        let group = ShardGroup::new(&service.connect(), "billing", 2)?.settling_time(Duration::ZERO);
         group.candidate(Candidate::new("worker")?).run_in_place(work.clone()).await
     };
     tokio::select! {
@@ -416,7 +417,7 @@ async fn work_that_never_waits_is_told_to_stop_with_and_without_shards() {
     };
     let me = Candidate::new("worker").unwrap();
     coordinator.worker("plain").candidate(me.clone()).stop_on(shutdown()).run(work.clone()).await.unwrap();
-    let group = ShardGroup::new(&coordinator, "billing", 1).unwrap().with_settling_time(Duration::ZERO);
+    let group = ShardGroup::new(&coordinator, "billing", 1).unwrap().settling_time(Duration::ZERO);
     group
         .candidate(me)
         .stop_on(shutdown())
@@ -431,12 +432,46 @@ async fn a_restarted_member_recognises_the_records_of_its_previous_run() {
     let mut world = World::balanced(0, 2, 1).await;
     world.crash(0);
     let group = ShardGroup::new(&world.service.connect(), "billing", 2).unwrap();
-    let earlier = group.elector(0).unwrap();
     let me = Candidate::new("worker").unwrap().with_value("10.0.0.0:80").unwrap();
-    group.clone().candidate(me).stop_on(sleep(MOMENT)).run_in_place(idle).await.unwrap();
-    for elector in [earlier, group.elector(1).unwrap()] {
-        assert!(elector.status().is_self(&elector.leader().await.unwrap().unwrap()));
+    let worker = group.clone().candidate(me).spawn(idle).unwrap();
+    for shard in 0..2 {
+        let owner = group.owner(shard).await.unwrap().unwrap();
+        assert!(group.status(&worker.status(), shard).unwrap().is_self(&owner));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_status_of_a_shard_follows_only_that_shard() -> Result<()> {
+    let world = World::new(0, 2);
+    let join = || {
+        ShardGroup::new(&world.service.connect(), "billing", 2)?.settling_time(MOMENT).limit(1).spawn(idle)
+    };
+    let first = join()?;
+    let second = join()?;
+    // A handler may use another handle to the group than the one that started the worker.
+    let group = ShardGroup::new(&world.service.connect(), "billing", 2)?;
+    let mut statuses = [group.status(&first.status(), 0)?, group.status(&first.status(), 1)?];
+    sleep(TTL).await;
+    statuses.sort_by_key(LeaderStatus::is_leader);
+    let [mut other, mut own] = statuses;
+    assert!(own.is_leader() && !other.is_leader());
+    assert_eq!(own.changed().await, Some(true));
+    assert_eq!(group.status(&first.status(), 2).unwrap_err().kind(), ErrorKind::InvalidConfig);
+
+    let guard = own.leadership().unwrap();
+    let elector = world.service.connect().elector(guard.election().as_str())?;
+    let shutdown = tokio::spawn(first.shutdown());
+    sleep(TTL * 2).await;
+    assert_eq!(
+        elector.leader().await?.map(|owner| owner.token),
+        Some(guard.token()),
+        "the guard holds the shard"
+    );
+    assert_eq!(own.changed().await, Some(false));
+    drop(guard);
+    assert_eq!(other.changed().await, None);
+    shutdown.await.unwrap()?;
+    second.shutdown().await
 }
 
 #[tokio::test(start_paused = true)]

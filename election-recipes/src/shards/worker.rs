@@ -79,7 +79,7 @@ impl ShardGroup {
         if priority > 0 || preempts {
             return Err(Error::invalid_config(format!(
                 "the candidate {id:?} has the priority {priority}{}, but shard groups support neither priorities nor \
-                 preemption: remove these settings, and use `with_limit` to give a member fewer shards",
+                 preemption: remove these settings, and use `limit` to give a member fewer shards",
                 if preempts { " and uses preemption" } else { "" }
             )));
         }
@@ -107,7 +107,6 @@ impl ShardGroup {
             assign,
             ping,
         };
-        self.set_candidate(&supervisor.candidate)?;
         gauge!("election_shards", "group" => self.name().to_owned()).set(self.shards());
         let mut supervised = pin!(profile.run(supervisor.run(stopped)));
         let mut shutdown = pin!(context.stop_requested().map(|()| drop(stop)).fuse());

@@ -14,7 +14,7 @@ async fn main() -> anyhow::Result<()> {
     let coordinator = election::connect(&url).await?;
     // Each of the three shards is a permit. A process takes at most one, as soon as one is free.
     let permits = ShardGroup::new(&coordinator, "exports", 3)?;
-    let permits = permits.with_limit(1).with_settling_time(Duration::ZERO);
+    let permits = permits.limit(1).settling_time(Duration::ZERO);
 
     let (is_done, mut done) = tokio::sync::watch::channel(false);
     let work = move |permit, leadership: LeadershipHandle| {

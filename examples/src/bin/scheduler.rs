@@ -11,7 +11,7 @@ async fn main() -> anyhow::Result<()> {
     let [url, schedule] = &args[..] else { anyhow::bail!("usage: scheduler URL SCHEDULE") };
 
     let coordinator = election::connect(url).await?;
-    let job = Job::new(&coordinator, "scheduler", schedule.parse()?)?.with_timeout(Duration::from_secs(60));
+    let job = Job::new(&coordinator, "scheduler", schedule.parse()?)?.timeout(Duration::from_secs(60));
     let worker = job.spawn(report)?;
     worker.stopping_on_signal().await; // Ctrl-C, SIGTERM or a fatal error
     worker.shutdown().await?;

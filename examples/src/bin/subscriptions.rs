@@ -32,7 +32,7 @@ async fn main() -> Result<()> {
     let coordinator = election::connect(&setting("ELECTION_URL")?).await?;
     let job = Job::new(&coordinator, "subscriptions", setting("SCHEDULE")?.parse()?)?;
     // Each tick is a billing period, so skip none. A hundred attempts outlast an outage of about an hour.
-    let job = job.with_catch_up(u32::MAX).with_attempts(100);
+    let job = job.catch_up(u32::MAX).attempts(100);
     job.stop_on(election::shutdown_signal()).run(|run| bill(run, &database_url, &charges)).await?;
     if let Err(error) = coordinator.close().await {
         eprintln!("warning: {error}"); // harmless: the session expires by itself

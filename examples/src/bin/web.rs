@@ -23,7 +23,7 @@ async fn main() -> anyhow::Result<()> {
     let me = Candidate::default().with_value(address.clone())?;
     // `LeaderLayer` delays resigning until requests finish, so turn off the worker's own delay.
     let worker = coordinator.worker("web").candidate(me).flag_pause(Duration::ZERO).spawn_flag()?;
-    let on_the_leader = LeaderLayer::new(coordinator.elector("web")?, NotLeader::Forward);
+    let on_the_leader = LeaderLayer::new(&worker, NotLeader::Forward);
     let app = Router::new()
         .route("/refresh", post(refresh).route_layer(on_the_leader))
         .route("/health", get(async || "ok\n"))

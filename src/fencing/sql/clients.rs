@@ -1,6 +1,5 @@
 //! [`SqlFence`] in the transactions of rusqlite, tokio-postgres and sqlx.
 
-use election_core::backend::ErrorExt;
 use election_core::fencing::Fenced;
 use election_core::{ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 

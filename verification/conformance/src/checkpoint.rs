@@ -7,17 +7,15 @@
 //! C4 (a load reports `may_be_stale` if the backend detects that a save may have been lost) is left to each
 //! backend's own tests, because only those tests can make the service lose data.
 
-use election_core::{
-    Checkpoint, ElectionName, ErrorKind, LeadershipHandle, MAX_CHECKPOINT_BYTES, WorkerBuilder,
-};
+use election_core::{Checkpoint, ElectionName, ErrorKind, LeadershipHandle, MAX_CHECKPOINT_BYTES};
 use futures::future::join_all;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{
-    Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, drop_at_poll, elector, lead, lead_retrying,
-    records, renewed, retrying, setup, within,
+    Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, drop_at_poll, lead, lead_retrying, records,
+    renewed, retrying, setup, within,
 };
 
 pub(super) async fn read(process: &dyn Process, election: &ElectionName) -> Checkpoint {
@@ -91,11 +89,10 @@ pub async fn a_leader_saves_during_a_graceful_shutdown(fixture: &dyn Fixture) {
             leader.save_checkpoint("last").await
         }
     };
-    let elector = elector(&*process, &election);
     within(
         HANG_TIMEOUT,
         "the worker",
-        WorkerBuilder::new(elector).candidate(candidate("c")).stop_on(shutdown).run(work),
+        process.coordinator().worker(election.as_str()).candidate(candidate("c")).stop_on(shutdown).run(work),
     )
     .await
     .expect("done");

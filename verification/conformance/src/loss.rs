@@ -5,7 +5,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use election_core::backend::depose;
-use election_core::{ErrorKind, LeadershipHandle, Loss, WorkerBuilder};
+use election_core::{ErrorKind, LeadershipHandle, Loss};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -163,7 +163,6 @@ pub async fn the_margin_holds_when_the_library_gives_up_a_leadership(fixture: &d
 /// stopped yet is then dropped.
 pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
     let ([process], election) = setup(fixture).await;
-    let elector = elector(&*process, &election);
     let shutdown = std::sync::Arc::new(Notify::new());
     let (stopping, mut is_stopping) = tokio::sync::mpsc::unbounded_channel();
     let work = async |leadership: LeadershipHandle| {
@@ -173,7 +172,9 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
         pending::<Result<(), Infallible>>().await
     };
     let mut worker = Box::pin(
-        WorkerBuilder::new(elector)
+        process
+            .coordinator()
+            .worker(election.as_str())
             .candidate(candidate("stopping"))
             .stop_on(shutdown.clone().notified_owned())
             .run(&work),

@@ -47,7 +47,7 @@ pub async fn a_join_and_a_crash_move_only_the_shards_that_they_must(fixture: &dy
     let (processes, name) = setup::<3>(fixture).await;
     let group = |process: usize, shards| {
         let group = ShardGroup::new(processes[process].coordinator(), name.as_str(), shards);
-        group.expect("a valid group").with_settling_time(fixture.ttl() / 10).with_watchdog(HANG_TIMEOUT)
+        group.expect("a valid group").settling_time(fixture.ttl() / 10).watchdog(HANG_TIMEOUT)
     };
     let starts = Arc::new(Mutex::new(Vec::new()));
     let timed_out = Arc::new(OnceLock::new());

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use election_core::recipe::{CandidateExt, LeadershipExt, request_turn};
-use election_core::{
-    Candidate, ElectionName, ErrorKind, Health, Leader, LeadershipHandle, Result, StepDown, WorkerBuilder,
-};
+use election_core::{Candidate, ElectionName, ErrorKind, Health, Leader, LeadershipHandle, Result, StepDown};
 use futures::FutureExt;
 use futures::future::join_all;
 use tokio::sync::mpsc;
@@ -13,9 +11,7 @@ use tokio::task::JoinSet;
 
 use super::checkpoint::read;
 use super::fixture::{Fixture, Process};
-use super::helpers::{
-    Campaign, HANG_TIMEOUT, candidate, elector, eventually, records, renewed, setup, within,
-};
+use super::helpers::{Campaign, HANG_TIMEOUT, candidate, eventually, records, renewed, setup, within};
 use super::list_candidates::list;
 
 /// A set of workers. Each worker saves its id as the checkpoint when it is told to stop.
@@ -35,7 +31,7 @@ impl<'a> Workers<'a> {
 
     /// Starts a worker, and waits until it is queued.
     async fn start(&mut self, process: &dyn Process, candidate: Candidate) {
-        let elector = elector(process, &self.election);
+        let worker = process.coordinator().worker(self.election.as_str());
         let sender = self.sender.clone();
         let work = move |leader: LeadershipHandle| {
             let _ = sender.send(leader.clone());
@@ -45,7 +41,7 @@ impl<'a> Workers<'a> {
             }
         };
         let queued = self.fixture.records(&self.election).await + 1;
-        self.tasks.spawn(async move { WorkerBuilder::new(elector).candidate(candidate).run(work).await });
+        self.tasks.spawn(worker.candidate(candidate).run(work));
         // Accept extra records, because workers whose sessions expired during a stall may also be rejoining.
         eventually(HANG_TIMEOUT, "its record", || async {
             self.fixture.records(&self.election).await >= queued

@@ -63,7 +63,7 @@ async fn take_over(record: Bytes) -> Result<Option<State>> {
 
     let clock = WallClock::starting_at(UNIX_EPOCH + NOW);
     rewind(&coordinator, ELECTION, candidate.clone(), &clock).await?;
-    let job = Job::new(&coordinator, ELECTION, SCHEDULE.parse()?)?.with_catch_up(2).with_clock(clock);
+    let job = Job::new(&coordinator, ELECTION, SCHEDULE.parse()?)?.catch_up(2).clock(clock);
     let mut runs = 0;
     for _ in 0..2 {
         let once = job

@@ -16,8 +16,8 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use election_core::{
-    Candidate, ElectionName, Elector, Error, ErrorKind, FencingToken, LeaderEvents, LeaderStatus, Leadership,
-    LeadershipHandle, Loss, Operation, backend::ErrorExt, fencing::Fenced,
+    Candidate, ElectionName, Elector, Error, ErrorKind, FencingToken, LeaderEvents, Leadership,
+    LeadershipHandle, Loss, Operation, fencing::Fenced,
 };
 use futures::FutureExt;
 use rand::RngExt;
@@ -402,10 +402,6 @@ impl Elector for RecordingElector<'_> {
 
     fn observe(&self) -> LeaderEvents {
         self.elector.observe()
-    }
-
-    fn status(&self) -> LeaderStatus {
-        self.elector.status()
     }
 }
 

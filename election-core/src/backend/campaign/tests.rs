@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::*;
 use crate::backend::{LeaderFeed, Mailbox, SessionService, Sessions};
 use crate::clock::{Clock, TokioClock};
-use crate::error::ErrorExt;
 use crate::session::options::SessionOptionsExt;
 use crate::session::timing::TimingExt;
 use crate::{

@@ -1,7 +1,7 @@
 use std::cell::RefCell;
 
 use super::*;
-use crate::error::{ErrorExt, Operation};
+use crate::error::Operation;
 
 const LIMIT: Duration = Duration::from_secs(3);
 

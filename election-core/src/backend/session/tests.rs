@@ -5,7 +5,6 @@ use tokio::sync::oneshot;
 
 use super::*;
 use crate::clock::{Clock, TokioClock};
-use crate::error::ErrorExt;
 use crate::session::timing::{Timing, TimingExt};
 
 const TTL: Duration = Duration::from_secs(12);

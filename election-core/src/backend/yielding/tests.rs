@@ -15,7 +15,6 @@ use crate::clock::TokioClock;
 use crate::error::ErrorExt;
 use crate::memory::Service;
 use crate::util::mutex::Mutex;
-use crate::worker::builder::WorkerBuilder;
 use crate::{Candidate, CandidateStatus, Coordinator, ErrorKind, Health, LeadershipHandle, memory};
 
 const TTL: Duration = Duration::from_secs(10);
@@ -50,7 +49,6 @@ impl World {
 
     async fn start(&mut self, candidate: Candidate) {
         let process = self.service.connect();
-        let elector = process.elector("e").unwrap();
         let leaders = self.leaders.clone();
         let overlaps = self.overlaps.clone();
         let work = move |leadership: LeadershipHandle| {
@@ -60,10 +58,8 @@ impl World {
             async move { Err::<(), _>(leadership.cancelled().await) }
         };
         let id = candidate.id().to_string();
-        let worker =
-            tokio::spawn(
-                async move { WorkerBuilder::new(elector).candidate(candidate).run(work).await.unwrap() },
-            );
+        let worker = process.worker("e").candidate(candidate).run(work);
+        let worker = tokio::spawn(async move { worker.await.unwrap() });
         assert!(self.workers.insert(id, (process, worker)).is_none());
         sleep(SECOND / 100).await;
     }
@@ -405,12 +401,12 @@ async fn the_highest_priority_follows_a_restart_and_a_transfer_without_a_name() 
 #[tokio::test(start_paused = true)]
 async fn work_that_does_not_stop_is_named_and_ended_by_its_watchdog() {
     let mut world = World::new();
-    let elector = world.service.connect().elector("e").unwrap();
+    let worker = world.service.connect().worker("e");
     let hang = |leadership: LeadershipHandle| async move {
         leadership.restart_watchdog(TTL * 2);
         pending::<crate::Result<()>>().await
     };
-    tokio::spawn(async move { WorkerBuilder::new(elector).candidate(candidate("hangs", 0)).run(hang).await });
+    tokio::spawn(worker.candidate(candidate("hangs", 0)).run(hang));
     sleep(SECOND).await;
     world.start(candidate("standby", 0)).await;
     let error = world.operator.transfer("e", None, TTL).await.unwrap_err();

@@ -6,7 +6,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::clock::TokioClock;
 use crate::memory::Service;
-use crate::worker::builder::WorkerBuilder;
 use crate::{Candidate, Coordinator, Leadership, LeadershipHandle, Loss, memory};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -30,7 +29,6 @@ async fn stalls_after(leadership: &LeadershipHandle, seconds: u64) {
 #[tokio::test(start_paused = true)]
 async fn an_hourly_job_runs_once_an_hour_and_a_shutdown_does_not_wait_for_it() {
     let process = process();
-    let elector = process.elector("e").unwrap();
     let began = Instant::now();
     let runs = std::sync::Mutex::new(Vec::new());
     let work = async |leadership: LeadershipHandle| -> Result<(), Loss> {
@@ -40,7 +38,8 @@ async fn an_hourly_job_runs_once_an_hour_and_a_shutdown_does_not_wait_for_it() {
             leadership.sleep(HOUR).await?;
         }
     };
-    WorkerBuilder::new(elector)
+    process
+        .worker("e")
         .candidate(Candidate::new("a").unwrap())
         .stop_on(sleep(HOUR * 5 / 2))
         .run(work)

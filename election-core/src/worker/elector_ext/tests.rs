@@ -12,7 +12,6 @@ use crate::coordinator::Coordinator;
 use crate::memory::Service;
 use crate::session::deadline::Loss;
 use crate::stop_reason::StopReason;
-use crate::worker::builder::WorkerBuilder;
 use crate::worker::failure::Failure;
 use crate::{BoxError, Error, ErrorKind, Leader, LeadershipGuard, memory};
 
@@ -115,10 +114,11 @@ async fn units(leadership: LeadershipHandle, log: Arc<Mutex<Vec<&'static str>>>)
 #[tokio::test(start_paused = true)]
 async fn at_a_shutdown_the_leader_finishes_its_unit_and_hands_over() {
     let (first, second) = two_processes();
-    let (leads, waits) = (first.elector("e").unwrap(), second.elector("e").unwrap());
+    let waits = second.elector("e").unwrap();
     let log = Arc::new(Mutex::new(Vec::new()));
     let (work, next) = (log.clone(), log.clone());
-    let worker = WorkerBuilder::new(leads)
+    let worker = first
+        .worker("e")
         .candidate(candidate("a"))
         .stop_on(sleep(Duration::from_millis(2500)))
         .run(|leadership| units(leadership, work.clone()));
@@ -141,7 +141,8 @@ async fn a_worker_that_waits_leaves_the_queue_at_a_shutdown() {
     let leadership = first.elector("e").unwrap().campaign(candidate("a")).await.unwrap();
     let waits = second.elector("e").unwrap();
     let work = |_| async { panic!("it never leads") as Result<()> };
-    WorkerBuilder::new(waits.clone())
+    second
+        .worker("e")
         .candidate(candidate("b"))
         .stop_on(sleep(Duration::from_secs(1)))
         .run(work)
@@ -154,7 +155,6 @@ async fn a_worker_that_waits_leaves_the_queue_at_a_shutdown() {
 #[tokio::test(start_paused = true)]
 async fn a_worker_leads_again_after_a_loss_and_after_a_failure() {
     let (process, _) = two_processes();
-    let elector = process.elector("e").unwrap();
     let mut turns = 0;
     let (done, shutdown) = oneshot::channel();
     let mut done = Some(done);
@@ -176,23 +176,20 @@ async fn a_worker_leads_again_after_a_loss_and_after_a_failure() {
             }
         }
     };
-    WorkerBuilder::new(elector).candidate(candidate("a")).stop_on(shutdown).run(work).await.unwrap();
+    process.worker("e").candidate(candidate("a")).stop_on(shutdown).run(work).await.unwrap();
     assert_eq!(turns, 3);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_request_that_acts_as_the_leader_ends_before_the_next_one_leads() {
     let (first, second) = two_processes();
-    let (leads, waits) = (first.elector("e").unwrap(), second.elector("e").unwrap());
+    let waits = second.elector("e").unwrap();
     let work = |leadership: LeadershipHandle| async move {
         leadership.cancelled().await;
         Ok::<_, Error>(())
     };
-    let worker = WorkerBuilder::new(leads.clone())
-        .candidate(candidate("a"))
-        .stop_on(sleep(Duration::from_secs(1)))
-        .run(work);
-    let status = leads.status();
+    let worker = first.worker("e").candidate(candidate("a")).stop_on(sleep(SECOND)).spawn(work).unwrap();
+    let status = worker.status();
     assert!(!status.is_leader());
     let request = async {
         sleep(Duration::from_millis(500)).await;
@@ -205,7 +202,7 @@ async fn a_request_that_acts_as_the_leader_ends_before_the_next_one_leads() {
             "it has resigned in the middle of a request"
         );
     };
-    let (ended, ()) = tokio::join!(worker, request);
+    let (ended, ()) = tokio::join!(worker.join(), request);
     ended.unwrap();
     let _ = waits.campaign(candidate("b")).await.unwrap();
 }
@@ -226,15 +223,13 @@ async fn try_campaign_wins_only_a_vacant_election_and_leaves_no_record() {
 async fn a_request_finishes_at_a_shutdown_and_is_dropped_at_a_loss() {
     for lost in [false, true] {
         let (process, _) = two_processes();
-        let elector = process.elector("e").unwrap();
         let work = |leadership: LeadershipHandle| async move {
             leadership.cancelled().await;
             Ok::<_, Error>(())
         };
         let (shut_down, shutdown) = oneshot::channel();
-        let worker =
-            WorkerBuilder::new(elector.clone()).candidate(candidate("a")).stop_on(shutdown).run(work);
-        let status = elector.status();
+        let worker = process.worker("e").candidate(candidate("a")).stop_on(shutdown).spawn(work).unwrap();
+        let status = worker.status();
         let request = async {
             sleep(Duration::from_millis(1)).await;
             let leadership = status.leadership().expect("it leads");
@@ -249,7 +244,7 @@ async fn a_request_finishes_at_a_shutdown_and_is_dropped_at_a_loss() {
                 if lost { Err(ErrorKind::SessionLost) } else { Ok(()) }
             );
         };
-        let (ended, ()) = tokio::join!(worker, request);
+        let (ended, ()) = tokio::join!(worker.join(), request);
         ended.unwrap();
     }
 }
@@ -272,7 +267,8 @@ async fn a_cancellation_token_ends_with_the_leadership_or_at_a_shutdown() {
         leadership.cancellation_token().cancelled().await;
         Ok::<_, Error>(())
     };
-    WorkerBuilder::new(elector)
+    process
+        .worker("e")
         .candidate(candidate("a"))
         .stop_on(sleep(Duration::from_secs(1)))
         .run(work)
@@ -292,12 +288,7 @@ async fn the_value_can_be_changed_during_a_shutdown() {
         *changed.lock().unwrap() = leader.map(|leader| leader.value);
         Ok::<_, Error>(())
     };
-    WorkerBuilder::new(elector.clone())
-        .candidate(candidate("a"))
-        .stop_on(sleep(SECOND))
-        .run(work)
-        .await
-        .unwrap();
+    process.worker("e").candidate(candidate("a")).stop_on(sleep(SECOND)).run(work).await.unwrap();
     assert_eq!(changed.into_inner().unwrap().unwrap(), "draining");
 }
 
@@ -313,12 +304,9 @@ async fn hands_over_after(guard: LeadershipGuard, successor: &dyn Elector) {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_worker_resigns_after_its_guards() {
     let (first, second) = two_processes();
-    let elector = first.elector("e").unwrap();
-    let mut worker = Box::pin(
-        WorkerBuilder::new(elector.clone()).candidate(candidate("a")).run(|_| pending::<Result<()>>()),
-    );
-    let status = elector.status();
-    timeout(SECOND, &mut worker).await.unwrap_err();
+    let worker = first.spawn("e", |_| pending::<Result<()>>()).unwrap();
+    let status = worker.status();
+    sleep(SECOND).await;
     let guard = status.leadership().expect("it leads");
     drop(worker);
     assert!(!status.is_leader());
@@ -333,34 +321,26 @@ async fn panics_after_a_second(_: LeadershipHandle) -> Result<()> {
 #[tokio::test(start_paused = true)]
 async fn a_worker_whose_work_panics_resigns_after_its_guards() {
     let (first, second) = two_processes();
-    let elector = first.elector("e").unwrap();
-    let worker = WorkerBuilder::new(elector.clone()).candidate(candidate("a")).run(panics_after_a_second);
-    let status = elector.status();
-    let request = async {
-        sleep(SECOND / 2).await;
-        let guard = status.leadership().expect("it leads");
-        sleep(SECOND).await;
-        hands_over_after(guard, &*second.elector("e").unwrap()).await;
-    };
+    let worker = first.spawn("e", panics_after_a_second).unwrap();
+    sleep(SECOND / 2).await;
+    let guard = worker.status().leadership().expect("it leads");
+    sleep(SECOND).await;
+    hands_over_after(guard, &*second.elector("e").unwrap()).await;
     // Do not shut the worker down. The backoff is random, so the shutdown could coincide with a later run of
     // the work, whose panic the worker would then return as its error.
-    tokio::select! {
-        ended = worker => panic!("the worker has ended: {ended:?}"),
-        () = request => {}
-    }
+    assert!(worker.status().is_ready(), "the worker has ended");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_worker_campaigns_again_after_a_panic_and_backs_off() {
     let (process, _) = two_processes();
-    let elector = process.elector("e").unwrap();
     let mut turns = 0;
     let work = |_| {
         turns += 1;
         assert!(turns % 2 == 0, "a bug in the closure");
         async { panic!("a bug in the future") as Result<()> }
     };
-    WorkerBuilder::new(elector).candidate(candidate("a")).stop_on(sleep(SECOND * 3)).run(work).await.unwrap();
+    process.worker("e").candidate(candidate("a")).stop_on(sleep(SECOND * 3)).run(work).await.unwrap();
     assert!((5..=6).contains(&turns), "{turns}");
 }
 
@@ -368,10 +348,13 @@ async fn a_worker_campaigns_again_after_a_panic_and_backs_off() {
 async fn lead_resigns_after_its_guards_and_then_passes_a_panic_on() {
     let (first, second) = two_processes();
     let elector = first.elector("e").unwrap();
-    let status = elector.status();
-    let leading = tokio::spawn(async move { elector.lead(candidate("a"), panics_after_a_second).await });
+    let (sender, guard) = oneshot::channel();
+    let leading = tokio::spawn(elector.lead(candidate("a"), |leadership| {
+        sender.send(leadership.guard().unwrap()).unwrap();
+        panics_after_a_second(leadership)
+    }));
+    let guard = guard.await.unwrap();
     sleep(SECOND / 2).await;
-    let guard = status.leadership().expect("it leads");
     sleep(SECOND).await;
     assert!(!leading.is_finished());
     hands_over_after(guard, &*second.elector("e").unwrap()).await;
@@ -382,37 +365,46 @@ async fn lead_resigns_after_its_guards_and_then_passes_a_panic_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_status_follows_every_worker_of_its_election_and_coordinator() {
-    let (process, other) = two_processes();
-    let status = process.elector("e").unwrap().status();
-    let unrelated = [process.elector("f").unwrap().status(), other.elector("e").unwrap().status()];
-    for round in 0..20 {
-        // Makes the coordinator forget unused elections.
-        drop(process.elector(&format!("unused-{round}")));
-        let elector = process.elector("e").unwrap();
-        let worker = tokio::spawn(async move {
-            let work = async |leadership: LeadershipHandle| leadership.sleep(SECOND * 2).await;
-            WorkerBuilder::new(elector).candidate(candidate("a")).stop_on(sleep(SECOND)).run(work).await
-        });
-        sleep(SECOND / 2).await;
-        assert!(status.is_leader() && !unrelated.iter().any(|status| status.is_leader()));
-        worker.await.unwrap().unwrap();
-        assert!(!status.is_leader());
-    }
+async fn a_dropped_lead_resigns_after_its_guards() {
+    let (first, second) = two_processes();
+    let (sender, guard) = oneshot::channel();
+    let leading = tokio::spawn(first.elector("e").unwrap().lead(candidate("a"), |leadership| {
+        sender.send(leadership.guard().unwrap()).unwrap();
+        pending::<()>()
+    }));
+    let guard = guard.await.unwrap();
+    leading.abort();
+    leading.await.unwrap_err();
+    hands_over_after(guard, &*second.elector("e").unwrap()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn no_guard_is_issued_that_could_not_delay_the_resignation() {
+    let (process, _) = two_processes();
+    let elector = process.elector("e").unwrap();
+    let ended = elector.lead(candidate("a"), async |leadership| leadership).await.unwrap();
+    assert!(ended.guard().is_err());
+
+    let leadership = elector.campaign(candidate("a")).await.unwrap();
+    let error = leadership.guard().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidConfig);
+    assert!(error.to_string().contains("use `lead` or a worker"), "{error}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_status_recognises_its_own_record_and_its_own_value() {
     let (process, _) = two_processes();
-    let elector = process.elector("e").unwrap();
-    let status = elector.status();
     let stranger = |value| Leader::new("a", value, crate::FencingToken::new(u64::MAX));
-    assert!(!status.is_self(&stranger("")));
-    let work = async |leadership: LeadershipHandle| {
-        leadership.set_value("moved").await.unwrap();
-        elector.leader().await.unwrap().unwrap()
-    };
-    let own = elector.lead(candidate("a").with_value("here").unwrap(), work).await.unwrap();
+    let anonymous = process.worker("other").spawn_flag().unwrap();
+    assert!(!anonymous.status().is_self(&stranger("")));
+
+    let worker =
+        process.worker("e").candidate(candidate("a").with_value("here").unwrap()).spawn_flag().unwrap();
+    let status = worker.status();
+    assert!(worker.first_verdict().await);
+    status.leadership().unwrap().set_value("moved").await.unwrap();
+    let own = worker.elector().leader().await.unwrap().unwrap();
+    worker.shutdown().await.unwrap();
     assert!(status.is_self(&own) && status.is_self(&stranger("here")));
     assert!(!status.is_self(&stranger("there")));
 }
@@ -431,7 +423,7 @@ async fn a_failure_during_the_shutdown_is_logged_and_returned_but_a_propagated_s
     ] {
         crate::util::test_log::start();
         let service = &Service::builder().clock(TokioClock::new()).build().unwrap();
-        let elector = service.connect().elector("e").unwrap();
+        let process = service.connect();
         let work = |leadership: LeadershipHandle| async move {
             match (leadership.cancelled().await, end) {
                 (loss, "stop") => Err(Wrapped(loss.into())),
@@ -444,11 +436,8 @@ async fn a_failure_during_the_shutdown_is_logged_and_returned_but_a_propagated_s
             }
         };
         let shutdown = sleep(SECOND);
-        let led = WorkerBuilder::new(elector)
-            .candidate(Candidate::new("a").unwrap())
-            .stop_on(shutdown)
-            .run(work)
-            .await;
+        let led =
+            process.worker("e").candidate(Candidate::new("a").unwrap()).stop_on(shutdown).run(work).await;
         match says {
             None => led.unwrap(),
             Some(says) => {

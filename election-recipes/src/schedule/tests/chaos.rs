@@ -60,7 +60,7 @@ async fn run_with_faults(seed: u64, configure: impl Fn(Job) -> Job) -> History {
     let start = |host: usize| {
         let history = history.clone();
         history.lock().is_cut_off[host] = false;
-        let job = configure(world.job("@every 1s").with_catch_up(u32::MAX));
+        let job = configure(world.job("@every 1s").catch_up(u32::MAX));
         world.start(job, move |run| work(history.clone(), host, run))
     };
     let mut hosts: Vec<Host> = (0..HOSTS).map(start).collect();
@@ -75,7 +75,7 @@ async fn run_with_faults(seed: u64, configure: impl Fn(Job) -> Job) -> History {
     world.until(1).await;
     while world.began.elapsed() < secs(SECONDS) {
         sleep(Duration::from_millis(random.random_range(0..8000))).await;
-        let leads = |host: &Host| host.coordinator.elector(ELECTION).unwrap().status().is_leader();
+        let leads = |host: &Host| host.status().is_leader();
         let leader = hosts.iter().position(leads).filter(|_| random.random_bool(0.8));
         let host = leader.unwrap_or(random.random_range(0..HOSTS));
         match random.random_range(0..6) {
@@ -140,7 +140,7 @@ async fn under_faults_at_most_once_starts_no_tick_twice() {
 #[tokio::test(start_paused = true)]
 async fn under_faults_at_least_once_loses_no_tick_and_repeats_only_interrupted_ones() {
     for seed in 0..SEEDS {
-        let history = run_with_faults(seed, |job| job.with_attempts(u32::MAX)).await;
+        let history = run_with_faults(seed, |job| job.attempts(u32::MAX)).await;
         for tick in 1..=SECONDS + 200 {
             assert!(history.completed.contains(&tick), "seed {seed}: {tick} is lost");
             assert!(

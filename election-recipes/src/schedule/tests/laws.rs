@@ -83,11 +83,11 @@ impl Fleet {
     }
 
     fn start(&mut self, tick: Option<Tick>) {
-        let job = self.world.job(&format!("@every {}s", self.period)).with_catch_up(self.catch_up);
+        let job = self.world.job(&format!("@every {}s", self.period)).catch_up(self.catch_up);
         let job = if self.is_at_most_once { job.at_most_once() } else { job };
         let (seed, succeeded) = (self.seed, self.succeeded.clone());
         let work = self.world.recorded(move |run| work(seed, succeeded.clone(), run));
-        let job = job.with_timeout(secs(22)).with_grace(secs(2));
+        let job = job.timeout(secs(22)).grace(secs(2));
         let host = self.world.spawn(job, async move |job, told| match tick {
             Some(_) => job.candidate(candidate()).stop_on(told).run_once(work).await.map(drop),
             None => job.candidate(candidate()).stop_on(told).run(work).await,

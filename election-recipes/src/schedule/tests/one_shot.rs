@@ -78,7 +78,7 @@ async fn it_says_that_a_tick_has_failed_or_is_too_late() {
         assert_eq!(world.ticks(), [0; 3]);
     }
     world.until(90).await;
-    let late = world.start_once(world.job(MINUTELY).with_max_lateness(secs(10)), succeed);
+    let late = world.start_once(world.job(MINUTELY).max_lateness(secs(10)), succeed);
     late.fails(ErrorKind::Refused, "was skipped (past the maximum lateness)").await;
 }
 
@@ -87,7 +87,7 @@ async fn a_changed_schedule_runs_its_own_tick_and_no_earlier_one() {
     let world = World::new();
     world.start_once(world.job(MINUTELY), succeed).exit().await.unwrap();
     world.until(150).await;
-    world.start_once(world.job("30 * * * * *").with_catch_up(5), succeed).exit().await.unwrap();
+    world.start_once(world.job("30 * * * * *").catch_up(5), succeed).exit().await.unwrap();
     assert_eq!(world.ticks(), [0, 150]);
 }
 
@@ -95,7 +95,7 @@ async fn a_changed_schedule_runs_its_own_tick_and_no_earlier_one() {
 async fn behind_a_tick_that_hangs_waiting_processes_say_so_and_do_not_pile_up() {
     for (catch_up, waiting, made_up) in [(1, 1, 1), (100, 3, 11)] {
         let world = World::new();
-        let job = world.job(MINUTELY).with_catch_up(catch_up);
+        let job = world.job(MINUTELY).catch_up(catch_up);
         let _hangs = world.start_once(job.clone(), |_| sleep(secs(700)).map(Ok));
         let mut hosts = Vec::new();
         for minute in 1..=11 {
@@ -116,7 +116,7 @@ async fn behind_a_tick_that_hangs_waiting_processes_say_so_and_do_not_pile_up() 
 #[tokio::test(start_paused = true)]
 async fn it_waits_silently_for_a_tick_that_has_started_in_time() {
     let world = World::new();
-    let hosts = [(); 2].map(|()| world.start_once(world.job(MINUTELY).with_max_lateness(secs(5)), take_20s));
+    let hosts = [(); 2].map(|()| world.start_once(world.job(MINUTELY).max_lateness(secs(5)), take_20s));
     for host in hosts {
         host.exit().await.unwrap();
     }

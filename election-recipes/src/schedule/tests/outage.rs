@@ -43,17 +43,17 @@ async fn a_result_survives_an_outage_or_a_reset_if_its_process_returns_within_a_
 #[tokio::test(start_paused = true)]
 async fn a_restored_backup_repeats_no_tick_and_does_not_delay_a_later_failover() {
     let world = World::new();
-    let first = world.start(world.job(MINUTELY).with_catch_up(5), take_20s);
+    let first = world.start(world.job(MINUTELY).catch_up(5), take_20s);
     world.until(61).await;
     let backup = world.checkpoint().await;
-    let second = world.start(world.job(MINUTELY).with_catch_up(5), take_20s);
+    let second = world.start(world.job(MINUTELY).catch_up(5), take_20s);
     world.until(141).await;
     world.service.stop();
     world.until(147).await;
     world.service.roll_back_checkpoint(&ELECTION.parse().unwrap(), backup);
     world.service.start();
     world.until(185).await;
-    let first_leads = first.coordinator.elector(ELECTION).unwrap().status().is_leader();
+    let first_leads = first.status().is_leader();
     if first_leads {
         first.crash()
     } else {

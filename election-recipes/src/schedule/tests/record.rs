@@ -39,7 +39,7 @@ async fn a_run_by_hand_is_no_tick_and_overlaps_none() {
 #[tokio::test(start_paused = true)]
 async fn each_failed_attempt_leaves_its_exit_code() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_attempts(2).with_backoff(Backoff::constant(secs(10)));
+    let job = world.job(MINUTELY).attempts(2).backoff(Backoff::constant(secs(10)));
     let _host = world.start(job, async |run| {
         run.set_exit_code(run.attempt() as u8);
         Err("no")
@@ -61,7 +61,7 @@ async fn advance(run: Run, from: &str, to: &'static str, result: Done) -> Done {
 #[tokio::test(start_paused = true)]
 async fn only_a_run_that_continues_an_unfinished_tick_gets_its_cursor() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_attempts(1);
+    let job = world.job(MINUTELY).attempts(1);
     world.start_once(job.clone(), |run| advance(run, "", "15", Ok(()))).exit().await.unwrap();
     world.rerun(Manual::ForcedRerun(at(0)), |run| advance(run, "", "15", Ok(()))).exit().await.unwrap();
     world.until(60).await;
@@ -77,7 +77,7 @@ async fn only_a_run_that_continues_an_unfinished_tick_gets_its_cursor() {
 #[tokio::test(start_paused = true)]
 async fn a_job_that_keeps_its_cursor_continues_from_the_previous_tick() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_attempts(1).keep_cursor();
+    let job = world.job(MINUTELY).attempts(1).keep_cursor();
     world.start_once(job.clone(), |run| advance(run, "", "15", Ok(()))).exit().await.unwrap();
     world.until(60).await;
     world.start_once(job, |run| advance(run, "15", "30", Ok(()))).exit().await.unwrap();
@@ -86,7 +86,7 @@ async fn a_job_that_keeps_its_cursor_continues_from_the_previous_tick() {
 #[tokio::test(start_paused = true)]
 async fn a_cursor_may_be_stale_until_it_is_saved_again() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_attempts(1);
+    let job = world.job(MINUTELY).attempts(1);
     let run = async |time, is_stale, cursor: Option<&'static str>| {
         world.until(time).await;
         let work = move |run: Run| async move {

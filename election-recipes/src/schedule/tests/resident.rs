@@ -50,7 +50,7 @@ async fn an_interrupted_tick_is_repeated_unless_the_job_runs_at_most_once() {
         [(false, vec![60, 60], Outcome::Finished, 2), (true, vec![60], Outcome::Interrupted, 1)]
     {
         let world = World::new();
-        let job = world.job(MINUTELY).with_max_lateness(secs(15));
+        let job = world.job(MINUTELY).max_lateness(secs(15));
         let job = if is_at_most_once { job.at_most_once() } else { job };
         let first = world.start(job.clone(), take_20s);
         world.until(65).await;
@@ -65,7 +65,7 @@ async fn an_interrupted_tick_is_repeated_unless_the_job_runs_at_most_once() {
 #[tokio::test(start_paused = true)]
 async fn no_repeat_starts_after_the_maximum_lateness() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_max_lateness(secs(10)).with_backoff(Backoff::new(secs(30), secs(30)));
+    let job = world.job(MINUTELY).max_lateness(secs(10)).backoff(Backoff::new(secs(30), secs(30)));
     let first = world.start(job.clone(), take_20s);
     world.until(65).await;
     first.crash();
@@ -81,7 +81,7 @@ async fn no_repeat_starts_after_the_maximum_lateness() {
 async fn after_a_failure_a_waiting_host_makes_the_next_attempt_or_runs_the_next_tick() {
     for (attempts, times) in [(3, [60..=60, 64..=68, 120..=120]), (1, [60..=60, 120..=120, 180..=180])] {
         let world = World::new();
-        let job = world.job(MINUTELY).with_attempts(attempts).with_backoff(Backoff::new(secs(8), secs(8)));
+        let job = world.job(MINUTELY).attempts(attempts).backoff(Backoff::new(secs(8), secs(8)));
         let _broken = world.start(job.clone(), async |_| Err("not found"));
         world.until(1).await;
         let _healthy = world.start(job, succeed);
@@ -147,7 +147,7 @@ async fn catch_up_and_max_lateness_decide_which_missed_ticks_run() {
         (1, 29, vec![]),
     ] {
         let world = World::new();
-        let job = world.job(MINUTELY).with_catch_up(catch_up).with_max_lateness(secs(lateness));
+        let job = world.job(MINUTELY).catch_up(catch_up).max_lateness(secs(lateness));
         let host = world.start(job.clone(), succeed);
         world.until(1).await;
         host.stop().await;
@@ -170,7 +170,7 @@ async fn work_that_outlasts_its_period_never_overlaps() {
 #[tokio::test(start_paused = true)]
 async fn work_that_fails_or_panics_is_retried_with_backoff_and_the_schedule_goes_on() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_backoff(Backoff::new(secs(4), secs(60)));
+    let job = world.job(MINUTELY).backoff(Backoff::new(secs(4), secs(60)));
     let _host = world.start(job, async |run| match run.attempt() {
         2 => panic!("a bug"),
         _ if run.tick() == at(60) => Err("the printer is on fire"),
@@ -187,7 +187,7 @@ async fn work_that_fails_or_panics_is_retried_with_backoff_and_the_schedule_goes
 #[tokio::test(start_paused = true)]
 async fn at_most_once_a_failure_is_not_retried() {
     let world = World::new();
-    let _host = world.start(world.job(MINUTELY).at_most_once().with_attempts(5), async |_| Err("no"));
+    let _host = world.start(world.job(MINUTELY).at_most_once().attempts(5), async |_| Err("no"));
     world.until(110).await;
     assert_eq!((world.ticks(), world.last().await), (vec![60], (at(60), Outcome::Failed, 1)));
 }
@@ -206,8 +206,8 @@ async fn a_tick_that_crashes_its_process_fails_after_its_attempts() {
 #[tokio::test(start_paused = true)]
 async fn at_its_timeout_work_is_told_to_stop_and_later_dropped() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_timeout(secs(5)).with_grace(secs(7));
-    let _host = world.start(job.with_backoff(Backoff::new(Duration::ZERO, Duration::ZERO)), async |run| {
+    let job = world.job(MINUTELY).timeout(secs(5)).grace(secs(7));
+    let _host = world.start(job.backoff(Backoff::new(Duration::ZERO, Duration::ZERO)), async |run| {
         assert_eq!((run.cancelled().await, run.check()), (TIMED_OUT, Err(TIMED_OUT)));
         match run.attempt() {
             1 => {}
@@ -248,7 +248,7 @@ async fn stopped_work_goes_on_from_its_cursor_and_uses_up_no_attempt() {
         Ok(())
     };
     for second in [61, 70, 80, 90] {
-        let host = world.start(world.job(MINUTELY).with_attempts(1).with_drain(Duration::ZERO), work);
+        let host = world.start(world.job(MINUTELY).attempts(1).drain(Duration::ZERO), work);
         world.until(second).await;
         host.stop().await;
     }
@@ -451,9 +451,8 @@ async fn jobs_in_one_process_are_independent_and_have_their_own_metrics() {
             sleep(secs(seconds)).await;
             Done::Ok(())
         };
-        let job = Job::new(&coordinator, election, "@every 10s".parse().unwrap())
-            .unwrap()
-            .with_clock(world.clock());
+        let job =
+            Job::new(&coordinator, election, "@every 10s".parse().unwrap()).unwrap().clock(world.clock());
         job.candidate(candidate()).run(work).await
     };
     tokio::select! {
@@ -487,7 +486,7 @@ async fn after_an_edit_the_catch_up_has_every_missed_tick_that_both_schedules_na
         // Each short-lived process catches up on one tick.
         for second in 325..331 {
             world.until(second).await;
-            let new = world.start(world.job(changed).with_catch_up(catch_up), |_| sleep(secs(1)).map(Ok));
+            let new = world.start(world.job(changed).catch_up(catch_up), |_| sleep(secs(1)).map(Ok));
             sleep(Duration::from_millis(100)).await;
             new.stop().await;
         }
@@ -535,7 +534,7 @@ async fn a_process_that_outlives_the_record_accounts_for_the_ticks_in_between() 
         [(false, vec![60, 60, 120], vec![]), (true, vec![60], vec![(60, 120, Reason::MayHaveRun)])]
     {
         let world = World::new();
-        let job = world.job(MINUTELY).with_catch_up(5);
+        let job = world.job(MINUTELY).catch_up(5);
         let host = world.start(if is_at_most_once { job.at_most_once() } else { job }, take_20s);
         world.until(70).await;
         memory::sever(&host.coordinator);
@@ -552,7 +551,7 @@ async fn a_process_that_outlives_the_record_accounts_for_the_ticks_in_between() 
 #[tokio::test(start_paused = true)]
 async fn a_constant_backoff_is_kept_and_the_error_is_logged() {
     let world = World::new();
-    let job = world.job(MINUTELY).with_backoff(Backoff::constant(secs(15)));
+    let job = world.job(MINUTELY).backoff(Backoff::constant(secs(15)));
     let work = async |_| Err::<(), election_core::BoxError>("no paper".into());
     tokio::spawn(async move { job.candidate(candidate()).run(work).await });
     world.until(89).await;

@@ -58,7 +58,7 @@ async fn work_that_succeeds_has_finished_unless_it_was_told_to_stop() {
 async fn a_look_at_the_leadership_by_another_task_repeats_no_tick() {
     let world = World::new();
     let first = world.start(world.job(MINUTELY), take_20s);
-    let status = first.coordinator.elector(ELECTION).unwrap().status();
+    let status = first.status();
     world.until(61).await;
     let guard = status.leadership().unwrap();
     let _second = world.start(world.job(MINUTELY), succeed);
@@ -117,7 +117,7 @@ async fn a_stop_that_is_passed_on_is_no_failure_but_a_timeout_is() {
     for checks in [false, true] {
         for (timeout, outcome) in [(30, Outcome::Started), (5, Outcome::Failed)] {
             let world = World::new();
-            let job = world.job(MINUTELY).with_attempts(1).with_timeout(secs(timeout)).with_grace(secs(30));
+            let job = world.job(MINUTELY).attempts(1).timeout(secs(timeout)).grace(secs(30));
             let host = world.spawn(job, async move |job, told| {
                 job.candidate(candidate()).stop_on(told).run(move |run| work(run, checks)).await
             });
@@ -148,8 +148,7 @@ async fn after_the_drain_time_the_work_is_stopped_and_the_successor_repeats_it()
 async fn an_outcome_that_could_not_be_saved_is_saved_by_the_next_leadership() {
     for (done, gaps) in [(Ok(()), vec![]), (Err("no"), vec![(60, 60, Reason::Error)])] {
         let world = World::new();
-        let _host =
-            world.start(world.job(MINUTELY).with_attempts(1), move |_| sleep(secs(1)).map(move |()| done));
+        let _host = world.start(world.job(MINUTELY).attempts(1), move |_| sleep(secs(1)).map(move |()| done));
         world.until(60).await;
         world.service.stop();
         world.until(70).await;
@@ -221,7 +220,7 @@ async fn ctrl_c_or_a_second_signal_ends_the_drain() {
         Done::Ok(())
     };
     let own = Service::builder().ttl(secs(600)).build().unwrap().connect();
-    let job = Job::new(&own, ELECTION, "@yearly".parse().unwrap()).unwrap().with_drain(secs(3600));
+    let job = Job::new(&own, ELECTION, "@yearly".parse().unwrap()).unwrap().drain(secs(3600));
     let ran = job.candidate(candidate()).stop_on(election_core::shutdown_signal()).run_once(work);
     tokio::time::timeout(secs(60), ran).await.unwrap().unwrap();
 }

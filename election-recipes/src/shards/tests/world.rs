@@ -154,7 +154,7 @@ impl World {
         let coordinator = self.service.connect();
         self.network.clone().connect(&coordinator);
         let group = ShardGroup::new(&coordinator, "billing", self.shards).unwrap();
-        let group = group.with_limit(limit).with_settling_time(SETTLING).with_watchdog(WATCHDOG);
+        let group = group.limit(limit).settling_time(SETTLING).watchdog(WATCHDOG);
         let health = Health::new(Duration::ZERO);
         let candidate = Candidate::new(self.name.as_str()).unwrap().with_health(health.clone());
         let candidate = candidate.with_value(format!("10.0.0.{process}:80")).unwrap();

@@ -39,7 +39,7 @@ impl Progress {
 }
 
 pub(crate) fn group(coordinator: &Coordinator) -> election::Result<ShardGroup> {
-    Ok(ShardGroup::new(coordinator, "billing", 64)?.with_settling_time(SETTLING_TIME))
+    Ok(ShardGroup::new(coordinator, "billing", 64)?.settling_time(SETTLING_TIME))
 }
 
 /// Runs the worker until `shutdown` completes.

@@ -38,10 +38,10 @@ impl Jobs<'_> {
         let election = format!("{}.{guarantee:?}", self.args.election);
         let job = Job::new(self.coordinator, &election, Schedule::every(Duration::from_secs(1))?)?;
         // All workers have one clock.
-        let job = job.with_tolerance(Duration::from_secs(1));
+        let job = job.tolerance(Duration::from_secs(1));
         let job = match guarantee {
             Guarantee::AtMostOnce => job.at_most_once(),
-            Guarantee::AtLeastOnce => job.with_attempts(u32::MAX).with_catch_up(u32::MAX),
+            Guarantee::AtLeastOnce => job.attempts(u32::MAX).catch_up(u32::MAX),
         };
         let work = |run| work(self.recorder.clone(), guarantee, run);
         match job.candidate(Candidate::new(&self.args.id)?).stop_on(shutdown).run(work).await {

@@ -27,7 +27,7 @@ pub(super) async fn run(
     stop: Stop,
 ) -> Result<()> {
     let Some(shards) = args.shards else { return Ok(()) };
-    let group = ShardGroup::new(&coordinator, &args.election, shards)?.with_settling_time(SETTLING_TIME);
+    let group = ShardGroup::new(&coordinator, &args.election, shards)?.settling_time(SETTLING_TIME);
     // The group would only log a failure of the work, and start it again.
     let (fail, mut failures) = mpsc::unbounded_channel();
     let recorder = recorder.clone();

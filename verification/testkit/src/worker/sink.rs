@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use election::fencing::SqlFence;
-use election_core::backend::ErrorExt;
 use election_core::{ElectionName, FencingToken};
 use history::checker::SinkRow;
 use rusqlite::{Connection, TransactionBehavior};

@@ -1,5 +1,6 @@
 //! [`Registry`]: the workers of a coordinator, which must stop before it closes.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -7,9 +8,9 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
-use super::tracker::Withdrawals;
+use super::tracker::{CandidacyTracker, TrackedCandidacy, Withdrawals};
 use crate::candidate::ElectionName;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::session::deadline::Loss;
 use crate::session::shutdowns::{ShutdownNotice, Shutdowns};
 use crate::util::log_throttle::warn_while_waiting;
@@ -21,8 +22,7 @@ use crate::util::runtime::Process;
 /// after which systemd (90 s) and Kubernetes (30 s) kill a stopping process by default.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The coordinator state that workers need. A worker holds only an elector, and reaches the registry through
-/// the elector's `LeaderStatus`.
+/// The coordinator state that workers need.
 pub(crate) struct Registry {
     /// The backend's runtime.
     pub(crate) runtime: Handle,
@@ -32,6 +32,8 @@ pub(crate) struct Registry {
     /// The channel on which workers announce that they are shutting down, if the backend needs to know.
     shutdowns: Option<watch::Sender<Shutdowns>>,
     workers: Mutex<Workers>,
+    /// One tracker for each election that has an elector, a worker or a candidacy.
+    trackers: Mutex<HashMap<ElectionName, Weak<CandidacyTracker>>>,
     process: Process,
 }
 
@@ -49,8 +51,36 @@ impl Registry {
         timeout: Duration,
         shutdowns: Option<watch::Sender<Shutdowns>>,
     ) -> Self {
-        let (withdrawals, workers) = Default::default();
-        Self { runtime, timeout, withdrawals, shutdowns, workers, process: Process::current() }
+        Self {
+            runtime,
+            timeout,
+            withdrawals: Withdrawals::default(),
+            shutdowns,
+            workers: Mutex::default(),
+            trackers: Mutex::default(),
+            process: Process::current(),
+        }
+    }
+
+    pub(crate) fn tracker(&self, election: &ElectionName) -> Arc<CandidacyTracker> {
+        let mut trackers = self.trackers.lock();
+        trackers.get(election).and_then(Weak::upgrade).unwrap_or_else(|| {
+            // Remove unused trackers before the map would grow. Reserving extra capacity afterwards keeps the
+            // amortised cost constant.
+            if trackers.len() == trackers.capacity() {
+                trackers.retain(|_, tracker| tracker.strong_count() > 0);
+                let used = trackers.len();
+                trackers.reserve(used);
+            }
+            let tracker = Arc::default();
+            trackers.insert(election.clone(), Arc::downgrade(&tracker));
+            tracker
+        })
+    }
+
+    /// Tracks a candidacy in `election` until the returned value is dropped.
+    pub(crate) fn track(&self, election: &ElectionName) -> Arc<TrackedCandidacy> {
+        Arc::new(self.tracker(election).track(&self.withdrawals))
     }
 
     pub(crate) fn shutdown_notice(&self) -> ShutdownNotice {

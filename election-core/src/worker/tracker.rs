@@ -5,6 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
+use crate::candidate::ElectionName;
+use crate::fencing::FencingToken;
 use crate::session::deadline::SessionState;
 use crate::util::mutex::Mutex;
 
@@ -20,12 +22,8 @@ struct State {
     /// candidacy had joined the queue and its session was still valid, and to `false` otherwise. While a
     /// worker waits between campaigns, it observes the election to keep this flag up to date.
     last_was_connected: bool,
-}
-
-impl State {
-    fn has_record(&self) -> bool {
-        self.sessions.iter().any(|session| session.valid().is_ok())
-    }
+    /// The token of the latest leadership.
+    token: Option<FencingToken>,
 }
 
 impl CandidacyTracker {
@@ -37,21 +35,30 @@ impl CandidacyTracker {
 
     /// Returns whether a confirmed record exists whose session is still valid. A valid session alone does not
     /// prove that the service is reachable, because some backends open a session without sending a request.
-    pub(super) fn has_record(&self) -> bool {
-        self.0.lock().has_record()
-    }
-
-    /// Like [`has_record`](Self::has_record), but keeps its previous result while there is no record (for
-    /// example after a resignation), until a campaign fails. Otherwise readiness would flap at every transfer
-    /// and every restart of the work.
+    ///
+    /// While there is no record (for example after a resignation), the previous result is kept until a
+    /// campaign fails. Otherwise readiness would flap at every transfer and every restart of the work.
     pub(super) fn is_connected(&self) -> bool {
         let state = self.0.lock();
-        state.has_record() || (state.sessions.is_empty() && state.last_was_connected)
+        let has_record = state.sessions.iter().any(|session| session.valid().is_ok());
+        has_record || (state.sessions.is_empty() && state.last_was_connected)
     }
 
     /// Sets what [`is_connected`](Self::is_connected) returns while there is no record.
-    pub(crate) fn set_connected(&self, is_connected: bool) {
+    pub(super) fn set_connected(&self, is_connected: bool) {
         self.0.lock().last_was_connected = is_connected;
+    }
+
+    /// Notes that a campaign has won `token`, and logs an error if an earlier campaign won a higher token.
+    pub(crate) fn won(&self, election: &ElectionName, token: FencingToken) {
+        let before = self.0.lock().token.replace(token);
+        if let Some(before) = before.filter(|before| *before > token) {
+            tracing::error!(
+                %election, %token, %before,
+                "the fencing token is lower than this process's previous token: the service was re-created or restored from \
+                 a backup, and resources that have seen the higher token will reject this leader"
+            );
+        }
     }
 }
 
