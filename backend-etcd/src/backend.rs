@@ -1,40 +1,120 @@
-//! [`Etcd`]: the settings and connections that the sessions, campaigns and observers of one coordinator share.
+//! Implements the [`Backend`] trait for etcd.
 
-use std::fmt;
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
-use election_core::backend::Mutex;
+use election_core::backend::{Backend, BackendConfig, LeaderFeed, Mutex, Revoke, Sessions};
+use election_core::{
+    Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
+};
+use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
+use crate::campaign::OwnKey;
 use crate::config::Config;
+use crate::observe::{self, newest_own_record};
 use crate::own_record_watch::OwnRecordWatch;
-use crate::servers::{Servers, Timeouts};
+use crate::revoker::Revoker;
+use crate::servers::Servers;
+use crate::session::Session;
+use crate::shared::Etcd;
 use crate::watch::Watches;
+use crate::{checkpoint, compaction, listing, mailbox};
 
-/// The etcd backend of a [`Coordinator`](election_core::Coordinator).
-pub struct Etcd {
-    pub(crate) servers: Arc<Servers>,
-    pub(crate) config: Config,
-    pub(crate) watches: Watches,
-    pub(crate) own_records: OwnRecordWatch,
-    /// Whether etcd denies this user read access to the session's mailbox, the key that receives requests to
-    /// step down or requeue. If so, the keys of new records omit the mailbox name.
-    pub(crate) is_mailbox_denied: AtomicBool,
-    /// The background task that checks that all servers belong to one cluster. Dropping the set aborts the
-    /// task.
-    pub(crate) comparison: Mutex<JoinSet<()>>,
+impl BackendConfig for Config {
+    type Backend = Etcd;
 }
 
-impl Etcd {
-    /// Returns the timeouts of one user-facing operation.
-    pub(crate) fn timeouts(&self) -> Timeouts {
-        Timeouts::within(self.config.session.timeout)
+impl Backend for Etcd {
+    type Config = Config;
+    type Record = OwnKey;
+
+    async fn new(config: Config) -> Result<Self> {
+        let servers = Servers::new(&config).await?;
+        let mut comparison = JoinSet::new();
+        comparison.spawn(servers.clone().keep_comparing());
+        // The watch stream gives up on a silent server after 2.5 heartbeat intervals. Choose the interval so
+        // that this takes no longer than the TTL, and at most 5 s.
+        let heartbeat = config.timing(Duration::MAX).renew_every.min(Duration::from_secs(2));
+        let watches = Watches::start(servers.clone(), heartbeat);
+        let own_records = OwnRecordWatch::start(watches.clone());
+        Ok(Self {
+            servers,
+            config,
+            watches,
+            own_records,
+            is_mailbox_denied: false.into(),
+            comparison: Mutex::new(comparison),
+        })
     }
-}
 
-impl fmt::Debug for Etcd {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Etcd").field("config", &self.config).finish_non_exhaustive()
+    fn options(&self) -> &SessionOptions {
+        &self.config.session
+    }
+
+    async fn record(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        election: &ElectionName,
+        candidate: &Candidate,
+    ) -> Result<OwnKey> {
+        Ok(OwnKey::new(self, session, election, candidate))
+    }
+
+    async fn list(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
+        observe::list(self, sessions, election).await
+    }
+
+    async fn follow(
+        &self,
+        sessions: &Sessions<Self>,
+        election: &ElectionName,
+        feed: &mut LeaderFeed,
+    ) -> Result<()> {
+        // `observe::follow` retries through outages itself. Any error that it returns, even a retryable one,
+        // must therefore end the observers' streams.
+        let Err(error) = observe::follow(self, sessions, election, feed).await;
+        Err(feed.fail(error))
+    }
+
+    async fn watch_queue(&self, _: &Sessions<Self>, election: &ElectionName, changed: &Notify) -> Result<()> {
+        listing::watch_queue(self, election, changed).await
+    }
+
+    async fn leaders(
+        &self,
+        sessions: &Sessions<Self>,
+        prefix: &str,
+    ) -> Result<BTreeMap<ElectionName, Leader>> {
+        listing::leaders(self, prefix, newest_own_record(sessions)).await
+    }
+
+    async fn checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
+        let read = checkpoint::read(self, election, newest_own_record(sessions));
+        Ok(self.servers.limited_read(self.timeouts(), read).await?.0)
+    }
+
+    async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        checkpoint::names(self).await
+    }
+
+    async fn remove_checkpoint(&self, _: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
+        checkpoint::remove(self, election).await
+    }
+
+    async fn send(&self, sessions: &Sessions<Self>, _: &ElectionName, to: &str, request: &str) -> Result<()> {
+        let session = sessions.current(Operation::Transfer).await?;
+        // Hold the lease until the response arrives, so that a concurrent renewal does not revoke it.
+        let lease = session.lease();
+        mailbox::send(self, lease.0, to, request).await
+    }
+
+    async fn service_warning(&self, election: &ElectionName) -> Result<Option<String>> {
+        compaction::check(self, election).await
+    }
+
+    async fn revoker(config: Config) -> Result<impl Revoke> {
+        Ok(Revoker { servers: Servers::new(&config).await?, timeout: config.session.timeout })
     }
 }

@@ -26,13 +26,13 @@ use etcd_client::GetOptions;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use crate::backend::Etcd;
 use crate::checkpoint::CheckpointAccess;
 use crate::error;
 use crate::record::{self, Record};
 use crate::requests::{self, Created, Deleted, Position, Predecessor};
 use crate::servers::Timeouts;
 use crate::session::{Key, Lease, Session, move_all};
+use crate::shared::Etcd;
 use crate::watch::{Change, KeyRange, WatchEvent, WatchSpec};
 
 /// How often a waiting candidate checks that its predecessor has a lease, and so can expire.

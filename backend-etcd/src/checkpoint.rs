@@ -16,9 +16,9 @@ use bytes::Bytes;
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, Txn, TxnOp};
 
-use crate::backend::Etcd;
 use crate::record::{self, Record};
 use crate::servers::{header, malformed};
+use crate::shared::Etcd;
 use crate::{error, requests};
 
 const OPERATION: Operation = Operation::Checkpoint;

@@ -13,7 +13,7 @@ use etcd_client::{Error as EtcdError, GetOptions};
 use tokio::time::sleep;
 use tonic::Code;
 
-use crate::backend::Etcd;
+use crate::shared::Etcd;
 use crate::{error, record, servers};
 
 const MINUTE: Duration = Duration::from_secs(60);

@@ -6,8 +6,8 @@ use election_core::backend::leader_record;
 use election_core::{ElectionName, ErrorKind, LeadershipHandle, Operation, Result};
 use etcd_client::{Compare, CompareOp, Txn, TxnOp, TxnResponse};
 
-use crate::backend::Etcd;
 use crate::servers::{Servers, Timeouts};
+use crate::shared::Etcd;
 use crate::{error, requests};
 
 /// Ties a write in etcd to a leadership, so that the write is applied before the next leader is elected, or

@@ -7,7 +7,7 @@ use election_core::{ElectionName, FencingToken, Leader, Loss, Operation, Result}
 use etcd_client::{GetOptions, KeyValue};
 use tokio::sync::{Notify, mpsc};
 
-use crate::backend::Etcd;
+use crate::shared::Etcd;
 use crate::watch::{Change, KeyRange, Put, WatchEvent, WatchSpec};
 use crate::{error, record, requests};
 

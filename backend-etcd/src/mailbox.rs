@@ -14,7 +14,7 @@ use election_core::{ErrorKind, Operation, Result};
 use etcd_client::{GetOptions, PutOptions, Txn, TxnOp};
 use tokio::sync::mpsc;
 
-use crate::backend::Etcd;
+use crate::shared::Etcd;
 use crate::watch::{KeyRange, WatchEvent, WatchSpec};
 use crate::{error, record, requests};
 

@@ -18,10 +18,10 @@ use etcd_client::{GetOptions, KeyValue, SortOrder, SortTarget, Txn, TxnOp};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, sleep_until};
 
-use crate::backend::Etcd;
 use crate::mailbox::MailboxName;
 use crate::requests::{self, VALUES_PER_READ};
 use crate::servers::{self, Timeouts};
+use crate::shared::Etcd;
 use crate::watch::{Change, KeyRange, Put, WatchEvent, WatchSpec};
 use crate::{error, record};
 

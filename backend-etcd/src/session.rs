@@ -34,13 +34,13 @@ use futures::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::backend::Etcd;
 use crate::config::Config;
 use crate::error::{self, BACKEND};
 use crate::mailbox::{self, MailboxName};
 use crate::record::{self, Record, Version};
 use crate::revoker::Revoker;
 use crate::servers::{self, Servers, Timeouts};
+use crate::shared::Etcd;
 use crate::{compaction, requests};
 
 /// Returns the timeout of one attempt to open a session. It is short enough that most of the TTL is left

@@ -1,56 +1,118 @@
-//! [`Kubernetes`]: the settings and connections that the sessions, campaigns and observers of one coordinator share.
+//! Implements [`Backend`] for [`Kubernetes`], so that `election_core::Coordinator` can run on Kubernetes.
 
-use std::fmt;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use election_core::backend::RequestLimiter;
+use election_core::backend::{Backend, BackendConfig, LeaderFeed, RequestLimiter, Revoke, Sessions};
 use election_core::clock::Instant;
-use election_core::{Result, SessionOptions, Timing};
-use tokio::sync::Mutex;
-use tokio::task::AbortHandle;
+use election_core::{Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Result, SessionOptions};
+use tokio::sync::Notify;
 
-use crate::api::{Api, retry};
-use crate::object::OwnerReference;
+use crate::api::Api;
+use crate::campaign::Contender;
+use crate::config::Config;
 use crate::permissions::Permissions;
+use crate::pod::Pod;
 use crate::pod_label::LeaderLabel;
+use crate::revoker::Revoker;
+use crate::session::Session;
+use crate::shared::Kubernetes;
 use crate::watch::Elections;
+use crate::{checkpoint, mailbox, observe};
 
-/// The Kubernetes backend of a [`Coordinator`](election_core::Coordinator).
-pub struct Kubernetes {
-    pub(crate) api: Api,
-    pub(crate) options: SessionOptions,
-    pub(crate) timing: Timing,
-    /// The pod that owns the session Leases, so that Kubernetes deletes them together with the pod.
-    pub(crate) owner: Option<OwnerReference>,
-    pub(crate) elections: Arc<Elections>,
-    /// The task that watches the elections.
-    pub(crate) watch: AbortHandle,
-    /// When to read the session Leases of the waiting candidates again. The mutex is held during that read.
-    pub(crate) waiters_due: Mutex<Instant>,
-    pub(crate) permissions: Permissions,
-    pub(crate) label: Option<Arc<LeaderLabel>>,
-    /// Limits the requests in flight, because each takes a connection. Renewals have a separate limit.
-    pub(crate) limiter: RequestLimiter,
+/// The maximum number of requests in flight, not counting renewals.
+const IN_FLIGHT: usize = 16;
+
+impl BackendConfig for Config {
+    type Backend = Kubernetes;
 }
 
-impl Kubernetes {
-    /// Sends a request when the limiter allows it.
-    pub(crate) async fn limited<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let permit = self.limiter.acquire(self.api.timeout).await?;
-        request.await.inspect(|_| permit.answered())
+impl Backend for Kubernetes {
+    type Config = Config;
+    type Record = Contender;
+
+    /// Lower than the default, because each Lease needs its own renewal request.
+    const MAX_LEADERSHIPS: u32 = 64;
+    const MAX_WAITING_VALUE_BYTES: usize = crate::session_leases::MAX_QUEUED_VALUE_BYTES;
+
+    async fn new(config: Config) -> Result<Self> {
+        let api = Api::new(&config)?;
+        let pod = Pod::current();
+        let label = config.label.then(|| LeaderLabel::new(&api, &config, pod.as_ref())).transpose()?;
+        let elections = Arc::new(Elections::new(api.clone(), config.timing()));
+        Ok(Self {
+            timing: config.timing(),
+            options: config.session,
+            owner: pod.and_then(|pod| pod.owner_in(&api.namespace)),
+            watch: tokio::spawn(elections.clone().run()).abort_handle(),
+            elections,
+            waiters_due: Instant::now().into(),
+            permissions: Permissions::new(label.as_ref().map(|label| label.namespace.clone())),
+            label,
+            limiter: RequestLimiter::new(IN_FLIGHT),
+            api,
+        })
     }
 
-    /// Like `limited`, but retries transient failures until the timeout.
-    pub(crate) async fn retried<T, F: Future<Output = Result<T>>>(
-        &self,
-        request: impl Fn() -> F,
-    ) -> Result<T> {
-        retry(self.api.timeout).run(|| self.limited(request())).await
+    fn options(&self) -> &SessionOptions {
+        &self.options
     }
-}
 
-impl fmt::Debug for Kubernetes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Kubernetes").field("namespace", &self.api.namespace).finish_non_exhaustive()
+    async fn connected(&self, _: &Sessions<Self>) -> Result<()> {
+        self.permissions.require_reading(&self.api).await
+    }
+
+    async fn record(
+        self: &Arc<Self>,
+        session: &Arc<Session>,
+        name: &ElectionName,
+        candidate: &Candidate,
+    ) -> Result<Contender> {
+        let election = self.elections.get(name);
+        if let Some(label) = &self.label {
+            label.check_name(&election.name)?;
+        }
+        self.permissions.require_all(&self.api).await?;
+        Ok(Contender::new(self, session, name, election, candidate))
+    }
+
+    async fn list(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
+        observe::list(self, name).await
+    }
+
+    async fn confirm_leader(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<bool> {
+        observe::confirm_leader(self, name).await
+    }
+
+    async fn follow(&self, _: &Sessions<Self>, name: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
+        observe::follow(self, name, feed).await
+    }
+
+    async fn watch_queue(&self, _: &Sessions<Self>, name: &ElectionName, changed: &Notify) -> Result<()> {
+        observe::watch_queue(self, name, changed).await
+    }
+
+    async fn leaders(&self, _: &Sessions<Self>, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
+        observe::leaders(self, prefix).await
+    }
+
+    async fn checkpoint(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<Checkpoint> {
+        checkpoint::get(self, name).await
+    }
+
+    async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {
+        checkpoint::names(self).await
+    }
+
+    async fn remove_checkpoint(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<bool> {
+        checkpoint::remove(self, name).await
+    }
+
+    async fn send(&self, _: &Sessions<Self>, name: &ElectionName, to: &str, request: &str) -> Result<()> {
+        mailbox::send(self, name, to, request).await
+    }
+
+    async fn revoker(config: Config) -> Result<impl Revoke> {
+        Ok(Revoker { api: Api::new(&config)?, timing: config.timing() })
     }
 }

@@ -15,7 +15,6 @@ use election_core::{
 use tokio::task::JoinSet;
 
 use crate::api::retry;
-use crate::backend::Kubernetes;
 use crate::checkpoint::Pacer;
 use crate::clock::sleep_until;
 use crate::election::{Election, View, Written};
@@ -26,6 +25,7 @@ use crate::object::ByteString;
 use crate::pod_label::LeaderLabel;
 use crate::session::Session;
 use crate::session_leases::MAX_QUEUED_VALUE_BYTES;
+use crate::shared::Kubernetes;
 use crate::watch::Watched;
 use crate::{mailbox, session_leases, waiters};
 

@@ -9,11 +9,11 @@ use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, Operation, Result};
 
-use crate::backend::Kubernetes;
 use crate::clock::sleep_until;
 use crate::election::{MAX_BACKOFF_AFTER_SAVE, View};
 use crate::lease::ElectionLease;
 use crate::observe::{confirm_leader, read};
+use crate::shared::Kubernetes;
 
 /// How long a leader may save continuously before it must pause, so that other processes can write to the
 /// Lease.

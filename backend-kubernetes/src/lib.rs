@@ -147,7 +147,6 @@ mod config;
 mod connection;
 #[cfg(feature = "url")]
 mod connector;
-mod coordinator;
 mod election;
 mod error;
 #[cfg(feature = "url")]
@@ -165,12 +164,13 @@ mod proxy;
 mod revoker;
 mod session;
 mod session_leases;
+mod shared;
 mod timers;
 #[cfg(feature = "url")]
 mod tls;
 mod waiters;
 mod watch;
 
-pub use backend::Kubernetes;
 pub use config::Config;
 pub use names::lease_name;
+pub use shared::Kubernetes;

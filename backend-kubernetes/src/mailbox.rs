@@ -8,10 +8,10 @@ use std::sync::Arc;
 use election_core::backend::Mailbox;
 use election_core::{ElectionName, Result};
 
-use crate::backend::Kubernetes;
 use crate::election::Election;
 use crate::lease::{Record, Request};
 use crate::observe::read;
+use crate::shared::Kubernetes;
 
 pub(crate) async fn send(backend: &Kubernetes, name: &ElectionName, to: &str, text: &str) -> Result<()> {
     let election = backend.elections.peek(name);

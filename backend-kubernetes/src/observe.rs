@@ -10,10 +10,10 @@ use election_core::{CandidateStatus, ElectionName, FencingToken, Leader, Result}
 use tokio::sync::Notify;
 
 use crate::api::retry;
-use crate::backend::Kubernetes;
 use crate::clock::sleep_until;
 use crate::election::{Election, View};
 use crate::lease::{ElectionLease, Holder, Record};
+use crate::shared::Kubernetes;
 use crate::{session_leases, waiters};
 
 /// Returns the holder as a leader. Returns `None` if the holder has expired, or if it has only been named as

@@ -20,13 +20,13 @@ use election_core::{Candidate, Error, ErrorKind, LeadershipHandle, Operation, Re
 use futures::future::join;
 
 use crate::api::{Api, retry};
-use crate::backend::Kubernetes;
 use crate::election::{Election, all, remove_records};
 use crate::error::{BACKEND, is_namespace_missing, is_over_quota};
 use crate::lease::{ElectionLease, Record};
 use crate::object::{ByteString, Lease, OwnerReference};
 use crate::revoker::Revoker;
 use crate::session_leases::{self, MAX_QUEUED_VALUE_BYTES};
+use crate::shared::Kubernetes;
 
 /// A session, which exists only as an id in its records.
 pub struct Session {

@@ -18,11 +18,11 @@ use election_core::clock::Instant;
 use election_core::{Error, Result};
 use tokio::time::sleep;
 
-use crate::backend::Kubernetes;
 use crate::clock::sleep_until;
 use crate::election::Election;
 use crate::lease::{ElectionLease, Record};
 use crate::session_leases;
+use crate::shared::Kubernetes;
 use crate::timers::waiting;
 
 /// Checks the waiting candidates of other sessions twice per TTL, and removes those that have expired.

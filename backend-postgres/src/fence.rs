@@ -3,11 +3,11 @@
 use election_core::backend::{leader_record, next_save_sequence, should_log};
 use election_core::{BoxError, LeadershipHandle, Operation, Result};
 
-use crate::backend::Postgres;
 use crate::config::millis;
 use crate::error::from_client;
 use crate::row::{Row, bytea};
 use crate::session_row::Session;
+use crate::shared::Postgres;
 
 /// Ties a transaction to a leadership: the transaction commits before the next leader is elected, or not at all.
 ///

@@ -131,7 +131,6 @@ mod config;
 mod connection;
 #[cfg(feature = "url")]
 mod connector;
-mod coordinator;
 mod database;
 mod error;
 mod fence;
@@ -146,6 +145,7 @@ mod revoker;
 mod row;
 mod session;
 mod session_row;
+mod shared;
 mod time_limit;
 mod timers;
 #[cfg(feature = "url")]
@@ -153,8 +153,8 @@ mod tls;
 mod watches;
 
 pub use adapter::Adapter;
-pub use backend::Postgres;
 pub use config::Config;
 pub use fence::{RecordFence, Transaction};
+pub use shared::Postgres;
 #[cfg(feature = "tokio-postgres")]
 pub use tokio_postgres;

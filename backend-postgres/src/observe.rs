@@ -13,11 +13,11 @@ use tokio::sync::{Notify, watch};
 use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 
-use crate::backend::Postgres;
 use crate::mailbox;
 use crate::poller::Polled;
 use crate::row::{Decode, Row, columns, from_hex, required};
 use crate::session_row::Session;
+use crate::shared::Postgres;
 use crate::watches::{Place, Status, Subject, WatchGuard};
 
 /// The rows of `candidates` that [`read`] returns.

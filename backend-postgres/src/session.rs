@@ -37,7 +37,6 @@ use election_core::backend::{
 use election_core::clock::{BootClock, Instant};
 use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 
-use crate::backend::Postgres;
 use crate::config::millis;
 use crate::database::Database;
 use crate::error::{
@@ -48,6 +47,7 @@ use crate::fence::warn_about_idle_transactions;
 use crate::poller;
 use crate::row::{Row, columns};
 use crate::session_row::Session;
+use crate::shared::Postgres;
 use crate::timers::Timers;
 
 /// The format version of `schema.sql`. `open_session` fails if the database has another version.

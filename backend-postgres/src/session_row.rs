@@ -8,10 +8,10 @@ use election_core::backend::{Mutex, SessionState};
 use election_core::{Error, ErrorKind, Loss, Operation, Result};
 use tokio::sync::Notify;
 
-use crate::backend::Known;
 use crate::database::Database;
 use crate::error::{LATER_EPOCH, has_code, is_mixed_up};
 use crate::row::Row;
+use crate::shared::Known;
 use crate::timers::Timers;
 use crate::watches::Watches;
 

@@ -23,12 +23,12 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod backend;
 mod campaign;
 mod cells;
 mod check;
 mod config;
 mod connection;
-mod coordinator;
 mod election;
 mod error;
 mod meta;
@@ -49,10 +49,10 @@ mod timers;
 mod tls;
 
 pub use async_trait::async_trait;
+pub use backend::Driver;
 pub use cells::MAX_CELL_BYTES;
 pub use check::check;
 pub use config::Config;
-pub use coordinator::Driver;
 pub use error::StoreError;
 #[cfg(feature = "object-store")]
 pub use objects::Objects;

@@ -8,9 +8,9 @@ use election_core::{ElectionName, Error, ErrorKind, LeadershipHandle, Operation,
 use tokio::time::timeout;
 use zookeeper_client as zk;
 
-use crate::backend::Zk;
 use crate::error::{BACKEND, ClientError, is_transient};
 use crate::session::Session;
+use crate::shared::Zk;
 
 const UNKNOWN: &str = "the server did not answer: the write may or may not have been committed";
 

@@ -17,11 +17,11 @@ use futures::future::join;
 use tokio::time::{interval, sleep};
 use zookeeper_client as zk;
 
-use crate::backend::Zk;
 use crate::config::Config;
 use crate::election_watch::{self, ElectionWatch};
 use crate::error::{ClientError, kind};
 use crate::session::Session;
+use crate::shared::Zk;
 use crate::znode_name;
 
 /// Follows the election whose znode is `election`, for as long as one session lasts.

@@ -32,31 +32,22 @@
 //! `Checkpoint::with_epoch_age`.
 
 mod address_check;
-mod campaign;
-mod candidacy;
 mod credentials;
 mod drift;
-pub(crate) mod driver;
-mod feed;
-mod grant;
-mod handle_store;
+pub(crate) mod feed;
+pub(crate) mod handle_store;
+mod leader_record;
 mod limiter;
-mod mailbox;
-mod observe;
-mod outage;
+pub(crate) mod mailbox;
+pub(crate) mod outage;
 mod record_name;
-mod responder;
 mod retry;
 mod revoker;
 mod service;
-mod session;
-pub(crate) mod shared;
-mod supervisor;
+pub(crate) mod session;
 #[cfg(test)]
 mod tests;
-mod transfer;
 pub mod url;
-mod yielding;
 
 pub use crate::error::ErrorExt;
 pub use crate::leadership::{depose, next_save_sequence, until_renewed};
@@ -71,13 +62,13 @@ pub use crate::util::random::random;
 pub use crate::util::runtime::{runtime, try_runtime};
 pub use crate::util::timer_slots::{align_down, align_nearest, one_thread};
 pub use address_check::{ProbeResult, until_address_moves};
-pub use candidacy::leader_record;
 #[cfg(feature = "tls")]
 pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};
 pub use drift::{pad_for_drift, time_left};
 pub use feed::{LeaderFeed, ReadTicket};
 pub use handle_store::HandleStore;
+pub use leader_record::leader_record;
 pub use limiter::{RequestLimiter, RequestPermit};
 pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
 pub use record_name::{check_record_format, record_id};

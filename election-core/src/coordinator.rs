@@ -9,12 +9,12 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::stream::{self, BoxStream};
 
-use crate::backend::driver::Driver;
-use crate::backend::shared::Shared;
 use crate::backend::{Backend, BackendConfig};
 use crate::candidate::ElectionName;
 use crate::checkpoint::Checkpoint;
 use crate::clock::Clock;
+use crate::driver::Driver;
+use crate::driver::shared::Shared;
 use crate::elector::{CandidateStatus, Elector};
 use crate::error::{ErrorExt, Operation, Result};
 use crate::leadership::LeadershipHandle;

@@ -29,6 +29,7 @@ mod candidate;
 mod checkpoint;
 pub mod clock;
 mod coordinator;
+mod driver;
 mod elector;
 mod error;
 pub mod fencing;

@@ -38,9 +38,9 @@
 //!   the wall clock is set back. Other backends may issue lower tokens, so reset your
 //!   [fences](crate::fencing) when you switch to another backend.
 
+mod backend;
 mod campaign;
 mod connection;
-mod coordinator;
 mod service;
 mod state;
 mod url;
@@ -50,5 +50,5 @@ mod property_tests;
 #[cfg(test)]
 mod tests;
 
-pub use coordinator::{Memory, crash, delay_requests, expire, heal, sever};
+pub use backend::{Memory, crash, delay_requests, expire, heal, sever};
 pub use service::{Builder, Service};

@@ -22,11 +22,11 @@ use crate::error::Result;
 use crate::worker::status::LeaderStatus;
 
 pub use crate::backend::Retry;
-pub use crate::backend::driver::Profile;
 pub use crate::backend::url::{duration, parameters};
 pub use crate::candidate::CandidateExt;
 pub use crate::checkpoint::MANAGED_CHECKPOINT;
 pub use crate::clock::rounded;
+pub use crate::driver::Profile;
 pub use crate::error::ErrorExt;
 pub use crate::leadership::ext::LeadershipExt;
 pub use crate::util::log_throttle::should_log;

@@ -17,11 +17,11 @@ use crate::util::mutex::Mutex;
 
 /// The elections that are observed through one coordinator.
 #[derive(Default)]
-pub(super) struct Observers(Mutex<HashMap<ElectionName, Weak<SharedWatch>>>);
+pub(crate) struct Observers(Mutex<HashMap<ElectionName, Weak<SharedWatch>>>);
 
 impl Observers {
     /// Adds an observer. If the election is not watched yet, also returns the feed for the new watch.
-    pub(super) fn join(&self, election: &ElectionName) -> (Observer, Option<LeaderFeed>) {
+    pub(crate) fn join(&self, election: &ElectionName) -> (Observer, Option<LeaderFeed>) {
         let mut all = self.0.lock();
         // A watch that has failed is replaced, because a new one may succeed.
         let running = all.get(election).and_then(Weak::upgrade).filter(|one| !one.read_requests.is_closed());
@@ -65,8 +65,8 @@ pub struct LeaderFeed {
     highest: Option<FencingToken>,
     down_since: Option<Instant>,
     /// Whether the current call of `follow` has published a state.
-    pub(super) has_published: bool,
-    pub(super) has_failed: bool,
+    pub(crate) has_published: bool,
+    pub(crate) has_failed: bool,
 }
 
 /// Identifies the observers that a read serves: those that started before [`LeaderFeed::begin_read`].
@@ -166,13 +166,13 @@ impl LeaderFeed {
     }
 
     /// Returns a future that completes when the last observer is gone.
-    pub(super) fn unobserved(&self) -> impl Future<Output = ()> + use<> {
+    pub(crate) fn unobserved(&self) -> impl Future<Output = ()> + use<> {
         let mut observers = self.read_requests.clone();
         async move { while observers.changed().await.is_ok() {} }
     }
 
     /// Ends the observers' streams with `error`.
-    pub(super) fn end(self, error: Error) {
+    pub(crate) fn end(self, error: Error) {
         self.state.send_modify(|state| state.ended = Some(error));
     }
 
@@ -192,7 +192,7 @@ impl fmt::Debug for LeaderFeed {
 }
 
 /// One stream's view of a [`LeaderFeed`].
-pub(super) struct Observer {
+pub(crate) struct Observer {
     /// Keeps the task alive.
     _shared: Arc<SharedWatch>,
     state: watch::Receiver<WatchState>,
@@ -211,7 +211,7 @@ impl Observer {
         Self { state: shared.state.clone(), _shared: shared, ticket, filter: EventFilter::default() }
     }
 
-    pub(super) async fn next(&mut self) -> Result<LeaderEvent> {
+    pub(crate) async fn next(&mut self) -> Result<LeaderEvent> {
         loop {
             let WatchState { event, fresh_for, ended } = self.state.borrow_and_update().clone();
             if fresh_for >= self.ticket

@@ -13,20 +13,20 @@ use crate::session::timing::Timing;
 use crate::util::log_throttle::should_log;
 
 /// The target of log lines about lock files. `elect` shows these, but no other `INFO` lines of this crate.
-pub(super) const LOG_TARGET: &str = "election_core::restart";
+pub(crate) const LOG_TARGET: &str = "election_core::restart";
 
 /// Writes a coordinator's [session handles](super::SessionService::handle) to its lock file, which a restarted process reads,
 /// and to its [session file](crate::session_file), which a supervisor reads. Both files are optional, and the default store has
 /// neither. Clones share the files.
 #[derive(Clone, Default)]
 pub struct HandleStore {
-    pub(super) file: Option<SessionFile>,
-    pub(super) lock: Option<Arc<LockFile>>,
+    pub(crate) file: Option<SessionFile>,
+    pub(crate) lock: Option<Arc<LockFile>>,
     linger: Duration,
     /// The handles of ended sessions that could not be removed from the service, oldest first. Only the
     /// handles are kept: on ZooKeeper, keeping a session would keep its client alive, and therefore its
     /// records.
-    pub(super) unremoved: watch::Sender<Vec<String>>,
+    pub(crate) unremoved: watch::Sender<Vec<String>>,
 }
 
 impl HandleStore {
@@ -68,7 +68,7 @@ impl HandleStore {
     }
 
     /// Like [`store`](Self::store), but does not wait for the session file.
-    pub(super) fn refresh(&self, handle: String, timing: &Timing) {
+    pub(crate) fn refresh(&self, handle: String, timing: &Timing) {
         self.record(&handle, timing);
         if let Some(file) = &self.file {
             file.refresh(handle);

@@ -23,7 +23,7 @@ struct Inner {
 }
 
 /// Answers requests as they arrive, so that no task has to wait for them.
-pub(super) trait Responder: Debug + Send + Sync {
+pub(crate) trait Responder: Debug + Send + Sync {
     /// Returns `true` if the request was handled. Must not block, because the backend may hold a lock.
     fn respond(&self, request: &str) -> bool;
 }
@@ -42,7 +42,7 @@ impl Mailbox {
 
     /// Offers the unread request, and all later requests, to `responder` first. Only the first responder that
     /// is set takes effect.
-    pub(super) fn set_responder(&self, responder: Box<dyn Responder>) {
+    pub(crate) fn set_responder(&self, responder: Box<dyn Responder>) {
         let responder = self.0.responder.get_or_init(|| responder);
         self.0.request.lock().take_if(|request| responder.respond(request));
     }

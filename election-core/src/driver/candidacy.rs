@@ -12,36 +12,18 @@ use tokio::time::sleep;
 
 use super::shared::Shared;
 use super::yielding::Negotiator;
-use super::{Backend, CandidateRecord, RequestPermit};
+use crate::backend::{Backend, CandidateRecord, RequestPermit};
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
-use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
-use crate::leadership::{LeaderRecord, Leadership, LeadershipHandle, Removed};
+use crate::leadership::{LeaderRecord, Leadership, Removed};
 use crate::session::deadline::{Loss, SessionState};
 use crate::stop_reason::StepDown;
 use crate::util::backoff::Backoff;
 use crate::util::mutex::Mutex;
 use crate::util::runtime::run_on;
 use crate::worker::tracker::TrackedCandidacy;
-
-/// Returns the record of a leadership on the backend `B`. A backend uses the record to build a fence: a
-/// condition that makes the application's own write fail unless the record still leads. Copy the data that
-/// the fence needs, and do not keep the record.
-///
-/// # Errors
-/// [`ErrorKind::NotLeader`] if the leadership has ended (a request to stop the work does not end it).
-/// [`ErrorKind::InvalidConfig`] if the leadership was won on another backend.
-pub fn leader_record<B: Backend>(leadership: &LeadershipHandle) -> Result<Arc<B::Record>> {
-    let error = |kind| {
-        Error::new(kind, Operation::Fence).with_backend(B::BACKEND).with_election(leadership.election())
-    };
-    let record = leadership.record().map_err(|loss| error(ErrorKind::NotLeader).with_source(loss))?;
-    record.downcast().map_err(|_| {
-        let why = "the leadership was won on another backend, so this fence cannot check it: use that backend's fence, or fencing tokens";
-        error(ErrorKind::InvalidConfig).with_message(why)
-    })
-}
 
 /// Waits for a permit from the record's limiter for `operation`. Returns `None` if there is no such limiter.
 pub(super) async fn acquire(

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use tokio::time::sleep;
 
-use super::Backend;
 use super::shared::Shared;
+use crate::backend::Backend;
 use crate::candidate::ElectionName;
 use crate::error::{Error, ErrorExt};
 use crate::util::backoff::Backoff;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shared::Shared;
-use super::{Backend, CandidateRecord, Mailbox};
+use crate::backend::{Backend, CandidateRecord, Mailbox};
 use crate::candidate::{Candidate, CandidateExt, ElectionName};
 use crate::elector::CandidateStatus;
 use crate::error::{Error, ErrorExt, Operation, Result};

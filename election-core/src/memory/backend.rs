@@ -10,13 +10,13 @@ use tokio::sync::Notify;
 use super::campaign::{Record, Session};
 use super::connection::Connection;
 use super::service::Service;
-use crate::backend::shared::Shared;
 use crate::backend::{
     Backend, BackendConfig, LeaderFeed, Revoke, SessionService, SessionState, Sessions, malformed_handle,
 };
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::coordinator::Coordinator;
+use crate::driver::shared::Shared;
 use crate::elector::CandidateStatus;
 use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::leadership::leader::Leader;

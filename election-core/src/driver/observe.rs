@@ -9,7 +9,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use super::shared::Shared;
-use super::{Backend, LeaderFeed};
+use crate::backend::{Backend, LeaderFeed};
 use crate::candidate::ElectionName;
 use crate::elector::{CandidateStatus, LeaderEvents};
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};

@@ -18,8 +18,9 @@ use super::candidacy::{Candidacy, acquire};
 use super::grant::Grant;
 use super::responder::respond_for;
 use super::shared::Shared;
+use super::supervisor;
 use super::yielding::Negotiator;
-use super::{Backend, CandidateRecord, Joined, Retry, supervisor};
+use crate::backend::{Backend, CandidateRecord, Joined, Retry};
 use crate::candidate::{Candidate, CandidateExt, ElectionName};
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::leadership::{LeaderRecord, Leadership};
@@ -153,7 +154,7 @@ impl<B: Backend> Campaign<B> {
         };
         let leadership = candidacy.win(self.candidate, token)?;
         record.elected(leadership.handle());
-        Ok(self.shared.sessions.grants.offer(leadership))
+        Ok(self.shared.grants.offer(leadership))
     }
 
     async fn join(

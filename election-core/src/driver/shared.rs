@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 
-use super::feed::Observers;
-use super::{Backend, HandleStore, Sessions};
+use super::grant::Grants;
+use crate::backend::feed::Observers;
+use crate::backend::{Backend, HandleStore, Sessions};
 use crate::candidate::ElectionName;
 use crate::clock::{BootClock, Clock};
 use crate::elector::CandidateStatus;
@@ -19,6 +20,7 @@ pub(crate) struct Shared<B: Backend> {
     pub(crate) backend: Arc<B>,
     pub(crate) sessions: Sessions<B>,
     pub(super) runtime: Handle,
+    pub(super) grants: Arc<Grants>,
     pub(super) observers: Observers,
     pub(super) registry: Arc<Registry>,
     pub(super) clock: Arc<dyn Clock>,
@@ -46,14 +48,23 @@ impl<B: Backend> Shared<B> {
     pub(crate) fn start(backend: B, clock: Arc<dyn Clock>) -> Arc<Self> {
         let (backend, runtime) = (Arc::new(backend), Handle::current());
         let options = backend.options();
-        let sessions =
-            Sessions::spawn(backend.clone(), options.timeout, HandleStore::new(options, B::BACKEND));
+        let handles = HandleStore::new(options, B::BACKEND);
+        let grants = Arc::<Grants>::default();
+        let sessions = Sessions::spawn(backend.clone(), options.timeout, handles, grants.clone());
         let registry =
             Arc::new(Registry::new(runtime.clone(), options.timeout, backend.shutdowns().cloned()));
-        Arc::new(Self { backend, sessions, runtime, observers: Observers::default(), registry, clock })
+        Arc::new(Self {
+            backend,
+            sessions,
+            runtime,
+            grants,
+            observers: Observers::default(),
+            registry,
+            clock,
+        })
     }
 
-    /// Makes a [temporary refusal](super::SessionService::is_temporary_refusal) retryable. Every error of the backend passes
+    /// Makes a [temporary refusal](crate::backend::SessionService::is_temporary_refusal) retryable. Every error of the backend passes
     /// through here on its way to the application.
     pub(super) fn classify(&self, error: Error, operation: Operation) -> Error {
         let error = error.with_backend(B::BACKEND).during(operation);

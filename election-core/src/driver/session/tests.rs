@@ -2,9 +2,11 @@ use std::future::ready;
 use std::sync::Mutex;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::*;
 use crate::clock::{Clock, TokioClock};
+use crate::session::deadline::SessionState;
 use crate::session::timing::{Timing, TimingExt};
 
 const TTL: Duration = Duration::from_secs(12);
@@ -92,7 +94,8 @@ impl SessionService for Service {
 #[tokio::test(start_paused = true)]
 async fn a_used_session_is_renewed_and_an_unused_one_is_closed() {
     let service = Service::new();
-    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default());
+    let sessions =
+        Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default(), Arc::default());
     let held = sessions.current(Operation::Campaign).await.unwrap();
     sleep(TTL * 10).await;
     assert!(held.0.valid().is_ok() && service.count("renew") >= 29);
@@ -108,7 +111,8 @@ async fn a_used_session_is_renewed_and_an_unused_one_is_closed() {
 async fn a_non_retryable_error_fails_fast_and_only_a_campaign_retries() {
     let service = Service::new();
     *service.error.lock().unwrap() = Some(ErrorKind::PermissionDenied);
-    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default());
+    let sessions =
+        Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default(), Arc::default());
     assert_eq!(
         sessions.current(Operation::Connect).await.map(drop).unwrap_err().kind(),
         ErrorKind::PermissionDenied
@@ -126,7 +130,8 @@ async fn a_non_retryable_error_fails_fast_and_only_a_campaign_retries() {
 #[tokio::test(start_paused = true)]
 async fn a_late_rotation_is_retried_with_backoff_and_the_lost_session_is_removed_afterwards() {
     let service = Service::new();
-    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default());
+    let sessions =
+        Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default(), Arc::default());
     let lost = sessions.current(Operation::Campaign).await.unwrap();
     sessions.outage.accepted();
     *service.error.lock().unwrap() = Some(ErrorKind::PermissionDenied);
@@ -144,7 +149,8 @@ async fn a_late_rotation_is_retried_with_backoff_and_the_lost_session_is_removed
 async fn connecting_tolerates_an_outage_and_recovers() {
     let service = Service::new();
     *service.error.lock().unwrap() = Some(ErrorKind::Unavailable);
-    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default());
+    let sessions =
+        Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default(), Arc::default());
     let start = Instant::now();
     assert!(sessions.current(Operation::Connect).await.map(drop).unwrap_err().is_retryable());
     assert_eq!(start.elapsed(), TIMEOUT);
@@ -156,7 +162,7 @@ async fn connecting_tolerates_an_outage_and_recovers() {
 async fn a_session_that_was_opened_late_is_renewed_at_once() {
     let open_delay = TTL * 9 / 10;
     let service = Service { open_delay, ..Service::new() };
-    let sessions = Sessions::spawn(Arc::new(service.clone()), TTL, HandleStore::default());
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TTL, HandleStore::default(), Arc::default());
     let session = sessions.current(Operation::Campaign).await.unwrap();
     sleep(Duration::from_millis(1)).await;
     assert_eq!(service.count("renew"), 1);
@@ -166,7 +172,8 @@ async fn a_session_that_was_opened_late_is_renewed_at_once() {
 #[tokio::test(start_paused = true)]
 async fn failed_renewals_are_retried_with_backoff_until_the_deadline() {
     let service = Service { renews: false, ..Service::new() };
-    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default());
+    let sessions =
+        Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default(), Arc::default());
     let session = sessions.current(Operation::Campaign).await.unwrap();
     let deadline = session.0.valid().unwrap();
     assert_eq!(session.0.ended().await, Loss::Unproven);
@@ -182,7 +189,8 @@ async fn failed_renewals_are_retried_with_backoff_until_the_deadline() {
 #[tokio::test(start_paused = true)]
 async fn close_ends_the_claims_first_and_reports_to_every_caller() {
     let service = Service::new();
-    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default());
+    let sessions =
+        Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default(), Arc::default());
     let session = sessions.current(Operation::Campaign).await.unwrap();
     *service.error.lock().unwrap() = Some(ErrorKind::Unavailable);
     let closing = sessions.close();
@@ -198,7 +206,8 @@ async fn close_ends_the_claims_first_and_reports_to_every_caller() {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_coordinator_closes_its_session() {
     let service = Service::new();
-    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default());
+    let sessions =
+        Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default(), Arc::default());
     drop(sessions.current(Operation::Campaign).await.unwrap());
     drop(sessions);
     sleep(TIMEOUT).await;

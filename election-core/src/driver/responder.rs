@@ -7,11 +7,10 @@ use std::sync::{Arc, Weak};
 
 use tokio::runtime::Handle;
 
-use super::candidacy::leader_record;
-use super::mailbox::Responder;
 use super::shared::Shared;
 use super::yielding::{Request, send_to_key, transfer_lock, warn};
-use super::{Backend, CandidateRecord};
+use crate::backend::mailbox::Responder;
+use crate::backend::{Backend, CandidateRecord, leader_record};
 use crate::leadership::ext::LeadershipExt;
 use crate::leadership::{Leadership, LeadershipHandle};
 

@@ -1,4 +1,17 @@
 //! [`Driver`]: the implementation of [`Coordinator`](crate::Coordinator) and [`Elector`] on any [`Backend`].
+//!
+//! This module calls the traits in [`backend`](crate::backend). A backend never calls this module.
+
+mod campaign;
+mod candidacy;
+mod grant;
+mod observe;
+mod responder;
+mod session;
+pub(crate) mod shared;
+mod supervisor;
+mod transfer;
+mod yielding;
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -13,12 +26,12 @@ use futures::stream::BoxStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
-use super::Backend;
-use super::campaign::{campaign, campaign_and_yield};
-use super::observe::{observe, observe_candidates};
-use super::shared::Shared;
-use super::transfer::transfer;
-use super::yielding::{Request, send, transfer_lock};
+use self::campaign::{campaign, campaign_and_yield};
+use self::observe::{observe, observe_candidates};
+use self::shared::Shared;
+use self::transfer::transfer;
+use self::yielding::{Request, send, transfer_lock};
+use crate::backend::Backend;
 use crate::candidate::health::Health;
 use crate::candidate::{Candidate, CandidateExt, ElectionName};
 use crate::checkpoint::Checkpoint;

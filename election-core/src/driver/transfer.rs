@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::candidacy::leader_record;
 use super::shared::Shared;
 use super::yielding::{Request, place_of, send};
-use super::{Backend, CandidateRecord};
+use crate::backend::{Backend, CandidateRecord, leader_record};
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::rounded;
 use crate::elector::{CandidateStatus, Elector};
