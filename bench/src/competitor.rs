@@ -16,8 +16,7 @@ use testkit::{WorkDir, peers, ports::Port};
 use crate::{
     clock,
     driver_process::Driver,
-    environment::{Environment, Setting},
-    failover::GOLDEN,
+    environment::{Environment, GOLDEN, Setting},
 };
 
 /// A competitor's Go program.

@@ -38,13 +38,16 @@ use tokio::sync::{Mutex, OnceCell};
 use crate::{
     baseline::{Create, Raw},
     driver_process::Driver,
-    failover::GOLDEN,
 };
 pub use counters::Counters;
 use external::External;
 use latency::Latency;
 use raft_group::Group;
 pub use setting::{Setting, is_available, settings};
+
+/// The fractional part of the golden ratio. Its multiples modulo 1 are spread evenly over 0..1, even if only
+/// a few are used, so they serve to spread faults over a timer's period.
+pub const GOLDEN: f64 = 0.618_033_988_75;
 
 /// The number of concurrent campaigns: enough to share commits, not enough to overload a server.
 pub const CONCURRENCY: usize = 256;

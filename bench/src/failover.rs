@@ -6,14 +6,14 @@ use anyhow::{Context, Result, bail, ensure};
 use futures::future::{select_all, try_join_all};
 use testkit::{net::NetworkFault, proxy::Proxy};
 
-use crate::{PREFIX, clock, driver_process::Driver, environment::Environment};
+use crate::{
+    PREFIX, clock,
+    driver_process::Driver,
+    environment::{Environment, GOLDEN},
+};
 
 /// How long to wait for a candidate to join the queue. This is far longer than a round trip.
 const SETTLE: Duration = Duration::from_millis(300);
-
-/// The fractional part of the golden ratio. Its multiples modulo 1 are spread evenly over 0..1, even if only
-/// a few are used, so they serve to spread faults over a timer's period.
-pub const GOLDEN: f64 = 0.618_033_988_75;
 
 /// The maximum number of attempts at one failover.
 const ATTEMPTS: u32 = 10;

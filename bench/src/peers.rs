@@ -15,8 +15,8 @@ use testkit::{READY_WITHIN, peers::RustPeer, process::LineProcess};
 
 use crate::{
     clock,
-    environment::Environment,
-    failover::{Fault, GOLDEN},
+    environment::{Environment, GOLDEN},
+    failover::Fault,
     suite::{LazyEnvironment, Suite},
 };
 

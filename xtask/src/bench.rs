@@ -4,14 +4,26 @@
 use std::{env, fs};
 
 use anyhow::{Context, Result, ensure};
+use clap::Args;
 
 use crate::{
-    cli::{BenchArguments, ReportArguments},
     machine::{self, needs},
-    report,
+    report::{self, ReportArguments},
     run::{self, Run},
     steps::Steps,
 };
+
+/// How to measure.
+#[derive(Debug, Args)]
+pub(crate) struct BenchArguments {
+    /// Keep the results in target/criterion-matrix, and run only the measurements that are missing
+    #[arg(long)]
+    pub(crate) resume: bool,
+    /// Do a trial run with a few samples of these backends, as in raft,etcd. Writes target/criterion-trial
+    /// and target/report, but not the docs
+    #[arg(long, value_name = "BACKENDS", value_delimiter = ',', value_parser = crate::report::backends())]
+    pub(crate) trial: Vec<String>,
+}
 
 /// Returns criterion's filter for the published figures of a backend. A figure's name is `bench/subject/case`.
 fn published(backend: &str) -> String {

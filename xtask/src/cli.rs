@@ -1,6 +1,12 @@
-//! The command-line arguments of `cargo xtask`.
+//! The subcommands of `cargo xtask`. Each subcommand's module defines its options.
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Parser, Subcommand};
+
+use crate::{
+    bench::BenchArguments, compare::CompareArguments, fuzz::FuzzArguments, mutants::MutantsArguments,
+    package::PackageArguments, platforms::PlatformsArguments, report::ReportArguments,
+    runner::RunnerArguments, test::TestArguments,
+};
 
 /// Development and CI tasks for this workspace.
 ///
@@ -106,14 +112,6 @@ pub(crate) enum Task {
     Deny,
 }
 
-/// The options of `cargo xtask platforms`.
-#[derive(Debug, Args)]
-pub(crate) struct PlatformsArguments {
-    /// Instead of type-checking, run the tests and the demo under Wine, on Raft, Paxos and PostgreSQL
-    #[arg(long)]
-    pub(crate) wine: bool,
-}
-
 const TEST_EXAMPLES: &str = "\
 Examples:
   cargo xtask test                              the tests that every change must pass
@@ -129,129 +127,6 @@ Environment:
   TESTKIT_SLOW=2      double the timeouts and session TTLs, for a busy machine
   DEBIAN_MIRROR=URL   download ZooKeeper 3.9 and client-go from here, if the machine is not Debian
   CI=true             fail a test whose server is missing, instead of skipping it";
-
-/// What to test.
-#[derive(Debug, Args)]
-pub(crate) struct TestArguments {
-    /// The suite to run. `gate` has the tests that every change must pass
-    #[arg(default_value = "gate", value_parser = crate::test::names())]
-    pub(crate) suite: String,
-    /// List the suites and the other extended tests, and exit
-    #[arg(long)]
-    pub(crate) list: bool,
-    /// Run only the doc tests
-    #[arg(long, conflicts_with_all = ["suite", "packages"])]
-    pub(crate) doc: bool,
-    /// For the `upgrades` suite: the earlier revision to test against, such as the last release's tag
-    /// [default: HEAD]
-    #[arg(long, value_name = "REVISION")]
-    pub(crate) from: Option<String>,
-    /// Show the full output. `-- --nocapture` and `-- --list` imply this option
-    #[arg(short, long)]
-    pub(crate) verbose: bool,
-    /// Test only this package; may be repeated
-    #[arg(short, long = "package", value_name = "NAME")]
-    pub(crate) packages: Vec<String>,
-    /// A test name filter, and options for the test binaries
-    #[arg(last = true, value_name = "FILTER")]
-    pub(crate) filter: Vec<String>,
-}
-
-/// What to fuzz.
-#[derive(Debug, Args)]
-pub(crate) struct FuzzArguments {
-    /// Run only this fuzzer
-    #[arg(value_parser = crate::fuzz::TARGETS)]
-    pub(crate) target: Option<String>,
-    /// The number of seconds for which each fuzzer runs
-    #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) seconds: u32,
-}
-
-/// Which mutants to run.
-#[derive(Debug, Args)]
-pub(crate) struct MutantsArguments {
-    /// Run only the mutants whose names begin with one of these prefixes [default: all]
-    #[arg(value_name = "MUTANT")]
-    pub(crate) names: Vec<String>,
-    /// Also run the simulation on each mutant whose patch has a `Simulation:` line. This can take many
-    /// minutes per mutant
-    #[arg(long)]
-    pub(crate) simulation: bool,
-    /// List the mutants and exit
-    #[arg(long)]
-    pub(crate) list: bool,
-}
-
-/// What to compare.
-#[derive(Debug, Args)]
-pub(crate) struct CompareArguments {
-    /// The backends to compare, separated by commas
-    #[arg(long, value_delimiter = ',', default_value = "etcd,zk,raft", value_parser = crate::report::backends())]
-    pub(crate) backends: Vec<String>,
-    /// Also measure default TTLs, a crash of the consensus leader, and a 10 ms round trip (about 30 minutes
-    /// in total)
-    #[arg(long)]
-    pub(crate) full: bool,
-    /// Measure your own cluster instead of local servers, as in etcd://h1:2379,h2:2379
-    ///
-    /// Uses only elections named `election-bench.*`, and kills only its own candidates. The peak load is 64 concurrent
-    /// candidates for about 7 seconds. If the URL contains a password, prefer the environment variable.
-    #[arg(long, env = "BENCH_URL", hide_env_values = true, conflicts_with_all = ["backends", "full"])]
-    pub(crate) url: Option<String>,
-    /// Write the table into README.md, and with --full also into bench/README.md
-    #[arg(long, conflicts_with_all = ["backends", "url", "criterion"])]
-    pub(crate) update_docs: bool,
-    /// A filter and options for criterion, as in `-- handover --save-baseline before`
-    #[arg(last = true)]
-    pub(crate) criterion: Vec<String>,
-}
-
-/// How to measure.
-#[derive(Debug, Args)]
-pub(crate) struct BenchArguments {
-    /// Keep the results in target/criterion-matrix, and run only the measurements that are missing
-    #[arg(long)]
-    pub(crate) resume: bool,
-    /// Do a trial run with a few samples of these backends, as in raft,etcd. Writes target/criterion-trial
-    /// and target/report, but not the docs
-    #[arg(long, value_name = "BACKENDS", value_delimiter = ',', value_parser = crate::report::backends())]
-    pub(crate) trial: Vec<String>,
-}
-
-/// What to report.
-#[derive(Debug, Default, Args)]
-pub(crate) struct ReportArguments {
-    /// Also update docs/report and the generated tables in docs/measurements.md. All results must come from
-    /// one machine and one commit, without uncommitted changes
-    #[arg(long)]
-    pub(crate) update_docs: bool,
-    /// The directory with criterion's results [default: target/criterion-matrix]
-    #[arg(long, value_name = "DIR")]
-    pub(crate) criterion: Option<std::path::PathBuf>,
-    /// The directory to write the report to [default: target/report]
-    #[arg(long, value_name = "DIR")]
-    pub(crate) output: Option<std::path::PathBuf>,
-}
-
-/// How to build `elect`.
-#[derive(Debug, Args)]
-pub(crate) struct PackageArguments {
-    /// The cargo profile to build with
-    #[arg(long, default_value = "release")]
-    pub(crate) profile: String,
-    /// Include every backend instead of only the default backends. Installs protoc for etcd
-    #[arg(long)]
-    pub(crate) all_features: bool,
-}
-
-/// The arguments of another program.
-#[derive(Debug, Args)]
-pub(crate) struct RunnerArguments {
-    /// Options that are passed through to the tool
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
-    pub(crate) arguments: Vec<String>,
-}
 
 #[cfg(test)]
 mod tests {

@@ -11,16 +11,40 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+use clap::Args;
 use indicatif::{ProgressBar, ProgressStyle};
 use pulldown_cmark::{Options, Parser, html::push_html};
 
 use crate::{
-    cli::CompareArguments,
     machine::{self, needs},
     report::{self, STYLE},
     run::{self, Run},
 };
 use table::Table;
+
+/// What to compare.
+#[derive(Debug, Args)]
+pub(crate) struct CompareArguments {
+    /// The backends to compare, separated by commas
+    #[arg(long, value_delimiter = ',', default_value = "etcd,zk,raft", value_parser = crate::report::backends())]
+    pub(crate) backends: Vec<String>,
+    /// Also measure default TTLs, a crash of the consensus leader, and a 10 ms round trip (about 30 minutes
+    /// in total)
+    #[arg(long)]
+    pub(crate) full: bool,
+    /// Measure your own cluster instead of local servers, as in etcd://h1:2379,h2:2379
+    ///
+    /// Uses only elections named `election-bench.*`, and kills only its own candidates. The peak load is 64 concurrent
+    /// candidates for about 7 seconds. If the URL contains a password, prefer the environment variable.
+    #[arg(long, env = "BENCH_URL", hide_env_values = true, conflicts_with_all = ["backends", "full"])]
+    pub(crate) url: Option<String>,
+    /// Write the table into README.md, and with --full also into bench/README.md
+    #[arg(long, conflicts_with_all = ["backends", "url", "criterion"])]
+    pub(crate) update_docs: bool,
+    /// A filter and options for criterion, as in `-- handover --save-baseline before`
+    #[arg(last = true)]
+    pub(crate) criterion: Vec<String>,
+}
 
 pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
     let url = arguments.url.as_deref();

@@ -6,15 +6,29 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use clap::Args;
 
 use crate::{
-    cli::FuzzArguments,
-    machine,
-    run::{Run, target_dir},
+    machine::{
+        self,
+        cargo_fuzz::{self, folder},
+    },
+    run::Run,
     steps::Steps,
 };
 
-pub(crate) const TARGETS: [&str; 3] = ["frames", "urls", "job"];
+/// What to fuzz.
+#[derive(Debug, Args)]
+pub(crate) struct FuzzArguments {
+    /// Run only this fuzzer
+    #[arg(value_parser = TARGETS)]
+    pub(crate) target: Option<String>,
+    /// The number of seconds for which each fuzzer runs
+    #[arg(long, value_name = "N", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) seconds: u32,
+}
+
+const TARGETS: [&str; 3] = ["frames", "urls", "job"];
 
 const SOURCES: &str = "verification/fuzz";
 
@@ -31,28 +45,12 @@ pub(crate) fn all(steps: &mut Steps, arguments: &FuzzArguments) {
     }
 }
 
-fn folder() -> PathBuf {
-    target_dir().join("fuzz")
-}
-
-pub(crate) fn cargo_fuzz() -> PathBuf {
-    folder().join("bin/cargo-fuzz")
-}
-
-pub(crate) fn install_cargo_fuzz() -> Result<()> {
-    // Not optimised: it only starts cargo.
-    Run::cargo()
-        .args(["install", "--debug", "--locked", "cargo-fuzz@0.13.2", "--root"])
-        .args([folder()])
-        .succeed()
-}
-
 /// Returns the folder of the programs.
 fn build(target: Option<&str>) -> Result<PathBuf> {
     let provided = machine::provide(machine::needs::FUZZ)?;
     let host = Run::new("rustc").args(["--print", "host-tuple"]).output()?;
     // Sanitizers need nightly Rust. `--dev` has debug assertions, overflow checks and many codegen units.
-    let build = Run::new(cargo_fuzz())
+    let build = Run::new(cargo_fuzz::program())
         .args(["build", "--dev", "--sanitizer", "none", "--fuzz-dir", SOURCES, "--target", host.trim()])
         .args(target)
         .env("CARGO_TARGET_DIR", folder())

@@ -1,6 +1,7 @@
 //! Detects and installs the servers and tools that the build and the tests need.
 
 mod apt;
+pub(crate) mod cargo_fuzz;
 mod conda;
 mod kubernetes;
 pub(crate) mod needs;

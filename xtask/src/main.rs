@@ -10,6 +10,7 @@ mod compare;
 mod fuzz;
 mod machine;
 mod metadata;
+mod mutant_patches;
 mod mutants;
 mod package;
 mod picture;

@@ -1,29 +1,38 @@
 //! `cargo xtask mutants`: injects known bugs into a copy of the sources, and checks that a test catches each.
-//!
-//! `verification/mutants/README.md` describes the patches.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt, fs,
+    collections::BTreeSet,
+    fs,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
+use clap::Args;
 
 use crate::{
     binaries::{self, Binary, Target},
-    cli::MutantsArguments,
     machine::{self, Provided, needs},
+    mutant_patches::{ACTIVE, Detector, Mutant, patches, select},
     run::{self, Run},
     steps::Steps,
     test::{self, SAFETY_BROKEN},
 };
 
-const PATCHES: &str = "verification/mutants";
-
-/// The environment variable that names the active mutant.
-const ACTIVE: &str = "MUTANT";
+/// Which mutants to run.
+#[derive(Debug, Args)]
+pub(crate) struct MutantsArguments {
+    /// Run only the mutants whose names begin with one of these prefixes [default: all]
+    #[arg(value_name = "MUTANT")]
+    pub(crate) names: Vec<String>,
+    /// Also run the simulation on each mutant whose patch has a `Simulation:` line. This can take many
+    /// minutes per mutant
+    #[arg(long)]
+    pub(crate) simulation: bool,
+    /// List the mutants and exit
+    #[arg(long)]
+    pub(crate) list: bool,
+}
 
 /// In seconds, far above what any test takes. A test that hangs has caught nothing.
 const TIMEOUT: &str = "600";
@@ -31,25 +40,6 @@ const TIMEOUT: &str = "600";
 /// The simulation must find a mutant within this many seeds.
 const SEEDS: usize = 600;
 const SEEDS_PER_BATCH: usize = 6;
-
-/// One patch.
-#[derive(Debug)]
-struct Mutant {
-    name: String,
-    description: String,
-    detectors: Vec<Detector>,
-}
-
-/// What must catch a mutant.
-#[derive(Debug, PartialEq, Eq)]
-enum Detector {
-    Test {
-        target: Target,
-        test: String,
-    },
-    /// The simulation reports a violation that contains this text.
-    Simulation(String),
-}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outcome {
@@ -90,67 +80,12 @@ pub(crate) fn all(steps: &mut Steps, arguments: &MutantsArguments) -> Result<()>
     Ok(())
 }
 
-/// For each mutant, the tests that catch it.
-pub(crate) fn tests() -> Result<BTreeMap<String, Vec<(Target, String)>>> {
-    let test = |detector| match detector {
-        Detector::Test { target, test } => Some((target, test)),
-        Detector::Simulation(_) => None,
-    };
-    Ok(select(&[])?
-        .into_iter()
-        .map(|it| (it.name, it.detectors.into_iter().filter_map(test).collect()))
-        .collect())
-}
-
 /// Checks that the patches apply, and that the result compiles.
 pub(crate) fn check(provided: &Provided) -> Result<()> {
     // Include one test target, so that cargo resolves the same dependency features as for clippy and reuses that build.
     cargo_in_copy(provided)?
         .args(["check", "--workspace", "--all-features", "--lib", "--test", "axum"])
         .succeed()
-}
-
-/// All patches, in the order in which they are applied.
-fn patches() -> Result<Vec<PathBuf>> {
-    let mut files = fs::read_dir(PATCHES)?.map(|file| Ok(file?.path())).collect::<Result<Vec<_>>>()?;
-    files.retain(|file| file.extension().is_some_and(|extension| extension == "patch"));
-    files.sort();
-    Ok(files)
-}
-
-fn select(names: &[String]) -> Result<Vec<Mutant>> {
-    let read = |file: &PathBuf| {
-        let name = file.file_stem().unwrap_or_default().to_string_lossy();
-        parse(&name, &fs::read_to_string(file)?).with_context(|| file.display().to_string())
-    };
-    let mut mutants = patches()?.iter().map(read).collect::<Result<Vec<_>>>()?;
-    if let Some(name) = names.iter().find(|name| mutants.iter().all(|mutant| !mutant.name.starts_with(*name)))
-    {
-        bail!("there is no mutant {name:?}: see `cargo xtask mutants --list`");
-    }
-    mutants.retain(|mutant| names.is_empty() || names.iter().any(|name| mutant.name.starts_with(name)));
-    Ok(mutants)
-}
-
-fn parse(name: &str, patch: &str) -> Result<Mutant> {
-    let (header, diff) = patch.split_once("\n--- ").context("it has no diff")?;
-    // Otherwise a flaky test could appear to catch a mutant that is never active.
-    ensure!(diff.contains(&format!("\"{name}\"")), "its code does not compare {ACTIVE} with {name:?}");
-    let mut detectors = Vec::new();
-    for line in header.lines() {
-        if let Some(test) = line.strip_prefix("Test: ") {
-            let words: Vec<String> = test.split_whitespace().map(str::to_owned).collect();
-            let Ok([package, target, test]) = <[String; 3]>::try_from(words) else {
-                bail!("{line:?} is not `Test: PACKAGE TARGET TEST`");
-            };
-            detectors.push(Detector::Test { target: Target { package, name: target }, test });
-        } else if let Some(violation) = line.strip_prefix("Simulation: ") {
-            detectors.push(Detector::Simulation(violation.to_owned()));
-        }
-    }
-    ensure!(detectors.iter().any(|it| matches!(it, Detector::Test { .. })), "it has no line `Test: …`");
-    let description = header.lines().next().unwrap_or_default().to_owned();
-    Ok(Mutant { name: name.to_owned(), description, detectors })
 }
 
 /// The folder of the patched copy.
@@ -243,15 +178,6 @@ impl Detector {
     }
 }
 
-impl fmt::Display for Detector {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Test { target, test } => write!(f, "{} {test}", target.package),
-            Self::Simulation(violation) => write!(f, "simulation: {violation}"),
-        }
-    }
-}
-
 fn run_test(binary: &Binary, test: &str, mutant: Option<&str>, slow: &str) -> Result<Outcome> {
     let mut command = Command::new("timeout");
     command.args(["--kill-after=5", TIMEOUT]).arg(&binary.program).args(["--exact", test]);
@@ -295,29 +221,4 @@ fn simulation_finds(mutant: &str, violation: &str) -> Result<bool> {
         }
     }
     Ok(false)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const DIFF: &str = "\n--- a/x.rs\n+++ b/x.rs\n+if mutant == Ok(\"late\") {}\n";
-
-    #[test]
-    fn the_header_names_what_catches_the_mutant() -> Result<()> {
-        let mutant =
-            parse("late", &format!("Too late.\n\nTest: core lib a::b\nSimulation: still led\n{DIFF}"))?;
-        assert_eq!(mutant.description, "Too late.");
-        let detectors: Vec<String> = mutant.detectors.iter().map(Detector::to_string).collect();
-        assert_eq!(detectors, ["core a::b", "simulation: still led"]);
-        Ok(())
-    }
-
-    #[test]
-    fn a_patch_that_could_prove_nothing_is_refused() {
-        let error = |name, header| parse(name, &format!("{header}{DIFF}")).unwrap_err().to_string();
-        assert!(error("late", "Too late.").contains("no line `Test"));
-        assert!(error("late", "Test: a::b").contains("PACKAGE TARGET TEST"));
-        assert!(error("early", "Test: core lib a::b").contains("does not compare"));
-    }
 }

@@ -2,12 +2,23 @@
 //! checks that each published crate builds from its package.
 
 use anyhow::{Result, ensure};
+use clap::Args;
 
 use crate::{
-    cli::PackageArguments,
     machine::{self, Provided},
     run::{Run, on_path, target_dir},
 };
+
+/// How to build `elect`.
+#[derive(Debug, Args)]
+pub(crate) struct PackageArguments {
+    /// The cargo profile to build with
+    #[arg(long, default_value = "release")]
+    pub(crate) profile: String,
+    /// Include every backend instead of only the default backends. Installs protoc for etcd
+    #[arg(long)]
+    pub(crate) all_features: bool,
+}
 
 pub(crate) fn all(PackageArguments { profile, all_features }: &PackageArguments) -> Result<()> {
     let provided = if *all_features { machine::provide(machine::needs::BUILD)? } else { Provided::default() };

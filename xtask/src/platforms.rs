@@ -7,13 +7,21 @@ use std::{
 };
 
 use anyhow::{Context, Result};
+use clap::Args;
 
 use crate::{
-    cli::PlatformsArguments,
     machine,
     run::{Run, target_dir},
     steps::Steps,
 };
+
+/// The options of `cargo xtask platforms`.
+#[derive(Debug, Args)]
+pub(crate) struct PlatformsArguments {
+    /// Instead of type-checking, run the tests and the demo under Wine, on Raft, Paxos and PostgreSQL
+    #[arg(long)]
+    pub(crate) wine: bool,
+}
 
 const MACOS: &str = "aarch64-apple-darwin";
 const WINDOWS: &str = "x86_64-pc-windows-msvc";

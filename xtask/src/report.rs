@@ -13,10 +13,26 @@ mod tests;
 use std::{collections::BTreeSet, fs, path::Path, sync::Arc};
 
 use anyhow::{Context, Result, ensure};
+use clap::Args;
 use minijinja::{Environment, Value, context, value::Kwargs};
 
-use crate::{cli::ReportArguments, run::target_dir};
+use crate::run::target_dir;
 use figure::{BACKENDS, Figure, Measure, read, short, show};
+
+/// What to report.
+#[derive(Debug, Default, Args)]
+pub(crate) struct ReportArguments {
+    /// Also update docs/report and the generated tables in docs/measurements.md. All results must come from
+    /// one machine and one commit, without uncommitted changes
+    #[arg(long)]
+    pub(crate) update_docs: bool,
+    /// The directory with criterion's results [default: target/criterion-matrix]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) criterion: Option<std::path::PathBuf>,
+    /// The directory to write the report to [default: target/report]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) output: Option<std::path::PathBuf>,
+}
 
 /// Where `--update-docs` writes the page.
 const PAGE: &str = "docs/report/index.html";

@@ -4,9 +4,9 @@
 use std::process::ExitCode;
 
 use anyhow::{Context, Result};
+use clap::Args;
 
 use crate::{
-    cli::RunnerArguments,
     machine::{
         self, Provided,
         needs::{self, Need},
@@ -14,6 +14,14 @@ use crate::{
     run::{self, Run},
     steps,
 };
+
+/// The arguments of another program.
+#[derive(Debug, Args)]
+pub(crate) struct RunnerArguments {
+    /// Options that are passed through to the tool
+    #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "OPTIONS")]
+    pub(crate) arguments: Vec<String>,
+}
 
 /// Optimised, because a seed then takes a tenth of the time.
 const SIMULATION: [&str; 4] = ["--profile", "sim", "--package", "sim"];

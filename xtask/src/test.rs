@@ -11,12 +11,12 @@ use std::{
 };
 
 use anyhow::{Result, bail, ensure};
+use clap::Args;
 
 use crate::{
     binaries::{self, Binary, Target},
-    cli::TestArguments,
     machine::{self, Provided},
-    metadata, mutants,
+    metadata, mutant_patches,
     run::{self, Run},
     steps::{Steps, bold},
 };
@@ -25,6 +25,33 @@ pub(crate) use failure::SAFETY_BROKEN;
 use suites::Suite;
 pub(crate) use suites::{FIXED_SEEDS, check, names};
 use tally::{Counts, Tally};
+
+/// What to test.
+#[derive(Debug, Args)]
+pub(crate) struct TestArguments {
+    /// The suite to run. `gate` has the tests that every change must pass
+    #[arg(default_value = "gate", value_parser = names())]
+    pub(crate) suite: String,
+    /// List the suites and the other extended tests, and exit
+    #[arg(long)]
+    pub(crate) list: bool,
+    /// Run only the doc tests
+    #[arg(long, conflicts_with_all = ["suite", "packages"])]
+    pub(crate) doc: bool,
+    /// For the `upgrades` suite: the earlier revision to test against, such as the last release's tag
+    /// [default: HEAD]
+    #[arg(long, value_name = "REVISION")]
+    pub(crate) from: Option<String>,
+    /// Show the full output. `-- --nocapture` and `-- --list` imply this option
+    #[arg(short, long)]
+    pub(crate) verbose: bool,
+    /// Test only this package; may be repeated
+    #[arg(short, long = "package", value_name = "NAME")]
+    pub(crate) packages: Vec<String>,
+    /// A test name filter, and options for the test binaries
+    #[arg(last = true, value_name = "FILTER")]
+    pub(crate) filter: Vec<String>,
+}
 
 /// How often a test is repeated, not counting the tries during which the machine stood still.
 const REPEATS: usize = 2;
@@ -140,7 +167,7 @@ impl Runner<'_> {
         self.suite.check_patterns(target, &all)?;
         if self.suite.is_gate() {
             let ignored = binary.list(["--ignored"])?;
-            for (mutant, tests) in mutants::tests()? {
+            for (mutant, tests) in mutant_patches::tests()? {
                 for (_, test) in
                     tests.iter().filter(|(it, test)| it == target && self.suite.has(target, test))
                 {

@@ -11,8 +11,7 @@ use anyhow::{Context, Result, ensure};
 use bench::{
     clock,
     driver_process::{Driver, bind_to_parent},
-    environment::{Environment, Setting, settings},
-    failover::GOLDEN,
+    environment::{Environment, GOLDEN, Setting, settings},
     footprint::Footprint,
     handover::{Handover, Pair, wait_for_queue},
     suite::{Figure, Held, LazyEnvironment, Suite},

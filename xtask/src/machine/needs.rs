@@ -5,11 +5,11 @@ use std::{fmt, fs, path::Path};
 use anyhow::Result;
 
 use super::{
-    Environment, apt, conda,
+    Environment, apt, cargo_fuzz, conda,
     kubernetes::{self, API_SERVER, KUBECTL, PREVIOUS_API_SERVER},
     peers, protoc, zookeeper,
 };
-use crate::{fuzz, run::on_path};
+use crate::run::on_path;
 
 /// Something that is looked for and can be installed.
 #[derive(Clone, Copy, Debug)]
@@ -176,8 +176,8 @@ pub(crate) const FUZZ: &[Need] = &[
     Need::program("c++", &["g++"]),
     Need::download(
         "cargo-fuzz",
-        || fuzz::cargo_fuzz().is_file(),
-        || fuzz::install_cargo_fuzz().map(|()| Vec::new()),
+        || cargo_fuzz::program().is_file(),
+        || cargo_fuzz::install().map(|()| Vec::new()),
     ),
 ];
 

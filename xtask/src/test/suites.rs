@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{binaries::Target, machine::needs::*, metadata, mutants};
+use crate::{binaries::Target, machine::needs::*, metadata, mutant_patches};
 
 /// Tests that are run by one name.
 #[derive(Debug)]
@@ -404,7 +404,7 @@ pub(super) fn list() -> String {
 
 /// Checks that some suite runs the whole of each program, and that the gate has a test for each mutant.
 pub(crate) fn check() -> Result<()> {
-    let problems = problems(&metadata::targets()?, mutants::tests()?);
+    let problems = problems(&metadata::targets()?, mutant_patches::tests()?);
     ensure!(problems.is_empty(), "{}\nsee {}", problems.join("\n"), file!());
     Ok(())
 }
