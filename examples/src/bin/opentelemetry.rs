@@ -1,29 +1,32 @@
-//! Sends metrics and traces of a worker to OpenTelemetry.
+//! Provides the traces and metrics of a worker to an OpenTelemetry collector.
 //!
-//!     cargo run -p examples --features opentelemetry --bin opentelemetry -- 'raft://127.0.0.1:7001?node=1&data=/tmp/election'
+//!     cargo run -p examples --features opentelemetry --bin opentelemetry -- 'raft://127.0.0.1:7001?node=1&data=/tmp/election' 127.0.0.1:9000
 //!
-//! The data goes to a collector at http://localhost:4318. The standard variables apply: `OTEL_EXPORTER_OTLP_ENDPOINT`,
-//! `OTEL_SERVICE_NAME`, `OTEL_METRIC_EXPORT_INTERVAL` (in milliseconds).
+//! Traces go to a collector at http://localhost:4318. The standard variables apply, such as `OTEL_EXPORTER_OTLP_ENDPOINT`
+//! and `OTEL_SERVICE_NAME`. Metrics are served at the given address, for the collector's `prometheus` receiver.
 
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::Context;
 use election::LeadershipHandle;
-use metrics_opentelemetry::{OpenTelemetryMetrics, OpenTelemetryRecorder};
-use opentelemetry::{metrics::MeterProvider, trace::TracerProvider};
-use opentelemetry_otlp::{MetricExporter, SpanExporter};
-use opentelemetry_sdk::{metrics::SdkMeterProvider, trace::SdkTracerProvider};
+use metrics_exporter_prometheus::PrometheusBuilder;
+use opentelemetry::trace::TracerProvider;
+use opentelemetry_otlp::SpanExporter;
+use opentelemetry_sdk::trace::SdkTracerProvider;
 use tracing::Instrument;
 use tracing_subscriber::{filter::Targets, layer::SubscriberExt, util::SubscriberInitExt};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
+    let mut args = std::env::args().skip(1);
+    let (Some(url), Some(address)) = (args.next(), args.next()) else {
+        anyhow::bail!("usage: opentelemetry URL ADDRESS");
+    };
+    let address: SocketAddr = address.parse().context("ADDRESS must be an IP address and a port")?;
+
     // Install the recorder before connecting: metrics registered earlier are lost.
-    let meters = SdkMeterProvider::builder()
-        .with_periodic_exporter(MetricExporter::builder().with_http().build()?)
-        .build();
-    let recorder = OpenTelemetryRecorder::new(OpenTelemetryMetrics::new(meters.meter("election")));
-    metrics::set_global_recorder(recorder).map_err(|error| anyhow::anyhow!("{error}"))?;
+    PrometheusBuilder::new().with_http_listener(address).install()?;
     let tracers = SdkTracerProvider::builder()
         .with_batch_exporter(SpanExporter::builder().with_http().build()?)
         .build();
@@ -32,7 +35,6 @@ async fn main() -> anyhow::Result<()> {
         .with(tracing_opentelemetry::layer().with_tracer(tracers.tracer("election")))
         .init();
 
-    let url = std::env::args().nth(1).context("usage: opentelemetry URL")?;
     let coordinator = election::connect(&url).await?;
     let worker = coordinator.spawn("telemetry", work)?;
     worker.stopping_on_signal().await;
@@ -41,9 +43,8 @@ async fn main() -> anyhow::Result<()> {
         eprintln!("warning: {error}"); // harmless: the session expires by itself
     }
 
-    // Flush pending telemetry.
+    // Flush pending traces.
     tracers.shutdown()?;
-    meters.shutdown()?;
     Ok(())
 }
 

@@ -264,14 +264,17 @@ async fn a_collector_gets_the_metrics_and_traces_of_a_leadership() {
     };
 
     let data = tempfile::tempdir().unwrap();
+    let port = testkit::ports::Port::lease().unwrap();
+    let address = format!("127.0.0.1:{}", port.number());
     let worker = Program::spawn(
         Command::new(env!("CARGO_BIN_EXE_opentelemetry"))
             .arg(single_node(data.path()).1)
-            .env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint)
-            .env("OTEL_METRIC_EXPORT_INTERVAL", "100"),
+            .arg(&address)
+            .env("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint),
     );
-    gets("/v1/metrics", "election_leading").await;
     gets("/v1/traces", "unit").await;
+    let metrics = reqwest::get(format!("http://{address}/metrics")).await.unwrap().text().await.unwrap();
+    assert!(metrics.contains("\nelection_leading 1\n"), "{metrics}");
     worker.end(Signal::TERM).await;
     gets("/v1/traces", "leadership").await;
 }
