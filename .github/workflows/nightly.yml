@@ -68,19 +68,6 @@ jobs:
           repo-token: ${{ github.token }}
       - run: cargo build --locked -p election -p elect --all-features
 
-  # Checks every feature except `sqlx`, which is documented to require a newer Rust version.
-  minimum-rust:
-    uses: ./.github/workflows/debian.yml
-    with:
-      command: |
-        apt-get update
-        apt-get install --yes jq protobuf-compiler libprotobuf-dev
-        package=$(cargo metadata --no-deps --format-version 1 | jq '.packages[] | select(.name == "election")')
-        version=$(jq -r .rust_version <<< "$package")
-        features=$(jq -r '.features | keys - ["sqlx"] | map("election/" + .) | join(",")' <<< "$package")
-        rustup toolchain install "$version" --profile minimal --no-self-update
-        cargo "+$version" check --locked -p election -p elect -p election-raft --features "$features,election-raft/cli"
-
   advisories:
     uses: ./.github/workflows/debian.yml
     with:

@@ -140,7 +140,7 @@ impl Servers {
             Err(error) if error.is_retryable() && failures.lock().await.0 >= self.len() => {
                 Err(self.retries_exhausted(error, timeouts.total))
             }
-            answered => answered.flatten(),
+            answered => answered?,
         }
     }
 

@@ -3,7 +3,6 @@
 mod dependencies;
 mod links;
 mod lints;
-mod rust_version;
 mod sources;
 
 use anyhow::Result;
@@ -12,6 +11,7 @@ use crate::{
     machine::{self, Provided},
     mutants,
     run::{Run, on_path},
+    rust_version,
     steps::Steps,
 };
 
@@ -24,7 +24,7 @@ pub(crate) fn all(steps: &mut Steps, long: bool) {
     steps.run("links", links::check);
     steps.run("generated comparison", crate::report::check);
     steps.run("dependencies", dependencies::check);
-    steps.run("minimum Rust version", rust_version::check);
+    steps.run("minimum Rust version", rust_version::check_lock_file);
     steps.run("the mutants apply", mutants::update_copy);
     steps.run("every test has a suite, and every mutant a test in the gate", crate::test::check);
     let mut provided = Provided::default();

@@ -24,7 +24,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use futures::future::join_all;
-use rustix::fs::{FsWord, Mode, OFlags, open, statfs};
+use rustix::fs::FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared};
+use rustix::fs::{FsWord, Mode, OFlags, flock, open, statfs};
 use rustix::process::geteuid;
 use tokio::time::sleep;
 
@@ -74,7 +75,8 @@ impl LockFile {
         // unreachable.
         let files = other_files(&path);
         if files.len() > MAX_KEPT {
-            let is_dead = |path: &Path| open_other(path).is_some_and(|file| file.try_lock_shared().is_ok());
+            let is_dead =
+                |path: &Path| open_other(path).is_some_and(|file| flock(file, NonBlockingLockShared).is_ok());
             let dead = files.iter().filter(|(path, listed)| listed.len() == 0 || is_dead(path));
             dead.skip(MAX_KEPT).for_each(|(path, _)| drop(fs::remove_file(path)));
         }
@@ -84,7 +86,7 @@ impl LockFile {
             // Omit `CLOEXEC`, as flock(1) does: an orphaned child that still does the leader's work must keep
             // the lock.
             let lock = File::from(open(&path, OFlags::RDONLY | OFlags::NOFOLLOW, Mode::empty())?);
-            lock.try_lock()?;
+            flock(&lock, NonBlockingLockExclusive)?;
             let identity = identity(&scope, &lock.metadata()?);
             write(&writer, &identity, Duration::ZERO, &[])?;
             io::Result::Ok((identity, lock))
@@ -199,7 +201,8 @@ fn write(file: &File, identity: &str, wait: Duration, handles: &[String]) -> io:
 async fn lock_if_dead(path: &Path) -> Option<File> {
     let mut delays = RETRY_DELAYS_MS.into_iter();
     loop {
-        if let Some(file) = Some(open_other(path)?).filter(|file| file.try_lock_shared().is_ok()) {
+        if let Some(file) = Some(open_other(path)?).filter(|file| flock(file, NonBlockingLockShared).is_ok())
+        {
             return Some(file);
         }
         sleep(Duration::from_millis(delays.next()?)).await;

@@ -64,7 +64,7 @@ where
             // Spawn the lookup, so that it updates the cache even if all callers time out.
             let pending =
                 host().runtime().spawn(update_cache(address.to_owned(), lookup(address.to_owned())));
-            pending.map(|found| found.map_err(|error| error.to_string()).flatten()).boxed().shared()
+            pending.map(|found| found.map_err(|error| error.to_string())?).boxed().shared()
         });
         (entry.cached.clone(), pending.clone())
     };

@@ -30,7 +30,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const CHECKS: u32 = 8;
 
 /// The test message, which is larger than a jumbo frame.
-static LARGE_MESSAGE: [u8; 10_000] = [0; _];
+static LARGE_MESSAGE: [u8; 10_000] = [0; 10_000];
 
 /// Returns whether a large message reaches the member behind `client`, and comes back, within two seconds.
 pub async fn echoes(client: &NodeClient) -> bool {
