@@ -189,7 +189,7 @@ impl Config {
             let client =
                 open().map_err(|cause| format!("cannot open a client: {}", with_causes(&*cause.into())))?;
             let send = send.clone();
-            Ok(Client::new(client, move |client, request| send(client, request)))
+            Ok(Client::new(client, move |client, request| Box::pin(send(client, request))))
         });
         Self { client: Some((opener, namespace.trim().into())), ..self }
     }

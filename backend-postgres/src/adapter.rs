@@ -103,9 +103,36 @@ impl<A: Adapter> Spawn for A {
     }
 }
 
+/// Boxes each future of an adapter. In a debug build, the code that awaits a large future would otherwise copy it
+/// until the stack overflows.
+struct Boxed<A>(A);
+
+impl<A: Adapter> Adapter for Boxed<A> {
+    type Connection = A::Connection;
+
+    fn connect(&self) -> impl Future<Output = Result<Self::Connection, BoxError>> {
+        Box::pin(self.0.connect())
+    }
+
+    fn query(
+        connection: &mut Self::Connection,
+        sql: &str,
+    ) -> impl Future<Output = Result<Vec<String>, BoxError>> {
+        Box::pin(A::query(connection, sql))
+    }
+
+    fn notification(connection: &mut Self::Connection) -> impl Future<Output = Option<String>> {
+        Box::pin(A::notification(connection))
+    }
+
+    fn closed(&self) -> impl Future<Output = ()> {
+        Box::pin(self.0.closed())
+    }
+}
+
 impl SharedAdapter {
     pub(crate) fn new(adapter: impl Adapter) -> Self {
-        Self(Arc::new(adapter))
+        Self(Arc::new(Boxed(adapter)))
     }
 
     pub(crate) async fn query_once(&self, sql: &str, schema: &str) -> Result<Vec<String>, BoxError> {

@@ -61,7 +61,7 @@ impl Config {
             poll: None,
             max_ttl: MAX_TTL,
             check_address: true,
-            open: Arc::new(move || open().map(|store| Ok(Box::new(store?) as _)).boxed()),
+            open: Arc::new(move || Box::pin(open()).map(|store| Ok(Box::new(store?) as _)).boxed()),
         }
     }
 

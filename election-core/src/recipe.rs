@@ -6,7 +6,7 @@
 //!
 //! | to | use |
 //! | --- | --- |
-//! | run as a [`Worker`](crate::Worker), with the settings of a [`WorkerBuilder`](crate::WorkerBuilder) | [`WorkerContext`], [`Failure`] |
+//! | run as a [`Worker`](crate::Worker), with the settings of a [`WorkerBuilder`](crate::WorkerBuilder) | [`WorkerContext`], [`Failure`], [`boxed_work`] |
 //! | stop or supervise parts of the leader's work | [`LeadershipExt`] |
 //! | keep other leaders from overwriting the recipe's checkpoint | [`MANAGED_CHECKPOINT`] |
 //! | keep transfers and priorities from moving a candidate | [`CandidateExt`] |
@@ -29,6 +29,7 @@ pub use crate::clock::rounded;
 pub use crate::driver::Profile;
 pub use crate::error::ErrorExt;
 pub use crate::leadership::ext::LeadershipExt;
+pub use crate::util::boxed::boxed_work;
 pub use crate::util::log_throttle::should_log;
 pub use crate::util::mutex::Mutex;
 pub use crate::util::random::random;

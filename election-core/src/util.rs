@@ -1,6 +1,7 @@
 //! Small helpers that know nothing about elections.
 
 pub(crate) mod backoff;
+pub(crate) mod boxed;
 pub(crate) mod log_throttle;
 pub(crate) mod mutex;
 pub(crate) mod query;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use election_conformance::assert_not_expired;
+use election_conformance::large;
 use election_core::{Coordinator, ErrorKind};
 use futures::future::try_join_all;
 use kube::config::Kubeconfig;
@@ -25,10 +26,9 @@ async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Coord
     let mut cluster = kube::Config::from_custom_kubeconfig(kubeconfig, &Default::default()).await?;
     cluster.auth_info = serde_json::from_value(user)?;
     let open = move || kube::Client::try_from(cluster.clone());
-    let config =
-        config(access, parameters)?.with_client(access.namespace(), open, async |client, request| {
-            client.send(request.map(Into::into)).await
-        });
+    let config = config(access, parameters)?.with_client(access.namespace(), open, |client, request| {
+        large(async move { client.send(request.map(Into::into)).await })
+    });
     Ok(Coordinator::connect(config).await?)
 }
 

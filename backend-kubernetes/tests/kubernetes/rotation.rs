@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use election_conformance::large;
 use election_core::{Coordinator, Credential, Leadership, TlsOptions};
 use election_kubernetes::Config;
 use serde_json::{Value, json};
@@ -34,7 +35,7 @@ fn write_kubeconfig(path: &Path, access: &Access, change: impl FnOnce(&mut Value
 
 fn callback(path: &Path) -> Credential {
     let path = path.to_owned();
-    Credential::callback(move || std::future::ready(fs::read(&path)))
+    Credential::callback(move || large(std::future::ready(fs::read(&path))))
 }
 
 async fn lead_in(election: &str, config: Config) -> Result<Leadership> {

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use election_conformance::large;
 use election_core::backend::ErrorExt;
 use election_core::{BoxError, Candidate, Coordinator, ErrorKind, Loss};
 use election_postgres::{Adapter, Config};
@@ -410,6 +411,40 @@ async fn connections_open_although_each_takes_longer_than_a_request_may_or_the_f
         timeout(HANG / 2, lead(&coordinator, "e")).await??.resign().await?;
     }
     Ok(())
+}
+
+/// An adapter whose futures are all large.
+struct Large(Plain);
+
+impl Adapter for Large {
+    type Connection = <Plain as Adapter>::Connection;
+
+    fn connect(&self) -> impl Future<Output = Result<Self::Connection, BoxError>> {
+        large(self.0.connect())
+    }
+
+    fn query(
+        connection: &mut Self::Connection,
+        sql: &str,
+    ) -> impl Future<Output = Result<Vec<String>, BoxError>> {
+        large(Plain::query(connection, sql))
+    }
+
+    fn notification(_: &mut Self::Connection) -> impl Future<Output = Option<String>> {
+        large(std::future::pending())
+    }
+
+    fn closed(&self) -> impl Future<Output = ()> {
+        large(std::future::pending())
+    }
+}
+
+#[tokio::test]
+async fn the_large_futures_of_an_adapter_fit_on_the_stack() -> Result<()> {
+    let Some(postgres) = start().await? else { return Ok(()) };
+    let coordinator = on(Large(Plain::new(&postgres.url())), "ttl=60s").await?;
+    lead(&coordinator, "e").await?.resign().await?;
+    Ok(coordinator.close().await?)
 }
 
 /// Imitates a busy pooler: lets a client log in, but stops forwarding at the first statement that contains

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use election_conformance::large;
 use election_recipes::schedule::{Job, Run, Schedule};
 use election_store::{Config, Objects, check};
 use testkit::redis::RedisOptions;
@@ -29,7 +30,7 @@ async fn the_check_passes_on_minio() -> Result<()> {
 #[tokio::test]
 async fn the_check_passes_on_an_object_store_of_the_application() -> Result<()> {
     let client = Arc::new(object_store::memory::InMemory::new());
-    Ok(check(Config::new(move || std::future::ready(Ok(Objects::new(client.clone(), "app"))))).await?)
+    Ok(check(Config::new(move || large(std::future::ready(Ok(Objects::new(client.clone(), "app")))))).await?)
 }
 
 /// Runs a job in two processes, shuts down the leader's worker, and checks that no tick runs twice.

@@ -262,9 +262,9 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
     let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
     let config: Config = format!("zk://{}", zk.authority()).parse().unwrap();
-    let config = config.with_clients(|servers| async move {
+    let config = config.with_clients(|servers| {
         let connector = zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(4));
-        connector.with_fail_eagerly().connect(&servers).await
+        election_conformance::large(async move { connector.with_fail_eagerly().connect(&servers).await })
     });
     let coordinator = Coordinator::connect(config).await.unwrap();
     let elector = elector(&coordinator, "opened");

@@ -222,8 +222,8 @@ impl LeadershipHandle {
     ///
     /// # Cancel safety
     /// Cancel safe if `future` is.
-    pub async fn idle<F: IntoFuture>(&self, future: F) -> Result<F::Output, Loss> {
-        self.wait(None, future.into_future()).await
+    pub fn idle<F: IntoFuture>(&self, future: F) -> impl Future<Output = Result<F::Output, Loss>> {
+        self.wait(None, Box::pin(future.into_future()))
     }
 
     /// Awaits `future` with the watchdog paused.

@@ -64,7 +64,8 @@ impl Credential {
         T: Into<Vec<u8>>,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let fetch = move || fetch().map(|fetched| fetched.map(Into::into).map_err(Into::into)).boxed();
+        let fetch =
+            move || Box::pin(fetch()).map(|fetched| fetched.map(Into::into).map_err(Into::into)).boxed();
         Self(Source::Callback(Arc::new(fetch)))
     }
 }

@@ -17,6 +17,7 @@ use crate::elector::Elector;
 use crate::error::Result;
 use crate::leadership::LeadershipHandle;
 use crate::leadership::ext::LeadershipExt;
+use crate::util::boxed::boxed_work;
 
 /// The watchdog timeout of a worker started by `spawn_flag`. [`WorkerBuilder::flag_pause`] is added to it.
 const FLAG_WATCHDOG: Duration = Duration::from_secs(30);
@@ -68,7 +69,7 @@ impl WorkerBuilder {
     ///
     /// The future only stops the worker. To stop the application when the worker fails, await [`Worker::stopping`].
     pub fn stop_on(self, future: impl Future + Send + 'static) -> Self {
-        let either = select(self.trigger, future.map(drop).boxed());
+        let either = select(self.trigger, Box::pin(future).map(drop));
         Self { trigger: either.map(drop).boxed().shared(), ..self }
     }
 
@@ -126,6 +127,7 @@ impl WorkerBuilder {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<BoxError> + 'static,
     {
+        let work = boxed_work(work);
         WorkerContext::spawn(self, |context| Ok(lead(context, work)))
     }
 
@@ -148,6 +150,7 @@ impl WorkerBuilder {
         F: Future<Output = Result<(), E>> + Send,
         E: Into<BoxError>,
     {
+        let work = boxed_work(work);
         WorkerContext::run(self, |context| lead(context, work))
     }
 

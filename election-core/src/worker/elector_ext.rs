@@ -74,6 +74,8 @@ pub trait ElectorExt: Elector {
         T: Send,
     {
         let elector = self.clone();
+        let work = Box::new(work);
+        let work = |leadership| Box::pin(work(leadership));
         async move {
             let leadership = campaign_until_elected(&*elector, candidate).await?;
             match work_and_resign(&*elector, None, leadership, work).await {

@@ -73,8 +73,8 @@ impl LeadershipGuard {
     ///
     /// # Cancel safety
     /// Dropping the future drops the work.
-    pub async fn run_until_lost<F: Future>(&self, work: F) -> Result<F::Output> {
-        self.run_while_leading(work).await
+    pub fn run_until_lost<F: Future>(&self, work: F) -> impl Future<Output = Result<F::Output>> {
+        self.run_while_leading(Box::pin(work))
     }
 }
 

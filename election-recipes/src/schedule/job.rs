@@ -66,7 +66,7 @@ impl Job {
 
     /// Makes the job stop when `future` completes, as [`WorkerBuilder::stop_on`] does.
     pub fn stop_on(self, future: impl Future + Send + 'static) -> Self {
-        Self { worker: self.worker.stop_on(future), ..self }
+        Self { worker: self.worker.stop_on(Box::pin(future)), ..self }
     }
 
     /// Makes the job start each tick at most once. A tick that fails or is interrupted is not repeated.

@@ -1,6 +1,6 @@
 //! The ways to start a [`Job`]: for every tick, for the tick that is due, and for a manual run.
 
-use election_core::recipe::{CandidateExt, ErrorExt, WorkerContext};
+use election_core::recipe::{CandidateExt, ErrorExt, WorkerContext, boxed_work};
 use election_core::{BoxError, Error, Result, Worker};
 
 use super::job::Job;
@@ -45,6 +45,7 @@ impl Job {
         E: Into<BoxError> + 'static,
     {
         let job = self.clone();
+        let work = boxed_work(work);
         WorkerContext::spawn(self.worker.clone(), |context| {
             Ok(async move { Runner::new(&job, Goal::Every, context, work).run().await })
         })
@@ -65,6 +66,7 @@ impl Job {
         E: Into<BoxError>,
     {
         let job = self.clone();
+        let work = boxed_work(work);
         WorkerContext::run(self.worker.clone(), move |context| async move {
             Runner::new(&job, Goal::Every, context, work).run().await
         })
@@ -103,6 +105,7 @@ impl Job {
         E: Into<BoxError>,
     {
         let job = self.clone();
+        let work = boxed_work(work);
         WorkerContext::run(self.worker.clone(), move |context| async move {
             let tick = job.tick_at(job.clock.now()).ok_or_else(|| {
                 Error::invalid_config(format!(
@@ -154,6 +157,7 @@ impl Job {
         E: Into<BoxError>,
     {
         let job = self.clone();
+        let work = boxed_work(work);
         let goal = match manual {
             Manual::Now => Goal::Now,
             Manual::Rerun(tick) => Goal::Again(Rerun { tick, is_forced: false }),

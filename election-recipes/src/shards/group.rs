@@ -109,7 +109,7 @@ impl ShardGroup {
     /// Makes the member stop when `future` completes, as [`WorkerBuilder::stop_on`] does.
     #[must_use]
     pub fn stop_on(self, future: impl Future + Send + 'static) -> Self {
-        Self { worker: self.worker.stop_on(future), ..self }
+        Self { worker: self.worker.stop_on(Box::pin(future)), ..self }
     }
 
     /// Sets the maximum number of shards that this process owns. The default is a number that one session can

@@ -61,6 +61,8 @@ impl ShardGroup {
         F: Future<Output = Result<(), E>> + Send + 'static,
         E: Into<BoxError> + 'static,
     {
+        let mut work = Box::new(work);
+        let work = move |shard, leadership| Box::pin(work(shard, leadership));
         WorkerContext::spawn(self.worker.clone(), |context| {
             self.validate(context.candidate())?;
             Ok(self.clone().run(context, work))

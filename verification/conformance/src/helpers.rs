@@ -369,3 +369,11 @@ pub(super) fn assert_no_overlap(last: Instant, first: Instant) {
         "SAFETY BROKEN: the old leader's check still succeeded {overlap:?} after the successor's"
     );
 }
+
+/// Awaits `future` while holding a buffer of 256 KiB, as an application's work may do.
+pub async fn large<F: Future>(future: F) -> F::Output {
+    let buffer = [0_u8; 256 * 1024];
+    let output = future.await;
+    std::hint::black_box(&buffer);
+    output
+}

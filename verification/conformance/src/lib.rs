@@ -80,5 +80,6 @@ pub mod worker;
 pub mod yielding;
 
 pub use fixture::{Fixture, Needs, Process};
+pub use helpers::large;
 pub use stalls::{Stalls, assert_not_expired};
 pub use suite::{Law, run};

@@ -66,6 +66,7 @@ const GATE: Suite = Suite {
             &[
                 "adapters::a_client_that_prepares_*",
                 "adapters::a_connection_that_is_in_a_transaction_*",
+                "adapters::the_large_futures_*",
                 "adapters::a_handover_needs_no_poll_*",
                 "adapters::leaders_follow_a_moved_address_*",
                 "adapters::the_response_to_another_statement_*",
