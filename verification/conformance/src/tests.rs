@@ -18,8 +18,9 @@ fn every_law_is_listed() {
     for file in fs::read_dir(dir).unwrap() {
         for line in fs::read_to_string(file.unwrap().path()).unwrap().lines() {
             let law = line.strip_prefix("pub async fn ").and_then(|rest| rest.split_once('('));
-            // A function with two fixtures is a helper.
-            if let Some((law, _)) = law.filter(|(_, parameters)| !parameters.contains("other:")) {
+            // A function with two fixtures, or a generic function, is a helper.
+            if let Some((law, _)) = law.filter(|(name, rest)| !rest.contains("other:") && !name.contains('<'))
+            {
                 assert!(listed(law), "the law {law} is not listed in suite.rs");
                 laws += 1;
             }
