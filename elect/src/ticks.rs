@@ -73,6 +73,9 @@ impl Ticks {
     /// counts.
     pub(crate) fn export(&self, election: &str, counted: &mut Counts) {
         report::progress(election, self.due, self.last_success);
+        if !self.scheduled {
+            report::nothing_due(election);
+        }
         let before = std::mem::replace(counted, self.counts);
         // Increment each counter by the difference since the previous call. If the coordination service lost
         // the job's record, the counts would restart from zero, and a counter set with `absolute` would stall.

@@ -531,6 +531,10 @@ async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> 
     for text in ["none (not scheduled)", " 0 finished  ", "(by hand)  b "] {
         assert!(status.stdout.contains(text), "{text}: {status:?}");
     }
+    let election = site.election("e");
+    let server = Server::start(&site, &[&election]).await?;
+    let due = format!("election_job_due_timestamp_seconds{{election=\"{election}\"}} NaN\n");
+    server.answers("/metrics", 200, &due).await?;
     Ok(())
 }
 
