@@ -301,7 +301,7 @@ impl<B: Backend> Elector for GenericElector<B> {
     async fn campaign(&self, candidate: Candidate) -> Result<Leadership> {
         let won = campaign_and_yield(&self.shared, &self.election, candidate).await;
         match &won {
-            Ok(leadership) => self.tracker.won(&self.election, leadership.token()),
+            Ok(leadership) => self.tracker.won(leadership),
             Err(error) if error.is_retryable() => self.shared.sessions.outage.begin(),
             Err(_) => {}
         }

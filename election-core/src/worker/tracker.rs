@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
-use crate::candidate::ElectionName;
 use crate::fencing::FencingToken;
+use crate::leadership::LeadershipHandle;
 use crate::session::deadline::SessionState;
 use crate::util::mutex::Mutex;
 
@@ -49,16 +49,19 @@ impl CandidacyTracker {
         self.0.lock().last_was_connected = is_connected;
     }
 
-    /// Notes that a campaign has won `token`, and logs an error if an earlier campaign won a higher token.
-    pub(crate) fn won(&self, election: &ElectionName, token: FencingToken) {
+    /// Notes that a campaign has won, and logs an error if an earlier campaign won a higher token.
+    pub(crate) fn won(&self, leadership: &LeadershipHandle) {
+        let token = leadership.token();
         let before = self.0.lock().token.replace(token);
-        if let Some(before) = before.filter(|before| *before > token) {
+        let Some(before) = before.filter(|before| *before > token) else { return };
+        // Log under a watchdog, because logging blocks if the stderr pipe is full.
+        leadership.under_watchdog(|| {
             tracing::error!(
-                %election, %token, %before,
+                election = %leadership.election(), %token, %before,
                 "the fencing token is lower than this process's previous token: the service was re-created or restored from \
                  a backup, and resources that have seen the higher token will reject this leader"
             );
-        }
+        });
     }
 }
 
@@ -120,5 +123,27 @@ impl Drop for TrackedCandidacy {
         if let Some(number) = self.withdrawal.get() {
             self.withdrawals.0.send_modify(|(_, pending)| _ = pending.remove(number));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CandidacyTracker;
+    use crate::util::test_log;
+    use crate::{Candidate, Result, memory};
+
+    #[tokio::test]
+    async fn a_token_that_is_lower_than_the_previous_one_is_logged() -> Result<()> {
+        test_log::start();
+        let tracker = CandidacyTracker::default();
+        let old = memory::Service::default().connect().elector("e")?;
+        let recreated = memory::Service::default().connect().elector("e")?;
+        for (elector, is_lower) in [(&old, false), (&old, false), (&recreated, true)] {
+            let leadership = elector.campaign(Candidate::default()).await?;
+            tracker.won(&leadership);
+            assert_eq!(test_log::text().contains("the fencing token is lower"), is_lower);
+            leadership.resign().await?;
+        }
+        Ok(())
     }
 }
