@@ -44,7 +44,7 @@ use axum::http::{StatusCode, Uri};
 use axum::middleware::{FromFn, Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
 use election_core::Backoff;
-use election_core::backend::should_log;
+use election_core::recipe::{should_log, status_in};
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use tokio::sync::watch;
@@ -118,8 +118,10 @@ impl LeaderLayer {
     /// leader's only work, start the worker with [`spawn_flag`](crate::WorkerBuilder::spawn_flag).
     ///
     /// The layer uses the worker's [status](Worker::status), and observes the election until its last clone is
-    /// dropped. Once the worker has ended, the layer applies `not_leader` to every request. The layer does not
-    /// route by shard: use [`ShardGroup::status`](crate::shards::ShardGroup::status) in the handler for that.
+    /// dropped. Once the worker has ended, the layer applies `not_leader` to every request.
+    ///
+    /// The layer does not know a request's shard, so it never treats the worker of a shard group as the leader.
+    /// Call [`ShardGroup::status`](crate::shards::ShardGroup::status) in the handler instead.
     ///
     /// # Panics
     /// If called outside a tokio runtime.
@@ -128,7 +130,7 @@ impl LeaderLayer {
         let elector = worker.elector();
         let (sender, route) = watch::channel(None);
         let layer = Self {
-            status: worker.status(),
+            status: status_in(&worker.status(), elector.election()),
             route,
             not_leader,
             drain: Duration::from_secs(2),

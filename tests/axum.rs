@@ -15,6 +15,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router};
 use election::axum::{LeaderLayer, NotLeader};
 use election::memory::Service;
+use election::shards::ShardGroup;
 use election::{Candidate, Coordinator, Leadership, LeadershipGuard, memory};
 use futures::{StreamExt, stream};
 use reqwest::{Client, Response, StatusCode, redirect};
@@ -231,6 +232,19 @@ async fn requests_are_not_forwarded_or_redirected_in_a_loop() {
         let (process, _leadership) = behind(alias.clone(), listener, not_leader).await;
         names_no_leader(process.address, if asked_by_that_name { &alias } else { "billing.example" }).await;
     }
+}
+
+#[tokio::test]
+async fn the_owner_of_some_shard_is_not_treated_as_the_leader() {
+    let group = ShardGroup::new(&Service::default().connect(), "e", 1).unwrap().settling_time(Duration::ZERO);
+    let worker = group.spawn(|_, _| std::future::pending::<election::Result<()>>()).unwrap();
+    assert_eq!(worker.status().changed().await, Some(true));
+    let app =
+        Router::new().route("/", get(async || "served")).layer(LeaderLayer::new(&worker, NotLeader::Refuse));
+    let listener = loopback().await;
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, app).into_future());
+    assert_eq!(client().get(url).send().await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
 }
 
 #[tokio::test]

@@ -60,8 +60,9 @@ impl WorkerContext {
         let notice = Arc::new(registry.shutdown_notice());
         let progress = registration.progress.clone();
         let shared_notice = notice.clone();
+        let name = elector.election();
         let status =
-            LeaderStatus::new(candidate.clone(), progress.clone(), registry.tracker(elector.election()));
+            LeaderStatus::new(name.clone(), candidate.clone(), progress.clone(), registry.tracker(name));
         let stop = async move {
             tokio::select! {
                 () = progress.reached(Phase::Stopping) => {}

@@ -23,8 +23,10 @@ impl LeadershipHandle {
     /// Returns a guard for a task or thread that may outlive the work. The worker, or
     /// [`lead`](crate::ElectorExt::lead), does not resign until all guards are dropped.
     ///
-    /// The guard's [`check`](Self::check) fails once the work has returned. Finish the current action then, and
-    /// drop the guard. A worker [fails](crate::Worker#work-that-does-not-stop) if it has to wait for more than five
+    /// The guard's [`check`](Self::check) behaves like this handle's, so it normally fails once the work has
+    /// returned. Finish the current action then, and drop the guard.
+    ///
+    /// A worker [fails](crate::Worker#work-that-does-not-stop) if it has to wait for more than five
     /// minutes. `lead` keeps waiting, and logs a warning every ten seconds.
     ///
     /// ```

@@ -36,6 +36,8 @@ pub struct LeaderStatus {
 
 /// The state that all statuses of one worker share.
 struct WorkerView {
+    /// The election in which the worker campaigns.
+    election: ElectionName,
     candidate: Candidate,
     progress: Progress,
     candidacies: Arc<CandidacyTracker>,
@@ -173,12 +175,30 @@ impl LeaderStatus {
         has_token || (!leader.value.is_empty() && *self.worker.candidate.value() == leader.value)
     }
 
+    /// Returns the election in which the worker campaigns. For a shard group, that is the election of its
+    /// members, `NAME.shards`.
+    #[must_use]
+    pub fn election(&self) -> &ElectionName {
+        &self.worker.election
+    }
+
     /// Creates the status of a new worker, whose records `candidacies` tracks.
-    pub(super) fn new(candidate: Candidate, progress: Progress, candidacies: Arc<CandidacyTracker>) -> Self {
+    pub(super) fn new(
+        election: ElectionName,
+        candidate: Candidate,
+        progress: Progress,
+        candidacies: Arc<CandidacyTracker>,
+    ) -> Self {
         candidacies.set_connected(false);
         let all = Arc::<Leaderships>::default();
-        let worker =
-            WorkerView { candidate, progress, candidacies, all: all.clone(), by_election: Mutex::default() };
+        let worker = WorkerView {
+            election,
+            candidate,
+            progress,
+            candidacies,
+            all: all.clone(),
+            by_election: Mutex::default(),
+        };
         Self { worker: Arc::new(worker), leaderships: all, seen: None }
     }
 

@@ -186,12 +186,17 @@ impl ShardGroup {
     /// # Errors
     /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the group has no such shard.
     pub fn elector(&self, shard: u32) -> Result<Arc<dyn Elector>> {
+        self.check_shard(shard)?;
+        self.coordinator.elector(&self.election_of(shard))
+    }
+
+    fn check_shard(&self, shard: u32) -> Result<()> {
         if shard >= self.shards {
             let why =
                 format!("the shard group {:?} has no shard {shard}: use 0 to {}", self.name, self.shards - 1);
             return Err(Error::invalid_config(why));
         }
-        self.coordinator.elector(&self.election_of(shard))
+        Ok(())
     }
 
     /// Returns a status that tells whether this process owns `shard`. `member` is the
@@ -202,9 +207,19 @@ impl ShardGroup {
     /// shard does not move in the middle of the request.
     ///
     /// # Errors
-    /// The errors of [`elector`](Self::elector).
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the group has no such shard, or if `member` is the
+    /// status of another worker.
     pub fn status(&self, member: &LeaderStatus, shard: u32) -> Result<LeaderStatus> {
-        Ok(status_in(member, self.elector(shard)?.election()))
+        self.check_shard(shard)?;
+        if *member.election() != self.election {
+            return Err(Error::invalid_config(format!(
+                "the status belongs to a worker in the election {:?}, not to a member of the shard group {:?}: pass the \
+                 status of the worker that the group's `spawn` returned",
+                member.election(),
+                self.name
+            )));
+        }
+        Ok(status_in(member, &ElectionName::new(self.election_of(shard))?))
     }
 
     /// Returns the owner of a shard, or `None` if the shard is vacant. The owner's value is the value of the

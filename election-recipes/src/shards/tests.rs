@@ -457,6 +457,8 @@ async fn the_status_of_a_shard_follows_only_that_shard() -> Result<()> {
     assert!(own.is_leader() && !other.is_leader());
     assert_eq!(own.changed().await, Some(true));
     assert_eq!(group.status(&first.status(), 2).unwrap_err().kind(), ErrorKind::InvalidConfig);
+    let stranger = world.service.connect().worker("billing").spawn_flag()?;
+    assert_eq!(group.status(&stranger.status(), 0).unwrap_err().kind(), ErrorKind::InvalidConfig);
 
     let guard = own.leadership().unwrap();
     let elector = world.service.connect().elector(guard.election().as_str())?;
