@@ -306,7 +306,8 @@ impl Coordinator {
     ///
     /// First, running workers are told to stop, as by [`Worker::shutdown`]. Nothing is released until their
     /// work has returned and all [guards](crate::LeadershipGuard) are dropped, so the work itself must not
-    /// await `close`.
+    /// await `close`. A [guard](LeadershipHandle::guard) under [`lead`](crate::ElectorExt::lead) is told to stop and
+    /// awaited in the same way.
     ///
     /// Next, any leadership obtained from [`campaign`](Elector::campaign) or
     /// [`lead`](crate::ElectorExt::lead) ends immediately. Its holder may be in the middle of an action, so

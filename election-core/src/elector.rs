@@ -102,6 +102,10 @@ pub trait Elector: fmt::Debug + Send + Sync {
 
     /// Joins the election's queue and waits until elected.
     ///
+    /// The caller owns the result, and shares it through [`Leadership::handle`]. For a
+    /// [status](crate::LeaderStatus) or the axum middleware, start a [`Worker`](crate::Worker) instead of calling
+    /// this method.
+    ///
     /// A process may run several concurrent campaigns in one election. Each is a separate candidacy.
     ///
     /// A waiting candidate keeps its place in the queue even while the future is not polled. However, if the

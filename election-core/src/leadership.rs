@@ -16,7 +16,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use claim::Claim;
-pub(crate) use claim::{Hold, LeaderRecord, Removed};
+pub(crate) use claim::{Hold, IssueHold, LeaderRecord, Removed};
 pub use handle::{LeadershipHandle, depose, until_renewed};
 pub use requests::next_save_sequence;
 use requests::not_leader;

@@ -17,12 +17,13 @@ use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
 use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
-use crate::leadership::{LeaderRecord, Leadership, Removed};
+use crate::leadership::{Hold, LeaderRecord, Leadership, Removed};
 use crate::session::deadline::{Loss, SessionState};
 use crate::stop_reason::StepDown;
 use crate::util::backoff::Backoff;
 use crate::util::mutex::Mutex;
 use crate::util::runtime::run_on;
+use crate::worker::registry::Phase;
 use crate::worker::tracker::TrackedCandidacy;
 
 /// Waits for a permit from the record's limiter for `operation`. Returns `None` if there is no such limiter.
@@ -159,6 +160,14 @@ impl<B: Backend> LeaderRecord for Candidacy<B> {
         self.request(Operation::Checkpoint, move |record| async move {
             record.save_checkpoint(token, sequence, value).await
         })
+    }
+
+    fn delay_close(&self) -> Result<BoxFuture<'static, Arc<Hold>>> {
+        let registration = self.context.coordinator.registry.register(self.context.election.clone())?;
+        Ok(Box::pin(async move {
+            registration.progress.reached(Phase::Stopping).await;
+            registration as Arc<Hold>
+        }))
     }
 
     fn step_down_requested(&self) -> BoxFuture<'static, StepDown> {

@@ -42,6 +42,10 @@ pub(crate) trait LeaderRecord: Send + Sync {
     /// keep the record alive.
     fn step_down_requested(&self) -> BoxFuture<'static, StepDown>;
 
+    /// Keeps the coordinator from closing until the returned future, or its output, is dropped. The future
+    /// completes when the coordinator is asked to close. Fails if that has already happened.
+    fn delay_close(&self) -> Result<BoxFuture<'static, Arc<Hold>>>;
+
     /// Returns the backend's record.
     fn as_any(&self) -> Arc<dyn Any + Send + Sync>;
 
@@ -58,6 +62,9 @@ pub(crate) type Removed = oneshot::Receiver<Result<()>>;
 
 /// What a `LeadershipGuard` holds. A worker or `lead` resigns only after the last reference to it is dropped.
 pub(crate) type Hold = dyn Send + Sync;
+
+/// Returns the [`Hold`] for a new guard.
+pub(crate) type IssueHold = dyn Fn() -> Result<Arc<Hold>> + Send + Sync;
 
 /// The value of `Claim::watchdog` when no watchdog timeout applies.
 const NEVER: u64 = u64::MAX;
@@ -101,7 +108,7 @@ pub(super) struct Extras {
     /// Notified when a waiting candidate asks for its turn.
     pub(super) turn_requested: Notify,
     /// Set when a worker or `lead` starts its work under this claim.
-    pub(super) hold: OnceLock<Weak<Hold>>,
+    pub(super) issuer: OnceLock<Weak<IssueHold>>,
     /// Cancelled when the claim ends.
     #[cfg(feature = "tokio-util")]
     pub(super) cancelled: OnceLock<tokio_util::sync::CancellationToken>,

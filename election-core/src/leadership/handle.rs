@@ -8,11 +8,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use tokio::time::sleep;
 #[cfg(feature = "tokio-util")]
 use tokio_util::sync::CancellationToken;
 
-use super::claim::{Claim, Hold};
+use super::claim::{Claim, Hold, IssueHold};
 use super::watchdog::{Wait, Watchdog};
 use crate::candidate::{Candidate, ElectionName};
 use crate::clock::Instant;
@@ -307,13 +308,18 @@ impl LeadershipHandle {
         self.claim.record.lock().as_ref().map(|record| record.as_any()).ok_or(Loss::Resigned)
     }
 
-    /// Lets all handles of this leadership issue guards, for as long as `hold` is alive.
-    pub(crate) fn set_hold(&self, hold: Weak<Hold>) {
-        let _ = self.claim.extras().hold.set(hold);
+    /// Lets all handles of this leadership issue guards, for as long as `issuer` is alive.
+    pub(crate) fn set_issuer(&self, issuer: Weak<IssueHold>) {
+        let _ = self.claim.extras().issuer.set(issuer);
     }
 
-    pub(crate) fn hold(&self) -> Option<&Weak<Hold>> {
-        self.claim.extras().hold.get()
+    pub(crate) fn issuer(&self) -> Option<&Weak<IssueHold>> {
+        self.claim.extras().issuer.get()
+    }
+
+    /// As [`LeaderRecord::delay_close`](super::LeaderRecord::delay_close).
+    pub(crate) fn delay_close(&self) -> Result<BoxFuture<'static, Arc<Hold>>> {
+        self.claim.record.lock().as_ref().ok_or(Loss::Resigned)?.delay_close()
     }
 
     /// Runs the work until it completes or the leadership is lost.

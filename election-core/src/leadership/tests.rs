@@ -29,6 +29,10 @@ impl Record {
 }
 
 impl LeaderRecord for Record {
+    fn delay_close(&self) -> Result<BoxFuture<'static, Arc<Hold>>> {
+        Ok(Box::pin(std::future::pending()))
+    }
+
     fn set_value(&self, _: Bytes) -> BoxFuture<'static, Result<()>> {
         unreachable!("set_value is covered by the conformance suite")
     }

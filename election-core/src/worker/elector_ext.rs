@@ -6,8 +6,6 @@ use std::sync::Arc;
 use super::lead::{Exit, campaign_until_elected, work_and_resign};
 use crate::candidate::Candidate;
 use crate::elector::Elector;
-#[cfg(doc)]
-use crate::error::ErrorKind;
 use crate::error::Result;
 use crate::leadership::LeadershipHandle;
 
@@ -52,7 +50,7 @@ pub trait ElectorExt: Elector {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::SessionLost`] if the leadership was lost before the work returned, [`ErrorKind::Closed`] if the coordinator
+    /// [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership was lost before the work returned, [`Closed`](crate::ErrorKind::Closed) if the coordinator
     /// was closed, and the non-retryable errors of [`campaign`](Elector::campaign). An unconfirmed resignation is only
     /// logged, because the work has completed.
     ///

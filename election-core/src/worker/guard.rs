@@ -28,13 +28,16 @@ impl LeadershipHandle {
     ///
     /// A worker [fails](crate::Worker#work-that-does-not-stop) if it has to wait for more than five
     /// minutes. `lead` keeps waiting, and logs a warning every ten seconds.
+    /// [`Coordinator::close`](crate::Coordinator::close) also tells the guards to stop, and waits for them.
+    ///
+    /// To get a guard for a cleanup after the work was told to stop, use [`ignoring_stop`](Self::ignoring_stop).
     ///
     /// ```
-    /// # use election_core::{memory, Candidate, ElectorExt, Error};
+    /// # use election_core::{memory, Candidate, ElectorExt, Error, LeadershipHandle};
     /// # tokio::runtime::Runtime::new().unwrap().block_on(async {
     /// # let elector = memory::Service::default().connect().elector("billing")?;
     /// # fn export(_: election_core::FencingToken) {}
-    /// let work = async |leadership: election_core::LeadershipHandle| {
+    /// let work = async |leadership: LeadershipHandle| {
     ///     let guard = leadership.guard()?;
     ///     // The next leader waits for this thread, even if the future of `lead` is dropped.
     ///     tokio::task::spawn_blocking(move || export(guard.token())).await.unwrap();
@@ -46,18 +49,19 @@ impl LeadershipHandle {
     ///
     /// # Errors
     /// - The [`Loss`] that [`check`](Self::check) returns, converted to an [`Error`].
+    /// - [`Closed`](ErrorKind::Closed) if the work has ended, or under `lead` if the coordinator is closing.
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the leadership came from
     ///   [`campaign`](crate::Elector::campaign). Its owner decides when to resign, so a guard could not delay that.
     pub fn guard(&self) -> Result<LeadershipGuard> {
-        let Some(hold) = self.hold() else {
+        let Some(issuer) = self.issuer() else {
             return Err(Error::new(ErrorKind::InvalidConfig, Operation::Lead).with_election(self.election()).with_message(
                 "a leadership from `campaign` has no guards: keep the `Leadership` until your tasks have finished, or use \
                  `lead` or a worker",
             ));
         };
-        let hold = self.check().and_then(|_| hold.upgrade().ok_or(Loss::Stopped(StopReason::Ended)));
-        let hold = hold.map_err(|loss| Error::from(loss).with_election(self.election()))?;
-        Ok(LeadershipGuard { handle: self.clone(), _hold: hold })
+        let issuer = self.check().and_then(|_| issuer.upgrade().ok_or(Loss::Stopped(StopReason::Ended)));
+        let issue = issuer.map_err(|loss| Error::from(loss).with_election(self.election()))?;
+        Ok(LeadershipGuard { handle: self.clone(), _hold: issue()? })
     }
 }
 

@@ -3,13 +3,14 @@
 use std::future::pending;
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
 use super::guard::LeadershipGuard;
 use super::registry::Registration;
 use super::status::{LeaderStatus, Shown};
+use crate::error::Result;
 use crate::leadership::ext::LeadershipExt;
-use crate::leadership::{Hold, Leadership, LeadershipHandle};
+use crate::leadership::{Hold, IssueHold, Leadership, LeadershipHandle};
 use crate::stop_reason::StopReason;
 use crate::util::log_throttle::warn_while_waiting;
 use crate::util::mutex::Mutex;
@@ -20,7 +21,7 @@ pub(super) struct PublishedLeadership {
     /// The hold contains a receiver, so the channel closes when the last guard is dropped.
     guards: watch::Sender<()>,
     /// Lets the leadership's handles issue guards. Cleared by `withdraw`.
-    hold: Option<Arc<Hold>>,
+    issuer: Option<Arc<IssueHold>>,
     /// Keeps the leadership visible in the worker's statuses. Cleared by `withdraw`.
     shown: Option<[Shown; 2]>,
     /// Keeps the coordinator from closing. `None` without a worker.
@@ -35,11 +36,15 @@ impl PublishedLeadership {
         let (guards, held) = watch::channel(());
         // The hold keeps the leadership alive if the worker is dropped. Dropping the last guard then resigns.
         let hold: Arc<Hold> = Arc::new((leadership.clone(), held));
-        handle.set_hold(Arc::downgrade(&hold));
         let (status, registration) = worker.unzip();
         let guard = LeadershipGuard { handle: handle.clone(), _hold: hold.clone() };
         let shown = status.map(|status| status.show(&guard));
-        Self { handle, leadership, guards, hold: Some(hold), shown, registration: registration.cloned() }
+        let issuer: Arc<IssueHold> = match worker {
+            Some(_) => Arc::new(move || Ok(hold.clone())),
+            None => Arc::new(move || delaying_close(&guard)),
+        };
+        handle.set_issuer(Arc::downgrade(&issuer));
+        Self { handle, leadership, guards, issuer: Some(issuer), shown, registration: registration.cloned() }
     }
 
     pub(super) fn handle(&self) -> &LeadershipHandle {
@@ -50,7 +55,7 @@ impl PublishedLeadership {
     pub(super) fn withdraw(&mut self) {
         self.handle.stop(StopReason::Ended);
         self.shown = None;
-        self.hold = None;
+        self.issuer = None;
         if !self.guards.is_closed() {
             let (election, released) = (self.handle.election().clone(), self.released());
             let (what, registration) =
@@ -86,6 +91,24 @@ impl PublishedLeadership {
         let leadership = self.leadership.lock().take();
         leadership.expect("it is taken only here")
     }
+}
+
+/// Returns a hold that also keeps the coordinator from closing, as a worker does for its own guards. If the
+/// coordinator is asked to close in the meantime, the work and the guards are told to stop.
+fn delaying_close(guard: &LeadershipGuard) -> Result<Arc<Hold>> {
+    let closing = guard.delay_close()?;
+    let handle = guard.handle.clone();
+    let (held, mut released) = oneshot::channel::<()>();
+    guard.wait_in_background(async move {
+        tokio::select! {
+            _ = &mut released => {}
+            _delay = closing => {
+                handle.stop(StopReason::Shutdown);
+                let _ = released.await;
+            }
+        }
+    });
+    Ok(Arc::new((guard.clone(), held)))
 }
 
 impl Drop for PublishedLeadership {

@@ -207,8 +207,8 @@ impl ShardGroup {
     /// shard does not move in the middle of the request.
     ///
     /// # Errors
-    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the group has no such shard, or if `member` is the
-    /// status of another worker.
+    /// [`InvalidConfig`](election_core::ErrorKind::InvalidConfig) if the group has no such shard, or if `member` is not
+    /// the status of a member of this group.
     pub fn status(&self, member: &LeaderStatus, shard: u32) -> Result<LeaderStatus> {
         self.check_shard(shard)?;
         if *member.election() != self.election {

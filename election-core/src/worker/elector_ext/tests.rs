@@ -379,6 +379,33 @@ async fn a_dropped_lead_resigns_after_its_guards() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn closing_stops_the_guards_of_lead_and_waits_for_them() {
+    for is_lead_dropped in [false, true] {
+        let (first, second) = two_processes();
+        let (sender, guard) = oneshot::channel();
+        let leading = tokio::spawn(first.elector("e").unwrap().lead(candidate("a"), |leadership| {
+            sender.send(leadership.guard().unwrap()).unwrap();
+            pending::<()>()
+        }));
+        let guard = guard.await.unwrap();
+        if is_lead_dropped {
+            leading.abort();
+        }
+        let closing = tokio::spawn(async move { first.close().await });
+        assert!(matches!(guard.cancelled().await, Loss::Stopped(_)));
+        let successor = second.elector("e").unwrap();
+        let mut campaign = successor.campaign(candidate("b"));
+        assert!(
+            timeout(SECOND * 60, &mut campaign).await.is_err(),
+            "it has closed in the middle of a request"
+        );
+        drop(guard);
+        closing.await.unwrap().unwrap();
+        drop(timeout(SECOND, campaign).await.unwrap().unwrap());
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_guard_is_issued_that_could_not_delay_the_resignation() {
     let (process, _) = two_processes();
     let elector = process.elector("e").unwrap();
