@@ -176,7 +176,7 @@ impl LeaderLayer {
             leader.value.clear();
             if !self.status.is_self(&leader) {
                 own.warn(
-                    "responding with 503, because another process leads but announces this process's address",
+                    "responding with 503, because another candidate leads but announces this process's address",
                 );
             }
         }
@@ -265,7 +265,10 @@ impl Route {
         let value = str::from_utf8(&leader.value).ok()?.trim_end_matches('/');
         let url = if value.contains("://") { value.to_owned() } else { format!("http://{value}") };
         let uri: Uri = url.parse().ok()?;
-        let (host, route) = (uri.host()?.trim_matches(['[', ']']), Self { leader: leader.clone(), url });
+        // A URI's host may contain characters that no host name does, such as `=` and `&`.
+        let is_valid = |host: &&str| host.chars().all(|c| c.is_ascii_alphanumeric() || "-._:%".contains(c));
+        let host = Some(uri.host()?.trim_matches(['[', ']'])).filter(is_valid)?;
+        let route = Self { leader: leader.clone(), url };
         let is_any_host = host.is_empty() || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified());
         if is_any_host || uri.port_u16() == Some(0) {
             route.warn("the leader announces a wildcard address, which other hosts cannot connect to");

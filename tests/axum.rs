@@ -250,8 +250,9 @@ async fn the_owner_of_some_shard_is_not_treated_as_the_leader() {
 #[tokio::test]
 async fn an_unreachable_leader_yields_503_with_retry_after() {
     let unused = loopback().await.local_addr().unwrap().to_string();
-    for (value, known) in [(unused, true), ("no address".to_owned(), false), (String::new(), false)] {
-        let (process, _leadership) = behind(value, loopback().await, NotLeader::Forward).await;
+    for (value, known) in [(&*unused, true), ("no address", false), ("shards=2&limit=9", false), ("", false)]
+    {
+        let (process, _leadership) = behind(value.to_owned(), loopback().await, NotLeader::Forward).await;
         let response = if known { answer(&process).await } else { whoami_at(&process, "").await };
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
         assert_eq!(response.headers()["retry-after"], "1");
