@@ -557,6 +557,7 @@ async fn a_postgres_outage_repeats_neither_a_finished_nor_a_running_job() -> Res
         let tick = has(&site, "ran", 1, "").await?.remove(0);
         link.cut().await?;
         site.go()?;
+        // The length of the outage: above the default TTL, and below the 15 s that the longer run takes.
         sleep(Duration::from_secs(12)).await;
         link.heal().await?;
         let ran = has(&site, "ran", 2, "").await?;

@@ -15,7 +15,9 @@ pub trait ElectorExt: Elector {
     ///
     /// Retryable campaign errors (the service is not up yet, the session was lost while waiting) are logged and retried
     /// indefinitely, with backoff. If the leadership is lost or the coordinator is closed, the work is dropped
-    /// immediately, because another process may already lead.
+    /// immediately, because another process may already lead. The exception is a close while a
+    /// [guard](LeadershipHandle::guard) is held: the work is first told to stop, and `lead` returns its output if it
+    /// returns before the close completes. Make that output show whether the work is complete.
     ///
     /// Two processes never run the work at the same time, provided that:
     ///
@@ -50,9 +52,11 @@ pub trait ElectorExt: Elector {
     /// ```
     ///
     /// # Errors
-    /// [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership was lost before the work returned, [`Closed`](crate::ErrorKind::Closed) if the coordinator
-    /// was closed, and the non-retryable errors of [`campaign`](Elector::campaign). An unconfirmed resignation is only
-    /// logged, because the work has completed.
+    /// - [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership was lost before the work returned.
+    /// - [`Closed`](crate::ErrorKind::Closed) if the coordinator was closed before the work returned.
+    /// - The non-retryable errors of [`campaign`](Elector::campaign).
+    ///
+    /// An unconfirmed resignation is only logged, because the work has completed.
     ///
     /// # Panics
     /// If the work panics, `lead` waits until every [`LeadershipGuard`] is dropped, resigns, and then resumes
