@@ -13,6 +13,7 @@
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 
 use bytes::Bytes;
+use election_core::backend::ErrorExt;
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, Txn, TxnOp};
 
@@ -42,7 +43,7 @@ fn unreadable(key: &str) -> Error {
     error::new(ErrorKind::Unexpected, OPERATION).with_message(format!(
         "the checkpoint {key} does not begin with the line `token=N,sequence=N`, so another program must have written it: \
          restore its value, or delete it with `etcdctl del {key}`"
-    ))
+    )).into_final()
 }
 
 /// Reads a checkpoint and its mod revision, at revision `not_before` or later. The revision is checked because even a

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{RequestLimiter, Retry, ServerList, should_log};
+use election_core::backend::{ErrorExt, RequestLimiter, Retry, ServerList, should_log};
 use election_core::clock::rounded;
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
@@ -346,7 +346,7 @@ impl ClusterId {
     /// Returns an error if the servers belong to different clusters, in which case no server may be used.
     pub(crate) fn conflict(&self, operation: Operation) -> Option<Error> {
         let conflict = self.known.borrow().conflict.clone()?;
-        Some(error::new(ErrorKind::InvalidConfig, operation).with_message(&*conflict))
+        Some(error::new(ErrorKind::InvalidConfig, operation).with_message(&*conflict).into_final())
     }
 
     /// Waits until the servers turn out to belong to different clusters, or to a cluster other than `id`. An

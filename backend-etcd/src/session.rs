@@ -139,11 +139,8 @@ impl SessionService for Etcd {
             .await
     }
 
-    /// Returns `true` only for a rejected password or certificate. Such a rejection is probably temporary,
-    /// because the same credentials worked when connecting. Denied access to an etcd key is a permanent
-    /// error: permissions are granted per key, so a successful connect does not show that the user ever had
-    /// access to it.
-    fn is_temporary_refusal(&self, error: &Error) -> bool {
+    /// etcd grants permissions per key, so denied access to a key concerns only one election.
+    fn rejects_client(&self, error: &Error) -> bool {
         error::is_tls_failure(error)
             || error.kind() == ErrorKind::PermissionDenied && !error::is_key_forbidden(error)
     }

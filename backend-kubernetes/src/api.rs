@@ -1,7 +1,6 @@
 //! [`Api`]: sends requests to the API server. Each request has a timeout and respects `Retry-After`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use election_core::backend::url::encode;
@@ -43,7 +42,6 @@ pub(crate) struct Api {
     resumes: Arc<Mutex<Instant>>,
     /// The longest wait for `Retry-After`, so that one throttled request cannot cause the loss of a leadership.
     longest_pause: Duration,
-    has_written: Arc<AtomicBool>,
 }
 
 impl Api {
@@ -57,14 +55,7 @@ impl Api {
             connection: Arc::new(connection),
             resumes: Arc::new(Mutex::new(Instant::now())),
             longest_pause: config.timing().attempt_timeout,
-            has_written: Arc::default(),
         })
-    }
-
-    /// Returns whether this process has stored a Lease. A successful write proves that the namespace existed.
-    /// A successful list does not, because listing also succeeds in a missing namespace.
-    pub(crate) fn has_written(&self) -> bool {
-        self.has_written.load(Relaxed)
     }
 
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
@@ -100,9 +91,7 @@ impl Api {
     }
 
     async fn write(&self, conflicts: &[u16], verb: &str, request: Request) -> Result<Option<Lease>> {
-        let stored = self.send_unless(conflicts, &self.action(verb), request).await?;
-        self.has_written.fetch_or(stored.is_some(), Relaxed);
-        Ok(stored)
+        self.send_unless(conflicts, &self.action(verb), request).await
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {

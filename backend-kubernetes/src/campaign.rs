@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Once};
 
 use bytes::Bytes;
-use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, log_waiting};
+use election_core::backend::{
+    CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, log_waiting,
+};
 use election_core::clock::Instant;
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
@@ -117,7 +119,7 @@ impl CandidateRecord for Contender {
                     "the value has {} bytes, but a waiting candidate can set at most {MAX_QUEUED_VALUE_BYTES}: shorten it",
                     value.len()
                 );
-                return Err(error(ErrorKind::InvalidConfig, why));
+                return Err(error(ErrorKind::InvalidConfig, why).into_final());
             }
             let set = lease.edit(&self.record.key(), |record| record.value = Some(ByteString(value.to_vec())))?;
             // Remember the value for the later writes that join the queue or take the Lease.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use election_core::backend::ErrorExt;
 use election_core::{Checkpoint, ElectionName, ErrorKind, FencingToken, Result};
 use serde::{Deserialize, Serialize};
 
@@ -350,7 +351,7 @@ impl ElectionLease {
                     "the annotation {CHECKPOINT} of the Lease {lease} is damaged: restore it, or remove it with \
                      `kubectl annotate lease {lease} {CHECKPOINT}-`"
                 );
-                Err(error(ErrorKind::Unexpected, why))
+                Err(error(ErrorKind::Unexpected, why).into_final())
             }
         }
     }

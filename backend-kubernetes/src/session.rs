@@ -21,7 +21,7 @@ use futures::future::join;
 
 use crate::api::{Api, retry};
 use crate::election::{Election, all, remove_records};
-use crate::error::{BACKEND, is_namespace_missing, is_over_quota};
+use crate::error::{BACKEND, is_over_quota};
 use crate::lease::{ElectionLease, Record};
 use crate::object::{ByteString, Lease, OwnerReference};
 use crate::revoker::Revoker;
@@ -238,17 +238,11 @@ impl SessionService for Kubernetes {
         Revoker { api: self.api.clone(), timing: self.timing }.remove(handle).await
     }
 
-    /// Returns whether a refusal may go away by itself. A denial is temporary if this process was earlier
-    /// found to have the permission. Otherwise it is permanent: `connect` also succeeds for a process that
-    /// may only read. A missing namespace is temporary if a write to the namespace has succeeded before,
-    /// because the namespace is probably being restored.
-    fn is_temporary_refusal(&self, error: &Error) -> bool {
-        match error.kind() {
-            ErrorKind::PermissionDenied => {
-                self.permissions.are_complete() || error.operation() == Operation::Observe
-            }
-            _ => is_namespace_missing(error) && self.api.has_written(),
-        }
+    /// `connect` also succeeds for a process that may only read, so a denied write concerns the whole client only
+    /// if the process was found to have the permissions.
+    fn rejects_client(&self, error: &Error) -> bool {
+        error.kind() == ErrorKind::PermissionDenied
+            && (self.permissions.are_complete() || error.operation() == Operation::Observe)
     }
 
     async fn stop(&self) {

@@ -85,7 +85,7 @@ impl fmt::Display for ForeignResponse {
 impl StdError for ForeignResponse {}
 
 pub(crate) fn foreign_response(operation: Operation) -> Error {
-    invalid(ForeignResponse.to_string()).with_source(ForeignResponse).during(operation)
+    invalid(ForeignResponse.to_string()).with_source(ForeignResponse).during(operation).into_final()
 }
 
 /// Returns whether a pooler has confused our prepared statements with those of other clients.
@@ -205,7 +205,10 @@ pub(crate) fn from_client(error: BoxError, operation: Operation) -> Error {
             .unwrap_or_else(|| classify(&code));
         let error = ServerError { code, message, source: error };
         let message = format!("{error}: {advice}");
-        return Error::new(kind, operation).with_backend(BACKEND).with_message(message).with_source(error);
+        let error =
+            Error::new(kind, operation).with_backend(BACKEND).with_message(message).with_source(error);
+        let is_final = has_code(&error, &[REJECTED_SETTING]) || is_mixed_up(&error);
+        return if is_final { error.into_final() } else { error };
     }
     // tokio-postgres names only the step that failed; the reason is in its source.
     let cause = error.source().map_or_else(|| error.to_string(), ToString::to_string);

@@ -249,9 +249,8 @@ impl SessionService for Postgres {
         self.database.end_if_exists(handle).await
     }
 
-    /// A missing schema or database can be temporary, because a restore drops and recreates it. Similarly, a pooler
-    /// that is being reconfigured may not know the database.
-    fn is_temporary_refusal(&self, error: &Error) -> bool {
+    /// All elections share the permissions, the database, the schema and the pooler.
+    fn rejects_client(&self, error: &Error) -> bool {
         error.kind() == ErrorKind::PermissionDenied || is_missing(error) || has_code(error, &[OF_POOLER])
     }
 

@@ -66,7 +66,7 @@ impl<C: Settings> SessionService for Driver<C> {
             let _ = session.process.connection.delete(&session.id.key()).await;
             return Err(error);
         }
-        session.process.connection.has_worked.store(true, Ordering::SeqCst);
+        session.process.is_tested.store(true, Ordering::SeqCst);
         Ok(session)
     }
 
@@ -97,6 +97,11 @@ impl<C: Settings> SessionService for Driver<C> {
         self.process.connection.end_if_exists(handle).await
     }
 
+    /// All elections share the store, its settings and its permissions.
+    fn rejects_client(&self, error: &Error) -> bool {
+        matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidConfig)
+    }
+
     fn id(session: &Watcher) -> String {
         session.id.as_str().into()
     }
@@ -116,11 +121,7 @@ async fn prepare(session: &Watcher, created: Version) -> Result<()> {
         session.retry().run(|| session.write()).await?;
         let why = "the store's listing omits a key that was just written, or shows another version of it: use a \
                    store with consistent listings, and without a cache in front of it";
-        // If an earlier session has worked with these settings, treat the problem as transient.
-        return Err(error(
-            if session.is_first { ErrorKind::InvalidConfig } else { ErrorKind::Unavailable },
-            why,
-        ));
+        return Err(error(ErrorKind::InvalidConfig, why));
     }
     // After a loss of data, elections wait for `max_ttl`, so that earlier leaders have stopped. This read
     // starts that wait. It must follow a confirmed write of this session, because only such a write shows

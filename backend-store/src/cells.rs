@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::random;
+use election_core::backend::{ErrorExt, random};
 use election_core::{CandidateStatus, Error, ErrorKind, FencingToken, Leader, Result, Timing};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
@@ -250,7 +250,7 @@ pub(crate) fn decode<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T> 
             format!(
                 "the store's key {key:?} has format {format}, but this version reads format {FORMAT}: upgrade this process"
             ),
-        )),
+        ).into_final()),
     }
 }
 

@@ -104,7 +104,7 @@ pub(crate) fn validate_max_ttl(ttl: Duration, max_ttl: Duration) -> Result<()> {
         return Err(Error::invalid_config(format!(
             "ttl is {ttl:?}, which exceeds max_ttl of {max_ttl:?}: lower `ttl`, or raise `max_ttl` in all candidates. \
              After the store restarts, no leader is elected until `max_ttl` has passed"
-        )));
+        )).into_final());
     }
     Ok(())
 }

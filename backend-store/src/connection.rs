@@ -3,12 +3,11 @@
 use std::collections::HashSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use election_core::backend::{ErrorExt, Mutex, ProbeResult, Retry};
 use election_core::clock::rounded;
-use election_core::{Error, ErrorKind, Result};
+use election_core::{ErrorKind, Result};
 use futures::future::{BoxFuture, FutureExt, Shared};
 use futures::stream::{BoxStream, StreamExt};
 use tokio::sync::SetOnce;
@@ -27,19 +26,12 @@ pub(crate) struct Connection {
     /// generations (the periods between losses of data) in order.
     attempt: Mutex<Option<Attempt>>,
     generations: Arc<Mutex<Generations>>,
-    /// Set when the first session is open.
-    pub(crate) has_worked: Arc<AtomicBool>,
 }
 
 impl Connection {
     pub(crate) fn new(config: Config) -> Result<Self> {
         validate(&config.session, config.poll)?;
-        Ok(Self {
-            config,
-            attempt: Mutex::default(),
-            generations: Arc::default(),
-            has_worked: Arc::default(),
-        })
+        Ok(Self { config, attempt: Mutex::default(), generations: Arc::default() })
     }
 
     /// Returns the store, after opening it if necessary.
@@ -54,10 +46,8 @@ impl Connection {
             Some((_, Some(Err(_)))) | None => self.config.session.timeout,
         };
         let (config, generations) = (self.config.clone(), self.generations.clone());
-        let has_worked = self.has_worked.clone();
         let open = async move {
-            let store = within(limit, async { (config.open)().await }).await;
-            let mut store = store.map_err(|error| retryable_if_worked(error, &has_worked))?;
+            let mut store = within(limit, async { (config.open)().await }).await?;
             let generation = store.generation();
             generations.lock().saw(&generation)?;
             let changes = store.changes().fuse().boxed().into();
@@ -66,7 +56,6 @@ impl Connection {
                 generation,
                 changes,
                 limit: config.request_timeout(),
-                has_worked,
                 failed: SetOnce::new(),
             }))
         };
@@ -128,7 +117,6 @@ pub(crate) struct Link {
     pub(crate) generation: Option<String>,
     changes: tokio::sync::Mutex<BoxStream<'static, Change>>,
     limit: Duration,
-    has_worked: Arc<AtomicBool>,
     failed: SetOnce<()>,
 }
 
@@ -136,9 +124,8 @@ impl Link {
     /// Awaits a request to this store with a timeout. On an error, marks the link as failed so that it is
     /// replaced.
     pub(crate) async fn send<T>(&self, request: BoxFuture<'_, Result<T, StoreError>>) -> Result<T> {
-        within(self.limit, request).await.map_err(|error| {
+        within(self.limit, request).await.inspect_err(|_| {
             let _ = self.failed.set(());
-            retryable_if_worked(error, &self.has_worked)
         })
     }
 
@@ -153,17 +140,6 @@ impl Link {
             let _ = self.failed.set(());
         }
         change
-    }
-}
-
-/// Makes a configuration error retryable if the same settings have worked before. The cause is then a
-/// transient state of the store, such as a failover.
-fn retryable_if_worked(cause: Error, has_worked: &AtomicBool) -> Error {
-    match cause.kind() {
-        ErrorKind::InvalidConfig if has_worked.load(Ordering::SeqCst) => {
-            error(ErrorKind::Unavailable, cause.reason())
-        }
-        _ => cause,
     }
 }
 
@@ -205,7 +181,7 @@ impl Generations {
                 ErrorKind::InvalidConfig,
                 "the store has switched back to an earlier server or data set, so there may be two leaders: make sure that its \
                  address leads to only one primary, and restart this process",
-            ));
+            ).into_final());
         }
         Ok(())
     }

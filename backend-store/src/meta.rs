@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use election_core::backend::{pad_for_drift, time_left};
+use election_core::backend::{ErrorExt, pad_for_drift, time_left};
 use election_core::clock::unix_micros;
 use election_core::{ErrorKind, Result};
 use futures::FutureExt;
@@ -47,7 +47,7 @@ pub(crate) async fn check_max_ttl(session: &Session) -> Result<()> {
                      `election` with your `root`)",
                     Duration::from_millis(stored.into())
                 );
-                Err(error(ErrorKind::InvalidConfig, why))
+                Err(error(ErrorKind::InvalidConfig, why).into_final())
             }
             None => write(session, meta, version).await?.then_some(()).ok_or_else(|| {
                 error(

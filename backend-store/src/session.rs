@@ -2,10 +2,10 @@
 //! store may have lost data, which starts a new [`Generation`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{Mutex, RequestLimiter, Retry, SessionState, should_log};
+use election_core::backend::{ErrorExt, Mutex, RequestLimiter, Retry, SessionState, should_log};
 use election_core::clock::{Clock, Instant, unix_micros};
 use election_core::{ErrorKind, Loss, Operation, Result};
 use futures::future::join_all;
@@ -27,6 +27,8 @@ pub(crate) const IN_FLIGHT: usize = 16;
 pub(crate) struct Process {
     pub(crate) connection: Connection,
     pub(crate) limiter: RequestLimiter,
+    /// Whether a session has been opened. The first session tests the store.
+    pub(crate) is_tested: AtomicBool,
     clock: Arc<dyn Clock>,
     highest_token: AtomicU64,
 }
@@ -36,6 +38,7 @@ impl Process {
         Ok(Self {
             connection: Connection::new(config)?,
             limiter: RequestLimiter::new(IN_FLIGHT),
+            is_tested: false.into(),
             clock,
             highest_token: 0.into(),
         })
@@ -92,7 +95,7 @@ impl Session {
             id: SessionId::new(config.session.ttl),
             state: SessionState::new(process.clock.clone(), config.timing(), now),
             generation: Generation::new(generation),
-            is_first: !process.connection.has_worked.load(Ordering::SeqCst),
+            is_first: !process.is_tested.load(Ordering::SeqCst),
             serials: 0.into(),
             timers: Mutex::new(Timers::new(config.session.drift)),
             timers_changed: Notify::new(),
@@ -124,7 +127,7 @@ impl Session {
                     "the store has overwritten a key although the write's condition ({what}) was false, so several candidates could \
                      lead: use a store, or a version of the store, that supports conditional writes"
                 );
-                return Err(error(ErrorKind::InvalidConfig, why));
+                return Err(error(ErrorKind::InvalidConfig, why).into_final());
             }
         }
         self.process.connection.delete("probe").await?;
@@ -141,7 +144,7 @@ impl Session {
         if winners.len() > 1 && self.state.valid().is_ok() {
             let why = "the store has accepted two writes from one version of a key, although only one may succeed, so two \
                        candidates could lead: use a store, or a release of the store, whose conditional writes are atomic";
-            return Err(error(ErrorKind::InvalidConfig, why));
+            return Err(error(ErrorKind::InvalidConfig, why).into_final());
         }
         self.confirmed.lock().0 = winners.pop().or(expected);
         Ok(())
@@ -165,7 +168,7 @@ impl Session {
     pub(crate) async fn write(&self) -> Result<Version> {
         let key = self.id.key();
         let (mut expected, renewals) = self.confirmed.lock().clone();
-        let is_starting = !self.process.connection.has_worked.load(Ordering::SeqCst);
+        let is_starting = !self.process.is_tested.load(Ordering::SeqCst);
         // Counts the writes at startup for which the store reported a conflict although the cell was
         // unchanged. In a real conflict another write would have changed the cell, so repeated rejections
         // indicate a faulty store.
@@ -203,7 +206,7 @@ impl Session {
             let why = "the store rejects conditional writes although their condition holds (some versions of Ceph \
                        reject every quoted ETag in `If-Match`): remove any cache or proxy, upgrade the store, or use \
                        another store";
-            return Err(error(ErrorKind::InvalidConfig, why));
+            return Err(error(ErrorKind::InvalidConfig, why).into_final());
         }
         Err(error(
             ErrorKind::Unavailable,
@@ -221,7 +224,7 @@ impl Session {
     pub(crate) async fn link(&self) -> Result<Arc<Link>> {
         let link = self.process.connection.link().await;
         let link = link.inspect_err(|error| {
-            if error.kind() == ErrorKind::InvalidConfig {
+            if error.is_final() {
                 self.state.end(Loss::SessionExpired);
             }
         })?;

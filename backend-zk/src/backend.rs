@@ -206,9 +206,8 @@ impl SessionService for Zk {
         Ok(found)
     }
 
-    /// Counts only the rejection of a new session as temporary. Any other denial may be permanent: each znode
-    /// has its own ACL, so having connected does not show that we ever had access to that znode.
-    fn is_temporary_refusal(&self, error: &Error) -> bool {
+    /// Each znode has its own ACL, so only the rejection of a new session concerns the whole client.
+    fn rejects_client(&self, error: &Error) -> bool {
         error.kind() == ErrorKind::PermissionDenied && error.operation() == Operation::Connect
     }
 

@@ -5,7 +5,7 @@
 
 use std::sync::OnceLock;
 
-use election_core::backend::Mutex;
+use election_core::backend::{ErrorExt, Mutex};
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 use zookeeper_client as zk;
 
@@ -237,7 +237,7 @@ fn decode(path: &str, data: &[u8]) -> Result<Checkpoint> {
             ),
             _ => format!("{path} does not begin with the line `{FORMAT} TOKEN`: correct or delete the znode"),
         };
-        Error::new(ErrorKind::Unexpected, Operation::Checkpoint).with_message(why)
+        Error::new(ErrorKind::Unexpected, Operation::Checkpoint).with_message(why).into_final()
     })
 }
 

@@ -173,23 +173,21 @@ impl<B: Backend> Driver for Shared<B> {
 
     async fn leaders(self: Arc<Self>, prefix: String) -> Result<BTreeMap<ElectionName, Leader>> {
         let shared = self.clone();
-        self.request(
-            Operation::Observe,
-            async move { shared.backend.leaders(&shared.sessions, &prefix).await },
-        )
-        .await
+        let list = async move { shared.backend.leaders(&shared.sessions, &prefix).await };
+        self.request(Operation::Observe, None, list).await
     }
 
     async fn checkpoints(self: Arc<Self>) -> Result<Vec<ElectionName>> {
         let shared = self.clone();
-        self.request(Operation::Observe, async move { shared.backend.checkpoints(&shared.sessions).await })
-            .await
+        let list = async move { shared.backend.checkpoints(&shared.sessions).await };
+        self.request(Operation::Observe, None, list).await
     }
 
     async fn checkpoint(self: Arc<Self>, election: ElectionName) -> Result<Checkpoint> {
         let shared = self.clone();
-        let read = async move { shared.backend.checkpoint(&shared.sessions, &election).await };
-        self.request(Operation::Checkpoint, read).await
+        let name = election.clone();
+        let read = async move { shared.backend.checkpoint(&shared.sessions, &name).await };
+        self.request(Operation::Checkpoint, Some(&election), read).await
     }
 
     async fn remove_checkpoint(self: Arc<Self>, election: ElectionName) -> Result<()> {
@@ -202,12 +200,13 @@ impl<B: Backend> Driver for Shared<B> {
                 "cannot remove the checkpoint while the election has candidates, which would lose their progress: stop them first",
             ))
         };
-        self.request(Operation::Checkpoint, remove).await
+        self.request(Operation::Checkpoint, None, remove).await
     }
 
     async fn service_warning(self: Arc<Self>, election: ElectionName) -> Result<Option<String>> {
         let shared = self.clone();
-        self.request(Operation::Observe, async move { shared.backend.service_warning(&election).await }).await
+        let read = async move { shared.backend.service_warning(&election).await };
+        self.request(Operation::Observe, None, read).await
     }
 
     async fn transfer(

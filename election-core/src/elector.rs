@@ -125,7 +125,8 @@ pub trait Elector: fmt::Debug + Send + Sync {
     /// - [`SessionLost`](crate::ErrorKind::SessionLost) if the session or the candidate's record disappeared
     ///   while the candidate was waiting.
     ///
-    /// `PermissionDenied`, `InvalidConfig` and `Closed` are not retryable.
+    /// `Closed` is not retryable. Nor are `PermissionDenied`, `InvalidConfig` and `Unexpected`, which
+    /// [rarely occur](crate::ErrorKind#which-errors-end-a-worker) once this process has joined the election.
     ///
     /// # Cancel safety
     /// Dropping the future at any point withdraws the candidacy: within a round trip if the service is reachable,

@@ -9,10 +9,32 @@ use std::sync::Arc;
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Why an operation failed.
+///
+/// # Which errors end a worker
+/// At startup, an error that is not [retryable](Self::is_retryable) usually means a wrong configuration, and
+/// ends the worker. In a running service, the same error usually means that an operator has changed something,
+/// and will change it back. So once a process has joined an election, the coordinator reports every error of
+/// the service in that election as [`Unavailable`](Self::Unavailable), with the original kind in the message.
+/// The same applies to an observer after its first event, and to a rejected login after a successful one.
+///
+/// Only these errors stay final, because they show that a safety assumption is broken, or that no retry can
+/// help:
+///
+/// - The `max_ttl` of Redis or another store differs from this process's, or `ttl` exceeds PostgreSQL's.
+/// - A store fails the test of its conditional writes.
+/// - The address leads to two etcd clusters, to two Raft or Paxos groups, to a re-created Raft group, or back
+///   to a Redis server that had been replaced.
+/// - A record, a checkpoint or the schema has an unknown format.
+/// - A PostgreSQL pooler mixes up the prepared statements of its clients.
+/// - The Raft group rejects this process's own member for good.
+/// - The caller's own argument is invalid, the coordinator is [closed](Self::Closed), or its task has panicked.
+///
+/// A request of a leadership that has ended also keeps its kind, [`NotLeader`](Self::NotLeader).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The coordination service cannot be reached, or has no quorum. Retryable.
+    /// The coordination service cannot be reached, has no quorum, or
+    /// [refuses a process that it accepted earlier](Self#which-errors-end-a-worker). Retryable.
     Unavailable,
     /// The service did not answer in time. The operation may or may not have taken
     /// effect. Retryable.
@@ -25,9 +47,6 @@ pub enum ErrorKind {
     /// work and campaign again.
     NotLeader,
     /// The credentials or the certificate were rejected, or lack the required permissions.
-    ///
-    /// After a coordinator has authenticated successfully once, a rejected login is reported as
-    /// [`Unavailable`](Self::Unavailable) instead, so that workers survive a credential rotation.
     PermissionDenied,
     /// A setting, name or value is invalid. The message names the invalid item and the limit that it
     /// violates.
@@ -161,6 +180,7 @@ struct Inner {
     election: Option<Arc<str>>,
     message: Option<String>,
     source: Option<Source>,
+    is_final: bool,
 }
 
 impl Error {
@@ -168,7 +188,15 @@ impl Error {
     /// or a test. `kind` decides whether a worker [retries](Self::is_retryable) the operation.
     #[must_use]
     pub fn new(kind: ErrorKind, operation: Operation) -> Self {
-        let inner = Inner { kind, operation, backend: None, election: None, message: None, source: None };
+        let inner = Inner {
+            kind,
+            operation,
+            backend: None,
+            election: None,
+            message: None,
+            source: None,
+            is_final: false,
+        };
         Self(Box::new(inner))
     }
 
@@ -257,6 +285,15 @@ pub trait ErrorExt: Sized {
     #[must_use]
     fn during(self, operation: Operation) -> Self;
 
+    /// Keeps the coordinator from making this error retryable. Use this only for the
+    /// [listed errors](ErrorKind#which-errors-end-a-worker), and add any new one to that list.
+    #[must_use]
+    fn into_final(self) -> Self;
+
+    /// Returns whether this error ends a worker even after it has joined its election.
+    #[must_use]
+    fn is_final(&self) -> bool;
+
     /// Returns the message and the source on one line, without the backend, operation, election and kind. Use
     /// this to quote the error in another error's message.
     #[must_use]
@@ -276,6 +313,15 @@ impl ErrorExt for Error {
     fn during(mut self, operation: Operation) -> Self {
         self.0.operation = operation;
         self
+    }
+
+    fn into_final(mut self) -> Self {
+        self.0.is_final = true;
+        self
+    }
+
+    fn is_final(&self) -> bool {
+        self.0.is_final || self.0.kind == ErrorKind::Closed
     }
 
     fn reason(&self) -> String {

@@ -50,5 +50,5 @@ mod property_tests;
 #[cfg(test)]
 mod tests;
 
-pub use backend::{Memory, crash, delay_requests, expire, heal, sever};
+pub use backend::{Memory, crash, delay_requests, expire, fail_requests, heal, sever};
 pub use service::{Builder, Service};

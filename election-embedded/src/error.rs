@@ -1,5 +1,6 @@
 //! Maps the errors of the network and the state machine to [`Error`].
 
+use election_core::backend::ErrorExt;
 use election_core::{Error, ErrorKind, Operation};
 
 use crate::network::{CallError, ClusterError, Failure, HandshakeError, TlsError};
@@ -50,14 +51,33 @@ fn kind(error: &CallError) -> ErrorKind {
     }
 }
 
-/// Converts the error of a failed request to the group.
-pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
-    let kind = if error.is_transient() { ErrorKind::Unavailable } else { kind(&error.last) };
-    let converted = Error::new(kind, operation).with_message(error.to_string());
-    if kind == ErrorKind::PermissionDenied { converted.with_source(error.last.clone()) } else { converted }
+/// Returns whether the error shows that there are two groups, or that this process's own member must not run.
+fn is_final(error: &CallError) -> bool {
+    matches!(
+        error,
+        CallError::ClusterRecreated { .. }
+            | CallError::TwoClusters(_)
+            | CallError::Failure(Failure::Removed(_))
+            | CallError::Refused(
+                HandshakeError::Incarnation { .. }
+                    | HandshakeError::Removed { .. }
+                    | HandshakeError::DataLost { .. }
+                    | HandshakeError::DuplicateProcess { .. }
+            )
+    )
 }
 
-pub(crate) fn is_rejected_certificate(error: &Error) -> bool {
+/// Converts the error of a failed request to the group.
+pub(crate) fn group(error: &ClusterError, operation: Operation) -> Error {
+    let converted = Error::new(kind(&error.last), operation).with_message(error.to_string());
+    if converted.is_retryable() {
+        return converted;
+    }
+    let converted = converted.with_source(error.last.clone());
+    if is_final(&error.last) { converted.into_final() } else { converted }
+}
+
+pub(crate) fn is_failed_handshake(error: &Error) -> bool {
     matches!(error.downcast_ref(), Some(CallError::Tls(_) | CallError::Refused(_)))
 }
 
@@ -88,7 +108,9 @@ pub(crate) fn refusal_kind(refusal: Refusal) -> ErrorKind {
 
 /// Converts the state machine's refusal of a command into an error.
 pub(crate) fn refusal(refusal: Refusal, operation: Operation) -> Error {
-    Error::new(refusal_kind(refusal), operation).with_message(refusal.to_string())
+    let error = Error::new(refusal_kind(refusal), operation).with_message(refusal.to_string());
+    let is_invalid_argument = error.kind() == ErrorKind::InvalidConfig;
+    if is_invalid_argument { error.into_final() } else { error }
 }
 
 /// Returns the error for a response of the wrong type, which indicates a bug.

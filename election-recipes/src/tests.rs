@@ -1,5 +1,7 @@
 //! Tests of the behaviour that all kinds of worker share: plain workers, leader flags, shard groups and jobs.
 
+mod refusals;
+
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};

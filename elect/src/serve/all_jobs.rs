@@ -42,13 +42,15 @@ pub(super) async fn follow(
     let mut searches = pin!(pauses.then(sleep).then(|()| search(coordinator)));
     let mut tracked = BTreeMap::<ElectionName, (Arc<Tracker>, AbortHandle)>::new();
     let mut running = FuturesUnordered::new();
+    let mut has_listed = false;
     loop {
         let found = tokio::select! {
             Some(found) = searches.next() => found,
             Some(_) = running.next() => continue,
         };
+        has_listed |= found.is_ok();
         let found = match found {
-            Err(error) if error.is_retryable() => {
+            Err(error) if error.is_retryable() || (has_listed && !error.is_final()) => {
                 if should_log(&error.reason()) {
                     tracing::warn!(%error, "cannot list the jobs, retrying");
                 }

@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
+use metrics::counter;
 use tokio::time::Instant;
 
 use crate::error::{Error, ErrorExt, ErrorKind};
@@ -22,23 +23,8 @@ impl Outage {
         self.was_accepted.store(true, Relaxed);
     }
 
-    /// Converts a refusal into a retryable error, if the service has accepted this process before. The operator is
-    /// probably rotating the credentials, and ending every worker would turn that into an outage of the application.
-    pub(crate) fn classify(&self, error: Error, is_temporary: impl FnOnce(&Error) -> bool) -> Error {
-        if error.is_retryable() || !self.was_accepted.load(Relaxed) || !is_temporary(&error) {
-            return error;
-        }
-        let advice = match error.kind() {
-            ErrorKind::PermissionDenied => {
-                ". Credential files are reloaded automatically, but a new password in the URL needs a restart"
-            }
-            _ => "",
-        };
-        let why = format!(
-            "the service accepted this process earlier, but refuses it now: {}{advice}",
-            error.reason()
-        );
-        error.with_kind(ErrorKind::Unavailable).with_message(why)
+    pub(crate) fn was_accepted(&self) -> bool {
+        self.was_accepted.load(Relaxed)
     }
 
     /// Starts an outage, after a lost session or a failure to connect or to campaign. The outage lasts until
@@ -59,4 +45,25 @@ impl Outage {
     pub(crate) fn seen_now(&self) {
         *self.last_seen.lock() = Some(Instant::now());
     }
+}
+
+/// Makes an error of the service retryable if the same request `has_worked` before, unless the error is
+/// [final](ErrorKind#which-errors-end-a-worker). An operator has probably changed something and will change it
+/// back. Ending every worker would turn that into an outage of the application.
+pub(crate) fn retryable_if(has_worked: bool, error: Error) -> Error {
+    if !has_worked || error.is_retryable() || error.is_final() {
+        return error;
+    }
+    let kind = error.kind();
+    counter!("election_refusals_total", "kind" => kind.to_string().replace(' ', "_")).increment(1);
+    let advice = match kind {
+        ErrorKind::PermissionDenied => {
+            ". Credential files are reloaded automatically, but a new password in the URL needs a restart"
+        }
+        _ => "",
+    };
+    let reason = error.reason();
+    let why =
+        format!("the service accepted this process earlier, but refuses it now ({kind}): {reason}{advice}");
+    error.with_kind(ErrorKind::Unavailable).with_message(why)
 }

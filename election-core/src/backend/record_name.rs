@@ -4,7 +4,7 @@
 //! `worker-1!2` has format 2. Increment the format only for a change that could make an older version lead at
 //! the same time as a newer version, or wait forever.
 
-use crate::error::{Error, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 
 /// Returns the candidate's id from a record name, without any fields or format suffix.
 pub fn record_id(name: &str) -> &str {
@@ -21,5 +21,5 @@ pub fn check_record_format(name: &str) -> Result<()> {
     Err(Error::new(ErrorKind::Unexpected, Operation::Campaign).with_message(format!(
         "the record of candidate {id:?}, which is ahead in the queue, has format {format}, and this version reads format 1: \
          upgrade this process"
-    )))
+    )).into_final())
 }

@@ -25,6 +25,10 @@ use crate::util::runtime::try_runtime;
 /// is blocked. Their errors need not name the backend, the operation or the election: the coordinator adds
 /// these.
 ///
+/// A backend gives each error the kind that it would have at startup, and marks the few that are
+/// [final](super::ErrorExt::into_final). Once an election has worked, the coordinator
+/// [makes all others retryable](crate::ErrorKind#which-errors-end-a-worker).
+///
 /// The library runs internal elections whose names begin with a dot, such as `.transfer.billing`. Treat them
 /// like any other election. The names `.checkpoints`, `.mailboxes` and `.sessions` are reserved for the
 /// backend.

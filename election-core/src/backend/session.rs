@@ -31,7 +31,8 @@ pub trait SessionService: Send + Sync + 'static {
     /// Opens a session, or fails within a bounded time.
     ///
     /// # Errors
-    /// A retryable error is retried with backoff. Any other error fails the waiting campaigns immediately, and the next
+    /// A retryable error is retried with backoff. After the first session, so is every error that is not
+    /// [final](ErrorExt::into_final). Any other error fails the waiting campaigns immediately, and the next
     /// campaign triggers a new attempt. After [`ErrorKind::Closed`] there are no further attempts.
     fn open(&self) -> impl Future<Output = Result<Self::Session>> + Send;
 
@@ -67,13 +68,13 @@ pub trait SessionService: Send + Sync + 'static {
     /// The coordinator retries a retryable error.
     fn revoke(&self, current: &Self::Session, handle: &str) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Returns whether maintenance of the service, such as a late rotation of credentials, can cause this
-    /// non-retryable error. Once the service has accepted the coordinator, such errors are treated as
-    /// retryable.
+    /// Returns whether this non-retryable error concerns the whole client, as a rejected login does, and not
+    /// one election, as the permission for a key does.
     ///
-    /// Return `false` if the error is about a permission that `connect` does not test, such as access to one
-    /// election. The process may never have had that permission.
-    fn is_temporary_refusal(&self, error: &Error) -> bool {
+    /// This matters only in an election that the process has not joined or observed yet. There, the coordinator
+    /// retries such an error if the service has accepted the client before, and reports any other at once.
+    /// Everywhere else it retries [every error that is not final](ErrorKind#which-errors-end-a-worker).
+    fn rejects_client(&self, error: &Error) -> bool {
         error.kind() == ErrorKind::PermissionDenied
     }
 

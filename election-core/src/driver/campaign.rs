@@ -97,7 +97,8 @@ pub(super) async fn campaign<B: Backend>(
         drop(caller.0.send(won));
     }));
     let grant = outcome.await.unwrap_or_else(|_| Err(task_stopped()));
-    let leadership = grant.map_err(|error| shared.classify(error, Operation::Campaign))?.collect()?;
+    let leadership =
+        grant.map_err(|error| shared.classify(error, Operation::Campaign, Some(election)))?.collect()?;
     abandoned.0 = Weak::new();
     respond_for(shared, &leadership);
     Ok(leadership)

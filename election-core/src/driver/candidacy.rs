@@ -66,7 +66,10 @@ struct Context<B: Backend> {
 
 impl<B: Backend> Context<B> {
     fn annotate(&self, error: Error, operation: Operation) -> Error {
-        self.coordinator.classify(error, operation).with_election(&self.election)
+        match error.kind() {
+            ErrorKind::NotLeader => error.within(B::BACKEND, operation, self.election.as_str()),
+            _ => self.coordinator.classify(error, operation, Some(&self.election)),
+        }
     }
 }
 

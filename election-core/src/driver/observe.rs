@@ -57,24 +57,25 @@ async fn follow<B: Backend>(
     feed: &mut LeaderFeed,
 ) -> Error {
     let Shared { backend, sessions, clock, .. } = coordinator;
+    let tracker = coordinator.registry.tracker(election);
     let mut backoff = reconnection_backoff(&**backend);
     loop {
         let followed = backend.follow(sessions, election, feed).await;
         if std::mem::take(&mut feed.has_published) {
             sessions.outage.accepted();
+            tracker.observed();
             backoff.reset();
         }
         let is_outage = followed.is_err();
         if let Err(error) = followed {
             let must_end = std::mem::take(&mut feed.has_failed) && error.is_retryable();
-            let error = coordinator.classify(error, Operation::Observe);
+            let error = coordinator.classify(error, Operation::Observe, Some(election));
             if must_end || !error.is_retryable() {
                 return error;
             }
             // Rate-limit the log per reason rather than per election, because an outage affects all
             // elections.
             if should_log(&format!("observe: {}", error.reason())) {
-                let error = error.within(B::BACKEND, Operation::Observe, election.as_str());
                 tracing::warn!(%error, "cannot observe the election, retrying");
             }
             feed.disconnected(clock.now());
@@ -129,6 +130,7 @@ async fn follow_queue<B: Backend>(
     latest: &Latest,
 ) -> Error {
     let Shared { backend, sessions, .. } = coordinator;
+    let tracker = coordinator.registry.tracker(election);
     let mut backoff = reconnection_backoff(&**backend);
     loop {
         let changed = Notify::new();
@@ -136,6 +138,7 @@ async fn follow_queue<B: Backend>(
             loop {
                 changed.notified().await;
                 let queue = backend.list(sessions, election).await?;
+                tracker.observed();
                 backoff.reset();
                 latest.send_if_modified(|latest| {
                     let is_new = !matches!(latest, Some(Ok(known)) if *known == queue);
@@ -149,9 +152,7 @@ async fn follow_queue<B: Backend>(
             watched = backend.watch_queue(sessions, election, &changed) => watched,
             listed = list => listed,
         };
-        match followed
-            .map_err(|error| coordinator.classify(error, Operation::Observe).with_election(election))
-        {
+        match followed.map_err(|error| coordinator.classify(error, Operation::Observe, Some(election))) {
             Ok(()) => {}
             Err(error) if error.is_retryable() => drop(latest.send_replace(Some(Err(error)))),
             Err(error) => return error,

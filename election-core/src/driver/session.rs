@@ -12,7 +12,7 @@ use tokio::time::{self, sleep};
 
 use super::grant::Grants;
 use crate::backend::handle_store::{HandleStore, LOG_TARGET};
-use crate::backend::outage::Outage;
+use crate::backend::outage::{Outage, retryable_if};
 use crate::backend::session::{Phase, state};
 use crate::backend::{Retry, SessionService, Sessions};
 use crate::clock::rounded;
@@ -73,7 +73,7 @@ struct SessionTask<S: SessionService> {
 impl<S: SessionService> SessionTask<S> {
     async fn run(mut self) {
         let mut stored = None;
-        while let Some(session) = self.open().await {
+        while let Some(session) = self.open(stored.is_some()).await {
             let state = state::<S>(&session).clone();
             // Store the handle before any campaign can use the session.
             self.handles.store(S::handle(&session), state.timing()).await;
@@ -147,8 +147,12 @@ impl<S: SessionService> SessionTask<S> {
         *self.closing.borrow() || self.closing.has_changed().is_err()
     }
 
+    fn is_locked_out(&self, error: &Error) -> bool {
+        self.outage.was_accepted() && self.service.rejects_client(error)
+    }
+
     /// Opens a session, retrying indefinitely. Returns `None` if the coordinator is closed.
-    async fn open(&mut self) -> Option<Arc<S::Session>> {
+    async fn open(&mut self, has_opened: bool) -> Option<Arc<S::Session>> {
         let mut closing = self.closing.clone();
         let closing = async move { drop(closing.wait_for(|closing| *closing).await) };
         let opening = async {
@@ -173,9 +177,7 @@ impl<S: SessionService> SessionTask<S> {
                             .with_message("opening a session took longer than its TTL: if the service is always this slow, raise `ttl`")
                     }
                     Err(error) if error.kind() == ErrorKind::Closed => return None,
-                    Err(error) => {
-                        self.outage.classify(error, |error| self.service.is_temporary_refusal(error))
-                    }
+                    Err(error) => retryable_if(has_opened || self.is_locked_out(&error), error),
                 };
                 if should_log(&error.reason()) {
                     tracing::warn!(backend = S::BACKEND, %error, "cannot open a session");
@@ -285,9 +287,7 @@ impl<S: SessionService> SessionTask<S> {
             let attempt = || async {
                 // Boxed, because the future is large and rarely needed.
                 let revoked = Box::pin(self.service.revoke(current, &handle)).await;
-                revoked.map_err(|error| {
-                    self.outage.classify(error, |error| self.service.is_temporary_refusal(error))
-                })
+                revoked.map_err(|error| retryable_if(self.is_locked_out(&error), error))
             };
             if let Err(error) = Retry::forever().retry_if(Error::is_retryable).run(attempt).await {
                 tracing::debug!(%error, "cannot remove an ended session: it will expire with its TTL");

@@ -6,6 +6,7 @@ use tokio::runtime::Handle;
 
 use super::grant::Grants;
 use crate::backend::feed::Observers;
+use crate::backend::outage::retryable_if;
 use crate::backend::{Backend, HandleStore, Sessions};
 use crate::candidate::ElectionName;
 use crate::clock::{BootClock, Clock};
@@ -64,18 +65,29 @@ impl<B: Backend> Shared<B> {
         })
     }
 
-    /// Makes a [temporary refusal](crate::backend::SessionService::is_temporary_refusal) retryable. Every error of the backend passes
-    /// through here on its way to the application.
-    pub(super) fn classify(&self, error: Error, operation: Operation) -> Error {
-        let error = error.with_backend(B::BACKEND).during(operation);
-        self.sessions.outage.classify(error, |error| self.backend.is_temporary_refusal(error))
+    /// Decides [whether an error is retryable](ErrorKind#which-errors-end-a-worker). Every error of the backend
+    /// passes through here on its way to the application.
+    pub(super) fn classify(
+        &self,
+        error: Error,
+        operation: Operation,
+        election: Option<&ElectionName>,
+    ) -> Error {
+        let mut error = error.with_backend(B::BACKEND).during(operation);
+        let mut has_worked = self.sessions.outage.was_accepted() && self.backend.rejects_client(&error);
+        if let Some(election) = election {
+            has_worked |= self.registry.tracker(election).has_worked(operation);
+            error = error.with_election(election);
+        }
+        retryable_if(has_worked, error)
     }
 
     /// Runs [`Backend::list`].
     pub(super) async fn list(self: &Arc<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
         let shared = self.clone();
         let name = election.clone();
-        self.read(election.as_str(), async move { shared.backend.list(&shared.sessions, &name).await }).await
+        let list = async move { shared.backend.list(&shared.sessions, &name).await };
+        self.request(Operation::Observe, Some(election), list).await
     }
 
     /// Runs [`Backend::confirm_leader`], for as long as the coordinator is open.
@@ -89,25 +101,17 @@ impl<B: Backend> Shared<B> {
                 is_alive = shared.backend.confirm_leader(&shared.sessions, &name) => is_alive,
             }
         };
-        self.read(election.as_str(), confirm).await
-    }
-
-    /// Runs a read of `election` on the backend's runtime.
-    pub(super) async fn read<T: Send + 'static>(
-        &self,
-        election: &str,
-        read: impl Future<Output = Result<T>> + Send + 'static,
-    ) -> Result<T> {
-        self.request(Operation::Observe, read).await.map_err(|error| error.with_election(election))
+        self.request(Operation::Observe, Some(election), confirm).await
     }
 
     /// Runs a request that belongs to no candidacy on the backend's runtime.
     pub(super) async fn request<T: Send + 'static>(
         &self,
         operation: Operation,
+        election: Option<&ElectionName>,
         request: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<T> {
-        let within = |error| self.classify(error, operation);
+        let within = |error| self.classify(error, operation, election);
         self.sessions.check_process().and_then(|()| self.sessions.check_open()).map_err(within)?;
         run_on(&self.runtime, request).await.map_err(within).inspect(|_| self.sessions.outage.accepted())
     }

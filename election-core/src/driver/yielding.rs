@@ -102,7 +102,7 @@ pub(super) async fn send_to_key<B: Backend>(
     let name = election.clone();
     let request = request.to_string();
     let send = async move { sender.backend.send(&sender.sessions, &name, &key, &request).await };
-    shared.request(Operation::Transfer, send).await.map_err(|error| error.with_election(election))
+    shared.request(Operation::Transfer, Some(election), send).await
 }
 
 /// Returns the queue position of the candidacy with this key.

@@ -91,6 +91,14 @@ pub fn delay_requests(
     *process(coordinator).backend.connection.delay.lock() = Some(Arc::new(delay));
 }
 
+/// Fails each request of a coordinator for which `fault` returns a kind of error. The request has no effect.
+pub fn fail_requests(
+    coordinator: &Coordinator,
+    fault: impl Fn(Operation) -> Option<ErrorKind> + Send + Sync + 'static,
+) {
+    *process(coordinator).backend.connection.fault.lock() = Some(Arc::new(fault));
+}
+
 /// Simulates a crash of the coordinator's process: its work stops, it sends nothing more, and its session is
 /// left to expire.
 ///
@@ -155,6 +163,7 @@ impl Backend for Memory {
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Record> {
+        self.connection.check_fault(Operation::Campaign)?;
         let ticket = self.tickets.fetch_add(1, Ordering::Relaxed);
         Ok(Record::new(&self.connection, session, election, candidate, ticket))
     }
@@ -182,6 +191,7 @@ impl Backend for Memory {
     }
 
     async fn watch_queue(&self, _: &Sessions<Self>, election: &ElectionName, changed: &Notify) -> Result<()> {
+        self.connection.check_fault(Operation::Observe)?;
         let mut changes = self.connection.service().with_state(|state| state.subscribe_to_queue(election));
         loop {
             changed.notify_one();

@@ -22,9 +22,11 @@ pub(super) struct Connection {
     crashed: AtomicBool,
     attempt_timeout: Duration,
     pub(super) delay: Mutex<Option<Delay>>,
+    pub(super) fault: Mutex<Option<Fault>>,
 }
 
 pub(super) type Delay = Arc<dyn Fn(Operation) -> Duration + Send + Sync>;
+pub(super) type Fault = Arc<dyn Fn(Operation) -> Option<ErrorKind> + Send + Sync>;
 
 impl Connection {
     pub(super) fn new(service: Arc<Inner>, attempt_timeout: Duration) -> Self {
@@ -34,6 +36,7 @@ impl Connection {
             crashed: AtomicBool::new(false),
             attempt_timeout,
             delay: Mutex::default(),
+            fault: Mutex::default(),
         }
     }
 
@@ -73,6 +76,7 @@ impl Connection {
         let exchange = async {
             self.until_up().await;
             self.travel(operation).await;
+            self.check_fault(operation)?;
             let stopped = || Error::new(ErrorKind::Unavailable, operation);
             let answer = self.service.serve(request).ok_or_else(stopped)?;
             self.travel(operation).await;
@@ -81,6 +85,17 @@ impl Connection {
         };
         let late = |_| Err(Error::new(ErrorKind::Timeout, operation));
         timeout(self.attempt_timeout, exchange).await.unwrap_or_else(late)
+    }
+
+    /// Fails if [`fail_requests`](super::fail_requests) selects this request.
+    pub(super) fn check_fault(&self, operation: Operation) -> Result<()> {
+        let fault = self.fault.lock().clone();
+        match fault.and_then(|fault| fault(operation)) {
+            Some(kind) => {
+                Err(Error::new(kind, operation).with_message("`fail_requests` has failed the request"))
+            }
+            None => Ok(()),
+        }
     }
 
     async fn travel(&self, operation: Operation) {

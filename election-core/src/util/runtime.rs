@@ -99,4 +99,5 @@ pub(crate) async fn run_on<T: Send + 'static>(
 pub(crate) fn task_stopped() -> Error {
     Error::new(ErrorKind::Unexpected, Operation::Connect)
         .with_message("a background task panicked, or its runtime shut down")
+        .into_final()
 }

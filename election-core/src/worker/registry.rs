@@ -32,7 +32,7 @@ pub(crate) struct Registry {
     /// The channel on which workers announce that they are shutting down, if the backend needs to know.
     shutdowns: Option<watch::Sender<Shutdowns>>,
     workers: Mutex<Workers>,
-    /// One tracker for each election that has an elector, a worker or a candidacy.
+    /// One tracker for each election that has an elector, a worker, a candidacy or an observer.
     trackers: Mutex<HashMap<ElectionName, Weak<CandidacyTracker>>>,
     process: Process,
 }

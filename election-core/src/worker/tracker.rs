@@ -1,10 +1,11 @@
-//! [`CandidacyTracker`]: which records a coordinator has in one election.
+//! [`CandidacyTracker`]: which records a coordinator has in one election, and what has worked there.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
 
 use tokio::sync::watch;
 
+use crate::error::Operation;
 use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
 use crate::session::deadline::SessionState;
@@ -24,6 +25,8 @@ struct State {
     last_was_connected: bool,
     /// The token of the latest leadership.
     token: Option<FencingToken>,
+    has_joined: bool,
+    has_observed: bool,
 }
 
 impl CandidacyTracker {
@@ -47,6 +50,18 @@ impl CandidacyTracker {
     /// Sets what [`is_connected`](Self::is_connected) returns while there is no record.
     pub(super) fn set_connected(&self, is_connected: bool) {
         self.0.lock().last_was_connected = is_connected;
+    }
+
+    /// Returns whether the election has been used in a way that shows that `operation` is configured correctly.
+    /// Observing says nothing about writes, because the process may be allowed only to read.
+    pub(crate) fn has_worked(&self, operation: Operation) -> bool {
+        let state = self.0.lock();
+        state.has_joined || (state.has_observed && operation == Operation::Observe)
+    }
+
+    /// Notes that an observer has received the election's state.
+    pub(crate) fn observed(&self) {
+        self.0.lock().has_observed = true;
     }
 
     /// Notes that a campaign has won, and logs an error if an earlier campaign won a higher token.
@@ -94,7 +109,9 @@ impl TrackedCandidacy {
     /// Notes that the service has confirmed the record.
     pub(crate) fn joined(&self, session: Arc<SessionState>) {
         if self.session.set(session.clone()).is_ok() {
-            self.tracker.0.lock().sessions.push(session);
+            let mut state = self.tracker.0.lock();
+            state.sessions.push(session);
+            state.has_joined = true;
         }
     }
 

@@ -266,11 +266,8 @@ impl<C: GroupConfig> SessionService for Embedded<C> {
         self.client.end_if_exists(handle).await
     }
 
-    /// Returns whether a `PermissionDenied` error is worth retrying. It is if the certificate was rejected,
-    /// because certificates can be replaced at run time. It is not if the request needs an administrator's
-    /// permissions.
-    fn is_temporary_refusal(&self, error: &Error) -> bool {
-        crate::error::is_rejected_certificate(error)
+    fn rejects_client(&self, error: &Error) -> bool {
+        error::is_failed_handshake(error)
     }
 
     fn shutdowns(&self) -> Option<&watch::Sender<Shutdowns>> {

@@ -83,7 +83,6 @@ pub struct ClusterClient {
     leader_guess: AtomicU64,
     /// The member that last answered as leader.
     leader: watch::Sender<NodeId>,
-    has_answered: AtomicBool,
     watermark: Watermark,
     /// If set, requests fail with this error. It is set if the configured member addresses belong to two
     /// clusters. It is also set while those members have different member lists, and could form two clusters.
@@ -118,7 +117,6 @@ impl ClusterClient {
             last_read: Mutex::default(),
             leader_guess: AtomicU64::new(first),
             leader: watch::Sender::new(first),
-            has_answered: AtomicBool::new(false),
             watermark: Watermark::default(),
             refusal: watch::Sender::default(),
             verified: CancellationToken::new(),
@@ -260,7 +258,6 @@ impl ClusterClient {
             }
         };
         self.leader_guess.store(target, Ordering::Relaxed);
-        self.has_answered.store(true, Ordering::Relaxed);
         self.leader.send_if_modified(|leader| std::mem::replace(leader, target) != target);
         if let Some(permit) = permit {
             permit.answered();
@@ -405,8 +402,7 @@ impl ClusterClient {
     }
 
     fn error(&self, within: Duration, last: CallError) -> ClusterError {
-        let has_answered = self.has_answered.load(Ordering::Relaxed);
-        ClusterError { members: self.addresses(), within, last, has_answered, missing_quorum: None }
+        ClusterError { members: self.addresses(), within, last, missing_quorum: None }
     }
 
     /// Returns the unreachable voters if the others are too few for a quorum. A voter is unreachable if it is in

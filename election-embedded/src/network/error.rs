@@ -124,8 +124,6 @@ pub struct ClusterError {
     pub(super) within: Duration,
     /// The most informative error of the last attempts.
     pub last: CallError,
-    /// Whether the cluster has ever answered this process.
-    pub(super) has_answered: bool,
     /// Set if this process reaches too few members for a quorum.
     pub(super) missing_quorum: Option<Box<MissingQuorum>>,
 }
@@ -153,22 +151,6 @@ impl ClusterError {
     /// - The configured members belong to two clusters, each of which could elect a leader.
     pub(crate) fn is_session_rejected(&self) -> bool {
         matches!(self.last, CallError::Failure(Failure::Forbidden { .. }) | CallError::TwoClusters(_))
-    }
-
-    /// Returns whether an error that looks like a misconfiguration is probably transient, because the same
-    /// configuration worked before. In Kubernetes, for example, restarted members may swap IP addresses
-    /// before DNS catches up.
-    pub(crate) fn is_transient(&self) -> bool {
-        let wrong_peer = matches!(
-            self.last,
-            CallError::Refused(
-                HandshakeError::Cluster { .. }
-                    | HandshakeError::Node { .. }
-                    | HandshakeError::Version { .. }
-                    | HandshakeError::Plaintext
-            ) | CallError::Tls(TlsError::Plaintext | TlsError::InvalidPeerCertificate(_))
-        );
-        self.has_answered && wrong_peer
     }
 
     /// Returns whether the request exceeded one of the node's limits.
@@ -206,25 +188,5 @@ impl fmt::Display for ClusterError {
                 write!(f, "no member of {members} answered as the group's leader within {within:?}: {last}")
             }
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn members_that_swap_addresses_are_a_transient_error() {
-        let error = |has_answered, last| ClusterError {
-            members: String::new(),
-            within: Duration::ZERO,
-            last,
-            has_answered,
-            missing_quorum: None,
-        };
-        let swapped = || CallError::Refused(HandshakeError::Node { theirs: 2, ours: 1 });
-        assert!(error(true, swapped()).is_transient());
-        assert!(!error(false, swapped()).is_transient(), "on first contact it is a wrong configuration");
-        assert!(!error(true, CallError::Refused(HandshakeError::Removed { id: 1, free: 4 })).is_transient());
     }
 }

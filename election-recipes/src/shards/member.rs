@@ -269,7 +269,8 @@ impl Member {
                 why = &mut leave, if !matches!(self.phase, Phase::Leaving { .. }) => self.begin_leaving(why),
                 queue = queues.next() => match queue.unwrap_or_else(|| Err(Error::new(ErrorKind::Closed, Operation::Observe))) {
                     Ok(queue) => self.update_roster(queue)?,
-                    Err(error) => self.tolerate(error)?,
+                    Err(error) if error.is_retryable() => self.warn(&error),
+                    Err(error) => return Err(error),
                 },
                 verified = &mut verified, if matches!(self.phase, Phase::Verifying { .. }) => {
                     verified?;
@@ -320,9 +321,10 @@ impl Member {
         self.group.shards() - self.roster.assigned()
     }
 
-    /// Logs and ignores a retryable error. Returns any other error.
+    /// Logs and ignores an error in a request about the shards, unless the error is final. The member has joined
+    /// its group by then, but the coordinator treats each shard as a separate election that may be misconfigured.
     fn tolerate(&self, error: Error) -> Result<()> {
-        if !error.is_retryable() {
+        if error.is_final() {
             return Err(error);
         }
         self.warn(&error);
