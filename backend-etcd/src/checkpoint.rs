@@ -64,11 +64,10 @@ pub(crate) async fn names(etcd: &Etcd) -> Result<Vec<ElectionName>> {
     let prefix = key(etcd, "");
     let options = GetOptions::new().with_keys_only();
     let name = |kv: &KeyValue| ElectionName::new(kv.key_str().ok()?.strip_prefix(&prefix)?).ok();
-    let mut names = Vec::new();
-    let keep = |kv| names.extend(name(&kv));
+    let keep = |names: &mut Vec<_>, kv| names.extend(name(&kv));
     let ranges = vec![requests::with_prefix(prefix.as_bytes())];
     let scan = requests::scan(&etcd.servers, etcd.timeouts(), ranges, options, requests::LARGE_PAGE, keep);
-    scan.await.map_err(error::advise_grant("read", &prefix))?;
+    let (_, names) = scan.await.map_err(error::advise_grant("read", &prefix))?;
     Ok(names)
 }
 

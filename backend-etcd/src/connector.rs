@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Secrets};
+use election_core::backend::{ErrorExt, Secrets, should_log};
 use election_core::{Error, Result};
 use etcd_client::{Channel, Client, ConnectOptions, Error as EtcdError};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -19,9 +19,20 @@ use tonic::transport::Endpoint;
 use tower::{BoxError, ServiceExt};
 
 use crate::config::{Config, SYNTAX};
+use crate::error::AUTH_IS_OFF;
+
+/// Whether a client has logged in as its configuration says.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(crate) enum Login {
+    #[default]
+    AsConfigured,
+    /// The configuration has a login, but etcd's authentication was off.
+    Skipped,
+}
 
 pub(crate) struct Connector {
-    options: ConnectOptions,
+    /// The user and the password.
+    login: Option<(String, String)>,
     timeout: Duration,
     /// The TLS connector for each server, and the name that its certificate must have. Empty without TLS.
     tls: HashMap<String, (TlsConnector, ServerName<'static>)>,
@@ -29,11 +40,10 @@ pub(crate) struct Connector {
 
 impl Connector {
     pub(crate) fn new(config: &Config, servers: &[String], secrets: &Secrets) -> Result<Self> {
-        // Require an etcd leader. Otherwise a stream on a member without a leader would stay silent forever.
-        let mut options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(true);
-        if let (Some(user), Some(password)) = (&config.user, &secrets.password) {
-            options = options.with_user(user, password.text()?);
-        }
+        let login = match (&config.user, &secrets.password) {
+            (Some(user), Some(password)) => Some((user.clone(), password.text()?.to_owned())),
+            _ => None,
+        };
         let mut tls = HashMap::new();
         if let Some(mut client) = secrets.tls_client()? {
             client.alpn_protocols = vec![b"h2".into()];
@@ -48,11 +58,14 @@ impl Connector {
                 tls.insert(server.clone(), (client.clone(), name));
             }
         }
-        Ok(Self { options, timeout: config.session.timeout, tls })
+        Ok(Self { login, timeout: config.session.timeout, tls })
     }
 
     /// Creates a client for `server`. The connection is lazy: no request is sent, except to log in.
-    pub(crate) async fn connect(&self, server: &str) -> Result<Client, EtcdError> {
+    ///
+    /// Like `etcdctl`, this continues without the login if etcd's authentication is off. Operators can then
+    /// give every client its login before they switch authentication on.
+    pub(crate) async fn connect(&self, server: &str) -> Result<(Client, Login), EtcdError> {
         // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. We cannot ping much more
         // often: etcd answers pings less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`). The watch stream has
         // its own heartbeat, which detects a failure sooner.
@@ -74,6 +87,23 @@ impl Connector {
                 endpoint.connect_with_connector_lazy(tcp.map_err(BoxError::from).and_then(handshake))
             }
         };
-        Client::from_channel(Channel::Tonic(channel), Some(self.options.clone())).await
+        let client = |options| Client::from_channel(Channel::Tonic(channel.clone()), Some(options));
+        // Require an etcd leader. Otherwise a stream on a member without a leader would stay silent forever.
+        let options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(true);
+        let Some((user, password)) = &self.login else {
+            return Ok((client(options).await?, Login::AsConfigured));
+        };
+        match client(options.clone().with_user(user, password)).await {
+            Err(error) if error.to_string().contains(AUTH_IS_OFF) => {
+                if should_log(AUTH_IS_OFF) {
+                    tracing::warn!(
+                        user,
+                        "etcd's authentication is off: continuing without the login until etcd asks for it"
+                    );
+                }
+                Ok((client(options).await?, Login::Skipped))
+            }
+            connected => Ok((connected?, Login::AsConfigured)),
+        }
     }
 }

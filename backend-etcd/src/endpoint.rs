@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use crate::config::{Config, SYNTAX};
-use crate::connector::Connector;
+use crate::connector::{Connector, Login};
 use crate::error;
 
 /// The timeout for connecting and logging in. After it, a new connection is attempted.
@@ -42,7 +42,9 @@ struct State {
     /// Created on first use, because logging in needs a reachable server.
     client: Option<Arc<Client>>,
     /// The connector that built `client`. A different connector means that the credentials have changed.
+    /// `None` if the client must be replaced anyway.
     connector: Option<Arc<Connector>>,
+    login: Login,
     /// The latest attempt to connect, and its task.
     connecting: Option<(Connecting, AbortHandle)>,
     /// The error with which etcd rejected the client's password, and when that password was last tried.
@@ -83,7 +85,7 @@ impl Endpoint {
     }
 
     /// Returns the current client, if there is one.
-    pub(crate) fn client(&self) -> Option<Arc<Client>> {
+    fn client(&self) -> Option<Arc<Client>> {
         self.state.lock().client.clone()
     }
 
@@ -104,11 +106,16 @@ impl Endpoint {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
-            if error::is_request_error(&error) {
+            let is_denied = error.kind() == ErrorKind::PermissionDenied;
+            // etcd's authentication has been switched on or off since the client was built.
+            let is_switched = (is_denied && self.is_login_skipped()) || error::is_auth_off(&error);
+            if is_switched {
+                self.discard(&client);
+            } else if error::is_request_error(&error) {
                 return Err(error);
             }
             let current = self.connect();
-            if error.kind() == ErrorKind::PermissionDenied && !Arc::ptr_eq(&client, &current.await?) {
+            if (is_denied || is_switched) && !Arc::ptr_eq(&client, &current.await?) {
                 let why =
                     format!("{} rejected the old credentials; the next attempt uses the new ones", self.name);
                 return Err(error::new(ErrorKind::Unavailable, operation).with_source(why));
@@ -117,6 +124,32 @@ impl Endpoint {
         };
         let answered = timeout(limit, attempt).await.unwrap_or_else(|_| Err(self.silence()));
         answered.map_err(|error| error.during(operation))
+    }
+
+    fn is_login_skipped(&self) -> bool {
+        self.state.lock().login == Login::Skipped
+    }
+
+    /// Makes the next [`connect`](Self::connect) replace `client`, unless that has already happened.
+    fn discard(&self, client: &Arc<Client>) {
+        let mut state = self.state.lock();
+        if state.client.as_ref().is_some_and(|current| Arc::ptr_eq(current, client)) {
+            state.connector = None;
+        }
+    }
+
+    /// Gets a new auth token, if this endpoint has connected and has a login.
+    pub(crate) async fn log_in_again(self: &Arc<Self>, limit: Duration) -> Result<()> {
+        let Some(client) = self.client() else { return Ok(()) };
+        if self.is_login_skipped() {
+            self.discard(&client);
+            return timeout(limit, self.connect()).await.unwrap_or_else(|_| Err(self.silence())).map(drop);
+        }
+        let refresh = |client: &Client| {
+            let client = client.clone();
+            async move { client.refresh_token().await }
+        };
+        self.call(Operation::Connect, limit, refresh).await
     }
 
     /// Sends a request through `client`. If etcd has just rejected the password, returns that error again
@@ -171,11 +204,12 @@ impl Endpoint {
             let connector = credentials.load().await?;
             if !self.state.lock().connector.as_ref().is_some_and(|used| Arc::ptr_eq(used, &connector)) {
                 let client = connector.connect(&self.name).await;
-                let client =
+                let (client, login) =
                     client.map_err(|error| error::from_server(&self.name, error, Operation::Connect))?;
                 let mut state = self.state.lock();
                 state.client = Some(Arc::new(client));
                 state.connector = Some(connector);
+                state.login = login;
                 state.wrong_password = None;
             }
         }

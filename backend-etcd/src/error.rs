@@ -93,7 +93,7 @@ pub(crate) fn advise_grant(access: &str, prefix: &str) -> impl Fn(Error) -> Erro
 pub(crate) fn is_request_error(error: &Error) -> bool {
     let caused_by_request =
         matches!(error.kind(), ErrorKind::SessionLost | ErrorKind::InvalidConfig) && !is_tls_failure(error);
-    caused_by_request || is_key_forbidden(error) || is_response_too_large(error)
+    caused_by_request || is_key_forbidden(error) || is_response_too_large(error) || is_compacted(error)
 }
 
 /// Returns whether this is a TLS failure that persists until a certificate or a setting is changed.
@@ -106,9 +106,24 @@ pub(crate) fn is_wrong_password(error: &Error) -> bool {
     cause(error).is_some_and(|cause| cause.text.contains("authentication failed"))
 }
 
+/// etcd's response to a login while authentication is off.
+pub(crate) const AUTH_IS_OFF: &str = "authentication is not enabled";
+
+pub(crate) fn is_auth_off(error: &Error) -> bool {
+    cause(error).is_some_and(|cause| cause.text.contains(AUTH_IS_OFF))
+}
+
+/// etcd's response to a read at a revision that it no longer has.
+const COMPACTED: &str = "required revision has been compacted";
+
+pub(crate) fn is_compacted(error: &Error) -> bool {
+    cause(error).is_some_and(|cause| cause.text.contains(COMPACTED))
+}
+
 /// Returns whether the response exceeded our message size limit.
 pub(crate) fn is_response_too_large(error: &Error) -> bool {
-    matches!(cause(error).map(|cause| &cause.inner), Some(EtcdError::GRpcStatus(status)) if status.code() == Code::OutOfRange)
+    !is_compacted(error)
+        && matches!(cause(error).map(|cause| &cause.inner), Some(EtcdError::GRpcStatus(status)) if status.code() == Code::OutOfRange)
 }
 
 /// Returns whether etcd's users or roles changed after the auth token was issued, or while the request was in
@@ -171,9 +186,8 @@ fn status_kind(status: &Status) -> ErrorKind {
         {
             ErrorKind::InvalidConfig
         }
-        Code::FailedPrecondition if message.contains("authentication is not enabled") => {
-            ErrorKind::InvalidConfig
-        }
+        Code::FailedPrecondition if message.contains(AUTH_IS_OFF) => ErrorKind::InvalidConfig,
+        Code::OutOfRange if message.contains(COMPACTED) => ErrorKind::Unavailable,
         Code::NotFound if message.contains("lease not found") => ErrorKind::SessionLost,
         // etcd rejected the request as invalid.
         Code::Ok
@@ -239,8 +253,12 @@ fn advice(text: &str) -> Option<&'static str> {
         return Some(advice);
     }
     let says = |words| text.contains(words);
-    if says("authentication is not enabled") {
-        Some("authentication is disabled in the etcd cluster: remove the user from the URL")
+    if says(AUTH_IS_OFF) {
+        Some(
+            "authentication is off in the etcd cluster: remove the user from the provided client, or connect by URL",
+        )
+    } else if says(COMPACTED) {
+        Some("etcd compacted its history during the read: retry, and if this persists, compact less often")
     } else if says("database space exceeded") {
         Some(
             "etcd's database is full: compact, defragment, and then run `etcdctl alarm disarm`. To prevent a recurrence, enable \
@@ -370,7 +388,7 @@ mod tests {
                 ErrorKind::Unavailable,
             ),
             (status(Code::InvalidArgument, "etcdserver: key is not provided"), ErrorKind::Unexpected),
-            (status(Code::OutOfRange, "mvcc: required revision has been compacted"), ErrorKind::Unexpected),
+            (status(Code::OutOfRange, "mvcc: required revision has been compacted"), ErrorKind::Unavailable),
             (EtcdError::InvalidArgs("empty endpoints".into()), ErrorKind::InvalidConfig),
             (EtcdError::IoError(std::io::Error::other("reset")), ErrorKind::Unavailable),
             (EtcdError::WatchError("closed".into()), ErrorKind::Unavailable),

@@ -35,8 +35,7 @@ pub(crate) async fn leaders(
         let token = FencingToken::new(kv.create_revision().unsigned_abs());
         Some((election, Leader::new(id, Bytes::copy_from_slice(kv.value()), token)))
     };
-    let mut leaders = BTreeMap::<ElectionName, Leader>::new();
-    let keep_oldest = |kv| {
+    let keep_oldest = |leaders: &mut BTreeMap<ElectionName, Leader>, kv| {
         if let Some((election, candidate)) = candidate(&kv)
             && leaders.get(&election).is_none_or(|oldest| candidate.token < oldest.token)
         {
@@ -47,7 +46,8 @@ pub(crate) async fn leaders(
     let scan =
         requests::scan(&etcd.servers, timeouts, ranges, GetOptions::new(), requests::LARGE_PAGE, keep_oldest);
     let scanned = etcd.servers.limited_read(timeouts, scan).await;
-    if scanned.map_err(error::advise_grant("read", &range))? < not_before {
+    let (revision, leaders) = scanned.map_err(error::advise_grant("read", &range))?;
+    if revision < not_before {
         return Err(requests::stale(Operation::Observe));
     }
     Ok(leaders)

@@ -206,9 +206,8 @@ pub(crate) async fn list(
     timeouts: Timeouts,
     prefix: &[u8],
 ) -> Result<(i64, Vec<KeyValue>)> {
-    let mut listed = Vec::new();
-    let keep = |kv| listed.extend(is_candidate(prefix, &kv).then_some(kv));
-    let revision =
+    let keep = |listed: &mut Vec<_>, kv| listed.extend(is_candidate(prefix, &kv).then_some(kv));
+    let (revision, mut listed) =
         scan(servers, timeouts, vec![with_prefix(prefix)], GetOptions::new(), VALUES_PER_READ, keep).await?;
     listed.sort_by_key(KeyValue::create_revision);
     Ok((revision, listed))
@@ -224,16 +223,29 @@ pub(crate) fn with_prefix(prefix: &[u8]) -> Range<Vec<u8>> {
     prefix.to_vec()..end
 }
 
-/// Visits all keys in `ranges` at one revision, and returns that revision. Reads pages of at most `limit`
-/// keys.
-pub(crate) async fn scan(
+/// Folds all keys in `ranges` at one revision into a `T`, and returns that revision too. Reads pages of at most
+/// `limit` keys, and starts again if etcd compacts the revision between two pages.
+pub(crate) async fn scan<T: Default>(
+    servers: &Servers,
+    timeouts: Timeouts,
+    ranges: Vec<Range<Vec<u8>>>,
+    options: GetOptions,
+    limit: i64,
+    visit: impl Fn(&mut T, KeyValue),
+) -> Result<(i64, T)> {
+    let attempt = || scan_once(servers, timeouts, ranges.clone(), &options, limit, &visit);
+    Retry::within(timeouts.total).retry_if(error::is_compacted).run(attempt).await
+}
+
+async fn scan_once<T: Default>(
     servers: &Servers,
     timeouts: Timeouts,
     mut ranges: Vec<Range<Vec<u8>>>,
-    options: GetOptions,
+    options: &GetOptions,
     mut limit: i64,
-    mut visit: impl FnMut(KeyValue),
-) -> Result<i64> {
+    visit: &impl Fn(&mut T, KeyValue),
+) -> Result<(i64, T)> {
+    let mut found = T::default();
     let mut revision = 0;
     while let Some(range) = ranges.last_mut() {
         // Page in key order. For any other order the server would scan the whole range for each page.
@@ -253,9 +265,9 @@ pub(crate) async fn scan(
             Some(last) if page.more() => range.start = [last.key(), &[0]].concat(),
             _ => drop(ranges.pop()),
         }
-        page.take_kvs().into_iter().for_each(&mut visit);
+        page.take_kvs().into_iter().for_each(|kv| visit(&mut found, kv));
     }
-    Ok(revision)
+    Ok((revision, found))
 }
 
 /// Changes the value of a record and keeps its lease.
@@ -473,4 +485,42 @@ pub(crate) fn is_record(kv: Option<&KeyValue>, created: i64) -> bool {
 
 fn ahead(kv: &KeyValue, first: bool) -> Predecessor {
     Predecessor { key: kv.key().to_vec(), created: kv.create_revision(), first }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use std::sync::Once;
+
+    use testkit::etcd::{Etcd, EtcdOptions};
+    use testkit::need::{self, Tool};
+    use tokio::runtime::Handle;
+    use tokio::task::block_in_place;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_scan_starts_again_after_a_compaction_between_two_pages() -> anyhow::Result<()> {
+        if !need::has(Tool::Etcd) {
+            return Ok(());
+        }
+        let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
+        let admin = etcd.admin().await?;
+        admin.put("/a", b"").await?;
+        admin.put("/b", b"").await?;
+        let compact = async || {
+            admin.put("/c", b"").await?;
+            admin.compact().await
+        };
+        let once = Once::new();
+        let visit = |keys: &mut Vec<String>, kv: KeyValue| {
+            keys.push(kv.key_str().unwrap().into());
+            once.call_once(|| _ = block_in_place(|| Handle::current().block_on(compact())).unwrap());
+        };
+        let servers = Servers::new(&format!("etcd://{}", etcd.authority()).parse()?).await?;
+        let timeouts = Timeouts::within(std::time::Duration::from_secs(60));
+        let (_, keys) =
+            scan(&servers, timeouts, vec![with_prefix(b"/")], GetOptions::new(), 1, visit).await?;
+        assert_eq!(keys, ["/a", "/b", "/c"]);
+        Ok(())
+    }
 }

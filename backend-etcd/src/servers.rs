@@ -215,13 +215,7 @@ impl Servers {
             return known;
         }
         // Concurrently, so that a hung server does not delay the others.
-        let connected = (0..self.len()).filter(|index| self.endpoints[*index].client().is_some());
-        let logins = join_all(connected.map(|index| {
-            self.call_at(index, Operation::Connect, timeouts, |client| {
-                let client = client.clone();
-                async move { client.refresh_token().await }
-            })
-        }));
+        let logins = join_all(self.endpoints.iter().map(|endpoint| endpoint.log_in_again(timeouts)));
         let refused = logins
             .await
             .into_iter()

@@ -561,11 +561,29 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn credentials_are_rejected_when_authentication_is_off() -> Result<()> {
+async fn authentication_is_switched_on_and_off_without_an_outage() -> Result<()> {
+    testkit::log::record();
     let Some(etcd) = single().await? else { return Ok(()) };
-    let url = format!("etcd://worker:s3cret@{}", etcd.endpoints()[0]);
-    let error = within(connect_to(&url)).await?.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::InvalidConfig, "{error}");
-    assert!(error.to_string().contains("remove the user"), "{error}");
+    let url = format!("etcd://worker:s3cret@{}?ttl=10s&timeout=15s", etcd.endpoints()[0]);
+    let processes = [connect_to(&url).await?, connect_to(&url).await?];
+    testkit::log::line(&["authentication is off"]).await?;
+    let mut events = connect_to(&url).await?.elector("billing")?.observe();
+    let mut leader = win(&processes[0], "billing", "w-0").await?;
+    for switch in 1..=3 {
+        let id = format!("w-{switch}");
+        let next = spawn_campaign(&processes[switch % 2].elector("billing")?, &id);
+        one_waits(&processes[0]).await?;
+        match switch {
+            1 => enable_auth_for_worker(&etcd, "/election/").await?,
+            2 => drop(root(&etcd).await?.auth_disable().await?),
+            _ => drop(Client::connect(etcd.endpoints(), None).await?.auth_enable().await?),
+        }
+        renewed(&leader).await?;
+        renewed(&leader).await?;
+        leader.save_checkpoint(id.clone()).await?;
+        leader.resign().await?;
+        leader = within(next).await???;
+        event_where(&mut events, |event| event.leader().is_some_and(|leader| leader.id == id)).await?;
+    }
     Ok(())
 }
