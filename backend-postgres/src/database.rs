@@ -13,7 +13,7 @@ use tokio::sync::{broadcast, oneshot};
 
 use crate::adapter::{AdaptedConnection, NOTIFICATIONS, Settings, SharedAdapter};
 use crate::config::{Config, millis, quoted};
-use crate::error::{foreign_response, from_client, invalid};
+use crate::error::{NO_SCHEMA, foreign_response, from_client, invalid, message_with_code};
 use crate::row::Row;
 use crate::time_limit::TimeLimit;
 #[cfg(feature = "url")]
@@ -111,6 +111,20 @@ impl Database {
     /// Runs one statement, and returns its only column. Unlike [`call`](Self::call), this does not verify that the
     /// response belongs to the statement or that the statement has committed.
     pub(crate) async fn run(&self, operation: Operation, sql: &str) -> Result<Vec<String>> {
+        self.send(operation, sql).await.map_err(|error| match message_with_code(&error, &NO_SCHEMA) {
+            // Only the first session creates the schema, and that session does not report this error.
+            Some(why) if self.config.create => {
+                let why = format!(
+                    "{why}: `create=yes` applies only at startup, because a new schema resets the fencing tokens. If a \
+                     restore is in progress, wait for it; otherwise restart this process"
+                );
+                error.with_message(why)
+            }
+            _ => error,
+        })
+    }
+
+    async fn send(&self, operation: Operation, sql: &str) -> Result<Vec<String>> {
         let limit = TimeLimit::start(operation, self.timeout(operation));
         match (&self.transport, operation) {
             #[cfg(feature = "url")]

@@ -169,7 +169,15 @@ async fn check_address(session: &Session) {
          FROM pg_control_system(), {schema}.epoch() e, {schema}.cluster WHERE current_setting('transaction_read_only') = 'off'",
         schema = database.schema
     );
-    let parse = |rows: Vec<String>| Row::parse(&rows.concat()).and_then(Row::only::<Server>);
+    let parse = |rows: Vec<String>| {
+        if rows.is_empty() {
+            let why = "the address leads to a standby or a read-only server: point it at the primary";
+            return Err(Error::new(ErrorKind::Unavailable, Operation::Connect)
+                .with_backend(BACKEND)
+                .with_message(why));
+        }
+        Row::parse(&rows.concat()).and_then(Row::only::<Server>)
+    };
     let describe = |(system, epoch): (i64, i64)| format!("system {system}, epoch {epoch}");
     let probe = async || {
         let (other, open_for) =

@@ -112,6 +112,20 @@ async fn leaders_follow_a_moved_address_with_a_url_and_with_a_pool() -> Result<(
     shows(&new, "SELECT sum(sessions_abandoned) FROM pg_stat_database", "0").await
 }
 
+#[tokio::test]
+async fn the_address_check_of_a_pool_recognises_a_standby() -> Result<()> {
+    testkit::log::record();
+    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let address = Proxy::to(&postgres.endpoints()[0]).await?;
+    let short = format!("max_ttl={}ms", ttl().as_millis());
+    let (_, coordinator) = pooled(&address.endpoint(), &short).await?;
+    let leader = lead(&coordinator, "e").await?;
+    renewed(&leader).await?;
+    address.redirect(&postgres.endpoints()[1]).await?;
+    testkit::log::line(&["cannot check whether the service has moved", "leads to a standby"]).await?;
+    renewed(&leader).await
+}
+
 /// The test runs on a single-threaded runtime, so `thread::sleep` blocks the application's whole runtime.
 #[tokio::test]
 async fn neither_a_busy_pool_nor_a_blocked_runtime_costs_the_leadership() -> Result<()> {

@@ -107,7 +107,7 @@ async fn a_process_outlasts_a_restore_from_an_earlier_epoch_and_its_advice_helps
     let elector = coordinator.elector("e")?;
     let refusal = async || anyhow::Ok(elector.campaign(Candidate::new("a")?).await.unwrap_err());
     let missing = refusal().await?;
-    ensure!(missing.is_retryable(), "{missing}");
+    ensure!(missing.is_retryable() && missing.to_string().contains("restart this process"), "{missing}");
     postgres.sql(0, &dump).await?;
     let earlier = until("the refusal of the earlier epoch", HANG, || async {
         Ok(Some(refusal().await?).filter(|error| error.to_string().contains("epoch 101 has begun")))
