@@ -41,6 +41,8 @@ pub struct Config {
     /// leads to another server. `true` by default. This applies only to a store that implements
     /// [`Store::generation`].
     pub check_address: bool,
+    /// Whether a write extends the session only if a new connection then reaches the same generation.
+    pub(crate) needs_witness: bool,
     pub(crate) open: Arc<Open>,
 }
 
@@ -61,6 +63,7 @@ impl Config {
             poll: None,
             max_ttl: MAX_TTL,
             check_address: true,
+            needs_witness: false,
             open: Arc::new(move || Box::pin(open()).map(|store| Ok(Box::new(store?) as _)).boxed()),
         }
     }

@@ -8,7 +8,7 @@
 //!
 //! The following cases are **not detected**, and can result in two leaders:
 //!
-//! - An old primary keeps running after a failover: see [`fenced_failover`](Config::fenced_failover).
+//! - New connections keep reaching an old primary after a failover: see [`replicas`](Config::replicas).
 //! - The hash is replaced with `RESTORE` or `SWAPDB`.
 //! - A proxy routes requests to two primaries.
 //!
@@ -55,8 +55,9 @@ static HASH: LazyLock<String> = LazyLock::new(|| Sha1::from(SCRIPT).digest().to_
 const COMMANDS: &str = "+eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe";
 
 const REPLICAS: &str = "the server has replicas, and promoting one while this primary still runs would allow two leaders. \
-                        If your failover stops the old primary first, or you never fail over, add fenced_failover=yes to \
-                        the URL. Sentinel does not stop the old primary: with Sentinel, use a separate server without replicas";
+                        If all processes use one address that follows the primary, or the old primary stops before a \
+                        promotion, add replicas=yes to the URL of every process. Each renewal then opens a connection to \
+                        check that address";
 
 /// Lowercase fragments of the error replies that a retry can resolve, separated by commas. The reply's code is not
 /// enough: Redis 6 and compatible servers report many of these conditions as `ERR`.
@@ -103,7 +104,7 @@ impl Server {
         // would otherwise have the same `generation`.
         redis.generation += &format!(".{}", redis.server.config.db);
         if !redis.server.was_accepted.load(Ordering::SeqCst)
-            && !redis.server.config.fenced_failover
+            && !redis.server.config.replicas
             && redis.call("replicas", &[]).await?
         {
             return Err(StoreError::invalid(REPLICAS));
@@ -288,8 +289,10 @@ impl Store for Redis {
     async fn list(&self) -> Result<Vec<(String, Version)>, StoreError> {
         self.subscribe().await?;
         let (fields, has_replicas): (String, bool) = self.call("list", &[]).await?;
-        if has_replicas && !self.server.config.fenced_failover && should_log(REPLICAS) {
-            tracing::warn!("{REPLICAS}");
+        if has_replicas && !self.server.config.replicas && should_log(REPLICAS) {
+            tracing::warn!(
+                "{REPLICAS}. Without that setting, the next start of this process will be refused"
+            );
         }
         let cells = fields.lines().filter_map(|cell| cell.split_once(' '));
         Ok(cells.map(|(key, version)| (key.into(), Version::new(version))).collect())

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use election_core::backend::{ErrorExt, Mutex, RequestLimiter, Retry, SessionState, should_log};
+use election_core::backend::{
+    ErrorExt, Mutex, ProbeResult, RequestLimiter, Retry, SessionState, log_address_move, should_log,
+};
 use election_core::clock::{Clock, Instant, unix_micros};
 use election_core::{ErrorKind, Loss, Operation, Result};
 use futures::future::join_all;
@@ -185,6 +187,9 @@ impl Session {
             let value = encode(&SessionCell { renewals: renewals + 1, ended: false });
             if let Some(version) = self.swap(&key, expected.as_ref(), value).await? {
                 *self.confirmed.lock() = (Some(version.clone()), renewals + 1);
+                if self.config().needs_witness {
+                    self.witness().await?;
+                }
                 self.state.prove(sent).map_err(|loss| loss.during(Operation::Renew))?;
                 return Ok(version);
             }
@@ -212,6 +217,32 @@ impl Session {
             ErrorKind::Unavailable,
             "the store reports conflicts on a key that only this process writes: remove any cache or proxy in front of the store",
         ))
+    }
+
+    /// Fails unless a new connection reaches the session's generation. Call this after sending a write: an old
+    /// primary confirms writes after a failover too, and only the address shows that it was replaced.
+    async fn witness(&self) -> Result<()> {
+        let Some(own) = &self.generation.name else { return Ok(()) };
+        let connection = &self.process.connection;
+        // A session that is being opened has no leadership to protect from a stale DNS answer, and does not know
+        // yet whether its server is the older one. It follows the address to any server that this process has
+        // not left. Otherwise a process could stay with an old primary for as long as that server runs.
+        let is_opening = self.generation.wait.lock().is_none();
+        let opened = if is_opening { Some(&0) } else { self.generation.opened.get() };
+        match connection.probe(own, opened).await? {
+            ProbeResult::Same => Ok(()),
+            ProbeResult::Earlier(_) => Err(error(
+                ErrorKind::Unavailable,
+                "the address leads to a previous primary, so the renewal does not count: point the address at the current \
+                 primary, or stop one of the two servers",
+            )),
+            ProbeResult::New(other) => {
+                self.state.end(Loss::Replaced);
+                connection.discard();
+                log_address_move(own, &other);
+                Err(Loss::Replaced.during(Operation::Renew))
+            }
+        }
     }
 
     pub(crate) async fn read_session(&self, session: &SessionId) -> Result<Option<(SessionCell, Version)>> {

@@ -61,7 +61,7 @@ pub use crate::util::mutex::Mutex;
 pub use crate::util::random::random;
 pub use crate::util::runtime::{runtime, try_runtime};
 pub use crate::util::timer_slots::{align_down, align_nearest, one_thread};
-pub use address_check::{ProbeResult, until_address_moves};
+pub use address_check::{ProbeResult, log_address_move, until_address_moves};
 #[cfg(feature = "tls")]
 pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};

@@ -33,7 +33,7 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
 /// | `/2`, `db=2` | [`db`](Self::db) | 0 |
 /// | `ca`, `cert`, `key` | [`tls`](Self::tls) | the system's authorities |
 /// | `root=billing` | [`root`](Self::root) | `election` |
-/// | `fenced_failover=yes` | [`fenced_failover`](Self::fenced_failover) | `no` |
+/// | `replicas=yes` | [`replicas`](Self::replicas) | `no` |
 /// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 10 s, a timeout of 4 s |
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
 /// | `max_ttl=30s` | [`max_ttl`](Self::max_ttl) | 15 s |
@@ -41,7 +41,7 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
 ///
 /// # Connecting
 /// The coordinator uses one connection, and briefly opens a second connection to
-/// [check the address](Config::check_address).
+/// [check the address](Config::check_address), or to confirm each renewal if there are [replicas](Config::replicas).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Config {
@@ -57,10 +57,20 @@ pub struct Config {
     pub tls: Option<TlsOptions>,
     /// The key of the hash that holds all elections: 1 to 128 characters from `A-Z a-z 0-9 . _ - : / { }`.
     pub root: String,
-    /// Set this to promise that your failover stops the old primary before it promotes a replica. Sentinel
-    /// does not keep this promise. Without this setting, a server that has replicas is refused, because an
-    /// old primary that still runs would keep confirming its leader's renewals.
-    pub fenced_failover: bool,
+    /// Whether to accept a primary that has replicas. An old primary that still runs after a failover would keep
+    /// confirming its leader's renewals. So with this setting, a renewal counts only if a new connection to
+    /// [`server`](Self::server), after a new name lookup, still reaches the same primary.
+    ///
+    /// **One of these must hold:**
+    ///
+    /// - The old primary stops before a replica is promoted.
+    /// - All processes use one address. Once any process has reached the new primary, no new connection reaches
+    ///   the old one more than `max_ttl - ttl` later. DNS caches and proxies must follow a failover within that
+    ///   time, which must be at least [`MIN_ADDRESS_LAG`](Self::MIN_ADDRESS_LAG).
+    ///
+    /// Each renewal costs one connection. If none can be opened for a TTL, because of an outage of DNS, a refused
+    /// login or `maxclients`, the leadership ends.
+    pub replicas: bool,
     /// The TTL, and the other settings that all backends have.
     pub session: SessionOptions,
     /// See [`crate::Config::poll`]. On Redis, a handover does not wait for the next poll.
@@ -70,7 +80,8 @@ pub struct Config {
     pub max_ttl: Duration,
     /// Whether to open a short-lived connection three times per `max_ttl`, to detect that the address now
     /// leads to another server. Without this check, a leader on the old server keeps leading alongside its
-    /// successor for as long as the old server runs.
+    /// successor for as long as the old server runs. With [`replicas`](Self::replicas), each renewal checks the
+    /// address, and this setting has no effect.
     pub check_address: bool,
 }
 
@@ -83,7 +94,7 @@ impl Default for Config {
             db: 0,
             tls: None,
             root: "election".into(),
-            fenced_failover: false,
+            replicas: false,
             session: SessionOptions::new(TTL, TIMEOUT),
             poll: None,
             max_ttl: MAX_TTL,
@@ -114,6 +125,9 @@ impl<'de> Deserialize<'de> for Config {
 }
 
 impl Config {
+    /// The least time by which `max_ttl` must exceed the TTL if [`replicas`](Self::replicas) is set.
+    pub const MIN_ADDRESS_LAG: Duration = Duration::from_secs(5);
+
     fn read(url: &mut Url<'_>) -> Result<Self> {
         let mut config = Self {
             user: url.take::<String>("user")?.filter(|user| !user.is_empty()),
@@ -142,7 +156,7 @@ impl Config {
             _ => return Err(Error::invalid_config("both the path and `db` specify a database: remove one")),
         };
         url.read("root", &mut config.root)?;
-        url.read("fenced_failover", &mut config.fenced_failover)?;
+        url.read("replicas", &mut config.replicas)?;
         url.read("max_ttl", &mut config.max_ttl)?;
         url.read("check_address", &mut config.check_address)?;
         url.read_session(&mut config.session)?;
@@ -173,7 +187,17 @@ impl Config {
             return Err(Error::invalid_config(why));
         }
         validate(&self.session, self.poll)?;
-        validate_max_ttl(self.session.ttl, self.max_ttl)
+        let Self { max_ttl, session: SessionOptions { ttl, .. }, .. } = *self;
+        let lag = Self::MIN_ADDRESS_LAG;
+        if self.replicas && max_ttl < ttl + lag {
+            return Err(Error::invalid_config(format!(
+                "ttl is {ttl:?} and max_ttl is {max_ttl:?}, but with replicas=yes, max_ttl must exceed ttl by at least {lag:?}, \
+                 the time that the address may take to follow a failover: lower `ttl`, or raise `max_ttl` to {:?} in all \
+                 candidates",
+                ttl + lag
+            )));
+        }
+        validate_max_ttl(ttl, max_ttl)
     }
 
     fn address(&self) -> Result<Address> {
@@ -200,7 +224,7 @@ impl Settings for Config {
             Ok((password.iter().fold(login.clone(), RedisConnectionInfo::set_password), tls))
         });
         credentials.check().await?;
-        let Self { session, poll, max_ttl, check_address, .. } = self.clone();
+        let Self { session, poll, max_ttl, check_address, replicas, .. } = self.clone();
         let server = Arc::new(Server {
             address: self.address()?,
             config: self,
@@ -211,7 +235,8 @@ impl Settings for Config {
             session,
             poll,
             max_ttl,
-            check_address,
+            check_address: check_address && !replicas,
+            needs_witness: replicas,
             ..crate::Config::new(move || server.clone().open())
         })
     }

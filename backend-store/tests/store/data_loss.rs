@@ -10,7 +10,7 @@ use testkit::until;
 
 use crate::support::{
     ELECTION, PATIENCE, ROOT, connect, hands_over, lead, on_redis_and_valkey, renewed, short_ttl,
-    start_redis, start_replica, url_of,
+    start_redis, url_of,
 };
 
 /// Saves the checkpoint "early" and resigns, which leaves the election without candidates.
@@ -31,8 +31,7 @@ async fn survives(
     left: &str,
 ) -> Result<()> {
     let link = Proxy::to(&before.authority()).await?;
-    let process =
-        connect(&(before.url(&link.endpoint(), ROOT, short_ttl()) + "&fenced_failover=yes")).await?;
+    let process = connect(&before.url(&link.endpoint(), ROOT, short_ttl())).await?;
     let old = lead(&process).await?;
     old.save_checkpoint("late").await?;
     renewed(&old).await?;
@@ -98,26 +97,6 @@ async fn one_leads_through_an_eviction(options: RedisOptions) -> Result<()> {
         server.run("CONFIG SET maxmemory 0").await
     };
     survives(&server, evict, &server, "").await
-}
-
-on_redis_and_valkey!(one_leads_through_a_failover_that_loses_writes);
-async fn one_leads_through_a_failover_that_loses_writes(options: RedisOptions) -> Result<()> {
-    let primary = Redis::start(options.clone()).await?;
-    let replication = Proxy::to(&primary.authority()).await?;
-    let replica = start_replica(options, &primary, &replication.endpoint()).await?;
-    // Open the root only now, because a primary gets a new `master_replid` when its first replica connects.
-    primary.open(ROOT, short_ttl()).await?;
-    save_early(&(url_of(&primary, short_ttl()) + "&fenced_failover=yes")).await?;
-    let key = format!("election.{ELECTION}");
-    let is_copied =
-        || async { Ok((replica.get(ROOT, &key).await? == primary.get(ROOT, &key).await?).then_some(())) };
-    until("the replica to catch up", PATIENCE, is_copied).await?;
-    replication.sever();
-    let fail_over = async {
-        primary.kill(0)?;
-        replica.run("REPLICAOF NO ONE").await
-    };
-    survives(&primary, fail_over, &replica, "early").await
 }
 
 on_redis_and_valkey!(a_copy_of_the_hash_is_another_generation);

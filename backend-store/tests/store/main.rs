@@ -7,5 +7,6 @@ mod access;
 mod contract;
 mod cost;
 mod data_loss;
+mod replicas;
 mod setup;
 mod support;

@@ -52,7 +52,11 @@ async fn a_replica_and_its_primary_are_refused(options: RedisOptions) -> Result<
     let primary = Redis::start(options.clone()).await?;
     let replica = start_replica(options, &primary, &primary.authority()).await?;
     refused(&url_of(&replica, LONG_TTL), InvalidConfig, "is a replica").await?;
-    refused(&url_of(&primary, LONG_TTL), InvalidConfig, "fenced_failover=yes").await.map(drop)
+    refused(&url_of(&primary, LONG_TTL), InvalidConfig, "replicas=yes").await?;
+    let url = format!("redis://{}?replicas=yes&ttl=11s", primary.authority());
+    let error = url.parse::<election_store::redis::Config>().unwrap_err();
+    assert!(error.to_string().contains("raise `max_ttl` to 16s"), "{error}");
+    Ok(())
 }
 
 on_redis_and_valkey!(a_root_of_another_type_or_max_ttl_is_refused);

@@ -11,12 +11,16 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::util::log_throttle::should_log;
 use crate::util::timer_slots::align_down;
 
 /// The minimum interval between probes, which limits their cost when `max_ttl` is very short.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval doubles up to this limit while the server refuses the login. Servers log each refusal, and some
+/// lock the account.
+const MAX_REFUSED_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A migration counts as rolled back once the probes have reached only a previous server for this long. One
 /// such probe is not enough, because DNS caches disagree for a while after a migration.
@@ -48,14 +52,18 @@ pub async fn until_address_moves<F: Future<Output = Result<ProbeResult>>>(
     is_new: bool,
     probe: impl Fn() -> F,
 ) {
-    let pause = || sleep(align_down((max_ttl / 3).max(MIN_INTERVAL)));
+    let usual = (max_ttl / 3).max(MIN_INTERVAL);
     if is_new {
-        pause().await;
+        sleep(align_down(usual)).await;
     }
+    let mut interval = usual;
     let mut earlier_since = None;
     let other = loop {
-        let next = pause();
-        match probe().await {
+        let began = Instant::now();
+        let probed = probe().await;
+        let is_refused = probed.as_ref().is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+        interval = if is_refused { (interval * 2).min(MAX_REFUSED_INTERVAL).max(usual) } else { usual };
+        match probed {
             Ok(ProbeResult::Same) => earlier_since = None,
             Ok(ProbeResult::Earlier(other))
                 if earlier_since.get_or_insert_with(Instant::now).elapsed() < ROLLBACK_AFTER =>
@@ -74,11 +82,16 @@ pub async fn until_address_moves<F: Future<Output = Result<ProbeResult>>>(
             }
             Err(_) => {}
         }
-        next.await;
+        sleep(align_down(interval.saturating_sub(began.elapsed()))).await;
     };
+    log_address_move(identity, &other);
+}
+
+/// Logs that the address has moved from the server `old` to the server `new`.
+pub fn log_address_move(old: &str, new: &str) {
     tracing::warn!(
-        old = identity,
-        new = other,
+        old,
+        new,
         "the service's address now leads to another server, or its data was replaced: ending all leaderships and reconnecting"
     );
 }
@@ -88,7 +101,7 @@ mod tests {
     use std::cell::Cell;
 
     use super::*;
-    use crate::error::{Error, ErrorExt};
+    use crate::error::{Error, ErrorExt, Operation};
 
     #[tokio::test(start_paused = true)]
     async fn failures_and_stale_dns_answers_are_ignored_but_a_rollback_is_not() {
@@ -100,5 +113,20 @@ mod tests {
         };
         until_address_moves("green", Duration::from_secs(10), true, probe).await;
         assert!((118..130).contains(&probes.get()), "{probes:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refused_login_is_retried_with_backoff() {
+        let began = Instant::now();
+        let probes = Cell::new(0);
+        let probe = async || {
+            probes.set(probes.get() + 1);
+            match began.elapsed().as_secs() {
+                ..600 => Err(Error::new(ErrorKind::PermissionDenied, Operation::Connect)),
+                _ => Ok(ProbeResult::New("blue".into())),
+            }
+        };
+        until_address_moves("green", Duration::from_secs(10), true, probe).await;
+        assert!((10..16).contains(&probes.get()), "{probes:?}");
     }
 }

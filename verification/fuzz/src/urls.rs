@@ -16,7 +16,7 @@ const SEEDS: &[&str] = &[
     "kubernetes://h1:6443?token_file=t&ca=a",
     "raft://1@h1:7001,4@h4:7001?node=4&data=d&join=yes&replaces=2&plaintext=yes&snapshot_every=100",
     "rafts://127.0.0.1:7001,[::1]:7002,h3:7003?node=1&data=d&epoch=1&profile=lan&ca=a&cert=b&key=c",
-    "redis://app:secret@h1:6379/2?root=a:b&fenced_failover=yes&poll=1s&max_ttl=30s",
+    "redis://app:secret@h1:6379/2?root=a:b&replicas=yes&poll=1s&max_ttl=30s",
     "redis://%2Frun%2Fredis.sock?db=1&protocol=3",
     "rediss://secret@h1?ca=a&cert=b&key=c",
     "s3://key:secret@bucket/a/b?endpoint=http://h1:9000&region=eu-west-1&poll=1s",

@@ -162,6 +162,7 @@ const GATE: Suite = Suite {
                 "observers::*",
                 "queue::*",
                 "renewal::*",
+                "tls_and_auth::authentication_is_switched_*",
                 "!*_is_one_*",
                 "!observers::a_hundred_*",
                 "!observers::a_renewal_that_rewrites_*",
@@ -169,6 +170,7 @@ const GATE: Suite = Suite {
                 "!queue::a_candidate_that_just_joined_*",
             ],
         ),
+        ("election-store store", &["replicas::one_leads_if_the_leader_is_cut_off_*::redis"]),
         ("election-paxos paxos", &["config::*", "group::*"]),
         ("election-conformance memory", &["*", "!*::a_handover_is_far_faster_*"]),
         ("examples billing", &["*", "!demo::on_*", "!random_faults::*", "!programs::a_hung_*"]),
@@ -267,6 +269,7 @@ const SUITES: &[Suite] = &[
             ("testkit conformance", &["redis::*", "valkey::*", "minio::*"]),
         ],
         needs: &[REDIS, VALKEY, MINIO],
+        environment: &[("FAILOVER_TRIALS", "20")],
         ..LONG
     },
     Suite {
