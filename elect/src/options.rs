@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use election::Coordinator;
-use election_core::backend::url;
+use election_core::backend::{DEFAULT_LOCK_LINGER, url};
 use futures::future::{BoxFuture, FutureExt, Shared};
 
 /// Completes on SIGINT or SIGTERM.
@@ -100,7 +100,7 @@ pub(crate) fn with_parameter(url: &str, parameter: &str) -> String {
 /// Raises the URL's `lock_linger` to `linger`. If this process dies, its replacement on the same machine then
 /// waits that long before it ends the dead session.
 pub(crate) fn with_linger(given: &str, linger: Duration) -> String {
-    let set = parameter(given, "lock_linger").map_or(Ok(Duration::ZERO), |value| duration(&value));
+    let set = parameter(given, "lock_linger").map_or(Ok(DEFAULT_LOCK_LINGER), |value| duration(&value));
     match set {
         Ok(set) if set < linger => with_parameter(given, &format!("lock_linger={}ms", linger.as_millis())),
         _ => given.to_owned(),
@@ -126,4 +126,22 @@ fn for_observer(given: &str) -> String {
         return client;
     }
     OF_A_MEMBER.iter().fold(client, |rest, name| url::without(&rest, name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn linger_raises_lock_linger_but_never_lowers_it() {
+        for (given, linger_ms, expected) in [
+            ("zk://a", 200, None),
+            ("zk://a", 1500, Some("1500ms")),
+            ("zk://a?lock_linger=5s", 1500, Some("5s")),
+            ("zk://a?lock_linger=0s", 200, Some("200ms")),
+        ] {
+            let url = with_linger(given, Duration::from_millis(linger_ms));
+            assert_eq!(parameter(&url, "lock_linger").as_deref(), expected, "{given} with {linger_ms} ms");
+        }
+    }
 }

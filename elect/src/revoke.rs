@@ -47,6 +47,8 @@ const AFTER_SIGNAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {
     /// Waits this long after the service dies, so that its in-flight requests can complete, such as 200ms
+    ///
+    /// By default, elect does not wait, whatever the service's `lock_linger` is.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
     /// The service's session file, passed to COMMAND in ELECT_SESSION_FILE

@@ -52,8 +52,8 @@ pub(crate) struct Run {
     stop_timeout: Duration,
     /// Waits this long after COMMAND exits before resigning, so that its in-flight requests can complete
     ///
-    /// This does not delay a successor that takes over because the session has expired. For that case, raise
-    /// `margin` in the URL.
+    /// By default, elect does not wait. This option does not delay a successor that takes over because the
+    /// session has expired. For that case, raise `margin` in the URL.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
     /// Gives up with exit code 76 if another candidate still leads after this long [default: never]

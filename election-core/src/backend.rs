@@ -53,7 +53,7 @@ pub use crate::error::ErrorExt;
 pub use crate::leadership::{depose, next_save_sequence, until_renewed};
 pub use crate::session::credential::TlsOptionsExt;
 pub use crate::session::deadline::SessionState;
-pub use crate::session::options::{SessionOptionsExt, check_range};
+pub use crate::session::options::{DEFAULT_LOCK_LINGER, SessionOptionsExt, check_range};
 pub use crate::session::shutdowns::{ShutdownNotice, Shutdowns};
 pub use crate::session::timing::TimingExt;
 pub use crate::util::log_throttle::{log_waiting, should_log};

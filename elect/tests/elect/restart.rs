@@ -19,8 +19,13 @@ const CONTAINER: [&str; 6] =
     ["-uELECT_LOCK_DIR", "-uELECT_SESSION_FILE", "unshare", "-pf", "--kill-child", "--mount-proc"];
 
 /// A URL whose sessions cannot expire during a test.
-fn url(site: &Site) -> String {
+fn url_with_default_linger(site: &Site) -> String {
     site.url() + "&ttl=5m&margin=10ms"
+}
+
+/// The same without a linger, which would hide a session that is ended too early.
+fn url(site: &Site) -> String {
+    url_with_default_linger(site) + "&lock_linger=0s"
 }
 
 /// Waits until a session other than `previous` leads, and returns its id.
@@ -51,6 +56,20 @@ async fn a_new_container_ends_the_session_of_a_killed_one_but_not_of_a_paused_on
     first.kill()?;
     let _restarted = service(&site, &url(&site), "a", &CONTAINER)?;
     next_leader(&site, leader).await.map(drop)
+}
+
+#[tokio::test]
+async fn by_default_a_restart_does_not_overtake_a_request_of_one_second() -> Result<()> {
+    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let url = url_with_default_linger(&site);
+    let first = service(&site, &url, "a", &CONTAINER)?;
+    let leader = next_leader(&site, None).await?;
+    let last_request_lands = Instant::now() + Duration::from_secs(1);
+    first.kill()?;
+    let _restarted = service(&site, &url, "a", &CONTAINER)?;
+    next_leader(&site, leader).await?;
+    assert!(Instant::now() >= last_request_lands, "SAFETY BROKEN: the restart has overtaken the request");
+    Ok(())
 }
 
 #[tokio::test]

@@ -8,6 +8,9 @@ use crate::error::{Error, ErrorExt, Result};
 use crate::session::file::SessionFile;
 use crate::session::timing::{Timing, TimingExt};
 
+/// The default of [`SessionOptions::lock_linger`].
+pub const DEFAULT_LOCK_LINGER: Duration = Duration::from_secs(1);
+
 /// The settings that every backend has, in the field `session` of its `Config`.
 ///
 /// | URL | field | default |
@@ -17,7 +20,7 @@ use crate::session::timing::{Timing, TimingExt};
 /// | `drift=0.01` | [`drift`](Self::drift) | 0.01 |
 /// | `margin=50ms` | [`margin`](Self::margin) | a hundredth of the TTL |
 /// | `lock_dir=off` | [`lock_dir`](Self::lock_dir) | `$ELECT_LOCK_DIR`, or `/dev/shm` |
-/// | `lock_linger=2s` | [`lock_linger`](Self::lock_linger) | 0 |
+/// | `lock_linger=2s` | [`lock_linger`](Self::lock_linger) | 1 s |
 /// | `session_file=/run/app/session` | [`file`](Self::file) | `$ELECT_SESSION_FILE`, or none |
 ///
 /// Durations need a unit: `500ms`, `5s`, `1m`.
@@ -50,7 +53,8 @@ pub struct SessionOptions {
     pub lock_dir: Option<PathBuf>,
     /// If this process crashes, the next process on the same host ends its sessions. That successor first
     /// waits for the [margin](Self::margin) plus `lock_linger`. Set this to the longest time for which a
-    /// request that no fence protects can remain in flight after the crash.
+    /// request that no fence protects can remain in flight after the crash. The default of 1 s covers
+    /// ordinary requests, but only a fence or an idempotency key is a guarantee.
     ///
     /// The session still expires after its TTL, whatever this setting is. So if such a request can be in
     /// flight for nearly a TTL, raise the TTL and the margin instead.
@@ -125,7 +129,7 @@ impl SessionOptionsExt for SessionOptions {
             drift: Timing::for_ttl(ttl).drift,
             margin: None,
             lock_dir: None,
-            lock_linger: Duration::ZERO,
+            lock_linger: DEFAULT_LOCK_LINGER,
             file: None,
             url: SourceUrl::default(),
         };

@@ -45,8 +45,9 @@ pub trait Fixture: Send + Sync {
         None
     }
 
-    /// Starts a process with the given [`lock_dir`](election_core::SessionOptions::lock_dir). Return `None`
-    /// if other processes cannot reach the service, which skips the law that needs a lock directory.
+    /// Starts a process with the given [`lock_dir`](election_core::SessionOptions::lock_dir), and with a
+    /// `lock_linger` of zero. Return `None` if other processes cannot reach the service, which skips the law
+    /// that needs a lock directory.
     async fn process_with_lock_dir(&self, _lock_dir: &Path) -> Option<Box<dyn Process>> {
         None
     }

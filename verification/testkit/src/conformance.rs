@@ -83,9 +83,10 @@ impl<S: Service> ServerFixture<S> {
         Box::new(ServerProcess { service, root, coordinator, links, crashed: AtomicBool::new(false) })
     }
 
-    /// Starts a process whose URL sets `parameter` to `path`.
+    /// Starts a process whose URL sets `parameter` to `path`. The process has no `lock_linger`, because the
+    /// default is not much shorter than the TTL of these tests.
     async fn process_with(&self, parameter: &str, path: &Path) -> Box<dyn Process> {
-        let parameter = format!("&{parameter}={}", path.display());
+        let parameter = format!("&lock_linger=0s&{parameter}={}", path.display());
         self.start_process(|authority| self.service.url(authority, &self.root) + &parameter).await
     }
 

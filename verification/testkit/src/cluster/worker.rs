@@ -101,7 +101,8 @@ pub(super) fn arguments(
     election: &str,
 ) -> Vec<String> {
     let args = [
-        ("url", url),
+        // With the default linger, a short session could expire before a restarted worker ends it.
+        ("url", url + "&lock_linger=0s"),
         ("election", election.to_owned()),
         ("id", id.to_owned()),
         ("history", settings.histories().join(format!("{id}.jsonl")).display().to_string()),
